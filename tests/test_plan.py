@@ -143,7 +143,7 @@ def decided(plan: Plan, **facts: object) -> Decided:
     return resolve(plan, dataclasses.replace(MACHINE, **facts)).plan
 
 
-def test_a_decided_plan_is_the_one_that_its_table_tells():
+def test_resolved_plan_equals_the_plan_read_from_its_table():
     plan = decided(Plan(mesh="data=2,tensor=2"))
     for kind in (Plan, Decided):
         assert from_table(kind, plan.as_table(), "[plan]") == plan
@@ -151,7 +151,7 @@ def test_a_decided_plan_is_the_one_that_its_table_tells():
     assert type(dataclasses.replace(plan, threads=3)) is Decided
 
 
-def test_workers_are_what_the_launcher_started_else_the_mesh_else_the_cores():
+def test_workers_default_to_launcher_then_mesh_then_cores():
     assert decided(Plan()).workers == 4
     assert decided(Plan(mesh="data=3")).workers == 3
     assert decided(Plan(transport="single")).workers == 1
@@ -182,7 +182,7 @@ def test_threads_are_the_cores_over_the_workers():
         (Plan(), {"launched": 1, "launcher": "torchrun"}, "single"),
     ],
 )
-def test_the_transport_of_auto(plan, facts, transport):
+def test_auto_transport_choice(plan, facts, transport):
     assert decided(plan, **facts).transport == transport
 
 
@@ -195,11 +195,11 @@ def test_auto_never_picks_mpi_without_mpis_own_launcher():
     ("facts", "update"),
     [({}, "sharded"), ({"elementwise": False}, "replicated"), ({"shared_memory": False}, "replicated")],
 )
-def test_synchronous_shares_the_update_where_memory_is_shared_and_the_optimizer_allows_it(facts, update):
+def test_synchronous_shards_the_update_if_memory_and_optimizer_allow(facts, update):
     assert decided(Plan(workers=2), **facts).strategy == Synchronous(update=update)
 
 
-def test_shard_says_the_same_as_update():
+def test_shard_option_is_equivalent_to_update_option():
     assert decided(Plan(workers=2, shard=1)).strategy == Synchronous(update="sharded")
     assert decided(Plan(workers=2, shard=0)).strategy == Synchronous(update="replicated")
     assert decided(Plan(workers=2, shard=3)).strategy == Synchronous(update="sharded")
@@ -243,17 +243,17 @@ def test_the_engine_is_left_undecided_only_where_there_is_a_choice(plan, facts, 
         (Plan(workers=2, device="cuda"), {"gpus": 1}, "not been tested on GPUs"),
     ],
 )
-def test_what_a_user_should_know_is_said_once(plan, facts, said):
+def test_each_note_appears_once(plan, facts, said):
     notes = resolve(plan, dataclasses.replace(MACHINE, **facts)).notes
     assert sum(said in note for note in notes) == 1
     assert len(set(notes)) == len(notes)
 
 
-def test_an_ordinary_plan_says_nothing():
+def test_ordinary_plan_has_no_notes():
     assert resolve(Plan(workers=2), MACHINE).notes == ()
 
 
-def test_strategies_of_the_whole_batch_say_nothing_of_shares():
+def test_whole_batch_strategies_have_no_notes_on_shares():
     for batch_size in (3, 1):
         found = resolve(Plan(strategy="slice_update", workers=2), dataclasses.replace(MACHINE, batch_size=batch_size))
         assert found.notes == ()
@@ -282,7 +282,7 @@ PROBLEMS = [
     (Plan(transport="shared"), {"launched": 2, "launcher": "torchrun"}, "transport=shared under torchrun"),
     (Plan(transport="gloo"), {"launched": 2, "launcher": "mpi"}, "transport=gloo under mpi"),
     (Plan(mesh="data=3", workers=4), {}, "mesh(data=3) needs 3 ranks; there are 4"),
-    (Plan(mesh="data=2,expert=2"), {}, "cuts along expert"),
+    (Plan(mesh="data=2,expert=2"), {}, "partitions along expert"),
     (Plan(micro_batches=0), {}, "micro_batches=0"),
     (Plan(micro_batches=1.5), {}, "micro_batches=1.5"),
     (Plan(threads=-1), {}, "threads=-1"),
@@ -343,7 +343,7 @@ def problems(plan: Plan, facts: dict) -> tuple[Problem, ...]:
 
 
 @pytest.mark.parametrize(("plan", "facts", "asked"), PROBLEMS, ids=[p[2][:40] for p in PROBLEMS])
-def test_what_cannot_work_is_refused_with_what_was_asked_the_rule_and_a_cure(plan, facts, asked):
+def test_invalid_plan_error_has_request_rule_and_fix(plan, facts, asked):
     found = problems(plan, facts)
     (problem,) = [p for p in found if asked in p.asked]
     assert problem.rule.endswith((".", ")"))
@@ -400,7 +400,7 @@ def test_meshes_that_fit_have_the_axes_that_were_asked_for(mesh, workers, fit):
     assert problem.cure == f"Meshes that fit {workers}: {fit}."
 
 
-def test_one_problem_has_no_number():
+def test_single_problem_is_not_numbered():
     assert str(InvalidPlan(problems(Plan(threads=-1), {}))).startswith("threads=-1: ")
 
 
@@ -421,14 +421,14 @@ def test_an_unknown_name_offers_the_nearest(make, near):
         make()
 
 
-def test_unknown_names_stand_among_the_other_problems():
+def test_unknown_names_are_listed_with_other_problems():
     found = problems(Plan(transport="share", device="gpu", workers=0), {})
     said = [str(p) for p in found]
     assert [s.partition("=")[0] for s in said] == ["workers", "device", "transport"]
     assert "Did you mean 'shared'?" in said[2]
 
 
-def test_a_shard_that_is_refused_says_why():
+def test_rejected_shard_gives_the_reason():
     (shared,) = problems(Plan(shard=0, strategy="slice_update"), {})
     assert "always divided" in shared.rule
     assert decided(Plan(shard=0, strategy="replica_average")).strategy == strategy_from("replica_average")
@@ -449,7 +449,7 @@ def test_a_shard_that_is_refused_says_why():
         (Plan(workers=2), 0, "cpu"),
     ],
 )
-def test_the_device_of_auto(plan, gpus, device):
+def test_auto_device_choice(plan, gpus, device):
     made = decided(plan, gpus=gpus)
     assert made.device == device
     assert decided(made, gpus=gpus) == made
@@ -459,7 +459,7 @@ def test_the_device_of_auto(plan, gpus, device):
     "strategy",
     ["", "synchronous(", "synchronous(update='half')", "3", 3, None, "no.such.module:Thing", "math:pi", "os:getcwd"],
 )
-def test_what_is_no_strategy_is_bad_input(strategy):
+def test_invalid_strategy_is_bad_input(strategy):
     with pytest.raises(BadInput):
         Plan(strategy=strategy)
 
@@ -467,12 +467,12 @@ def test_what_is_no_strategy_is_bad_input(strategy):
 @pytest.mark.parametrize(
     "mesh", ["data", "data=", "data=x", "data=0", "data=2,data=2", "=2", "data=2;tensor=2", "data=²", 3, {"data": 2}]
 )
-def test_what_is_no_mesh_is_bad_input(mesh):
+def test_invalid_mesh_is_bad_input(mesh):
     with pytest.raises(BadInput):
         Plan(mesh=mesh)
 
 
-def test_a_strategy_of_ones_own_is_reached_by_its_module():
+def test_user_strategy_is_loaded_from_its_module():
     made = strategy_from("manyhands.strategies.synchronous:Synchronous(update='sharded')")
     assert made == Synchronous(update="sharded")
 
@@ -488,22 +488,22 @@ def test_all_problems_of_a_task_are_listed_at_once():
 
 
 @pytest.mark.parametrize("clip", [0, -1, math.inf, math.nan, "1", True])
-def test_a_clip_that_is_no_positive_number_is_a_problem(clip):
+def test_non_positive_clip_is_a_problem(clip):
     assert Task(clip=clip).problems()
 
 
 @pytest.mark.parametrize("name", ["batch_size", "epochs", "steps", "seed"])
 @pytest.mark.parametrize("value", [-1, 1.0, True, "2"])
-def test_a_count_that_is_no_whole_number_is_a_problem(name, value):
+def test_non_integer_count_is_a_problem(name, value):
     assert [p for p in Task(**{name: value}).problems() if p.asked.startswith(f"{name}=")]
 
 
-def test_a_task_lasts_one_epoch_unless_told():
+def test_task_defaults_to_one_epoch():
     assert Task().length == {"epochs": 1, "steps": None}
     assert Task(steps=7).length == {"epochs": None, "steps": 7}
 
 
-def test_a_tasks_table_names_what_it_cannot_hold():
+def test_task_table_names_live_objects():
     def local(inputs, classes):
         raise NotImplementedError
 
@@ -517,7 +517,7 @@ def test_a_tasks_table_names_what_it_cannot_hold():
     assert from_table(Task, task.as_table(), "[task]").as_table() == task.as_table()
 
 
-def test_a_partial_is_described_alike_in_every_process():
+def test_partial_is_described_identically_in_every_process():
     """An address would be another one in each, and a resume would take it for something else."""
     assert described_part(functools.partial(dict, key=dataclasses.asdict, n=2)) == (
         "builtins:dict(key=dataclasses:asdict, n=2)"

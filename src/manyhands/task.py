@@ -20,7 +20,7 @@ from manyhands.models import returns_loss
 DEFAULT_EPOCHS = 1
 #: torch stores a seed in a signed 64-bit word.
 LARGEST_SEED = 2**63 - 1
-#: How text says "no schedule", or "no loss" (the model returns its own).
+#: The spec for "no schedule", or "no loss" (the model returns its own).
 NONE = "none"
 
 
@@ -72,15 +72,15 @@ class Task:
         """Return what is wrong with the numbers; names are looked up when the task is resolved."""
         problems = []
 
-        def check(name: str, valid: bool, rule: str, cure: str) -> None:
+        def check(name: str, valid: bool, rule: str, fix: str) -> None:
             value = getattr(self, name)
             left_out = value is None and name not in ("batch_size", "seed", "nonfinite")
             if not valid and not left_out:
-                problems.append(Problem(f"{name}={value!r}", rule, cure))
+                problems.append(Problem(f"{name}={value!r}", rule, fix))
 
         for name, at_least in (("batch_size", 1), ("epochs", 1), ("steps", 1), ("seed", 0)):
             valid = is_whole(getattr(self, name), at_least)
-            check(name, valid, f"{name} is a whole number from {at_least}.", f"E.g. {name}={max(at_least, 10)}.")
+            check(name, valid, f"{name} is an integer of at least {at_least}.", f"E.g. {name}={max(at_least, 10)}.")
         check(
             "seed",
             not is_whole(self.seed, LARGEST_SEED + 1),
@@ -138,7 +138,7 @@ class Task:
 
 
 def described(value: Any) -> str:
-    """Name of a part of a task for messages and files: its text, ``module:name``, or ``<Type>``."""
+    """Format a task's model, data, loss etc. for messages and files: as its text, ``module:name``, or ``<Type>``."""
     if isinstance(value, str):
         return value
     if isinstance(value, functools.partial):
@@ -169,7 +169,7 @@ def _defines(main: ModuleType, path: str) -> bool:
 
 
 def from_table(kind: type[Any], table: Mapping[str, Any], where: str) -> Any:
-    """Read a `Task` or `Plan` from a table of a TOML file; unknown keys are refused with the nearest name."""
+    """Read a `Task` or `Plan` from a table of a TOML file; unknown keys are rejected with the nearest name."""
     names = [f.name for f in dataclasses.fields(kind)]
     for key, value in table.items():
         if key not in names:

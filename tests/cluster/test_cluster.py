@@ -43,7 +43,7 @@ torch = "2.13.0"
 """
 
 
-def test_a_file_says_what_it_says():
+def test_file_is_parsed_to_its_values():
     small = parse(SMALL)
     assert small.devices == 8
     assert small.device.peak_of("float32") == 8e10
@@ -53,21 +53,21 @@ def test_a_file_says_what_it_says():
 
 
 @pytest.mark.parametrize("name", clusters)
-def test_a_ready_cluster_reads_back_as_it_is_written(name):
+def test_preset_round_trips(name):
     ready = load(name)
     assert ready.name == name
     assert parse(dumps(ready)) == ready
     assert set(ready.links) <= set(LEVELS)
 
 
-def test_a_written_file_is_read_from_disk_and_leaves_nothing_beside_it(tmp_path):
+def test_write_round_trips_and_leaves_no_temporary_file(tmp_path):
     write(parse(SMALL), tmp_path / "mine.toml")
     assert read(tmp_path / "mine.toml") == load(str(tmp_path / "mine.toml")) == parse(SMALL)
     assert [p.name for p in tmp_path.iterdir()] == ["mine.toml"]
 
 
 @given(st.floats(1e8, 1e14), st.sampled_from([u for u, (m, _) in UNITS.items() if m == "rate"]))
-def test_any_believable_bandwidth_survives_writing(si, unit):
+def test_any_plausible_bandwidth_round_trips(si, unit):
     small = parse(SMALL)
     figure = Figure(si / UNITS[unit][1], unit, "made up")
     if plausible(type(small.device))["memory_bandwidth"].complaint(figure.value, unit) is None:
@@ -87,9 +87,9 @@ def test_any_believable_bandwidth_survives_writing(si, unit):
         ("spread = 0.02", "spread = -1", ["line 9", "not a spread"]),
         ('source = "dmidecode"', 'source = " "', ["line 8", "source is empty"]),
         (', source = "dmidecode"', "", ["line 8", "source is missing"]),
-        ('{ value = 4, unit = "count", source = "lscpu" }', "4", ["line 15", "a figure has value, unit and source"]),
+        ('{ value = 4, unit = "count", source = "lscpu" }', "4", ["line 15", "a quantity has value, unit and source"]),
         ("value = 4, unit = \"count\", source = \"lscpu\"", "value = 4.5, unit = \"count\", source = \"lscpu\"",
-         ["line 15", "not a whole number"]),
+         ["line 15", "not an integer"]),
         ('latency = { value = 1, unit = "us", source = "measured" }\n', "",
          ["line 17", "link.within", "latency is missing", 'unit = "us"', "10 ns and 5 s"]),
         ('[device.peak]\nfloat32 = { value = 80, unit = "GFLOP/s", source = "derived" }\n', "", ["peak is missing"]),
@@ -100,14 +100,14 @@ def test_any_believable_bandwidth_survives_writing(si, unit):
         ("about = ", "about", ["not valid TOML", "line 2"]),
     ],
 )  # fmt: skip
-def test_a_wrong_file_is_refused_with_line_unit_and_range(old, new, says):
+def test_a_wrong_file_is_rejected_with_line_unit_and_range(old, new, says):
     assert old in SMALL
     with pytest.raises(BadInput) as refused:
         parse(SMALL.replace(old, new, 1), name="mine.toml")
     assert all(part in str(refused.value) for part in says), str(refused.value)
 
 
-def test_an_unknown_entry_is_answered_with_the_nearest():
+def test_unknown_entry_suggests_the_nearest_name():
     with pytest.raises(UnknownName, match=r"line 19.*latensy.*'latency'"):
         parse(SMALL.replace("latency", "latensy", 1))
 
@@ -115,13 +115,13 @@ def test_an_unknown_entry_is_answered_with_the_nearest():
 @pytest.mark.parametrize(
     ("name", "says"), [("dgx_a10", "dgx_a100"), ("nowhere.toml", "No such file"), ("a/b", "cannot be read")]
 )
-def test_a_cluster_that_is_not_there(name, says, tmp_path, monkeypatch):
+def test_missing_cluster_is_rejected(name, says, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(BadInput, match=says):
         load(name)
 
 
-def test_a_link_takes_latency_and_its_part_of_the_port():
+def test_link_time_is_latency_plus_shared_bandwidth():
     link = parse(SMALL).link("between")
     alone, together = link.seconds(1e6), link.seconds(1e6, users=4)
     assert alone == 50e-6 + 1e6 / (1.25e8 * 0.949)
@@ -129,14 +129,14 @@ def test_a_link_takes_latency_and_its_part_of_the_port():
     assert link.seconds(1e6, users=9) == together  # a node has no more devices on the port
 
 
-def test_workers_cross_the_level_that_their_number_asks_for():
+def test_link_level_depends_on_worker_count():
     small = parse(SMALL)
     assert [small.level(n) for n in (1, 4, 5, 8)] == ["within", "within", "between", "between"]
     with pytest.raises(BadInput, match="2 nodes of 4 devices, 8 workers at most"):
         small.level(9)
 
 
-def test_what_a_cluster_does_not_say_is_refused_when_it_is_asked_for():
+def test_missing_entry_raises_when_accessed():
     small = parse(SMALL)
     with pytest.raises(BadInput, match=r"no link 'host'.*within, between"):
         small.link("host")
@@ -144,7 +144,7 @@ def test_what_a_cluster_does_not_say_is_refused_when_it_is_asked_for():
         small.device.peak_of("bfloat16")
 
 
-def test_no_figure_comes_without_unit_and_source():
+def test_every_quantity_has_unit_and_source():
     for name in clusters:
         figures = list(_figures(load(name)))
         assert len(figures) > 10
@@ -162,7 +162,7 @@ def _figures(described):
             yield from _figures(getattr(described, name))
 
 
-def test_a_ready_cluster_is_a_file_and_says_what_it_says():
+def test_preset_matches_its_file():
     assert "dgx_a100" in clusters
     for name in clusters:
         assert clusters.load(name).__doc__ == load(name).about
@@ -172,6 +172,6 @@ def test_a_ready_cluster_is_a_file_and_says_what_it_says():
         load("manyhands.cluster.presets:none")
 
 
-def test_the_names_of_the_package():
+def test_package_exports():
     assert isinstance(load("laptop"), Cluster)
     assert isinstance(load("laptop").link("within"), Link)

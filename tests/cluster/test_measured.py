@@ -33,7 +33,7 @@ def test_a_curve_goes_through_its_knots_and_stays_between_them(points, size):
         assert min(around) * (1 - 1e-9) <= found.at(size) <= max(around) * (1 + 1e-9)
 
 
-def test_between_knots_it_is_straight_in_the_logarithms_and_beyond_in_the_bytes():
+def test_curve_is_log_log_between_knots_and_linear_beyond():
     found = curve(seconds=(1e-5, 2e-5, 4e-4))
     assert found.at(512) == pytest.approx(math.sqrt(1e-5 * 2e-5))
     slope = (4e-4 - 2e-5) / (2**20 - 4096)
@@ -42,12 +42,12 @@ def test_between_knots_it_is_straight_in_the_logarithms_and_beyond_in_the_bytes(
     assert (found.spread_at(1), found.spread_at(2**30)) == (0.02, 0.02)
 
 
-def test_what_has_no_logarithm_is_straight_in_the_bytes():
+def test_curve_is_linear_next_to_zero():
     assert of([(0, 1e-6), (100, 3e-6)]).at(50) == pytest.approx(2e-6)
     assert of([(64, 0.0), (192, 4e-6)]).at(128) == pytest.approx(2e-6)
 
 
-def test_names_are_those_of_operations():
+def test_operation_names_match_the_transports():
     assert {"all_reduce", "send", "pull", "barrier"} <= set(OPERATIONS)
     assert Operation._fields[0] == "name"
 
@@ -68,7 +68,7 @@ operator = st.builds(
 
 
 @given(knots, st.booleans(), st.lists(operator, max_size=3), st.text(max_size=10))
-def test_what_is_written_reads_back_equal(points, crowded, operators, note):
+def test_measurements_round_trip(points, crowded, operators, note):
     made = calibrated(
         of(points, operation="barrier", oversubscribed=crowded, probe_s=(2.4e-7, 8.9e-7)),
         curve("gloo", "send", 8),
@@ -79,14 +79,14 @@ def test_what_is_written_reads_back_equal(points, crowded, operators, note):
     assert parse(dumps(made)) == made
 
 
-def test_a_few_bytes_may_take_no_time_and_many_may_not():
+def test_zero_time_is_accepted_only_for_small_sizes():
     quick = calibrated(curve("gloo", "all_gather", 8, seconds=(0.0, 2e-5)))
     assert parse(dumps(quick)) == quick
     with pytest.raises(BadInput, match="67108864 B in 0 s"):
         parse(dumps(calibrated(curve(seconds=(1e-5, 0.0), sizes_B=(64, 2**26)))))
 
 
-def test_a_line_a_curve_and_a_line_an_operator():
+def test_each_curve_and_operator_takes_one_line():
     text = dumps(calibrated(curve(), curve(ranks=4), operators=[OPERATOR, OPERATOR]))
     assert len([line for line in text.splitlines() if line.startswith("shared.all_reduce.")]) == 2
     assert len([line for line in text.splitlines() if line.startswith('  ["addmm"')]) == 2
@@ -117,7 +117,7 @@ CURVE_LINE, ROW = line_of("shared.all_reduce.2"), line_of('["addmm"')
         (", spread = [0.02, 0.02, 0.02]", "", [f"line {CURVE_LINE}", "spread is missing"]),
         ("[0.02, 0.02, 0.02]", "[0.02, 20, 0.02]", ["20 is not a spread"]),
         ("4096, 1048576", "1048576, 4096", ["must increase"]),
-        ("4096, 1048576", "4096.5, 1048576", ["a whole number of bytes"]),
+        ("4096, 1048576", "4096.5, 1048576", ["an integer number of bytes"]),
         ("shared.all_reduce.2", "shard.all_reduce.2", [f"line {CURVE_LINE}", "Did you mean 'shared'?"]),
         ("shared.all_reduce.2", "shared.allreduce.2", ["Did you mean 'all_reduce'?"]),
         ("shared.all_reduce.2", "shared.all_reduce.two", ["not a number of ranks"]),
@@ -129,25 +129,25 @@ CURVE_LINE, ROW = line_of("shared.all_reduce.2"), line_of('["addmm"')
         ('  ["addmm", "forward", [[50]', '  ["addmm", 3, [[50]', [f"line {ROW}", "phase must be text"]),
         ('  ["addmm", "forward", [[50]', '  ["addmm", "forward", [["x"]', [f"line {ROW}", "must be shapes"]),
         ("8.75e-05, 0.01]", "8.75e-05]", [f"line {ROW}", f"must have {len(dataclasses.fields(OPERATOR))} values"]),
-        ('"", 10035200, ', '"", -1, ', [f"line {ROW}", "flops must be a whole number from 0"]),
+        ('"", 10035200, ', '"", -1, ', [f"line {ROW}", "flops must be an integer of at least 0"]),
         ("cores = 2", "cores = 2026-11-21", ["host.cores", "must be a number, a text"]),
     ],
 )  # fmt: skip
-def test_wrong_tables_are_refused_with_line_and_unit(old, new, says):
+def test_wrong_tables_are_rejected_with_line_and_unit(old, new, says):
     assert old in TEXT
     with pytest.raises((BadInput, UnknownName)) as refused:
         parse(TEXT.replace(old, new, 1), name="mine.toml")
     assert all(part in str(refused.value) for part in says), str(refused.value)
 
 
-def test_the_second_row_is_named_by_its_own_line():
+def test_error_in_second_row_names_its_line():
     first, _, last = TEXT.rpartition("8.75e-05, 0.01]")
     changed = f"{first}8.75e-05, -1]{last}"
     with pytest.raises(BadInput, match=rf"line {ROW + 1}: .*rows.1.*-1 is not a spread"):
         parse(changed)
 
 
-def test_a_specification_has_no_tables():
+def test_datasheet_cluster_has_no_measurements():
     made = calibrated(curve())
     assert isinstance(made.measured.curve("shared", "all_reduce", 2), Curve)
     assert made.measured.curve("shared", "all_reduce", 3) is None

@@ -20,7 +20,7 @@ from manyhands.errors import BadInput
 FILE = Path(module.__file__).with_name("digits.npz")
 
 
-def test_more_samples_than_memory_holds_are_refused():
+def test_more_samples_than_memory_holds_are_rejected():
     with pytest.raises(BadInput, match="do not fit into memory"):
         load("synthetic(samples=3000000000000)")
 
@@ -59,7 +59,7 @@ def nearest_mean_accuracy(splits: Splits) -> float:
     return float((guess == splits.test.target).double().mean())
 
 
-def test_the_embedded_file_is_the_one_that_was_checked_against_its_source():
+def test_embedded_digits_match_their_checksum():
     assert hashlib.sha256(FILE.read_bytes()).hexdigest() == (
         "b2dab7b501728c22e9119ad76740b2e17c77a231e42d1e592380d90886f1a05e"
     )
@@ -68,7 +68,7 @@ def test_the_embedded_file_is_the_one_that_was_checked_against_its_source():
     assert hashlib.sha256(content).hexdigest() == "87ff0c9e40dc7e2c0e34e7257799c2e3f3aec1a016363bb11cad869ec428a826"
 
 
-def test_the_attribution_travels_with_the_file():
+def test_attribution_is_shipped_with_the_file():
     for text in (FILE.with_name("NOTICE").read_text(), module.__doc__ or ""):
         assert "CC BY 4.0" in text
         assert "Alpaydin" in text
@@ -98,14 +98,14 @@ def test_synthetic_data_has_the_shape_asked_for_and_equal_classes():
     assert (len(splits.test or ()), splits.inputs, splits.classes) == (12, (3, 5, 4), 6)
 
 
-def test_more_classes_than_samples_need_no_centres_of_their_own():
+def test_unused_classes_get_no_centers():
     splits = load("synthetic(samples=6, inputs=(1000, 1000), classes=1000000, test=2)")  # 4 TB, had each class one
     assert isinstance(splits.train, Arrays)
     assert sorted(splits.train.target.tolist()) == list(range(6))
     assert splits.classes == 1_000_000
 
 
-def test_synthetic_data_follows_its_seed_alone():
+def test_synthetic_data_depends_only_on_its_seed():
     state = torch.random.get_rng_state()
     one, same, other = (load(f"synthetic(samples=50, seed={s})").train for s in (1, 1, 2))
     assert torch.equal(torch.random.get_rng_state(), state)
@@ -123,7 +123,7 @@ def test_limit_keeps_the_first_training_samples():
 
 
 @pytest.mark.parametrize("name", datasets)
-def test_every_data_set_says_where_it_was_published(name: str):
+def test_every_data_set_cites_its_source(name: str):
     paper = getattr(datasets.load(name), "paper", None)
     assert isinstance(paper, Reference) or name in ("synthetic", "boolean_trees")  # made up here
 
@@ -143,7 +143,7 @@ def test_every_data_set_says_where_it_was_published(name: str):
         ("synthetic(seed=-1)", "seed=-1"),
     ],
 )
-def test_an_option_that_cannot_work_is_refused_in_words(spec: str, said: str):
+def test_invalid_options_are_rejected(spec: str, said: str):
     with pytest.raises(BadInput) as e:
         load(spec)
     assert said in str(e.value)

@@ -77,7 +77,7 @@ def same(a: Any, b: Any) -> bool:
 
 @pytest.mark.parametrize("factory", [splits, pair, single, arrays, Squares])
 @pytest.mark.parametrize("as_text", [True, False])
-def test_every_form_a_factory_may_give_becomes_the_same_samples(factory: Any, as_text: bool):
+def test_every_factory_result_form_gives_the_same_samples(factory: Any, as_text: bool):
     found = load(f"{HERE}:{factory.__name__}" if as_text else factory)
     assert isinstance(found.train, Dataset)
     inputs, target = found.train.rows(torch.tensor([3, 0, 3]))
@@ -102,7 +102,7 @@ def test_every_form_a_factory_may_give_becomes_the_same_samples(factory: Any, as
         splits(),
     ],
 )
-def test_data_that_is_there_already_is_taken_as_it_is(data: Any):
+def test_live_data_is_used_directly(data: Any):
     found = load(data)
     inputs, target = found.train.rows(torch.tensor([1, 5]))
     assert same(inputs, X[[1, 5]])
@@ -128,13 +128,13 @@ class Counting(Squares):
 
 
 @pytest.mark.parametrize("kind", [Table, Counting])
-def test_a_data_set_may_have_something_of_its_own_that_is_called_rows(kind: Any):
+def test_unrelated_rows_attribute_is_ignored(kind: Any):
     inputs, target = load(kind()).train.rows(torch.tensor([1, 5]))
     assert same(inputs, X[[1, 5]])
     assert same(target, Y[[1, 5]])
 
 
-def test_tensors_in_memory_take_the_fast_way():
+def test_tensors_in_memory_become_arrays():
     assert isinstance(as_dataset(TensorDataset(X, Y)), Arrays)
     assert isinstance(as_dataset(Subset(TensorDataset(X, Y), [0, 1])), Collated)
 
@@ -152,16 +152,16 @@ def test_options_and_the_folder_reach_a_factory_that_names_them(tmp_path: Path):
         (torch.zeros(3, 4), torch.tensor([0, 1, -5]), "a target is -5"),
     ],
 )
-def test_samples_nobody_can_learn_from_are_refused(x, y, says):
+def test_unusable_samples_are_rejected(x, y, says):
     with pytest.raises(BadInput, match=says):
         load((x, y))
 
 
-def test_a_target_to_be_ignored_is_no_class():
+def test_ignored_label_is_not_counted_as_a_class():
     assert load((torch.zeros(3, 4), torch.tensor([0, 1, -100]))).classes == 2
 
 
-def test_inputs_that_are_no_single_tensor_have_no_shape_and_floats_no_classes():
+def test_structured_inputs_have_no_shape_and_float_targets_no_classes():
     found = load(({"a": X, "b": (X, X)}, torch.rand(12, 3)))
     assert (found.inputs, found.classes) == (None, None)
 
@@ -192,7 +192,7 @@ def test_a_users_data_set_and_arrays_give_the_same_rows(numbers: list[int]):
         assert a.dtype == b.dtype
 
 
-def test_a_data_set_that_offers_whole_batches_is_asked_once():
+def test_getitems_is_called_once_per_batch():
     class Batched(Squares):
         asked = 0
 
@@ -233,7 +233,7 @@ def test_rows_are_a_copy_and_iteration_ends():
         (None, "is a NoneType"),
     ],
 )
-def test_what_is_no_data_is_refused_in_words(spec: Any, said: str):
+def test_invalid_data_is_rejected(spec: Any, said: str):
     with pytest.raises(BadInput) as e:
         load(spec)
     assert said in str(e.value)

@@ -40,14 +40,14 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
         "ratings(users=1, items=9, density=0.7, test=1)",
     ],
 )
-def test_measures_of_the_data_sets_are_those_counted_with_sets(spec: str):
+def test_sparsity_measures_match_set_based_counts(spec: str):
     inputs = load(spec).train.inputs
     indices = inputs if isinstance(inputs, torch.Tensor) else inputs[0]
     assert (omega(indices), delta(indices), rho(indices)) == counted(indices)
 
 
 @given(st.integers(1, 200), st.integers(1, 40), st.integers(1, 6))
-def test_what_is_dealt_has_the_support_and_the_delta_that_are_promised(samples: int, hands: int, support: int):
+def test_generated_samples_have_the_promised_support_and_delta(samples: int, hands: int, support: int):
     features = hands * support
     (indices, _) = load(f"sparse_logistic(samples={samples}, features={features}, support={support})").train.inputs
     assert indices.shape == (samples, support)
@@ -59,13 +59,13 @@ def test_what_is_dealt_has_the_support_and_the_delta_that_are_promised(samples: 
         assert deal.unique().numel() == deal.numel()
 
 
-def test_where_support_does_not_divide_features_delta_is_at_most_that():
+def test_delta_formula_is_a_bound_if_support_does_not_divide_features():
     (indices, _) = load("sparse_logistic(samples=500, features=103, support=10)").train.inputs
     assert delta(indices) <= 50 / 500
     assert indices.max() >= 100  # the cards left over differ from deal to deal
 
 
-def test_samples_of_a_single_deal_never_meet():
+def test_samples_of_one_shuffle_have_disjoint_supports():
     (indices, _) = load("sparse_logistic(samples=200, features=2000, support=10)").train.inputs
     assert rho(indices) == delta(indices) == 1 / 200
 
@@ -78,7 +78,7 @@ def test_the_defaults_are_sparse_enough_for_hogwild():
     assert delta(load("ratings").train.inputs) <= 0.05
 
 
-def test_targets_are_the_side_of_a_hyperplane_and_about_as_often_one_as_the_other():
+def test_targets_are_separable_and_balanced():
     splits = load("sparse_logistic(samples=4000, features=100, support=5)")
     (indices, values), target = splits.train.inputs, splits.train.target
     assert (indices.dtype, values.dtype, target.dtype) == (torch.int64, torch.float32, torch.int64)
@@ -90,7 +90,7 @@ def test_targets_are_the_side_of_a_hyperplane_and_about_as_often_one_as_the_othe
     assert ((dense @ weight)[:, 0] > 0).eq(target == 1).double().mean() > 0.9
 
 
-def test_noise_draws_that_part_of_the_targets_by_lot():
+def test_noise_randomizes_that_fraction_of_targets():
     clean = load("sparse_logistic(samples=4000)").train.target
     noisy, lots = (load(f"sparse_logistic(samples=4000, noise={x})").train.target for x in (0.2, 1))
     assert (clean != noisy).double().mean().item() == pytest.approx(0.1, abs=0.02)  # half the lots change nothing
@@ -108,7 +108,7 @@ def test_ratings_are_different_entries_of_a_matrix_of_that_rank():
 
 
 @pytest.mark.parametrize("name", ["sparse_logistic(samples=50, seed={})", "ratings(users=10, items=10, seed={})"])
-def test_sparse_data_follows_its_seed_alone(name: str):
+def test_sparse_data_depends_only_on_its_seed(name: str):
     state = torch.random.get_rng_state()
     one, same, other = (load(name.format(s)).train for s in (1, 1, 2))
     assert torch.equal(torch.random.get_rng_state(), state)
@@ -138,7 +138,7 @@ def test_sparse_data_follows_its_seed_alone(name: str):
         ("ratings(users=3000000, items=2000000)", "do not fit into memory"),
     ],
 )
-def test_an_option_that_cannot_work_is_refused_in_words(spec: str, said: str):
+def test_invalid_options_are_rejected(spec: str, said: str):
     with pytest.raises(BadInput) as e:
         load(spec)
     assert said in str(e.value)

@@ -82,7 +82,7 @@ def test_the_real_text_is_15_685_and_1_742_windows_of_64_out_of_65_characters():
 
 @pytest.mark.usefixtures("network")
 @pytest.mark.parametrize("place", ["folder", "stated/tinyshakespeare", "home/.cache/manyhands/tinyshakespeare"])
-def test_each_place_is_searched(stand_in: bytes, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_each_folder_is_searched(stand_in: bytes, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "folder").mkdir()
     monkeypatch.setenv("MANYHANDS_DATA", str(tmp_path / "stated"))
     (tmp_path / place).mkdir(parents=True, exist_ok=True)
@@ -97,7 +97,7 @@ def test_each_place_is_searched(stand_in: bytes, place: str, tmp_path: Path, mon
 
 @pytest.mark.usefixtures("network")
 @pytest.mark.parametrize("damage", [TEXT[:-1], TEXT + b"!", b"", b"X" + TEXT[1:], TEXT * 100])
-def test_another_text_is_named_with_both_sums_and_the_cure(stand_in: bytes, damage: bytes, tmp_path: Path):
+def test_wrong_text_error_has_both_checksums_and_a_fix(stand_in: bytes, damage: bytes, tmp_path: Path):
     path = tmp_path / "input.txt"
     path.write_bytes(damage)
     with pytest.raises(DamagedFile) as e:
@@ -106,7 +106,7 @@ def test_another_text_is_named_with_both_sums_and_the_cure(stand_in: bytes, dama
         assert part in str(e.value)
 
 
-def test_without_file_and_network_the_message_says_what_to_do(network: Unreachable):
+def test_missing_file_without_network_suggests_a_fix(network: Unreachable):
     with pytest.raises(BadInput) as e:
         load("tinyshakespeare")
     for part in ("no network in tests", "input.txt", "MANYHANDS_DATA", "--data-dir", "--data markov"):
@@ -136,7 +136,7 @@ def test_a_damaged_download_leaves_nothing_behind(
     assert not [p for p in (tmp_path / "home").rglob("*") if p.is_file()]
 
 
-def test_made_up_text_follows_its_seed_alone():
+def test_markov_text_depends_only_on_its_seed():
     state = torch.random.get_rng_state()
     one, same, other = (arrays(markov(characters=500, length=10, seed=s).train).inputs for s in (1, 1, 2))
     assert torch.equal(torch.random.get_rng_state(), state)
@@ -144,7 +144,7 @@ def test_made_up_text_follows_its_seed_alone():
     assert not torch.equal(one, other)
 
 
-def test_made_up_text_is_as_predictable_as_its_source_says():
+def test_markov_text_has_the_reported_entropy():
     """The entropy of a character given the two before it, estimated by counting: 64 of them, 180,000 characters."""
     splits = markov(characters=200_000, length=100, classes=4)
     x, y = arrays(splits.train).inputs.numpy(), arrays(splits.train).target.numpy()
@@ -170,7 +170,7 @@ def test_made_up_text_is_as_predictable_as_its_source_says():
         ("markov(limit=5000)", "from 1 to 1,406"),
     ],
 )
-def test_an_option_that_cannot_work_is_refused_in_words(spec: str, said: str):
+def test_invalid_options_are_rejected(spec: str, said: str):
     with pytest.raises(BadInput) as e:
         load(spec)
     assert said in str(e.value)

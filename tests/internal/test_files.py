@@ -30,7 +30,7 @@ TEXT = 'name = "Grüße"\n[task]\nseed = 1\n'
     ],
     ids=["plain", "mark", "utf-16", "big", "no mark", "big, no mark", "utf-32", "CRLF", "CR", "utf-16 CRLF"],
 )
-def test_every_form_reads_alike(raw: bytes, tmp_path: Path):
+def test_all_encodings_give_the_same_text(raw: bytes, tmp_path: Path):
     (tmp_path / "x.toml").write_bytes(raw)
     assert files.read(tmp_path / "x.toml") == TEXT
 
@@ -40,13 +40,13 @@ def test_an_empty_file_is_an_empty_text(tmp_path: Path):
     assert files.read(tmp_path / "x") == ""
 
 
-def test_another_encoding_is_named_with_its_line_and_the_cure(tmp_path: Path):
+def test_unsupported_encoding_error_has_line_and_fix(tmp_path: Path):
     (tmp_path / "x.toml").write_bytes(b"\n" + TEXT.encode("latin-1"))
     with pytest.raises(ValueError, match=r"line 2 has the byte 0xfc\. Save it as UTF-8"):
         files.read(tmp_path / "x.toml")
 
 
-def test_a_study_that_is_no_text_is_refused_with_the_cause(tmp_path: Path):
+def test_binary_study_file_is_rejected_with_the_cause(tmp_path: Path):
     (tmp_path / "x.toml").write_bytes(b'[study]\nname = "\xe4"\n')
     with pytest.raises(BadInput, match="line 2 has the byte 0xe4"):
         find(tmp_path / "x.toml")

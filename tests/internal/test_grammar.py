@@ -26,7 +26,7 @@ values = st.recursive(
 
 
 @given(calls(values))
-def test_what_prints_parses_back_to_an_equal_call(call):
+def test_formatted_call_round_trips(call):
     assert parse_call(str(call)) == call
 
 
@@ -37,7 +37,7 @@ def test_a_module_path_before_the_colon_is_part_of_the_name(package, module, cal
 
 
 @given(values)
-def test_a_value_is_read_as_it_was_written(value):
+def test_values_are_parsed_as_written(value):
     assert parse_call(f"x(v={format_value(value)})").kwargs["v"] == value
 
 
@@ -66,7 +66,7 @@ def test_names_without_brackets_and_with_empty_ones_are_the_same_call():
     assert parse_call("cnn") == parse_call("cnn()") == parse_call("  cnn ") == Call("cnn")
 
 
-def test_bare_words_inside_are_descriptions_too():
+def test_nested_bare_names_are_calls():
     assert parse_call("x(a=top_k, b=y(1))").kwargs == {"a": Call("top_k"), "b": Call("y", (1,))}
 
 
@@ -97,14 +97,14 @@ def test_bare_words_inside_are_descriptions_too():
         "x(a=1, a=2)",
     ],
 )
-def test_what_is_not_of_the_form_is_refused_with_the_form(text):
+def test_invalid_text_is_rejected_with_the_expected_form(text):
     with pytest.raises(BadInput, match=r"strategy") as e:
         parse_call(text, kind="strategy")
     assert "name(key=value" in str(e.value)
 
 
 @given(st.text(max_size=30))
-def test_no_text_at_all_does_anything_but_parse_or_be_refused(text):
+def test_any_text_is_parsed_or_rejected(text):
     try:
         parsed = parse_call(text)
     except BadInput:
@@ -113,7 +113,7 @@ def test_no_text_at_all_does_anything_but_parse_or_be_refused(text):
 
 
 @pytest.mark.parametrize("depth", [50, 100_000])
-def test_deep_nesting_is_read_or_refused_but_breaks_nothing(depth):
+def test_deep_nesting_is_parsed_or_rejected(depth):
     text = "x(" * depth + ")" * depth
     try:
         assert str(parse_call(text)).startswith("x(x(")

@@ -68,7 +68,7 @@ def test_neither_warm_up_nor_preparation_is_counted(wall_clock):
 
 
 @pytest.mark.parametrize(("max_runs", "runs"), [(None, 10), (4, 4)])
-def test_the_budget_is_wall_time_after_the_warm_up_whichever_clock_times_the_calls(wall_clock, max_runs, runs):
+def test_budget_is_wall_time_after_warm_up_for_any_clock(wall_clock, max_runs, runs):
     processor = FakeClock()
 
     def work(_):

@@ -28,7 +28,7 @@ def parameters(model: nn.Module) -> int:
     return sum(p.numel() for p in model.parameters())
 
 
-def test_its_halves_have_the_published_sizes_and_shapes():
+def test_features_and_classifier_have_the_published_sizes():
     with torch.device("meta"):
         model = build("alexnet", inputs=(3, 224, 224), classes=1000)
         maps = model.features(torch.empty(2, 3, 224, 224))
@@ -38,7 +38,7 @@ def test_its_halves_have_the_published_sizes_and_shapes():
 
 
 @pytest.mark.parametrize(("stride", "smallest"), [(1, 21), (2, 35), (4, 63)])
-def test_the_smallest_images_leave_one_pixel_and_smaller_ones_are_refused(stride: int, smallest: int):
+def test_the_smallest_images_leave_one_pixel_and_smaller_ones_are_rejected(stride: int, smallest: int):
     spec = f"alexnet(scale=0.05, stride={stride})"
     for side in (smallest, smallest + 11):
         model = build(spec, inputs=(3, side, smallest), classes=10)
@@ -50,7 +50,7 @@ def test_the_smallest_images_leave_one_pixel_and_smaller_ones_are_refused(stride
         build(spec, inputs=(3, smallest - 1, 100), classes=10)
 
 
-def test_scale_is_of_channels_and_hidden_neurons():
+def test_scale_multiplies_channels_and_hidden_neurons():
     model = build("alexnet(scale=0.125)", inputs=(3, 64, 64), classes=10)
     convolutions = [m.out_channels for m in model.modules() if isinstance(m, nn.Conv2d)]
     assert convolutions == [8, 24, 48, 32, 32]
@@ -83,7 +83,7 @@ def test_it_learns_clusters():
     assert losses[-1] < 0.5 * losses[0]
 
 
-def test_workers_equal_one_on_the_joined_batch():
+def test_several_workers_equal_one_on_the_global_batch():
     task = mh.Task(
         model=f"{HERE}:SmallInFloat64",
         data="synthetic(inputs=(3, 24, 24), samples=20, classes=3)",
@@ -106,7 +106,7 @@ def test_workers_equal_one_on_the_joined_batch():
         ("alexnet(dropout=2)", (3, 64, 64), "dropout=2"),
     ],
 )
-def test_what_does_not_fit_is_refused_in_words(spec: str, inputs: tuple[int, ...], said: str):
+def test_invalid_options_are_rejected(spec: str, inputs: tuple[int, ...], said: str):
     with pytest.raises(BadInput) as e:
         build(spec, inputs=inputs, classes=7)
     assert said in str(e.value)

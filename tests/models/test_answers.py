@@ -42,35 +42,35 @@ def own_labels(outputs, target):
 
 @pytest.mark.parametrize("loss", [nn.BCEWithLogitsLoss(), own_logits, own_sigmoid, own_distance])
 @pytest.mark.parametrize("columns", [1, 2])
-def test_two_classes_in_floating_point_are_told_apart_at_zero(loss, columns):
+def test_binary_logits_are_thresholded_at_zero(loss, columns):
     said, asked = (x if columns == 1 else x[:, None] for x in (SAID, ASKED))
     assert accuracy(said, asked, loss) == 4 / 5
     if loss in (own_logits, own_distance):
         assert accuracy(said, ASKED, loss) == 4 / 5
 
 
-def test_logits_that_all_lie_between_0_and_1_are_logits_all_the_same():
+def test_logits_between_0_and_1_are_still_logits():
     assert accuracy(SAID[2:] + 0.5, ASKED[2:], nn.BCEWithLogitsLoss()) == 1 / 3
     assert accuracy(SAID[2:] + 0.5, ASKED[2:], own_sigmoid) == 1 / 3
 
 
 @pytest.mark.parametrize("loss", [nn.BCELoss(), F.binary_cross_entropy, own_distance])
-def test_probabilities_are_told_apart_at_one_half(loss):
+def test_probabilities_are_thresholded_at_one_half(loss):
     assert accuracy(SAID.sigmoid(), ASKED, loss) == 4 / 5
 
 
-def test_of_many_labels_each_is_an_answer():
+def test_multi_label_counts_each_label():
     asked = torch.tensor([[0.0, 1.0, 1.0], [1.0, 0.0, 0.0], [0.0, 0.0, 0.0], [0.0, 0.0, 0.0]])
     assert accuracy(TABLE - 0.25, asked, nn.BCEWithLogitsLoss()) == 9 / 12
     assert accuracy(TABLE - 0.25, asked.long(), lambda o, t: own_logits(o, t.float())) == 9 / 12
 
 
 @pytest.mark.parametrize("loss", [nn.BCEWithLogitsLoss(), nn.MSELoss(), F.cross_entropy, SquaredError(), own_distance])
-def test_one_hot_rows_are_answered_by_the_largest_output(loss):
+def test_one_hot_targets_are_compared_with_the_argmax(loss):
     assert accuracy(TABLE, F.one_hot(LABELS).float(), loss) == 3 / 4
 
 
-def test_soft_labels_are_classes_to_a_loss_of_classes_alone():
+def test_soft_labels_are_classes_only_for_a_classification_loss():
     soft = F.one_hot(LABELS).float() * 0.7 + 0.1
     assert accuracy(TABLE, soft, nn.CrossEntropyLoss()) == 3 / 4
     assert accuracy(TABLE, soft, nn.MSELoss()) is None
@@ -84,16 +84,16 @@ def test_a_regression_has_no_accuracy(loss, columns):
     assert accuracy(said, asked, loss) is None
 
 
-def test_to_a_loss_of_distances_zeros_and_ones_are_numbers():
+def test_binary_targets_of_a_regression_loss_have_no_accuracy():
     assert accuracy(SAID, ASKED, nn.MSELoss()) is None
 
 
-def test_counts_of_whole_numbers_are_no_classes():
+def test_integer_counts_are_not_classes():
     assert accuracy(SAID[:, None], torch.tensor([3, 0, 1, 5, 2]), lambda o, t: own_distance(o, t.float())) is None
 
 
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), F.cross_entropy])
-def test_labels_that_are_left_out_do_not_count(loss):
+def test_ignored_labels_are_not_counted(loss):
     left_out = torch.tensor([1, 0, -100, 2])
     assert accuracy(TABLE, left_out, loss) == 1.0
     two = functools.partial(F.cross_entropy, ignore_index=2)
@@ -107,13 +107,13 @@ def test_classes_may_come_last_and_labels_as_floating_point():
     assert accuracy(TABLE, LABELS[:, None], own_labels) == 1.0
 
 
-def test_answers_that_have_no_shape_of_their_targets_are_none():
+def test_mismatched_shapes_have_no_accuracy():
     assert accuracy(TABLE, torch.rand(4), lambda o, t: o.sum()) is None
     assert accuracy(TABLE, {"a": LABELS}, lambda o, t: o.sum()) is None
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_all_workers_decide_alike(workers):
+def test_all_workers_infer_the_same_format(workers):
     """The first half of the targets, alone, would be yes and no."""
     rain = torch.cat([ASKED, ASKED * 2.5])
     data = Arrays(torch.cat([SAID, SAID]), rain)
@@ -125,6 +125,6 @@ def test_all_workers_decide_alike(workers):
     assert found == [6 / 10] * workers
 
 
-def test_the_targets_alone_decide_if_the_loss_shows_nothing():
+def test_targets_decide_the_format_for_an_unknown_loss():
     assert accuracy(TABLE, LABELS, lambda o, t: o.sum()) == 3 / 4
     assert accuracy(TABLE, F.one_hot(LABELS).float(), lambda o, t: o.sum()) == 3 / 4

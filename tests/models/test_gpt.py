@@ -46,7 +46,7 @@ def test_its_sizes_on_tiny_shakespeare():
         assert parameters(build(spec, inputs=(64,), classes=65)) == published
 
 
-def test_windows_go_to_logits_of_which_every_parameter_has_a_gradient():
+def test_logits_have_the_right_shape_and_all_parameters_get_gradients():
     model = build("gpt(layers=2, width=16, heads=4)", **SMALL)
     logits = model(characters())
     assert logits.shape == (3, 7, 12)
@@ -74,7 +74,7 @@ def test_an_earlier_character_changes_later_outputs():
     assert ((model(one) - model(other)).abs().amax(dim=(0, 1)) > 1e-9).all()
 
 
-def test_it_starts_as_gpt_2_does():
+def test_initialization_matches_gpt_2():
     torch.manual_seed(0)
     model = build("gpt(layers=3, width=128)", inputs=(64,), classes=65)
     for name, p in model.named_parameters():
@@ -92,7 +92,7 @@ def test_it_starts_as_gpt_2_does():
     assert loss.item() == pytest.approx(math.log(65), abs=0.1)  # it begins by knowing nothing
 
 
-def test_cut_between_any_two_of_its_children_it_is_the_same():
+def test_splitting_between_any_two_children_gives_the_same_output():
     model = small_in_float64(**SMALL)
     assert [name for name, _ in model.named_children()] == [
         "embedding",
@@ -122,7 +122,7 @@ def columns(layer: nn.Linear, part: slice) -> nn.Linear:
 
 
 @pytest.mark.parametrize("parts", [2, 4])
-def test_layers_that_hold_some_of_the_heads_give_their_share_of_the_sum(parts: int):
+def test_head_shards_sum_to_the_full_attention(parts: int):
     block = build("gpt(layers=1, width=32, heads=4)", **SMALL).double().block1
     for p in block.parameters():
         nn.init.normal_(p)
@@ -158,7 +158,7 @@ def test_losses_and_accuracy_are_per_character():
 
 
 @pytest.mark.slow
-def test_it_learns_what_two_characters_tell_and_one_does_not():
+def test_it_learns_second_order_dependencies():
     splits = load(TEXT)
     inputs, target = splits.train.rows(torch.arange(len(splits.train)))
     pairs = torch.zeros(4, 4, dtype=torch.float64)
@@ -180,7 +180,7 @@ def test_it_learns_what_two_characters_tell_and_one_does_not():
     assert least < loss < by_one - 0.1
 
 
-def test_workers_equal_one_on_the_joined_batch():
+def test_several_workers_equal_one_on_the_global_batch():
     """Batches of 7 over 2 workers: shares of unequal size, weighted."""
     task = mh.Task(
         model=f"{HERE}:small_in_float64",
@@ -208,7 +208,7 @@ def test_workers_equal_one_on_the_joined_batch():
         ("gpt(length=64)", (12,), "named 'length'"),
     ],
 )
-def test_what_does_not_fit_is_refused_in_words(spec: str, inputs: tuple[int, ...], said: str):
+def test_invalid_options_are_rejected(spec: str, inputs: tuple[int, ...], said: str):
     with pytest.raises(BadInput) as e:
         build(spec, inputs=inputs, classes=7)
     assert said in str(e.value)

@@ -49,7 +49,7 @@ def test_labels_of_minus_100_are_left_out_and_have_no_weight():
 
 
 @given(st.integers(1, 30), st.data(), st.sampled_from([0.0, 0.1]))
-def test_shares_with_ignored_rows_join_to_the_mean_over_kept_rows(n: int, data: st.DataObject, smoothing: float):
+def test_shares_with_ignored_rows_combine_to_the_mean_over_kept_rows(n: int, data: st.DataObject, smoothing: float):
     outputs, target = a_batch(n)
     ignored = data.draw(st.lists(st.booleans(), min_size=n, max_size=n))
     target[torch.tensor(ignored)] = -1
@@ -92,20 +92,20 @@ def test_squared_error_takes_one_column_without_broadcasting():
         SquaredError()(torch.rand(6, 2), y)
 
 
-def test_l2_is_carried_and_not_counted_in_the_value():
+def test_l2_is_stored_but_not_added_to_the_loss():
     outputs, target = a_batch(4)
     with_l2 = build("squared_error(l2=5)")
     assert torch.equal(with_l2(outputs, target)[0], SquaredError()(outputs, target)[0])
     assert (l2(with_l2), l2(CrossEntropy()), l2(own_loss), l2(None)) == (5.0, 0.0, 0.0, 0.0)
 
 
-def test_every_loss_tells_whether_it_is_a_sum():
+def test_every_loss_reports_its_reduction():
     assert [reduction(x) for x in (CrossEntropy(), SquaredError(), own_loss, None)] == ["mean", "sum", "mean", "mean"]
     assert reduction(build(nn.MSELoss(reduction="sum"))) == "sum"
     assert reduction(build("torch.nn:MSELoss(reduction='sum')")) == "sum"
 
 
-def test_a_loss_of_ones_own_is_a_function_a_factory_or_a_module():
+def test_user_loss_may_be_a_function_factory_or_module():
     outputs, target = a_batch(4)
     expected = own_loss(outputs, target)
     for spec in (own_loss, f"{HERE}:own_loss", f"{HERE}:make_loss", f"{HERE}:make_loss(power=2)", make_loss(2)):
@@ -127,7 +127,7 @@ def test_a_loss_of_ones_own_is_a_function_a_factory_or_a_module():
         (3, "gave a int; the rule is"),
     ],
 )
-def test_a_loss_that_cannot_work_is_refused_in_words(spec: object, said: str):
+def test_invalid_loss_is_rejected(spec: object, said: str):
     with pytest.raises(BadInput) as e:
         build(spec)  # type: ignore[arg-type]
     assert said in str(e.value)
@@ -137,7 +137,7 @@ def within(outputs, target):
     return F.cross_entropy(outputs, target) + 0.1 * outputs.square().mean()
 
 
-def test_a_loss_of_ones_own_is_joined_by_the_labels_that_torchs_mean_has_kept(caplog: pytest.LogCaptureFixture):
+def test_user_loss_is_weighted_by_the_labels_in_torchs_mean(caplog: pytest.LogCaptureFixture):
     outputs, target = a_batch(5)
     target[0], weight = -100, torch.arange(1.0, 11.0, dtype=torch.float64)
     total, count = build(lambda x, y: F.cross_entropy(x, y, weight))(outputs, target)

@@ -44,7 +44,7 @@ def f1_of(guess, truth):
 
 
 @pytest.mark.parametrize(("workers", "chunk"), [(1, 500), (1, 6), (2, 500), (3, 6), (4, 1)])
-def test_metrics_of_classes_are_their_formulas(workers, chunk):
+def test_classification_metrics_match_their_formulas(workers, chunk):
     said = found("accuracy, top5,f1,perplexity", SCORES, LABELS, F.cross_entropy, workers=workers, chunk=chunk)
     guess = SCORES.argmax(1)
     ranks = SCORES.argsort(1, descending=True).argsort(1)[range(N), LABELS]
@@ -60,7 +60,7 @@ def test_metrics_of_classes_are_their_formulas(workers, chunk):
 
 
 @pytest.mark.parametrize(("workers", "chunk"), [(1, 500), (3, 6)])
-def test_metrics_of_numbers_are_their_formulas(workers, chunk):
+def test_regression_metrics_match_their_formulas(workers, chunk):
     said = found(["rmse", "mae", "r2"], NUMBERS, ASKED, F.mse_loss, workers=workers, chunk=chunk)
     off, spread = NUMBERS - ASKED, ASKED - ASKED.mean(0)
     expected = {
@@ -73,19 +73,19 @@ def test_metrics_of_numbers_are_their_formulas(workers, chunk):
     assert flat["rmse"] == pytest.approx(math.sqrt(off[:, 0].square().mean()), rel=1e-12)
 
 
-def test_r2_of_equal_targets_is_0_unless_all_is_right():
+def test_r2_of_constant_targets_is_0_unless_exact():
     same = torch.ones(N, 2, dtype=torch.float64)
     assert found("r2", NUMBERS, same, F.mse_loss) == {"r2": 0.0}
     assert found("r2", same, same, F.mse_loss) == {"r2": 1.0}
 
 
-def test_f1_of_one_output_is_that_of_yes():
+def test_f1_of_one_output_is_that_of_the_positive_class():
     yes = (ASKED[:, 0] > 0).double()
     said = found("f1, top5", NUMBERS[:, 0], yes, F.binary_cross_entropy_with_logits, workers=2)
     assert said == {"f1": pytest.approx(f1_of(NUMBERS[:, 0] > 0, yes == 1), rel=1e-12), "top5": None}
 
 
-def test_labels_that_the_loss_leaves_out_are_in_no_metric():
+def test_ignored_labels_are_excluded_from_metrics():
     some = LABELS.clone()
     some[::3] = -100
     kept = some >= 0
@@ -133,7 +133,7 @@ class Median:
 
 
 @pytest.mark.parametrize(("workers", "chunk"), [(1, 500), (2, 6), (3, 6), (4, 1)])
-def test_a_metric_of_ones_own_is_exact_too(workers, chunk):
+def test_user_metric_is_exact(workers, chunk):
     own = [largest, f"{HERE}:of_class_one", variance, counting := Median()]
     said = found(own, SCORES, LABELS, F.cross_entropy, workers=workers, chunk=chunk)
     expected = {
@@ -147,7 +147,7 @@ def test_a_metric_of_ones_own_is_exact_too(workers, chunk):
     assert len(counting.seen) == 1, "the user's object is left as it was"
 
 
-def test_a_metric_may_say_that_less_is_better():
+def test_metric_may_declare_lower_is_better():
     assert [higher_is_better(metric) for metric in (largest, Median(), *build("f1, rmse, perplexity").values())] == [
         *(True, False),
         *(True, False, False),
@@ -163,7 +163,7 @@ def test_a_metric_may_say_that_less_is_better():
         ("f1(", "cannot be read"),
     ],
 )
-def test_what_is_no_metric_is_refused(spec, said):
+def test_invalid_metric_is_rejected(spec, said):
     with pytest.raises(BadInput, match=said.replace("(", r"\(")):
         build(spec)
 
@@ -176,17 +176,17 @@ def test_what_is_no_metric_is_refused(spec, said):
         (lambda outputs, targets: (1, 2, 3), "figure"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(metric, said):
+def test_invalid_metric_inputs_or_results_are_rejected(metric, said):
     with pytest.raises(BadInput, match=said):
         found(metric, SCORES, LABELS, F.cross_entropy)
 
 
-def test_every_listed_metric_says_what_is_better():
+def test_every_registered_metric_declares_its_direction():
     for name in metric_functions:
         assert isinstance(metric_functions.load(name).higher_is_better, bool)
 
 
-def test_options_make_a_metric():
+def test_metric_factory_is_called_with_options():
     (name, metric), *_ = build(f"{HERE}:power(by=3)").items()
     assert (name, float(metric(2 * torch.ones(4), None))) == ("power", 8.0)
 

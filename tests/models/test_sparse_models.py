@@ -22,11 +22,11 @@ def matched(name: str, options: str = "") -> tuple[nn.Module, Splits]:
     return build(name + options, inputs=splits.inputs, classes=splits.classes), splits
 
 
-def test_there_is_one_for_each_sparse_problem():
+def test_each_sparse_data_set_has_a_model():
     assert SPARSE == ["sparse_logistic", "factorisation"]
 
 
-def test_sparse_logistic_is_the_dense_one_on_samples_written_out():
+def test_sparse_logistic_equals_the_dense_model():
     model, splits = matched("sparse_logistic")
     (indices, values), target = splits.train.rows(torch.arange(40))
     (weight,) = model.parameters()
@@ -41,7 +41,7 @@ def test_sparse_logistic_is_the_dense_one_on_samples_written_out():
     assert F.cross_entropy(outputs, target).item() == pytest.approx(torch.log1p(torch.exp(-y * z)).mean().item(), 1e-5)
 
 
-def test_factorisation_multiplies_a_users_row_by_an_items():
+def test_factorization_multiplies_user_and_item_rows():
     model, splits = matched("factorisation", "(rank=3)")
     rows, _ = splits.train.rows(torch.arange(40))
     left, right = model.table.weight[:300], model.table.weight[300:]
@@ -96,7 +96,7 @@ def test_serial_sgd_completes_the_matrix():
 
 
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.slow), 2])
-def test_they_are_trained_by_the_verbs(workers: int):
+def test_sparse_models_train_through_the_api(workers: int):
     result = mh.train(
         mh.Task(
             data="sparse_logistic(samples=4000, features=200, support=5)",
@@ -134,7 +134,7 @@ def test_they_are_trained_by_the_verbs(workers: int):
         ("factorisation(rank=0)", {"inputs": (70,)}, "rank=0"),
     ],
 )
-def test_what_does_not_fit_is_refused_in_words(spec: str, sizes: dict, said: str):
+def test_mismatched_data_is_rejected(spec: str, sizes: dict, said: str):
     with pytest.raises(BadInput) as e:
         build(spec, **sizes)
     assert said in str(e.value)

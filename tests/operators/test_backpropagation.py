@@ -55,6 +55,6 @@ def test_frozen_weights_empty_batches_autocast_and_vmap_work(form):
     ("options", "message"),
     [("form=sample", "'samples'"), ("activation=gelu", "relu"), ("hidden=0", "hidden=0"), ("", r"given \(3, 5\)")],
 )
-def test_bad_input_is_refused(options, message):
+def test_bad_input_is_rejected(options, message):
     with pytest.raises(BadInput, match=message):
         model_of(f"backpropagation({options})")(torch.ones(3, 5))

@@ -133,7 +133,7 @@ def test_autocast_works_and_nan_reaches_the_loss():
     ("options", "message"),
     [("k=0", "k=0"), ("hidden=1.5", "hidden=1.5"), ("visible=sample", "'sampled'"), ("", "from 0 to 255")],
 )
-def test_bad_input_is_refused(options, message):
+def test_bad_input_is_rejected(options, message):
     with pytest.raises(BadInput, match=message):
         build(f"rbm({options})", inputs=(6,))(255 * DATA.float())
 

@@ -96,7 +96,7 @@ def test_the_compiler_keeps_calls_that_only_write_through_a_pointer(project, mon
 
 
 @NEEDS_COMPILER
-def test_only_what_is_older_than_its_source_is_compiled_again(project, monkeypatch):
+def test_only_outdated_libraries_are_recompiled(project, monkeypatch):
     monkeypatch.setattr(build, "HERE", project / NATIVE)
     paths = build.build(project)
     before = [path.stat().st_ino for path in paths]
@@ -116,7 +116,7 @@ def test_only_what_is_older_than_its_source_is_compiled_again(project, monkeypat
         ("GLIBC_2.14 GLIBC_PRIVATE", "linux_x86_64"),
     ],
 )
-def test_the_tag_covers_glibc_versions_that_are_names(tmp_path, monkeypatch, versions, tag):
+def test_platform_tag_handles_named_glibc_versions(tmp_path, monkeypatch, versions, tag):
     pytest.importorskip("hatchling")
     monkeypatch.setattr("sysconfig.get_platform", lambda: "linux-x86_64")
     (tmp_path / "a.so").write_text("\0".join(["", *versions.split(), ""]))

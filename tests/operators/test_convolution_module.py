@@ -56,7 +56,7 @@ def test_any_strides_and_padding_give_torchs_results_in_torchs_layout(view, mode
         assert_as_torch(layer, VIEWS[view](x.to(memory_format=torch.channels_last)))
 
 
-def test_a_live_module_becomes_one_and_survives_copying(x):
+def test_class_swapped_module_works_and_survives_copying(x):
     layer = nn.Conv2d(4, 6, 3)
     layer.__class__ = Conv2d
     assert layer.algorithm == "auto"
@@ -129,7 +129,7 @@ def test_python_threads_share_a_layer(layer):
     assert all(all(map(torch.equal, ours, results(layer, x))) for ours, x in zip(together, batches, strict=True))
 
 
-def test_torch_computes_what_the_algorithm_does_not_take(layer, x, monkeypatch):
+def test_unsupported_calls_fall_back_to_torch(layer, x, monkeypatch):
     def check(layer, x):
         assert layer.algorithm_for(x) == "torch"
         assert torch.equal(layer(x), plain(layer)(x))
@@ -166,7 +166,7 @@ def test_wrong_calls_get_torchs_message(shape, settings):
         layer(torch.zeros(shape))
 
 
-def test_wrong_questions_are_told_what_would_work(layer, x):
+def test_invalid_queries_suggest_a_fix(layer, x):
     with pytest.raises(BadInput, match="Those that take it: direct"):
         layer.workspace_B("depthwise", x)
     with pytest.raises(BadInput, match="size in bytes"):
@@ -183,7 +183,7 @@ def test_wrong_questions_are_told_what_would_work(layer, x):
         ((4, 4, 3), 8, "torch"),
     ],
 )
-def test_auto_computes_by_the_rule(sizes, side, expected):
+def test_auto_follows_the_heuristic(sizes, side, expected):
     layer, x = Conv2d(*sizes), torch.randn(2, sizes[0], side, side)
     assert layer.by_rule(x) == expected
     by_rule = layer(x)

@@ -213,7 +213,7 @@ def test_no_order_of_the_products_moves_less_than_the_bound(size):
     assert size < 1000 or bound_B == 4 * cache.missed
 
 
-def test_the_bound_counts_only_the_inputs_that_a_stride_meets():
+def test_bound_counts_only_the_inputs_that_a_stride_reads():
     layer = Conv2d(4, 6, 1, stride=2)
     assert layer.traffic_B("torch", 2**20, torch.empty(1, 4, 8, 8)) == (4 * (16 * 4 + 24 + 16 * 6), None)
 

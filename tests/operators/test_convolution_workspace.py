@@ -41,7 +41,7 @@ def test_each_pass_allocates_what_it_states(name, layout, count):
 
 @pytest.mark.parametrize("mode", ["zeros", "reflect", "circular"])
 @pytest.mark.parametrize("name", ["direct", "winograd4"])
-def test_a_call_stays_within_its_workspace_with_the_copies_of_its_inputs(name, mode):
+def test_call_with_input_copies_stays_within_its_workspace(name, mode):
     layer, x = layer_for(name, padding_mode=mode), torch.randn(4, 20, 13, 13).mT.requires_grad_()
     leaves, gradient = [x, *layer.parameters()], layer(x).detach()
     results_B = sum(tensor.nbytes for tensor in (*leaves, gradient))
@@ -51,7 +51,7 @@ def test_a_call_stays_within_its_workspace_with_the_copies_of_its_inputs(name, m
         assert 0.9 * layer.workspace_B(name, x) <= peak_B(layer, x) <= layer.workspace_B(name, x) + gradient.nbytes
 
 
-def test_direct_needs_none_and_only_im2col_and_fft_grow_with_the_batch():
+def test_workspace_is_zero_for_direct_and_grows_only_for_im2col_and_fft():
     with threads(2):
         small, large = (layer_for("direct").workspaces(torch.empty(n, 20, 56, 56)) for n in (32, 64))
     assert large["direct"] == 0

@@ -58,7 +58,7 @@ def test_any_magnitude_is_within_the_bound(of_inputs, of_weights):
     check(module, torch.empty(5, 37).uniform_(-1, 1) * of_inputs)
 
 
-def test_the_longest_sums_of_the_largest_bytes_are_exact_and_longer_ones_are_torchs():
+def test_longest_sums_are_exact_and_longer_ones_fall_back_to_torch():
     module, signs = int8(MOST_INPUTS, 2, bias=False), torch.tensor([[1.0], [-1.0]])
     module.weight.copy_(signs)
     assert module.algorithm_for(module.weight) == "int8"
@@ -83,7 +83,7 @@ def test_the_typical_error_is_under_two_percent():
     assert (module(x) - exact).norm() < 0.02 * exact.norm()
 
 
-def test_the_bound_refuses_shapes_that_do_not_fit():
+def test_the_bound_rejects_shapes_that_do_not_fit():
     with pytest.raises(BadInput, match=r"input \(3, 4\), weight \(2, 5\)"):
         error_bound(torch.ones(3, 4), torch.ones(2, 5))
 
@@ -97,7 +97,7 @@ def test_a_sample_does_not_depend_on_its_batch_its_strides_or_the_threads():
 
 @pytest.mark.parametrize("number", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("place", [0, 34])
-def test_what_is_not_finite_stays_so_and_touches_nothing_else(number, place):
+def test_nonfinite_values_affect_only_their_own_outputs(number, place):
     module, x = int8(35, 5), torch.randn(3, 35)
     module.weight[0] = x[0] = 0
     expected = module(x)
@@ -134,7 +134,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_changed_weights_are_quantised_again(change):
+def test_changed_weights_are_quantized_again(change):
     module, x = int8(100, 300), torch.randn(2, 100)
     module(x)
     CHANGES[change](module)
@@ -142,7 +142,7 @@ def test_changed_weights_are_quantised_again(change):
 
 
 @pytest.mark.parametrize(("inputs", "outputs"), [(101, 3), (35, 300)])
-def test_a_write_to_a_flat_vector_is_found_in_any_column_or_hundredth_of_the_rows(inputs, outputs):
+def test_write_to_a_flat_vector_invalidates_the_quantized_weights(inputs, outputs):
     module, x = int8(inputs, outputs, bias=False), torch.ones(inputs)
     flat = parameters_to_vector(module.parameters())
     vector_to_parameters(flat, module.parameters())
@@ -154,7 +154,7 @@ def test_a_write_to_a_flat_vector_is_found_in_any_column_or_hundredth_of_the_row
     assert module.weight._version == version
 
 
-def test_quantised_weights_are_kept_and_counted_but_not_saved():
+def test_quantized_weights_are_kept_and_counted_but_not_saved():
     module, x = int8(512, 256), torch.randn(2, 512)
     module(x)
     kept = module._quantised

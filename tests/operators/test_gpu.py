@@ -27,7 +27,7 @@ def python(*arguments, **variables):
 
 
 @pytest.mark.parametrize("mode", recurrent.GATES)
-def test_the_reference_computes_what_is_not_taken(mode, monkeypatch):
+def test_unsupported_calls_fall_back_to_the_reference(mode, monkeypatch):
     monkeypatch.delenv("TRITON_INTERPRET", raising=False)
     inputs = operands(mode)
     assert not recurrent.takes(*inputs)
@@ -36,7 +36,7 @@ def test_the_reference_computes_what_is_not_taken(mode, monkeypatch):
 
 
 @pytest.mark.parametrize("triton", [None, SimpleNamespace(__version__="3.6.0+git1")])
-def test_nothing_is_taken_without_a_recent_triton(triton, monkeypatch):
+def test_old_or_missing_triton_disables_the_kernels(triton, monkeypatch):
     monkeypatch.setenv("TRITON_INTERPRET", "1")
     monkeypatch.setitem(sys.modules, "triton", triton)
     monkeypatch.setattr(recurrent, "_kernels", recurrent._kernels.__wrapped__)
@@ -52,7 +52,7 @@ def test_a_wrong_shape_is_named(place, name):
 
 
 @pytest.mark.parametrize(("mode", "message"), [("gru", "GRU"), ("LSTM", "c0 as None")])
-def test_a_wrong_mode_is_refused(mode, message):
+def test_a_wrong_mode_is_rejected(mode, message):
     with pytest.raises(BadInput, match=message):
         recurrent.layer(mode, *operands("GRU"))
 
@@ -60,7 +60,7 @@ def test_a_wrong_mode_is_refused(mode, message):
 @pytest.mark.parametrize(
     ("mode", "resident", "streamed"), [("LSTM", 64, 256), ("GRU", 128, 295), ("RNN_TANH", 128, 512)]
 )
-def test_the_form_follows_the_sizes(mode, resident, streamed):
+def test_launch_form_depends_on_the_sizes(mode, resident, streamed):
     forms = [recurrent.choose(mode, 8, hidden).form for hidden in (resident, resident + 1, streamed, streamed + 1)]
     assert forms == ["resident", "streamed", "streamed", "stepwise"]
     assert recurrent.choose(mode, 128, streamed).form == "stepwise"
@@ -108,5 +108,5 @@ def test_the_kernels_compile_and_fit_on_a_device(mode, hidden, capability, tmp_p
 
 
 @pytest.mark.slow
-def test_without_a_device_the_benchmark_says_so_in_one_line():
+def test_benchmark_without_a_device_prints_one_line():
     assert re.fullmatch(r"No CUDA device.*\n", python("benchmarks/gpu_operators.py", TRITON_INTERPRET="0"))

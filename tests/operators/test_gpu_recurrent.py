@@ -176,7 +176,7 @@ def test_several_threads():
             assert_close(ours, results(by_torch, "GRU", inputs))
 
 
-def test_only_plain_unwatched_float32_is_taken():
+def test_only_plain_untraced_float32_is_supported():
     x = torch.ones(2, device=DEVICE)
     assert recurrent.takes(x, None)
     for other in (x.double(), x.half(), x[:0], x.to("meta"), x.to_sparse()):

@@ -56,13 +56,13 @@ def test_the_library_is_as_new_as_its_source():
     assert build.is_current(path), "run `make native`"
 
 
-def test_without_a_compiler_at_installation_the_cure_is_one(folder):
+def test_missing_compiler_message_suggests_installing_one(folder):
     assert library.load() is None
     assert "not compiled" in library.missing()
     assert "install a C++ compiler" in library.missing()
 
 
-def test_a_processor_without_a_build_is_told_what_builds_need(folder, monkeypatch):
+def test_unsupported_processor_message_lists_the_requirements(folder, monkeypatch):
     monkeypatch.setattr(library, "_able", list)
     assert library.load() is None
     assert "AVX2" in library.missing()

@@ -93,7 +93,7 @@ def test_it_may_be_recomputed_traced_and_compiled():
     check(module, x, lambda x: checkpoint(module, x, use_reentrant=False))
 
 
-def test_a_live_module_becomes_one_and_reads_its_weights_in_every_call():
+def test_class_swapped_module_reads_its_weights_in_every_call():
     module, x = nn.Linear(20, 7), torch.randn(3, 20)
     module.__class__ = Linear
     module.use("blocked")
@@ -107,7 +107,7 @@ def test_a_live_module_becomes_one_and_reads_its_weights_in_every_call():
 
 @pytest.mark.parametrize("samples", [2, 40])
 @pytest.mark.parametrize("number", [torch.nan, torch.inf])
-def test_what_is_not_finite_stays_in_its_sample(samples, number):
+def test_nonfinite_values_stay_in_their_sample(samples, number):
     module, x = layer(35, 7, "blocked"), torch.randn(samples, 35)
     x[1, 30] = number
     assert_close(module(x), reference(x, module.weight, module.bias), equal_nan=True)
@@ -124,7 +124,7 @@ def test_python_threads_may_share_it_and_results_repeat(algorithm):
 
 @pytest.mark.parametrize("algorithm", Linear.algorithms)
 @torch.no_grad()
-def test_torch_computes_and_reports_the_rest(algorithm, monkeypatch):
+def test_unsupported_and_invalid_calls_go_to_torch(algorithm, monkeypatch):
     module, x = layer(6, 6, algorithm).eval(), torch.randn(3, 6)
     assert module(x[:0]).shape == (0, 6)
     assert copy.deepcopy(module).double()(x.double()).dtype == torch.float64
@@ -143,7 +143,7 @@ def test_torch_computes_and_reports_the_rest(algorithm, monkeypatch):
 
 
 @pytest.mark.skipif(library.name() == "neon", reason="the rule is for x86-64")
-def test_the_rule_takes_it_for_few_samples_and_large_weights():
+def test_heuristic_picks_blocked_for_few_samples_and_large_weights():
     def rule(samples, inputs, outputs):
         return Linear(inputs, outputs, device="meta").by_rule(torch.empty(samples, inputs))
 

@@ -24,7 +24,7 @@ def train(model, steps=30, batch_size=100, run=None, **plan):
 @pytest.mark.parametrize(
     "strategy", [pytest.param(name, marks=() if name == "synchronous" else pytest.mark.slow) for name in strategies]
 )
-def test_they_learn_under_every_strategy(model, strategy):
+def test_models_learn_under_every_strategy(model, strategy):
     batch_size = 1437 if strategy == "sandblaster" else 100  # L-BFGS needs all data
     result = train(model, 60, batch_size, strategy=strategy, workers=2)
     assert result.history[-1]["test_loss"] < LEARNED[model]
@@ -37,28 +37,28 @@ def test_three_synchronous_workers_equal_one(model):
 
 
 @pytest.mark.slow
-def test_a_resumed_machine_draws_the_same_noise(tmp_path):
+def test_resumed_rbm_draws_the_same_noise(tmp_path):
     train("rbm", 7, run={"out": tmp_path}, workers=2)
     resumed = train("rbm", run={"out": tmp_path, "resume": True}, workers=2)
     assert_close(resumed.state, train("rbm", workers=2).state, rtol=0, atol=0)
 
 
 @pytest.mark.slow
-def test_a_pipeline_is_refused_with_the_model_that_would_work():
+def test_a_pipeline_is_rejected_with_the_model_that_would_work():
     with pytest.raises(BadInput, match="model=perceptron"):
         train("backpropagation", mesh="pipeline=2")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
-def test_they_are_priced(model):
+def test_step_time_can_be_predicted(model):
     guess = mh.predict(mh.Task(model=model, data="digits"), mh.Plan(workers=2), "ethernet_1g", compute="roofline")
     assert guess.summary.step_parts_s.compute > 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 3])
-def test_a_step_of_the_machine_counts_as_2k_plus_3_products(k):
+def test_rbm_step_counts_as_2k_plus_3_products(k):
     machine = build(f"rbm(hidden=500, k={k})", inputs=(784,))
     draw = int(machine.draw)
     step = count(machine, torch.rand(10, 784), None, None)

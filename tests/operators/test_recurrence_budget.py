@@ -69,7 +69,7 @@ def test_gradients_are_torchs_and_the_run_takes_what_was_planned(examples):
         Case(bidirectional=True, layers=3, dropout=0.2),
     ],
 )
-def test_the_allocator_sees_no_more_than_the_plan_and_nothing_after_backward(case, algorithm, request):
+def test_allocations_stay_within_the_plan_and_end_after_backward(case, algorithm, request):
     gc.disable()  # the garbage of other tests would count
     request.addfinalizer(gc.enable)
     module, arguments = limited(*replace(case, steps=80, batch=8, hidden=16).make(algorithm))
@@ -129,7 +129,7 @@ def test_checkpointing_and_compiling_change_nothing(algorithm, share):
     assert torch.equal(gradient(torch.compile(module, backend="eager")), gradient(module))
 
 
-def test_it_holds_without_the_library_and_under_autocast(monkeypatch):
+def test_budget_holds_without_the_library_and_under_autocast(monkeypatch):
     monkeypatch.setattr(kernels, "_library", lambda: None)
     module, arguments = limited(*Case().make("auto"))
     with torch.autocast("cpu"):
@@ -142,7 +142,7 @@ def test_it_holds_without_the_library_and_under_autocast(monkeypatch):
 @pytest.mark.parametrize(
     "device", [pytest.param("meta", marks=pytest.mark.slow), pytest.param("cuda", marks=pytest.mark.gpu)]
 )
-def test_it_holds_on_other_devices(device):
+def test_budget_holds_on_other_devices(device):
     module, (x,) = limited(LSTM(4, 8, 2, dropout=0.1, device=device), (torch.ones(9, 2, 4, device=device),))
     module(x)[0].sum().backward()
     assert module.usage.recomputed_cells == module.plan(x).recomputed_cells > 0
@@ -170,7 +170,7 @@ def test_the_modules_of_a_model_share_the_budget():
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("steps", [1, 50])
-def test_the_least_budget_that_is_named_is_the_least(algorithm, steps):
+def test_suggested_minimum_budget_is_minimal(algorithm, steps):
     module, arguments = Case(steps=steps).make(algorithm)
     least = least_B(module, arguments)
     assert recurrent(module, memory=least).plan(*arguments).peak_B == least
@@ -181,12 +181,12 @@ def test_the_least_budget_that_is_named_is_the_least(algorithm, steps):
 
 
 @pytest.mark.parametrize("memory", ["64", "64 ms", "much", "-1MB", "0MB", 0, 0.5, True, float("inf"), float("nan"), []])
-def test_what_is_no_size_is_refused(memory):
+def test_invalid_size_is_rejected(memory):
     with pytest.raises(BadInput, match="it must be"):
         GRU(2, 2, memory=memory)
 
 
-def test_a_budget_that_cannot_hold_is_refused():
+def test_a_budget_that_cannot_hold_is_rejected():
     class Own(nn.GRU):
         pass
 

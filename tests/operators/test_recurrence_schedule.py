@@ -42,7 +42,7 @@ def play(schedule):
 
 
 @pytest.mark.parametrize(("step", "state"), [(1, 1), (3, 1), (5, 2), (2, 3)])
-def test_it_is_as_short_as_brute_force_finds(step, state):
+def test_schedule_matches_the_brute_force_optimum(step, state):
     for steps in range(1, 36):
         for memory in range(step, 22):
             schedule = best(steps, memory, step_size=step, state_size=state)
@@ -52,18 +52,18 @@ def test_it_is_as_short_as_brute_force_finds(step, state):
 
 
 @pytest.mark.parametrize(("steps", "memory"), [(2000, 12), (2000, 600), (100_000, 400), (100_000, 30_000)])
-def test_long_sequences_take_the_steps_that_were_told(steps, memory):
+def test_long_sequences_take_the_predicted_forward_steps(steps, memory):
     schedule = best(steps, memory, step_size=3, state_size=1)
     assert sum(play(schedule)) == schedule.forward_steps
 
 
-def test_a_twentieth_of_the_memory_costs_a_third_more_time_as_in_the_paper():
+def test_five_percent_of_memory_costs_a_third_more_time():
     passes = best(1000, 150, step_size=3, state_size=1).forward_steps / 1000
     assert (passes + 2) / 3 < 4 / 3
 
 
 @pytest.mark.parametrize("steps", [10, 77, 2000])
-def test_the_memory_for_two_passes_is_the_least_for_them(steps):
+def test_memory_for_two_passes_is_minimal(steps):
     memory = least_for_two_passes(steps, step_size=3, state_size=1)
     assert best(steps, memory, step_size=3, state_size=1).forward_steps < 2 * steps
     assert max(play(best(steps, memory - 1, step_size=3, state_size=1))) > 2

@@ -73,7 +73,7 @@ def test_results_equal_torchs_in_float64_and_repeat_exactly(examples):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("flags", [("-DW=16",), ("-mno-avx", "-mno-avx2", "-mno-fma")])
-def test_the_forms_for_other_processors_are_right(flags, tmp_path):
+def test_kernels_for_other_processors_are_correct(flags, tmp_path):
     from manyhands.operators.native import build
 
     if library.name() == "neon" or build.compiler() is None:
@@ -254,7 +254,7 @@ def test_offsets_beyond_two_to_the_31_are_reached(tmp_path):
 @pytest.mark.parametrize(
     ("count", "steps", "expected"), [(1, 1, "torch"), (1, 200, "fused"), (2, 200, "wavefront"), (2, 8, "fused")]
 )
-def test_the_rule_goes_by_length_and_threads(count, steps, expected):
+def test_heuristic_depends_on_length_and_threads(count, steps, expected):
     module, x = GRU(64, 64, 2), torch.empty(steps, 8, 64)
     with threads(count):
         assert module.by_rule(x) == expected

@@ -45,7 +45,7 @@ def used(monkeypatch):
 
 
 @pytest.mark.parametrize("factory", MODELS)
-def test_an_optimizer_from_before_trains_the_replaced_model_alike(factory, used):
+def test_existing_optimizer_trains_the_replaced_model_identically(factory, used):
     theirs = factory()
     ours = copy.deepcopy(theirs)
     optimizer = torch.optim.SGD([*ours.parameters(), *theirs.parameters()], lr=0.1)
@@ -120,7 +120,7 @@ def forbid_recording(monkeypatch):
 
 @pytest.mark.parametrize("records", [False, True])
 @pytest.mark.parametrize("factory", MODELS)
-def test_the_native_engine_uses_operators_in_steps_that_are_not_recorded(factory, records, taken, monkeypatch):
+def test_native_engine_uses_operators_in_unrecorded_steps(factory, records, taken, monkeypatch):
     if not records:
         forbid_recording(monkeypatch)
     model = factory()
@@ -194,7 +194,7 @@ def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
     assert model.cells.algorithm == "torch"
 
 
-def test_an_operator_that_an_own_loop_asks_for_stays_when_the_loop_ends(monkeypatch):
+def test_operator_requested_in_a_user_loop_stays_after_it(monkeypatch):
     forbid_recording(monkeypatch)
     model = RowReader()
     with mh.join(mh.Plan(engine="native")) as worker:
@@ -226,7 +226,7 @@ def test_a_replaced_chain_is_still_one_native_program():
     ],
     ids=str,
 )
-def test_a_replaced_model_can_be_cut(cut):
+def test_replaced_model_can_be_partitioned(cut):
     model = mh.operators.replace(chain(), algorithms={"0": "direct", "3": "blocked", "5": "blocked"})
     expected = trained(chain(), workers=1).state_dict()
     torch.testing.assert_close(trained(model, transport="threads", **cut).state_dict(), expected)

@@ -58,10 +58,10 @@ def test_a_store_to_the_same_place_in_every_round_is_a_spill(place):
 
 
 @pytest.mark.parametrize("place", ["(%rcx,%rax,4)", "0x40(%rsp,%rax,1)"])
-def test_a_store_that_moves_on_is_none(place):
+def test_store_to_an_advancing_address_is_not_a_spill(place):
     (loop,) = loops(LOOP.replace("STORE", f"vmovups %ymm1,{place}"))
     assert loop.spilled == 0
 
 
-def test_a_rare_case_behind_the_end_is_no_loop():
+def test_cold_path_after_the_function_end_is_not_a_loop():
     assert loops(LOOP.replace("STORE", "ret")) == []

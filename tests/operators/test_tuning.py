@@ -53,7 +53,7 @@ def test_too_small_a_workspace_names_one_that_works(costs):
         mh.operators.tune(*three(), workspace=29)
 
 
-def test_precision_is_not_given_up_unasked(costs):
+def test_precision_is_kept_unless_requested(costs):
     model, x = three()
     assert set(mh.operators.tune(model.eval(), x).algorithms.values()) == {"blocked"}
 
@@ -124,17 +124,17 @@ def test_a_model_that_changes_itself_is_measured_on_copies(cache):
     assert model.state is state
 
 
-def test_layers_that_torchs_fused_transformer_passes_by_are_not_chosen_for(cache):
+def test_layers_bypassed_by_the_fused_transformer_are_skipped(cache):
     model = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True).eval()
     assert not mh.operators.tune(model, torch.ones(2, 3, 8)).layers
 
 
-def test_time_is_not_taken_for_a_batch(cache):
+def test_time_dim_is_not_mistaken_for_the_batch(cache):
     with pytest.raises(BadInput, match="batch_first"):
         mh.operators.meet_deadline(nn.GRU(4, 4), torch.ones(5, 3, 4), deadline="1s")
 
 
-def test_a_call_keeps_its_weights_while_the_layer_learns_and_algorithms_take_turns():
+def test_recorded_call_keeps_its_weights_while_the_layer_trains():
     layer = nn.Linear(8, 8).eval().requires_grad_(False)
     call = LayerCall(layer, [torch.ones(2, 8)])
     (before,), _ = call.run("torch"), call.run("int8")
@@ -159,7 +159,7 @@ def test_torchs_workspace_is_what_it_holds_beside_its_results():
     ("text", "example", "si"),
     [("64mb", "1MB", 64e6), (" 2 GiB", "1MB", 2**31), ("0", "1MB", 0), ("5µs", "1s", 5e-6), (0.5, "1s", 0.5)],
 )
-def test_sizes_and_times_are_read_as_people_write_them(text, example, si):
+def test_sizes_and_times_are_parsed_with_units(text, example, si):
     assert quantity("x", text, example) == pytest.approx(si)
 
 
@@ -189,7 +189,7 @@ def accuracy(model):
 @pytest.mark.parametrize(
     ("loss", "coarse", "batch"), [(None, "", 4), (0, "", 4), (0.2, "0", 4), (0.5, "02", 6), (5, "012", 8)]
 )
-def test_a_deadline_gives_up_only_the_accuracy_that_it_may(timed_model, loss, coarse, batch):
+def test_deadline_search_respects_the_allowed_accuracy_loss(timed_model, loss, coarse, batch):
     result = mh.operators.meet_deadline(*timed_model, deadline="25s", accuracy_loss=loss, accuracy=accuracy)
     assert "".join(name for name, algorithm in result.algorithms.items() if algorithm == "int8") == coarse
     assert (result.best.batch_size, result.missing) == (batch, "")
@@ -197,13 +197,13 @@ def test_a_deadline_gives_up_only_the_accuracy_that_it_may(timed_model, loss, co
 
 
 @pytest.mark.parametrize(("seconds", "cure"), [(4, "loses 3.5 points of accuracy. Allow"), (2, "a longer deadline")])
-def test_a_deadline_that_cannot_be_met_says_what_is_missing(timed_model, seconds, cure):
+def test_missed_deadline_is_explained(timed_model, seconds, cure):
     result = mh.operators.meet_deadline(*timed_model, deadline=seconds, accuracy_loss=0.5, accuracy=accuracy)
     assert f"{5 / seconds} times the deadline" in result.missing
     assert cure in result.missing
 
 
-def test_a_setting_that_was_in_time_by_luck_is_not_taken(timed_model, monkeypatch):
+def test_setting_that_fails_confirmation_is_discarded(timed_model, monkeypatch):
     calls, (model, x) = itertools.count(), timed_model
     monkeypatch.setattr(timing, "time_call", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
     assert mh.operators.meet_deadline(model, x[:4], deadline=25).best.batch_size == 2

@@ -67,7 +67,7 @@ def test_a_native_update_is_torchs_bit_for_bit(name, seed, numel, small):
 
 @pytest.mark.parametrize("flushed", [False, True])
 @pytest.mark.parametrize("name", ["sgd, momentum", "adagrad", "adamw", "rmsprop, both"])
-def test_numbers_too_small_for_normal_ones_are_kept_if_torch_keeps_them(name, flushed):
+def test_denormals_are_kept_if_torch_keeps_them(name, flushed):
     start, *gradients = torch.randn(4, 1500, generator=torch.Generator().manual_seed(0)) * 1e-38
     gradients[1][::3] = 1e-25  # of which the square is too small
     if not torch.set_flush_denormal(flushed):
@@ -80,7 +80,7 @@ def test_numbers_too_small_for_normal_ones_are_kept_if_torch_keeps_them(name, fl
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_what_is_not_finite_spreads_as_in_torch(name):
+def test_nonfinite_values_spread_as_in_torch(name):
     start, *gradients = torch.randn(4, 100, generator=torch.Generator().manual_seed(0))
     gradients[0][:3] = torch.tensor([torch.inf, -torch.inf, torch.nan])
     gradients[1][3:5] = torch.tensor([torch.inf, 1e30])
@@ -100,7 +100,7 @@ def test_a_view_into_memory_of_several_processes_is_updated_in_place():
     assert (memory[2805:] == 0).all()
 
 
-def test_what_the_library_cannot_do_stays_with_torch(monkeypatch):
+def test_unsupported_updates_fall_back_to_torch(monkeypatch):
     assert updates.quickest(adam_, [torch.zeros(4, dtype=torch.float64)] * 4) is adam_
     assert updates.quickest(adam_, [torch.zeros(8)[::2]] * 4) is adam_
     assert updates.quickest(adam_, [torch.zeros(4, device="meta")] * 4) is adam_
@@ -109,7 +109,7 @@ def test_what_the_library_cannot_do_stays_with_torch(monkeypatch):
     assert not updates.is_exact.__wrapped__(adam_)
 
 
-def test_where_a_single_bit_differs_torch_does_the_update(monkeypatch):
+def test_any_bit_difference_falls_back_to_torch(monkeypatch):
     _, form = native(RECIPES["adamw"]([torch.nn.Parameter(torch.zeros(1))]), [torch.zeros(4)])
 
     def rounds_otherwise(theta, g, state, t, group):

@@ -35,27 +35,27 @@ def call(
     something that does not know the keyword. A value that is itself a description is passed as its text.
     """
     args = [_plain(a) for a in args]
-    given = {k: _plain(v) for k, v in (kwargs or {}).items()}
+    keywords = {k: _plain(v) for k, v in (kwargs or {}).items()}
     try:
         signature = inspect.signature(factory)
     except (TypeError, ValueError):  # some classes written in C have no signature
-        return factory(*args, **given)
+        return factory(*args, **keywords)
     positional = list(signature.parameters.values())[: len(args)]
     free = {p.name for p in signature.parameters.values() if p.kind in _NAMED and p not in positional}
     if not any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values()):
-        for key in given:
+        for key in keywords:
             if key not in free:
                 raise UnknownName(f"option of {kind} {name}", key, [p for p in signature.parameters if p in free])
-    given_names = set(given) | _frozen_in(factory)
-    filled = {k: v for k, v in (offered or {}).items() if v is not None and k in free and k not in given_names}
+    bound_names = set(keywords) | _frozen_in(factory)
+    filled = {k: v for k, v in (offered or {}).items() if v is not None and k in free and k not in bound_names}
     try:
-        signature.bind(*args, **given, **filled)
+        signature.bind(*args, **keywords, **filled)
     except TypeError as e:
         missing = [p.name for p in signature.parameters.values() if p.name in free and p.default is p.empty]
-        missing = [m for m in missing if m not in given and m not in filled]
-        cure = f" Write {name}({', '.join(f'{m}=…' for m in missing)})." if missing else ""
-        raise BadInput(f"{kind} {name}: {e}.{cure}") from None
-    return factory(*args, **given, **filled)
+        missing = [m for m in missing if m not in keywords and m not in filled]
+        hint = f" Write {name}({', '.join(f'{m}=…' for m in missing)})." if missing else ""
+        raise BadInput(f"{kind} {name}: {e}.{hint}") from None
+    return factory(*args, **keywords, **filled)
 
 
 def described(kind: str, value: object, among: Catalogue, base: type[T], example: str) -> T:
@@ -92,7 +92,7 @@ def _plain(value: Any) -> Any:
 
 
 def _frozen_in(factory: Callable[..., Any]) -> set[str]:
-    """Keywords that a `functools.partial` already carries, which the user has thus given."""
+    """Return the keywords that a `functools.partial` already binds, which count as given by the user."""
     return set(factory.keywords) | _frozen_in(factory.func) if isinstance(factory, functools.partial) else set()
 
 

@@ -14,11 +14,11 @@ from collections.abc import Iterator
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
     """Turn garbage collection off for imports; only for a process of our own (command line, fork server, rank)."""
-    collected = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
         gc.freeze()
-        if collected:
+        if was_enabled:
             gc.enable()

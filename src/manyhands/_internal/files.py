@@ -37,7 +37,7 @@ def read(path: str | os.PathLike[str]) -> str:
     """Return the text of a file, with every line end as a newline.
 
     The file may be UTF-8 with or without a byte-order mark, or UTF-16. Raises `OSError`, and for any other encoding
-    or a file above `MAX_FILE_B` `ValueError` with cause and cure.
+    or a file above `MAX_FILE_B` `ValueError` with the cause and a fix.
     """
     with open(path, "rb") as file:
         raw = file.read(MAX_FILE_B + 1)  # a pipe has no size to check beforehand
@@ -89,7 +89,7 @@ def _check_values(value: Any, depth: int = 0) -> None:
 
 
 def _unmarked(raw: bytes) -> str:
-    """Encoding of text without a mark: UTF-16 if one byte of its first letter is zero, else UTF-8."""
+    """Guess the encoding of text without a byte-order mark: UTF-16 if one of its first two bytes is zero, else UTF-8."""
     if raw[1:2] == b"\0" and raw[:1] != b"\0":
         return "utf-16-le"
     return "utf-16-be" if raw[:1] == b"\0" and raw[1:2] not in (b"", b"\0") else "utf-8"

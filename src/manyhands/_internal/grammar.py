@@ -43,7 +43,9 @@ def parse_call(text: str, *, kind: str = "value") -> Call:
     """Parse ``text``; raises `BadInput` with the rule if it does not fit the grammar."""
     check_length(text, kind=kind)
     module, colon, rest = text.strip().partition(":")
-    source, prefix = (rest, module + ":") if colon and "(" not in module else (text.strip(), "")
+    has_module = colon and "(" not in module
+    source = rest if has_module else text.strip()
+    prefix = module + ":" if has_module else ""
     try:
         with PARSING:
             node = ast.parse(source, mode="eval").body
@@ -82,7 +84,8 @@ def _check_tree(node: ast.AST, depth: int = 0) -> None:
 
 def parts(text: str) -> Iterator[str]:
     """Split a list of descriptions at the commas outside brackets."""
-    depth, start = 0, 0
+    depth = 0
+    start = 0
     for i, c in enumerate(text):
         depth += (c == "(") - (c == ")")
         if c == "," and depth == 0:

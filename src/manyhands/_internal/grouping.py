@@ -1,4 +1,4 @@
-"""Groups items and compares tables of settings. Groups and keys keep the order in which they first appear."""
+"""Group items and compare tables of settings. Groups and keys keep the order in which they first appear."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def by_key(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
-    """The values of each key in (key, value) pairs."""
+    """Group the values of (key, value) pairs by key."""
     groups: dict[K, list[T]] = {}
     for key, value in pairs:
         groups.setdefault(key, []).append(value)
@@ -18,16 +18,16 @@ def by_key(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
 
 
 def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
-    """The items of each ``key(item)``."""
+    """Group items by ``key(item)``."""
     return by_key((key(item), item) for item in items)
 
 
 def varying_keys(tables: Sequence[Mapping[str, object]]) -> list[str]:
-    """The keys whose value is not the same in all tables."""
+    """Return the keys whose value is not the same in all tables."""
     keys = dict.fromkeys(key for table in tables for key in table)
     return [key for key in keys if len({repr(table.get(key)) for table in tables}) > 1]
 
 
 def all_but(table: Mapping[str, object], *ignored: str) -> str:
-    """A key to group by, equal for tables that differ only in ``ignored``."""
+    """Return a key to group by, equal for tables that differ only in ``ignored``."""
     return repr(sorted((key, value) for key, value in table.items() if key not in ignored))

@@ -1,4 +1,4 @@
-"""Limits on the size of a request. They lie well above real use, and turn a slip into a message instead of a hang.
+"""Limits on the size of a request. They lie well above real use, and turn a typo into a message instead of a hang.
 
 docs/start.md lists them for users.
 """

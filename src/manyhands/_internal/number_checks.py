@@ -1,4 +1,4 @@
-"""Checks of numbers that a person wrote: True is not 1, and infinity is not a length."""
+"""Validation of numbers from the user. Booleans and infinity are rejected."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ IGNORED_LABEL = -100
 
 
 def is_whole(value: object, at_least: int) -> bool:
-    """Whether ``value`` is a whole number of at least ``at_least``; True and False are not numbers here."""
+    """Return whether ``value`` is an integer of at least ``at_least``; True and False are not numbers here."""
     return isinstance(value, int) and not isinstance(value, bool) and value >= at_least
 
 
 def is_positive(value: object) -> TypeGuard[float]:
-    """Whether ``value`` is a finite number above 0."""
+    """Return whether ``value`` is a finite number above 0."""
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 < value <= sys.float_info.max
 
 
 def whole(what: str, value: Any, *, at_least: int = 1, at_most: int | None = limits.MAX_INTEGER) -> int:
     """Return ``value`` if it is an integer within the bounds; else raise `BadInput`, which calls it ``what``."""
     if not is_whole(value, at_least):
-        raise BadInput(f"{what}={value!r}: it must be a whole number of at least {at_least}.")
+        raise BadInput(f"{what}={value!r}: it must be an integer of at least {at_least}.")
     if at_most is not None and value > at_most:
         raise BadInput(f"{what}={format_integer(value)}: the limit is {at_most:,}.")
     return int(value)

@@ -1,4 +1,4 @@
-"""Wraps methods and calls of the user's objects, and undoes that.
+"""Temporarily wrap methods and calls of the user's objects.
 
 Calls of a module are wrapped in the slot that `nn.Module.compile` uses. Unlike a forward hook, it is left out when the
 module is copied or saved.
@@ -30,7 +30,7 @@ _ABSENT = object()
 
 @contextlib.contextmanager
 def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Inside, ``owner`` has this attribute. It stays if somebody else has wrapped it in the meantime."""
+    """Set an attribute of ``owner`` inside the context. It is not restored if other code has wrapped it meanwhile."""
     attributes = vars(owner)
     before = attributes.get(name, _ABSENT)
     attributes[name] = value
@@ -56,12 +56,12 @@ def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
-    """Inside, ``module(…)`` is ``handle(call, …)``, where ``call`` does what the module did before."""
+    """Inside the context, route ``module(…)`` to ``handle(call, …)``, where ``call`` is the module's previous call."""
     return _override_call(module, _CallWrapper(call_override(module) or plain_call(module), handle))
 
 
 def before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
-    """Inside, ``module(…)`` calls ``notify()`` first."""
+    """Inside the context, call ``notify()`` before each ``module(…)``."""
     return _override_call(module, _CallNotifier(call_override(module) or plain_call(module), notify))
 
 
@@ -106,8 +106,11 @@ class _CallNotifier(_CallWrapper):
 
 @contextlib.contextmanager
 def around_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
-    """Inside, ``owner.name(…)`` is ``handle(method, …)``. It stays a bound method, which schedulers rely on."""
-    method, active = getattr(owner, name), True
+    """Inside the context, route ``owner.name(…)`` to ``handle(method, …)``. It stays a bound method, as schedulers
+    require.
+    """
+    method = getattr(owner, name)
+    active = True
 
     @functools.wraps(getattr(type(owner), name))
     @outside_compiler

@@ -1,6 +1,6 @@
-"""Catalogues: tables from name to module of what a package offers, and references to where an idea was published.
+"""Registries, which map names to importable objects, and references to the publications behind them.
 
-A package's ``__init__`` holds one `Catalogue`, which *is* the registry: the command line, the documentation tables and
+A package's ``__init__`` holds one `Catalogue` for each kind of object: the command line, the documentation tables and
 the contract test iterate it. An entry is imported only when it is asked for, so listing names does not import torch.
 Classes outside this project are named ``my_pkg.module:Class``.
 """
@@ -50,7 +50,7 @@ class Catalogue(Mapping[str, str]):
         return len(self._entries)
 
     def load(self, name: str) -> Any:
-        """The class or factory called ``name``, or the one at ``my_pkg.module:attribute``."""
+        """Import the class or factory called ``name``, or the one at ``my_pkg.module:attribute``."""
         if ":" in name:
             return import_object(name, kind=self.kind)
         if name not in self._entries:
@@ -67,11 +67,11 @@ def module_of(value: Any) -> str:
     return "__main__" if name == "__mp_main__" else name
 
 
-def name_of(described: Any) -> str:
-    """Name of a description in text: its ``name`` if it is ours, ``my_pkg.module:Name`` if it is the user's."""
-    kind = type(described)
+def name_of(obj: Any) -> str:
+    """Return the name of an object in the text grammar: its ``name`` if built in, else ``my_pkg.module:Name``."""
+    kind = type(obj)
     if kind.__module__.partition(".")[0] == "manyhands":
-        return str(described.name)
+        return str(obj.name)
     return f"{module_of(kind)}:{kind.__qualname__}"
 
 
@@ -105,7 +105,7 @@ def import_object(path: str, *, kind: str = "object") -> Any:
 
 
 def _place(error: Exception) -> str:
-    """File and line where an import failed: the innermost frame outside the import machinery."""
+    """Format the file and line where an import failed: the innermost frame outside the import machinery."""
     if isinstance(error, SyntaxError):  # its message names the place
         return ""
     frames = [f for f in traceback.extract_tb(error.__traceback__) if "importlib" not in f.filename]

@@ -43,15 +43,15 @@ class Estimate:
         return None if self.low is None or self.high is None else (self.low, self.high)
 
     def contains(self, value: float) -> bool | None:
-        """Whether the interval contains ``value``; None without an interval."""
+        """Return whether the interval contains ``value``; None without an interval."""
         return self.ends[0] <= value <= self.ends[1] if self.ends else None
 
     def map(self, function: Callable[[float], float]) -> Estimate:
-        """The estimate of an increasing ``function`` of the value."""
+        """Apply an increasing ``function`` to the value and to both ends."""
         return Estimate(function(self.value), *map(function, self.ends or ()))
 
     def range_text(self, text: Callable[[float], str]) -> str:
-        """``low … high``, each written by ``text``; empty without an interval."""
+        """Format the interval as ``low … high``, each end by ``text``; empty without an interval."""
         return " … ".join(map(text, self.ends or ()))
 
     def __str__(self) -> str:
@@ -60,13 +60,13 @@ class Estimate:
 
 @dataclass(frozen=True)
 class CannotFit:
-    """The reason why there is no fit: what there is, and what would be needed."""
+    """The result of a fit that is not possible; ``reason`` states what data there is and what would be needed."""
 
     law: str
     reason: str
 
     def sentence(self) -> str:
-        """The law and the reason as one sentence."""
+        """Return the law and the reason as one sentence."""
         return f"{self.law} cannot be fitted: {self.reason}"
 
 
@@ -75,7 +75,7 @@ Statistic = Callable[..., Any]
 
 
 def short(value: float) -> str:
-    """A number with three digits, without an exponent up to 10¹²."""
+    """Format a number with three significant digits, without an exponent up to 10¹²."""
     if not math.isfinite(value):
         return "∞" if value > 0 else "−∞" if value < 0 else "unknown"
     if 1e3 <= abs(value) < 1e12:
@@ -84,7 +84,7 @@ def short(value: float) -> str:
 
 
 def interval(value: float, draws: Array | None) -> Estimate:
-    """An estimate from its value and the bootstrap's draws. The ends are drawn values, so that they can be infinite."""
+    """Build an estimate from a value and its bootstrap draws. The ends are actual draws, so they can be infinite."""
     if draws is None:
         return Estimate(value)
     low = float(np.quantile(draws, TAILS[0], method="lower"))
@@ -101,7 +101,7 @@ def portions(draws: int, size: int) -> list[int]:
 def bootstrap(
     values: Iterable[float], statistic: Statistic = np.median, *, draws: int = DRAWS, seed: int = 0
 ) -> Estimate | CannotFit:
-    """A statistic of repeats with Efron's percentile interval, whatever the order of the values.
+    """Compute a statistic of repeats with Efron's percentile interval, independently of the order of the values.
 
     One value has no interval.
 
@@ -116,27 +116,28 @@ def bootstrap(
     value = float(statistic(sample, axis=-1))
     if sample.size == 1:
         return Estimate(value)
-    rng, n = np.random.default_rng(seed), sample.size
+    rng = np.random.default_rng(seed)
+    n = sample.size
     drawn = [statistic(sample[rng.integers(0, n, (rows, n))], axis=-1) for rows in portions(draws, n)]
     return interval(value, np.concatenate(drawn))
 
 
 def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFit:
-    """The median of a/b over pairs (a, b), with its interval: a speed-up, if b is the base of the same repeat.
+    """Compute the median of a/b over pairs (a, b), with its interval: a speed-up, if b is the base of the same repeat.
 
     A ratio within a repeat is unaffected by a machine that drifts from repeat to repeat.
     """
-    known = [(float(a), float(b)) for a, b in pairs]
-    bad = [pair for pair in known if not all(0 < number < math.inf for number in pair)]
+    values = [(float(a), float(b)) for a, b in pairs]
+    bad = [pair for pair in values if not all(0 < number < math.inf for number in pair)]
     if bad:
         return CannotFit("A ratio", f"both of each pair must be finite and above 0, and {bad[0]} is among them.")
-    if not known:
+    if not values:
         return CannotFit("A ratio", "at least 1 pair is needed, and there is none.")
-    return bootstrap([a / b for a, b in known])
+    return bootstrap([a / b for a, b in values])
 
 
 def student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimate:
-    """The mean with Student's interval, which ends at the quantile ``probability``. One value has no interval."""
+    """Compute the mean with Student's interval, which ends at the quantile ``probability``. One value has no interval."""
     mean = statistics.fmean(sample)
     if len(sample) == 1:
         return Estimate(mean)
@@ -146,7 +147,7 @@ def student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimat
 
 @functools.cache
 def student_t(freedom: int, probability: float = 0.975) -> float:
-    """The quantile of Student's t with ``freedom`` degrees, for ``probability`` from 0.5 to below 1.
+    """Compute the quantile of Student's t with ``freedom`` degrees, for ``probability`` from 0.5 to below 1.
 
     Exact up to rounding: it bisects the angle θ = atan(t/√ν), for which Abramowitz & Stegun (1964), 26.7.3 and 26.7.4,
     give the distribution as a finite sum.
@@ -161,7 +162,7 @@ def student_t(freedom: int, probability: float = 0.975) -> float:
     powers = np.arange(len(factors)) * 2 + odd
 
     def central(θ: float) -> float:
-        """The probability of |t| below √ν tan θ."""
+        """Return the probability of |t| below √ν tan θ."""
         inner = math.sin(θ) * float(factors @ math.cos(θ) ** powers)
         return 2 / math.pi * (θ + inner) if odd else inner
 

@@ -1,6 +1,6 @@
-"""Descriptions of hardware: devices, nodes and links, each figure with its unit and its source.
+"""Descriptions of hardware: devices, nodes and links, each value with its unit and its source.
 
-`clusters` lists the ready clusters by name, each a TOML file in ``ready/``. Your own is also a file:
+`clusters` lists the preset clusters by name, each a TOML file in ``presets/``. Your own is also a file:
 ``load("mine.toml")``. Nothing here imports torch.
 """
 

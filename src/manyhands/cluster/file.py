@@ -1,4 +1,4 @@
-"""Reads and writes a cluster as a TOML file, and checks every figure.
+"""Read and write a cluster as a TOML file, and validate every value.
 
     name = "mine"
     about = "two office machines"
@@ -14,8 +14,8 @@
     [link.within]
     …
 
-`tables` handles the tables that `manyhands calibrate` adds under [measured]. An entry that is missing, unknown,
-implausible or in a wrong unit is refused with its line, the unit and the plausible range.
+`measured_tables` handles the tables that `manyhands calibrate` adds under [measured]. An entry that is missing, unknown,
+implausible or in a wrong unit is rejected with its line, the unit and the plausible range.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _FIGURE = ("value", "unit", "source", "spread")
 
 
 def load(name: str | os.PathLike[str]) -> Cluster:
-    """The ready cluster with this name, or the one in this file (a name that ends in ``.toml`` or has a folder)."""
+    """Load a preset cluster by name, or a cluster file (a name that ends in ``.toml`` or includes a folder)."""
     text = os.fspath(name)
     if text.endswith(".toml") or os.sep in text:
         return read(text)
@@ -56,20 +56,20 @@ def load(name: str | os.PathLike[str]) -> Cluster:
 
 
 def read(path: str | os.PathLike[str]) -> Cluster:
-    """The cluster that a file describes, with every figure checked."""
+    """Read a cluster file and validate every value."""
     try:
         text = files.read(path)
     except (OSError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) else e
         raise BadInput(
-            f"cluster file {os.fspath(path)}: it cannot be read: {reason}. Ready clusters: {', '.join(clusters)}."
+            f"cluster file {os.fspath(path)}: it cannot be read: {reason}. Preset clusters: {', '.join(clusters)}."
         ) from None
     return parse(text, name=os.fspath(path))
 
 
 @functools.lru_cache(maxsize=4)  # a calibration takes half a second to parse, and every prediction needs it
 def parse(text: str, *, name: str = "(text)") -> Cluster:
-    """The cluster that ``text`` describes; ``name`` is its name in error messages."""
+    """Parse the text of a cluster file; ``name`` identifies it in error messages."""
     try:
         table = files.parse_toml(text)
     except ValueError as e:
@@ -87,7 +87,7 @@ def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
 
 
 def dumps(cluster: Cluster) -> str:
-    """The text of a cluster file."""
+    """Serialize a cluster as TOML."""
     table = dataclasses.asdict(dataclasses.replace(cluster, measured=None), dict_factory=_without_empty)
     table["link"] = table.pop("links")
     return tomli_w.dumps(table) + ("" if cluster.measured is None else "\n" + measured_text(cluster.measured))
@@ -97,90 +97,96 @@ def _without_empty(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     return {name: value for name, value in entries if value is not None and value != {}}
 
 
-def _cluster(table: Mapping[str, Any], at: Location) -> Cluster:
-    at.table(table, ("name", "about", "nodes", "nodes_per_site", "device", "node", "link", "versions", "measured"))
-    links = (at / "link").table(table.get("link", {}), LEVELS)
-    versions = (at / "versions").table(table.get("versions", {}))
-    if wrong := next((k for k, v in versions.items() if not isinstance(v, str)), None):
-        (at / "versions" / wrong).refuse(f'a version must be text, e.g. {wrong} = "1.0".')
-    for what in ("device", "node"):
-        if what not in table:
-            at.refuse(f"there is no [{what}]; a cluster file has [device], [node] and [link.within].")
+def _cluster(table: Mapping[str, Any], location: Location) -> Cluster:
+    location.table(
+        table, ("name", "about", "nodes", "nodes_per_site", "device", "node", "link", "versions", "measured")
+    )
+    links = (location / "link").table(table.get("link", {}), LEVELS)
+    versions = (location / "versions").table(table.get("versions", {}))
+    if bad_key := next((k for k, v in versions.items() if not isinstance(v, str)), None):
+        (location / "versions" / bad_key).refuse(f'a version must be text, e.g. {bad_key} = "1.0".')
+    for section in ("device", "node"):
+        if section not in table:
+            location.refuse(f"there is no [{section}]; a cluster file has [device], [node] and [link.within].")
     rules = plausible(Cluster)
-    counts = {name: _figure(table[name], rule, at / name) for name, rule in rules.items() if name in table}
+    counts = {name: _figure(table[name], rule, location / name) for name, rule in rules.items() if name in table}
     if "sites" in links and "nodes_per_site" not in counts:
         example = _example("nodes_per_site", rules["nodes_per_site"])
-        (at / "link" / "sites").refuse(f"it needs the size of a site; above the first table, write e.g. {example}.")
+        (location / "link" / "sites").refuse(
+            f"it needs the size of a site; above the first table, write e.g. {example}."
+        )
     if "nodes_per_site" in counts and "sites" not in links:
-        (at / "nodes_per_site").refuse("sites need a link; add [link.sites] with kind, latency and bandwidth.")
+        (location / "nodes_per_site").refuse("sites need a link; add [link.sites] with kind, latency and bandwidth.")
     if isinstance(links.get("sites"), dict) and "shared_by" in links["sites"]:
-        (at / "link" / "sites" / "shared_by").refuse("all workers of a site share this link; leave shared_by out.")
+        (location / "link" / "sites" / "shared_by").refuse(
+            "all workers of a site share this link; leave shared_by out."
+        )
     return Cluster(
-        name=_text(table, "name", at),
-        about=_text(table, "about", at),
+        name=_text(table, "name", location),
+        about=_text(table, "about", location),
         nodes=counts.get("nodes"),
         nodes_per_site=counts.get("nodes_per_site"),
-        device=_part(Device, table["device"], at / "device"),
-        node=_part(Node, table["node"], at / "node"),
-        links={level: _part(Link, links[level], at / "link" / level) for level in LEVELS if level in links},
+        device=_part(Device, table["device"], location / "device"),
+        node=_part(Node, table["node"], location / "node"),
+        links={level: _part(Link, links[level], location / "link" / level) for level in LEVELS if level in links},
         versions=versions,
-        measured=measured_from(table["measured"], at / "measured") if "measured" in table else None,
+        measured=measured_from(table["measured"], location / "measured") if "measured" in table else None,
     )
 
 
-def _part(kind: type[Any], entry: Any, at: Location) -> Any:
+def _part(kind: type[Any], entry: Any, location: Location) -> Any:
     """Read a `Device`, a `Node` or a `Link`."""
     defaults = {f.name: f.default for f in dataclasses.fields(kind)}
-    table, rules = at.table(entry, defaults), plausible(kind)
+    table, rules = location.table(entry, defaults), plausible(kind)
     values: dict[str, Any] = {}
     for name, default in defaults.items():
         if name not in table:
             if default is dataclasses.MISSING:
-                at.refuse(_missing(name, rules.get(name)))
+                location.refuse(_missing(name, rules.get(name)))
         elif name == "peak":
-            peaks = (at / name).table(table[name])
+            peaks = (location / name).table(table[name])
             if not peaks:
-                (at / name).refuse(_missing("float32", rules[name]))
-            values[name] = {dtype: _figure(peak, rules[name], at / name / dtype) for dtype, peak in peaks.items()}
+                (location / name).refuse(_missing("float32", rules[name]))
+            values[name] = {dtype: _figure(peak, rules[name], location / name / dtype) for dtype, peak in peaks.items()}
         elif name in rules:
-            values[name] = _figure(table[name], rules[name], at / name)
+            values[name] = _figure(table[name], rules[name], location / name)
         else:
-            values[name] = _text(table, name, at)
+            values[name] = _text(table, name, location)
     if kind is Device and values["kind"] not in KINDS:
-        (at / "kind").refuse(f"{values['kind']!r} is not a kind of device; use {' or '.join(KINDS)}.")
+        (location / "kind").refuse(f"{values['kind']!r} is not a kind of device; use {' or '.join(KINDS)}.")
     return kind(**values)
 
 
-def _figure(entry: Any, rule: Plausible, at: Location) -> Figure:
-    example = _example(at.keys[-1], rule)
-    at.table(entry, _FIGURE, rule=f"a figure has value, unit and source; e.g. {example}.")
-    for part in ("value", "unit", "source"):
-        if part not in entry:
-            at.refuse(f"its {part} is missing; e.g. {example}.")
+def _figure(entry: Any, rule: Plausible, location: Location) -> Figure:
+    example = _example(location.keys[-1], rule)
+    location.table(entry, _FIGURE, rule=f"a quantity has value, unit and source; e.g. {example}.")
+    for key in ("value", "unit", "source"):
+        if key not in entry:
+            location.refuse(f"its {key} is missing; e.g. {example}.")
     value, unit, source = entry["value"], entry["unit"], entry["source"]
     if type(value) not in (int, float):
-        (at / "value").refuse(f"{value!r} is not a number; write {rule.about} as e.g. {rule.example}.")
+        (location / "value").refuse(f"{value!r} is not a number; write {rule.about} as e.g. {rule.example}.")
     if not isinstance(source, str) or not source.strip():
-        (at / "source").refuse("the source is empty: say where the figure is from, or that it is assumed.")
-    (at / "spread").check_spread(entry.get("spread", 0))
-    if complaint := rule.complaint(value, unit):
-        (at if isinstance(unit, str) else at / "unit").refuse(complaint)
+        (location / "source").refuse("the source is empty: state where the value is from, or that it is assumed.")
+    (location / "spread").check_spread(entry.get("spread", 0))
+    if error := rule.complaint(value, unit):
+        (location if isinstance(unit, str) else location / "unit").refuse(error)
     if rule.measures == "number" and value != int(value):
-        at.refuse(f"{value:g} is not a whole number.")
+        location.refuse(f"{value:g} is not an integer.")
     return Figure(**entry)
 
 
-def _text(table: Mapping[str, Any], name: str, at: Location) -> str:
+def _text(table: Mapping[str, Any], name: str, location: Location) -> str:
     value = table.get(name)
     if not isinstance(value, str) or not value.strip():
-        (at / name).refuse(f'it is missing or empty; write text, e.g. {name} = "…".')
+        (location / name).refuse(f'it is missing or empty; write text, e.g. {name} = "…".')
     return value
 
 
 def _missing(name: str, rule: Plausible | None) -> str:
     example = f'{name} = "…"' if rule is None else _example(name, rule)
-    between = "" if rule is None else f" {rule.about[0].upper()}{rule.about[1:]} lies between {rule.range()}."
-    return f"{name} is missing; e.g. {example}.{between}"
+    range_hint = "" if rule is None else f" {rule.about[0].upper()}{rule.about[1:]} lies between {rule.range()}."
+    return f"{name} is missing; e.g. {example}.{range_hint}"
 
 
 def _example(name: str, rule: Plausible) -> str:

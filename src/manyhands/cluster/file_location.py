@@ -1,4 +1,4 @@
-"""Where an entry stands in a cluster file, so that an error can name its line."""
+"""The location of an entry in a cluster file, so that an error can name its line."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from manyhands.errors import BadInput, UnknownName
 
 @dataclass(frozen=True)
 class Location:
-    """The entry under ``keys`` in the file ``name``, which has ``text``; ``location / key`` is an entry inside it."""
+    """The entry under ``keys`` in the file ``name`` with content ``text``; ``location / key`` is a child entry."""
 
     name: str
     text: str
@@ -21,13 +21,13 @@ class Location:
     def __truediv__(self, key: str) -> Location:
         return Location(self.name, self.text, (*self.keys, key))
 
-    def refuse(self, why: str) -> NoReturn:
+    def refuse(self, reason: str) -> NoReturn:
         """Raise `BadInput` for this entry."""
-        what = f": {'.'.join(self.keys)}" if self.keys else ""
-        raise BadInput(f"{self._file_and_line()}{what}: {why}")
+        entry = f": {'.'.join(self.keys)}" if self.keys else ""
+        raise BadInput(f"{self._file_and_line()}{entry}: {reason}")
 
     def table(self, value: Any, names: Collection[str] | None = None, *, rule: str = "") -> Mapping[str, Any]:
-        """This entry's ``value``, which must be a table (else the error says ``rule``) with keys among ``names``."""
+        """Check that ``value`` is a table with keys among ``names``, and return it; ``rule`` overrides the error."""
         dotted = ".".join(self.keys)
         if not isinstance(value, dict):
             self.refuse(rule or f"it must be a table, with its entries below [{dotted}].")
@@ -38,12 +38,12 @@ class Location:
         return value
 
     def check_spread(self, spread: Any) -> None:
-        """Refuse what cannot be the relative spread of a measured value."""
+        """Reject a value that cannot be the relative spread of a measurement."""
         if type(spread) not in (int, float) or not 0 <= spread < 10:
-            self.refuse(f"{spread!r} is not a spread; write it as a share of the value, 0.02 for ±2 %.")
+            self.refuse(f"{spread!r} is not a spread; write it as a fraction of the value, 0.02 for ±2 %.")
 
     def _file_and_line(self) -> str:
-        """A missing entry has the line of the innermost table around it."""
+        """Format the file name and line. A missing entry gets the line of the innermost enclosing table."""
         lines, keys = _lines(self.text), self.keys
         while keys and keys not in lines:
             keys = keys[:-1]
@@ -55,7 +55,7 @@ _ENTRY = re.compile(r"^\s*([A-Za-z0-9_.\-\"' ]+?)\s*=")
 
 
 def _lines(text: str) -> dict[tuple[str, ...], int]:
-    """The line of each entry, which tomllib does not report: looks for headers and keys at the start of a line.
+    """Map each entry to its line (tomllib does not report it) by scanning for headers and keys at line starts.
 
     Rows of an array of arrays that begin on their own line are numbered from 0.
     """

@@ -6,8 +6,8 @@
     sites     two sites of ``nodes_per_site`` nodes      (a wide-area link, which all workers of a site share)
 
 Bandwidths are for one direction. ``shared_by`` says how many devices share a port; when all use it at once, each gets
-that fraction of it. An efficiency is the share of a peak or a bandwidth that the best known program reaches; without
-one, the full figure is used.
+that fraction of it. An efficiency is the fraction of a peak or a bandwidth that the best known program reaches; without
+one, the full value is used.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ class Device:
     kind: str  # cuda or cpu
     memory: Annotated[Figure, Plausible("a device's memory", "size", 1e6, 1e13, "80 GB")]
     memory_bandwidth: Annotated[Figure, Plausible("a device's memory bandwidth", "rate", 1e8, 1e14, "2039 GB/s")]
-    #: Peak operations by dtype, as torch names them. A dtype that is missing cannot be priced.
+    #: Peak operations by dtype, as torch names them. A dtype that is missing cannot be estimated.
     peak: Annotated[Mapping[str, Figure], Plausible("a device's peak", "operations", 1e7, 1e17, "19.5 TFLOP/s")]
-    #: Time from the call of an operator to its start, where nothing hides it.
+    #: Time from the call of an operator to its start, when no other work overlaps it.
     dispatch: Annotated[Figure | None, Plausible("the dispatch of an operator", "time", 1e-8, 1e-2, "5 us")] = None
-    #: The share of the peak that a large matrix product reaches.
+    #: The fraction of the peak that a large matrix product reaches.
     efficiency: _Efficiency = None
-    #: The share of the memory bandwidth that a stream reaches.
+    #: The fraction of the memory bandwidth that a stream reaches.
     memory_efficiency: _Efficiency = None
     #: Standard deviation over mean of the time for the same work.
     jitter: _Jitter = None
 
     def peak_of(self, dtype: str) -> float:
-        """Operations per second for ``dtype``, e.g. ``"float32"``."""
+        """Return the peak operations per second for ``dtype``, e.g. ``"float32"``."""
         if dtype not in self.peak:
             raise BadInput(
                 f"device {self.name}: no peak for {dtype}; its file has {', '.join(self.peak)}. Add {dtype} under "
@@ -80,13 +80,13 @@ class Link:
     jitter: _Jitter = None
 
     def bandwidth_Bps(self, users: int = 1) -> float:
-        """The bandwidth that each of ``users`` devices of a node has when they all send at the same time."""
+        """Return the bandwidth that each of ``users`` devices of a node has when they all send at the same time."""
         sharing = 1.0 if self.shared_by is None else self.shared_by.si
         efficiency = 1.0 if self.efficiency is None else self.efficiency.si
         return self.bandwidth.si * efficiency / max(1.0, min(sharing, users))
 
     def seconds(self, size_B: float, users: int = 1) -> float:
-        """α + βn: the time for one message of ``size_B`` bytes while ``users`` devices of a node send at once."""
+        """Return α + βn, the time for one message of ``size_B`` bytes while ``users`` devices of a node send at once."""
         return self.latency.si + size_B / self.bandwidth_Bps(users)
 
 
@@ -102,7 +102,7 @@ class Cluster:
     links: Mapping[str, Link]
     #: Number of nodes; None: unlimited.
     nodes: Annotated[Figure | None, Plausible("the nodes of a cluster", "number", 1, 1e6, "16 count")] = None
-    #: Versions of the programs that measured the figures, if they were measured.
+    #: Versions of the programs that measured the values, if they were measured.
     versions: Mapping[str, str] = field(default_factory=dict)
     #: Tables of measurements, if `manyhands calibrate` made the file.
     measured: Measured | None = None
@@ -125,11 +125,11 @@ class Cluster:
         return None if self.nodes_per_site is None else int(self.nodes_per_site.si) * self.devices_per_node
 
     def sites_for(self, workers: int) -> int:
-        """How many sites ``workers`` need."""
+        """Return the number of sites that ``workers`` occupy."""
         return -(-workers // (self.devices_per_site or workers))
 
     def nodes_for(self, workers: int) -> int:
-        """How many nodes ``workers`` need, with one device each; refuses more than there are."""
+        """Return the number of nodes that ``workers`` occupy, with one device each; raise if there are too few."""
         needed = -(-workers // self.devices_per_node)
         if self.nodes is not None and needed > self.nodes.si:
             raise BadInput(
@@ -139,11 +139,11 @@ class Cluster:
         return needed
 
     def level(self, workers: int) -> str:
-        """The outermost level of links that ``workers`` use inside a site: ``within`` or ``between``."""
+        """Return the outermost level of links that ``workers`` use inside a site: ``within`` or ``between``."""
         return "between" if self.nodes_for(workers) > 1 else "within"
 
     def link(self, level: str) -> Link:
-        """The link of a level; refuses one that the file does not describe."""
+        """Return the link of a level; raise `BadInput` if the file does not describe it."""
         if level not in self.links:
             raise BadInput(
                 f"cluster {self.name}: no link {level!r}; it has {', '.join(self.links) or 'none'}. Add [link.{level}] "
@@ -153,6 +153,6 @@ class Cluster:
 
 
 def plausible(kind: type[Any]) -> dict[str, Plausible]:
-    """The plausible range of each figure of a class in this file, by field name."""
+    """Return the plausible range of each quantity of a hardware class, by field name."""
     hints = get_type_hints(kind, include_extras=True)
     return {name: hint.__metadata__[0] for name, hint in hints.items() if get_origin(hint) is Annotated}

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-#: The names of `communication.transports.common.events.Operation`, and three more. Only common memory has the first two: an
+#: The names of `communication.transports.common.events.Operation`, and three more. Only shared memory has the first two: an
 #: all-gather of one copy, and the extra cost of reading there what another core has written. The third is the delay
 #: from the release of a lock until a waiting rank continues.
 COMMON_GATHER, REREAD, WOKEN = "all_gather_common", "reread", "woken"
@@ -40,13 +40,13 @@ class Curve:
     seconds: tuple[float, ...]
     #: The relative spread of each median.
     spread: tuple[float, ...]
-    #: Whether there were more ranks than cores, which is a special case: ranks then wait for their turn on a core.
+    #: Whether there were more ranks than cores, which is a special case: ranks then wait for a core.
     oversubscribed: bool = False
     #: Half the round-trip time of a cache line between two cores, before and after: the state of the host.
     probe_s: tuple[float, ...] = ()
 
     def at(self, size_B: float) -> float:
-        """Seconds for a size: log-log interpolation between the measured sizes, linear in bytes beyond the last."""
+        """Return the time for a size: log-log interpolation between measured sizes, linear in bytes beyond the last."""
         sizes, seconds = self.sizes_B, self.seconds
         if len(sizes) == 1 or size_B <= sizes[0]:
             return seconds[0]
@@ -57,11 +57,11 @@ class Curve:
         low, high = seconds[i - 1], seconds[i]
         if not low or not high or not sizes[i - 1]:  # 0 has no logarithm
             return low + (high - low) * (size_B - sizes[i - 1]) / (sizes[i] - sizes[i - 1])
-        part = math.log(size_B / sizes[i - 1]) / math.log(sizes[i] / sizes[i - 1])
-        return low * math.exp(part * math.log(high / low))
+        fraction = math.log(size_B / sizes[i - 1]) / math.log(sizes[i] / sizes[i - 1])
+        return low * math.exp(fraction * math.log(high / low))
 
     def spread_at(self, size_B: float) -> float:
-        """The relative spread at the next larger measured size."""
+        """Return the relative spread at the next larger measured size."""
         return self.spread[min(bisect.bisect_left(self.sizes_B, size_B), len(self.spread) - 1)]
 
 
@@ -104,7 +104,7 @@ class Measured:
     notes: tuple[str, ...] = ()
 
     def curve(self, transport: str, operation: str, ranks: int) -> Curve | None:
-        """The curve for exactly this number of ranks, or None."""
+        """Return the curve for exactly this number of ranks, or None."""
         for curve in self.curves:
             if (curve.transport, curve.operation, curve.ranks) == (transport, operation, ranks):
                 return curve

@@ -1,4 +1,4 @@
-"""Reads and writes the tables under [measured] of a cluster file, one line per curve, and checks every number.
+"""Read, validate and write the tables under [measured] of a cluster file, one line per curve.
 
     [measured]
     when = "2026-11-21T19:00:00Z"
@@ -13,7 +13,7 @@
       ["addmm", "forward", …],
     ]
 
-Times may be in any unit of time. A time that implies a rate above `FASTEST_BPS` is refused, because its unit must be
+Times may be in any unit of time. A time that implies a rate above `FASTEST_BPS` is rejected, because its unit must be
 wrong.
 """
 
@@ -49,7 +49,7 @@ _COLUMNS = tuple(f.name for f in dataclasses.fields(OperatorTime))
 
 
 def measured_text(measured: Measured) -> str:
-    """The text that `measured_from` reads back as an equal `Measured`."""
+    """Format measurements as TOML that `measured_from` reads back unchanged."""
     head: dict[str, Any] = {"when": measured.when}
     if measured.notes:
         head["notes"] = list(measured.notes)
@@ -82,25 +82,25 @@ def _value(value: Any) -> str:
     return tomli_w.dumps({"v": value}).removeprefix("v = ").rstrip("\n")
 
 
-def measured_from(entry: Any, at: Location) -> Measured:
-    """The measurements in the table [measured]."""
-    table = at.table(entry, ("when", "notes", "host", "curves", "operators"))
+def measured_from(entry: Any, location: Location) -> Measured:
+    """Parse and validate the table [measured]."""
+    table = location.table(entry, ("when", "notes", "host", "curves", "operators"))
     when = table.get("when")
     try:
         datetime.datetime.fromisoformat(when)  # type: ignore[arg-type]
     except (TypeError, ValueError):
-        (at / "when").refuse('it is missing or is not a time; write e.g. when = "2026-11-21T19:00:00Z".')
+        (location / "when").refuse('it is missing or is not a time; write e.g. when = "2026-11-21T19:00:00Z".')
     notes = table.get("notes", [])
     if not isinstance(notes, list) or not all(isinstance(n, str) for n in notes):
-        (at / "notes").refuse("it must be a list of texts.")
-    host = (at / "host").table(table.get("host", {}))
+        (location / "notes").refuse("it must be a list of texts.")
+    host = (location / "host").table(table.get("host", {}))
     for name, value in host.items():
         if not _plain(value):
-            (at / "host" / name).refuse("it must be a number, a text, or a list or table of these.")
+            (location / "host" / name).refuse("it must be a number, a text, or a list or table of these.")
     return Measured(
         when=str(when),
-        curves=tuple(_curves(table.get("curves", {}), at / "curves")),
-        operators=tuple(_operators(table.get("operators", {}), at / "operators")),
+        curves=tuple(_curves(table.get("curves", {}), location / "curves")),
+        operators=tuple(_operators(table.get("operators", {}), location / "operators")),
         host=dict(host),
         notes=tuple(notes),
     )
@@ -114,40 +114,42 @@ def _plain(value: Any) -> bool:
     return isinstance(value, str | bool | int) or (isinstance(value, float) and math.isfinite(value))
 
 
-def _curves(table: Any, at: Location) -> Iterator[Curve]:
-    for transport, operations in at.table(table, transports).items():
-        for operation, curves in (at / transport).table(operations, OPERATIONS, rule=_CURVES_RULE).items():
-            for ranks, entry in (at / transport / operation).table(curves, rule=_CURVES_RULE).items():
-                yield _curve(transport, operation, ranks, entry, at / transport / operation / ranks)
+def _curves(table: Any, location: Location) -> Iterator[Curve]:
+    for transport, operations in location.table(table, transports).items():
+        for operation, curves in (location / transport).table(operations, OPERATIONS, rule=_CURVES_RULE).items():
+            for ranks, entry in (location / transport / operation).table(curves, rule=_CURVES_RULE).items():
+                yield _curve(transport, operation, ranks, entry, location / transport / operation / ranks)
 
 
-def _curve(transport: str, operation: str, ranks: str, entry: Any, at: Location) -> Curve:
+def _curve(transport: str, operation: str, ranks: str, entry: Any, location: Location) -> Curve:
     if not (ranks.isascii() and ranks.isdigit() and 2 <= int(ranks) <= 1_000_000):
-        at.refuse(f"{ranks!r} is not a number of ranks from 2, e.g. {transport}.{operation}.2.")
-    at.table(entry, _CURVE, rule=_CURVES_RULE)
+        location.refuse(f"{ranks!r} is not a number of ranks from 2, e.g. {transport}.{operation}.2.")
+    location.table(entry, _CURVE, rule=_CURVES_RULE)
     for name in _CURVE[:4]:
         if name not in entry:
-            at.refuse(f'{name} is missing; a curve is {{ unit = "s", sizes_B = …, times = …, spread = … }}.')
-    unit, sizes, spread = entry["unit"], entry["sizes_B"], _numbers(entry["spread"], "spread", at)
-    times = [_seconds(t, unit, at) for t in _numbers(entry["times"], "times", at)]
-    for size in _numbers(sizes, "sizes_B", at):
-        if complaint := _SIZE.complaint(size, "B"):
-            at.refuse(complaint)
+            location.refuse(f'{name} is missing; a curve is {{ unit = "s", sizes_B = …, times = …, spread = … }}.')
+    unit, sizes, spread = entry["unit"], entry["sizes_B"], _numbers(entry["spread"], "spread", location)
+    times = [_seconds(t, unit, location) for t in _numbers(entry["times"], "times", location)]
+    for size in _numbers(sizes, "sizes_B", location):
+        if error := _SIZE.complaint(size, "B"):
+            location.refuse(error)
         if not isinstance(size, int):
-            at.refuse(f"a size of {size} B: a size must be a whole number of bytes.")
+            location.refuse(f"a size of {size} B: a size must be an integer number of bytes.")
     if not len(sizes) == len(times) == len(spread) > 0:
-        at.refuse(f"{len(sizes)} sizes, {len(times)} times, {len(spread)} spreads; each size needs one of each.")
+        location.refuse(f"{len(sizes)} sizes, {len(times)} times, {len(spread)} spreads; each size needs one of each.")
     if any(b <= a for a, b in itertools.pairwise(sizes)):
-        at.refuse("the sizes must increase from left to right.")
+        location.refuse("the sizes must increase from left to right.")
     for value in spread:
-        at.check_spread(value)
+        location.check_spread(value)
     oversubscribed, probe = entry.get("oversubscribed", False), entry.get("probe", [])
     if not isinstance(oversubscribed, bool):
-        at.refuse("oversubscribed must be true or false.")
+        location.refuse("oversubscribed must be true or false.")
     for size, time, written in zip(sizes, times, entry["times"], strict=True):
         if operation not in _WITHOUT_RATE and size > FASTEST_BPS * max(time, SHORTEST_S):
-            at.refuse(f"{size} B in {written:g} {unit} cannot be right: no memory is that fast. Is the unit right?")
-    probes = tuple(_seconds(t, unit, at) for t in _numbers(probe, "probe", at))
+            location.refuse(
+                f"{size} B in {written:g} {unit} cannot be right: no memory is that fast. Is the unit right?"
+            )
+    probes = tuple(_seconds(t, unit, location) for t in _numbers(probe, "probe", location))
     return Curve(
         transport=transport,
         operation=operation,
@@ -160,50 +162,50 @@ def _curve(transport: str, operation: str, ranks: str, entry: Any, at: Location)
     )
 
 
-def _operators(table: Any, at: Location) -> list[OperatorTime]:
-    if not at.table(table, ("unit", "columns", "rows")):
+def _operators(table: Any, location: Location) -> list[OperatorTime]:
+    if not location.table(table, ("unit", "columns", "rows")):
         return []
     columns, rows, unit = table.get("columns"), table.get("rows"), table.get("unit")
     if not isinstance(columns, list) or sorted(map(str, columns)) != sorted(_COLUMNS):
-        (at / "columns").refuse(f"the columns must be {', '.join(_COLUMNS)}.")
+        (location / "columns").refuse(f"the columns must be {', '.join(_COLUMNS)}.")
     if not isinstance(rows, list):
-        (at / "rows").refuse("it must be a list with one row for each operator.")
-    return [_operator(columns, row, unit, at / "rows" / str(i)) for i, row in enumerate(rows)]
+        (location / "rows").refuse("it must be a list with one row for each operator.")
+    return [_operator(columns, row, unit, location / "rows" / str(i)) for i, row in enumerate(rows)]
 
 
-def _operator(columns: Sequence[str], row: Any, unit: Any, at: Location) -> OperatorTime:
+def _operator(columns: Sequence[str], row: Any, unit: Any, location: Location) -> OperatorTime:
     if not isinstance(row, list) or len(row) != len(columns):
-        at.refuse(f"a row must have {len(columns)} values, one for each column.")
+        location.refuse(f"a row must have {len(columns)} values, one for each column.")
     values = dict(zip(columns, row, strict=True))
     for name in ("name", "phase", "options", "dtype", "layout"):
         if not isinstance(values[name], str):
-            at.refuse(f"{name} must be text, not {values[name]!r}.")
+            location.refuse(f"{name} must be text, not {values[name]!r}.")
     for name in ("operands", "results"):
         if not _are_shapes(values[name]):
-            at.refuse(f"{name} must be shapes, e.g. [[64, 784], [784, 50]], not {values[name]!r}.")
-    for name, least in (("threads", 1), ("co_runners", 1), ("flops", 0), ("moved_B", 0)):
-        if not is_whole(values[name], least):
-            at.refuse(f"{name} must be a whole number from {least}, not {values[name]!r}.")
-    time, spread = (_numbers([values[name]], name, at)[0] for name in ("seconds", "spread"))
-    at.check_spread(spread)
+            location.refuse(f"{name} must be shapes, e.g. [[64, 784], [784, 50]], not {values[name]!r}.")
+    for name, minimum in (("threads", 1), ("co_runners", 1), ("flops", 0), ("moved_B", 0)):
+        if not is_whole(values[name], minimum):
+            location.refuse(f"{name} must be an integer of at least {minimum}, not {values[name]!r}.")
+    time, spread = (_numbers([values[name]], name, location)[0] for name in ("seconds", "spread"))
+    location.check_spread(spread)
     shapes = {name: tuple(tuple(shape) for shape in values[name]) for name in ("operands", "results")}
-    return OperatorTime(**{**values, **shapes, "seconds": _seconds(time, unit, at), "spread": float(spread)})
+    return OperatorTime(**{**values, **shapes, "seconds": _seconds(time, unit, location), "spread": float(spread)})
 
 
-def _seconds(value: float, unit: Any, at: Location) -> float:
+def _seconds(value: float, unit: Any, location: Location) -> float:
     if value == 0 and unit in _TIME.units:  # too short to be measured
         return 0.0
-    if complaint := _TIME.complaint(value, unit):
-        at.refuse(complaint)
+    if error := _TIME.complaint(value, unit):
+        location.refuse(error)
     return value * UNITS[unit][1]
 
 
-def _numbers(values: Any, name: str, at: Location) -> list[float]:
+def _numbers(values: Any, name: str, location: Location) -> list[float]:
     if not isinstance(values, list):
-        at.refuse(f"{name} must be a list of numbers.")
+        location.refuse(f"{name} must be a list of numbers.")
     for value in values:
         if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
-            at.refuse(f"{name}: {value!r} is not a finite number.")
+            location.refuse(f"{name}: {value!r} is not a finite number.")
     return values
 
 

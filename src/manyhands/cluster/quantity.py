@@ -1,6 +1,6 @@
 """A number with its unit and its source, and the range in which it is plausible.
 
-A figure keeps the unit in which it was written, so that a file can be compared with its source. All calculations use
+A quantity keeps the unit in which it was written, so that a file can be compared with its source. All calculations use
 `Figure.si`: bytes, seconds, bytes per second, operations per second.
 """
 
@@ -70,7 +70,7 @@ class Figure:
 
 @dataclass(frozen=True)
 class Plausible:
-    """What a figure describes, and the range (SI) in which it is plausible."""
+    """The description of a quantity and its plausible range, in SI units."""
 
     about: str
     measures: str
@@ -80,15 +80,15 @@ class Plausible:
 
     @property
     def units(self) -> list[str]:
-        """The units in which the figure can be written."""
+        """The units in which the quantity can be written."""
         return [unit for unit, (measures, _) in UNITS.items() if measures == self.measures]
 
     def range(self) -> str:
-        """Both ends of the range in readable units, for an error message."""
+        """Format both ends of the range in readable units, for an error message."""
         return f"{_readable(self.least, self.measures)} and {_readable(self.most, self.measures)}"
 
     def complaint(self, value: float, unit: Any) -> str | None:
-        """What is wrong with this value and unit; None if it is plausible."""
+        """Return an error message for a wrong unit or an implausible value, else None."""
         if unit not in self.units:
             known = isinstance(unit, str) and unit in UNITS
             reason = f"{unit!r} measures a {UNITS[unit][0]}" if known else f"{unit!r} is not a unit"
@@ -115,7 +115,7 @@ def quantity(what: str, value: object, example: str) -> float:
 
 
 def _readable(si: float, measures: str) -> str:
-    """``2e9`` of a rate as ``2 GB/s``: in the largest decimal unit in which the value is at least 1."""
+    """Format a value in the largest decimal unit in which it is at least 1, e.g. a rate of ``2e9`` as ``2 GB/s``."""
     units = [(u, f) for u, (m, f) in UNITS.items() if m == measures and "bit" not in u and "i" not in u and u != "%"]
     if measures in ("number", "share"):
         return f"{si:g}"

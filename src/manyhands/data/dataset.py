@@ -1,7 +1,7 @@
-"""The common form of data: samples by number, one or many at once.
+"""The common interface of data sets: indexed samples, fetched singly or as a batch.
 
 An item is ``(inputs, target)``, each any pytree (dict, list, tuple, named tuple) of tensors. A step calls `rows` with a
-tensor of sample numbers, and gets the same pytrees with a leading dim for the sample.
+tensor of sample indices, and gets the same pytrees with a leading dim for the sample.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from manyhands.errors import BadInput
 
 @runtime_checkable
 class Dataset(Protocol):
-    """Numbered samples. `Arrays` and `Collated` implement this; your own class with these methods is used directly."""
+    """An indexed data set. `Arrays` and `Collated` implement this; your own class with these methods is used directly."""
 
     def __len__(self) -> int: ...
 
     def __getitem__(self, index: int, /) -> tuple[Any, Any]: ...
 
     def rows(self, indices: Tensor) -> tuple[Any, Any]:
-        """Samples ``indices`` (int64, one dim) as one batch, which may be empty."""
+        """Return samples ``indices`` (int64, one dim) as one batch, which may be empty."""
 
 
 def has_rows(data: Any) -> bool:
-    """Whether ``data`` has a method like `Dataset.rows`, not just an attribute of that name."""
+    """Return whether ``data`` has a method like `Dataset.rows`, not just an attribute of that name."""
     rows = getattr(data, "rows", None)
     if not callable(rows):
         return False
@@ -63,7 +63,7 @@ def map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
 
 
 def tensors(tree: Any) -> list[Tensor]:
-    """The tensors of a pytree, in order."""
+    """Return the tensors of a pytree, in order."""
     leaves: list[Tensor] = []
     map_tensors(leaves.append, tree)
     return leaves
@@ -77,7 +77,7 @@ class Arrays:
     """Samples in memory: pytrees of tensors whose first dim is the sample.
 
     `rows` runs in every step, so it is a single ``index_select`` for each tensor. Tensors on a GPU are copied to the
-    host, where models are tried and from where workers take their shares.
+    host, where models are checked and from where workers fetch their shares.
     """
 
     _stored: tuple[str, ...] = ("inputs", "target")  # the attributes that `rows` reads
@@ -91,7 +91,7 @@ class Arrays:
             )
         self.inputs, self.target = (map_tensors(_on_host, tree) for tree in (inputs, target))
         self._length = int(lengths[0] or 0)
-        self._plain = isinstance(inputs, Tensor) and isinstance(target, Tensor)
+        self._is_tensor_pair = isinstance(inputs, Tensor) and isinstance(target, Tensor)
 
     def __len__(self) -> int:
         return self._length
@@ -102,8 +102,8 @@ class Arrays:
         return map_tensors(lambda t: t[index], self.inputs), map_tensors(lambda t: t[index], self.target)
 
     def rows(self, indices: Tensor) -> tuple[Any, Any]:
-        """Samples ``indices`` as one batch, copied."""
-        if self._plain:
+        """Return a copy of samples ``indices`` as one batch."""
+        if self._is_tensor_pair:
             return self.inputs.index_select(0, indices), self.target.index_select(0, indices)
         take: Callable[[Tensor], Tensor] = lambda t: t.index_select(0, indices)  # noqa: E731
         return map_tensors(take, self.inputs), map_tensors(take, self.target)
@@ -114,7 +114,7 @@ class Arrays:
         return sum(x.nbytes for name in self._stored for x in tensors(getattr(self, name)))
 
     def to(self, device: str) -> Arrays:
-        """A copy whose `rows` takes and returns tensors on ``device``."""
+        """Return a copy whose `rows` takes and returns tensors on ``device``."""
         moved = copy.copy(self)
         for name in self._stored:
             setattr(moved, name, map_tensors(lambda x: x.to(device), getattr(self, name)))
@@ -122,7 +122,9 @@ class Arrays:
 
 
 def pair_of(batch: Any) -> tuple[Any, Any]:
-    """``(inputs, target)`` of a joined batch. A mapping has inputs only, for a model that returns its own loss."""
+    """Return ``(inputs, target)`` of a collated batch. A mapping has inputs only, for a model that returns its own
+    loss.
+    """
     if isinstance(batch, Mapping):
         return dict(batch), None
     if isinstance(batch, tuple | list) and len(batch) == 2:
@@ -132,14 +134,14 @@ def pair_of(batch: Any) -> tuple[Any, Any]:
 
 
 def rows_between(tree: Any, first: int, last: int) -> Any:
-    """Samples ``[first, last)`` of a pytree of tensors, as views; other leaves stay as they are."""
+    """Return samples ``[first, last)`` of a pytree of tensors, as views; other leaves are unchanged."""
     if isinstance(tree, Tensor):  # the usual case, for which a search of the pytree would take longer than the slice
         return tree[first:last]
     return tree_map(lambda x: x[first:last] if isinstance(x, Tensor) else x, tree)
 
 
 def rows_in(tree: Any) -> int:
-    """The number of rows of a pytree's tensors."""
+    """Return the number of rows of a pytree's tensors."""
     first = next((x for x in tree_leaves(tree) if isinstance(x, Tensor) and x.dim()), None)
     if first is None:
         raise BadInput("data: the inputs of a batch have no tensor; they need one with a row for each sample.")
@@ -147,23 +149,24 @@ def rows_in(tree: Any) -> int:
 
 
 class Collated:
-    """Any map-style torch data set, or sequence, of ``(inputs, target)`` items, joined by ``collate``.
+    """A map-style torch data set, or a sequence, of ``(inputs, target)`` items, batched by ``collate``.
 
-    Items are fetched one after the other, or a whole batch at once if the set has ``__getitems__``. Threads take turns
-    if something in the set is open (see `opened`).
+    Items are fetched one by one, or a whole batch at once if the data set has ``__getitems__``. Access from several
+    threads is serialized if the data set holds an open resource, such as a file (see `lock_of`).
     """
 
     def __init__(self, items: Any, collate: Callable[[Any], Any] = default_collate) -> None:
-        self.items, self.collate = items, collate
+        self.items = items
+        self.collate = collate
         self._lock = lock_of(items)
-        self._before = fresh(items)
+        self._unopened = fresh(items)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.items, self.collate)
 
     def apart(self) -> Collated:
-        """The same samples for another process, from a copy made before the first item was fetched."""
-        return Collated(self._before, self.collate)
+        """Return the same samples for another process, from a copy made before the first item was fetched."""
+        return Collated(self._unopened, self.collate)
 
     def __len__(self) -> int:
         return len(self.items)
@@ -172,19 +175,19 @@ class Collated:
         return pair_of(self.item(index))
 
     def item(self, index: int) -> Any:
-        """A sample as the data set returns it."""
+        """Return a sample as the data set returns it."""
         with self._lock:
             return self.items[index]
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
-        """Samples ``indices`` as one batch; a list may have any keys that the data set accepts."""
-        numbers = indices.tolist() if isinstance(indices, Tensor) else indices
-        if not numbers:
+        """Return samples ``indices`` as one batch; a list may have any keys that the data set accepts."""
+        keys = indices.tolist() if isinstance(indices, Tensor) else indices
+        if not keys:
             inputs, target = self.rows([0])
             return rows_between(inputs, 0, 0), rows_between(target, 0, 0)
         fetch_batch = getattr(self.items, "__getitems__", None)
         with self._lock:
-            items = fetch_batch(numbers) if fetch_batch else [self.items[i] for i in numbers]
+            items = fetch_batch(keys) if fetch_batch else [self.items[i] for i in keys]
         return pair_of(self.collate(items))
 
 
@@ -206,9 +209,9 @@ class Splits:
 
 
 def count_under_limit(name: str, limit: int | None, available: int) -> int:
-    """The number of training samples under the option ``limit=`` of data sets, which keeps the first ones."""
+    """Return the number of training samples under the option ``limit=`` of data sets, which keeps the first ones."""
     if limit is None:
         return available
     if type(limit) is not int or not 1 <= limit <= available:
-        raise BadInput(f"data {name}: limit={limit!r}; it must be a whole number from 1 to {available:,}.")
+        raise BadInput(f"data {name}: limit={limit!r}; it must be an integer from 1 to {available:,}.")
     return limit

@@ -1,4 +1,4 @@
-"""Loads data as `Splits` from text, a factory, or live data.
+"""Load data as `Splits` from text, a factory, or live data.
 
 A user's factory may return `Splits`, ``(train, test)`` data sets, a single data set without a test set, or tensors
 ``(x, y)``. A data set is anything with ``__len__`` and ``__getitem__`` whose items are ``(inputs, target)``, an
@@ -61,7 +61,7 @@ def preload(spec: str, *, folder: Path | None = None) -> str:
 
 
 def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
-    """The data that ``spec`` describes.
+    """Load the data that ``spec`` describes.
 
         load("mnist(limit=6000)")
         load("auto")                      # MNIST if its files are available, else the embedded digits
@@ -81,7 +81,7 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
 
 
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
-    """The result of the factory, or ``spec`` itself if it is data; and its name."""
+    """Return the result of the factory (or ``spec`` itself if it is data) and its name."""
     if isinstance(spec, str):
         _reject_path(spec)
         parsed = parse_call(spec, kind="data")
@@ -108,7 +108,7 @@ def _reject_path(spec: str) -> None:
 
 
 def opened_anew(spec: DataSpec) -> DataSpec:
-    """``spec`` for another reader in this process: copies live data sets, so that each opens its own files."""
+    """Return ``spec`` for another reader in this process, with live data sets copied so that each opens its own files."""
     if isinstance(spec, Splits):
         return dataclasses.replace(spec, train=_reopen(spec.train), test=_reopen(spec.test))
     if isinstance(spec, tuple) and not _is_samples(spec):
@@ -127,7 +127,7 @@ def _reopen(items: Any) -> Any:
 
 
 def auto(*, folder: Path | None = None, limit: int | None = None) -> Splits:
-    """MNIST if its files are available, without a download, else the embedded digits; ``source`` says which and why.
+    """Load MNIST if its files are available locally, else the embedded digits; ``source`` records which and why.
 
     If a data set has fewer samples than ``limit``, all are used.
     """
@@ -145,38 +145,38 @@ def _factory(name: str) -> Any:
     return datasets.load(name)
 
 
-def _as_splits(given: Any, name: str) -> Splits:
-    if isinstance(given, Splits):
-        test = None if given.test is None else as_test(given.test, name)
-        return dataclasses.replace(given, train=as_dataset(given.train, name), test=test)
-    if isinstance(given, tuple) and len(given) == 2 and not _is_samples(given):
-        train = as_dataset(given[0], name)
-        test = None if given[1] is None else as_test(given[1], name)
+def _as_splits(source: Any, name: str) -> Splits:
+    if isinstance(source, Splits):
+        test = None if source.test is None else as_test(source.test, name)
+        return dataclasses.replace(source, train=as_dataset(source.train, name), test=test)
+    if isinstance(source, tuple) and len(source) == 2 and not _is_samples(source):
+        train = as_dataset(source[0], name)
+        test = None if source[1] is None else as_test(source[1], name)
     else:
-        train, test = as_dataset(given, name), None
-    endless = isinstance(train, Stream) and len(train) == UNKNOWN
-    counted = ("a stream" if endless else f"{len(train):,}") + (f" + {len(test):,}" if test is not None else "")
-    return Splits(train, test, _shape(train), _classes(given, train, test), name, f"{name}: {counted} samples")
+        train, test = as_dataset(source, name), None
+    is_unsized = isinstance(train, Stream) and len(train) == UNKNOWN
+    sizes = ("a stream" if is_unsized else f"{len(train):,}") + (f" + {len(test):,}" if test is not None else "")
+    return Splits(train, test, _shape(train), _classes(source, train, test), name, f"{name}: {sizes} samples")
 
 
-def as_dataset(given: Any, name: str = "given") -> Dataset:
+def as_dataset(source: Any, name: str = "given") -> Dataset:
     """Convert ``given`` to a `Dataset`. Its first item is read, so that a wrong format is reported at once."""
-    if isinstance(given, TensorDataset) and len(given.tensors) == 2:
-        given = given.tensors
-    if _is_samples(given):
-        given = Arrays(_as_tensors(given[0]), _as_tensors(given[1]))
-    if _is_stream(given):
-        return _from_stream(given, name)
-    if isinstance(given, DataLoader):
-        return _from_loader(given, name)
-    if not _is_dataset(given):
-        raise BadInput(f"data {name} is a {_describe(given)}, which is not a data set. {_ACCEPTED}")
-    if len(given) == 0:
+    if isinstance(source, TensorDataset) and len(source.tensors) == 2:
+        source = source.tensors
+    if _is_samples(source):
+        source = Arrays(_as_tensors(source[0]), _as_tensors(source[1]))
+    if _is_stream(source):
+        return _from_stream(source, name)
+    if isinstance(source, DataLoader):
+        return _from_loader(source, name)
+    if not _is_dataset(source):
+        raise BadInput(f"data {name} is a {_describe(source)}, which is not a data set. {_ACCEPTED}")
+    if len(source) == 0:
         raise BadInput(f"data {name}: a data set is empty; there is nothing to learn from.")
-    if has_rows(given):
-        samples: Dataset = given
+    if has_rows(source):
+        samples: Dataset = source
         return samples
-    collated = Collated(given)
+    collated = Collated(source)
     item = collated.item(0)
     if not isinstance(item, Mapping) and (not isinstance(item, tuple | list) or len(item) != 2):
         raise BadInput(f"data {name}: an item is a {_describe(item)}; it must be a pair (inputs, target). {_ACCEPTED}")
@@ -192,47 +192,47 @@ def _from_loader(loader: DataLoader[Any], name: str) -> Loaded:
     return data
 
 
-def as_test(given: Any, name: str = "given") -> Dataset:
-    """As `as_dataset`, for test data, which is read in order; from a loader it takes the samples of one pass."""
-    train = as_dataset(given, name)
+def as_test(source: Any, name: str = "given") -> Dataset:
+    """Like `as_dataset`, but for test data, which is read in order; a loader contributes the samples of one pass."""
+    train = as_dataset(source, name)
     if isinstance(train, Stream):
         return train.tested()
     return data_loader.one_pass(train.loader) if isinstance(train, Loaded) else train
 
 
-def _is_stream(given: Any) -> bool:
-    """Whether ``given`` yields samples one after the other, or batches that it has joined itself."""
-    if isinstance(given, Stream | IterableDataset):
+def _is_stream(source: Any) -> bool:
+    """Return whether ``given`` yields samples one after the other, or batches that it has collated itself."""
+    if isinstance(source, Stream | IterableDataset):
         return True
-    if isinstance(given, DataLoader):
-        return isinstance(given.dataset, IterableDataset) or given.batch_sampler is None
-    plain = isinstance(given, type | Mapping | str | Tensor | np.ndarray)
-    return not plain and hasattr(given, "__iter__") and not hasattr(given, "__getitem__")
+    if isinstance(source, DataLoader):
+        return isinstance(source.dataset, IterableDataset) or source.batch_sampler is None
+    plain = isinstance(source, type | Mapping | str | Tensor | np.ndarray)
+    return not plain and hasattr(source, "__iter__") and not hasattr(source, "__getitem__")
 
 
-def _from_stream(given: Any, name: str) -> Stream:
-    if hasattr(given, "__next__"):
+def _from_stream(source: Any, name: str) -> Stream:
+    if hasattr(source, "__next__"):
         raise BadInput(
-            f"data {name} is a {type(given).__name__}, which can be read only once, and every worker has to read it. "
+            f"data {name} is a {type(source).__name__}, which can be read only once, and every worker has to read it. "
             "Give an object whose __iter__ begins anew (a torch.utils.data.IterableDataset), or a function that "
             "makes one."
         )
-    stream = given if isinstance(given, Stream) else Stream(given)
+    stream = source if isinstance(source, Stream) else Stream(source)
     stream.rows(torch.tensor([0]))
     return stream
 
 
-def _is_samples(given: Any) -> bool:
-    """Whether ``given`` is ``(x, y)`` and not ``(train, test)``: one is a tensor or array, or x is a mapping."""
-    if not isinstance(given, tuple) or len(given) != 2:
+def _is_samples(source: Any) -> bool:
+    """Return whether ``given`` is ``(x, y)`` and not ``(train, test)``: one is a tensor or array, or x is a mapping."""
+    if not isinstance(source, tuple) or len(source) != 2:
         return False
-    return isinstance(given[1], Tensor | np.ndarray) or isinstance(given[0], Tensor | np.ndarray | Mapping)
+    return isinstance(source[1], Tensor | np.ndarray) or isinstance(source[0], Tensor | np.ndarray | Mapping)
 
 
-def _is_dataset(given: Any) -> bool:
-    if isinstance(given, type | Mapping | str | Tensor | np.ndarray):
+def _is_dataset(source: Any) -> bool:
+    if isinstance(source, type | Mapping | str | Tensor | np.ndarray):
         return False
-    return isinstance(given, DataLoader) or (hasattr(given, "__len__") and hasattr(given, "__getitem__"))
+    return isinstance(source, DataLoader) or (hasattr(source, "__len__") and hasattr(source, "__getitem__"))
 
 
 def _as_tensors(tree: Any) -> Any:
@@ -252,9 +252,9 @@ def _shape(dataset: Dataset) -> tuple[int, ...] | None:
     return tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else None
 
 
-def _classes(given: Any, *parts: Dataset | None) -> int | None:
-    """The number of classes, from integer targets in memory, or from an attribute ``classes`` as in torchvision."""
-    first = given[0] if isinstance(given, tuple) else given
+def _classes(source: Any, *parts: Dataset | None) -> int | None:
+    """Return the number of classes, from integer targets in memory, or from an attribute ``classes`` as in torchvision."""
+    first = source[0] if isinstance(source, tuple) else source
     class_names = getattr(first.dataset if isinstance(first, DataLoader) else first, "classes", None)
     if isinstance(class_names, list | tuple):
         return len(class_names)
@@ -269,16 +269,16 @@ def _classes(given: Any, *parts: Dataset | None) -> int | None:
         lowest = int(torch.where(target == IGNORED_LABEL, 0, target).min())
         if lowest < 0:
             raise BadInput(
-                f"data: a target is {lowest}; whole-number targets are classes, counted from 0 ({IGNORED_LABEL} marks "
+                f"data: a target is {lowest}; integer targets are classes, counted from 0 ({IGNORED_LABEL} marks "
                 "labels to ignore). For regression, give floating-point targets."
             )
         highest = max(highest, int(target.max()))
     return highest + 1 if highest >= 0 else None
 
 
-def _describe(given: Any) -> str:
-    if isinstance(given, tuple | list):
-        return f"{type(given).__name__} of {len(given)} ({', '.join(type(x).__name__ for x in given[:3])})"
-    if isinstance(given, Tensor):
-        return f"tensor of shape {tuple(given.shape)} without a target"
-    return type(given).__name__
+def _describe(source: Any) -> str:
+    if isinstance(source, tuple | list):
+        return f"{type(source).__name__} of {len(source)} ({', '.join(type(x).__name__ for x in source[:3])})"
+    if isinstance(source, Tensor):
+        return f"tensor of shape {tuple(source.shape)} without a target"
+    return type(source).__name__

@@ -47,17 +47,17 @@ class Pixels(Arrays):
         return self._numbers(self._pixels.index_select(0, indices)), self.target.index_select(0, indices)
 
     def _numbers(self, pixels: Tensor) -> Tensor:
-        numbers = torch.div(pixels, self._white)  # dividing by a tensor takes one pass, by a Python number two
+        images = torch.div(pixels, self._white)  # dividing by a tensor takes one pass, by a Python number two
         if self._scale is not None:
             mean, deviation = self._scale
-            numbers.sub_(mean).div_(deviation)
-        return numbers
+            images.sub_(mean).div_(deviation)
+        return images
 
 
 def read(
     name: str, place: Path, files: Sequence[IdxFile], limit: int | None, scale: Scale, *, test_every: int = 1
 ) -> Splits:
-    """Grey images in ten classes from ``files`` in ``place``: training images and labels, then those for tests."""
+    """Read grayscale images in ten classes; ``files`` are the training images and labels, then the test ones."""
     paths = find_files(place, files) or ()
     images, labels, test_images, test_labels = (file.elements(path) for file, path in zip(files, paths, strict=True))
     test_images, test_labels = test_images[::test_every], test_labels[::test_every]

@@ -1,4 +1,4 @@
-"""Measures how rarely sparse samples conflict (Niu, Recht, Ré & Wright 2011, HOGWILD!, section 3).
+"""Measure how rarely sparse samples conflict (Niu, Recht, Ré & Wright 2011, HOGWILD!, section 3).
 
 E are the samples and V the coordinates. Sample e uses those in its support S(e), here a row of ``indices`` ``(samples,
 width)``. Rows with smaller support are padded by repeating an index, which then counts once.
@@ -17,32 +17,34 @@ from torch import Tensor
 
 
 def omega(indices: Tensor) -> int:
-    """The size of the largest support."""
+    """Compute the size of the largest support."""
     return int(_first_occurrences(indices.sort(dim=1).values).sum(dim=1).max())
 
 
 def delta(indices: Tensor) -> float:
-    """The largest fraction of samples that use one coordinate."""
+    """Compute the largest fraction of samples that use one coordinate."""
     return int(_distinct_pairs(indices)[1].bincount().max()) / len(indices)
 
 
 def rho(indices: Tensor) -> float:
-    """The largest fraction of samples that conflict with one; takes about 20 µs a sample, more if less sparse."""
+    """Compute the largest fraction of samples that conflict with one; takes about 20 µs a sample, more if less sparse."""
     samples, coordinates = _distinct_pairs(indices)
-    holders = samples[coordinates.argsort(stable=True)].tensor_split(coordinates.bincount().cumsum(0)[:-1].cpu())
-    met = (torch.unique(torch.cat([holders[v] for v in row])).numel() for row in indices.tolist())
-    return float(max(met)) / len(indices)
+    samples_by_coordinate = samples[coordinates.argsort(stable=True)].tensor_split(
+        coordinates.bincount().cumsum(0)[:-1].cpu()
+    )
+    conflicts = (torch.unique(torch.cat([samples_by_coordinate[v] for v in row])).numel() for row in indices.tolist())
+    return float(max(conflicts)) / len(indices)
 
 
 def _distinct_pairs(indices: Tensor) -> tuple[Tensor, Tensor]:
-    """Each (sample, coordinate) pair once, as two vectors."""
+    """Return each (sample, coordinate) pair once, as two vectors."""
     ordered = indices.sort(dim=1).values
     firsts = _first_occurrences(ordered)
     return firsts.nonzero()[:, 0], ordered[firsts]
 
 
 def _first_occurrences(ordered: Tensor) -> Tensor:
-    """A mask of the first occurrence of each number in sorted rows."""
+    """Return a mask of the first occurrence of each number in sorted rows."""
     firsts = torch.ones_like(ordered, dtype=torch.bool)
     firsts[:, 1:] = ordered[:, 1:] != ordered[:, :-1]
     return firsts

@@ -1,7 +1,6 @@
-"""Streams: samples that come one after the other, without numbers, from an iterable data set or a `DataLoader` over
-one.
+"""Streams: samples without indices, from an iterable data set or a `DataLoader` over one.
 
-Every worker reads the whole stream and joins its part of each batch, so all end together. The stream must be the same
+Every worker reads the whole stream and collates its shard of each batch, so all end together. The stream must be the same
 for all workers: its draws from the shared generators are the same (`random_state`), and a factory must create the same
 stream at every call. A resume restores the position of a stream with a ``state_dict``; otherwise the earlier samples
 are read again and skipped.
@@ -32,7 +31,7 @@ UNKNOWN = 2**20
 #: A test set is read once and kept in memory; a stream with more samples than this is assumed to be infinite.
 MOST_TESTED = 10**6
 
-#: Maps a number of samples to ``(first, last)`` of this worker's part.
+#: Maps a number of samples to ``(first, last)`` of this worker's shard.
 PartOf = Callable[[int], tuple[int, int]]
 
 
@@ -52,7 +51,7 @@ class Part:
 class Stream:
     """A stream as a `Dataset`, from which callers can get examples; training reads `batches`.
 
-    ``source`` is an iterable that begins again at every ``iter``, or a `DataLoader` without numbered samples.
+    ``source`` is an iterable that begins again at every ``iter``, or a `DataLoader` without indexed samples.
     """
 
     def __init__(self, source: Any) -> None:
@@ -76,11 +75,11 @@ class Stream:
         return not processes and all(hasattr(self.items, name) for name in ("state_dict", "load_state_dict"))
 
     def place(self) -> Any:
-        """The stream's position."""
+        """Return a copy of the stream's ``state_dict``."""
         return copy.deepcopy(self.items.state_dict())
 
     def __len__(self) -> int:
-        """The length that the stream states, or `UNKNOWN`."""
+        """Return the length that the stream states, or `UNKNOWN`."""
         try:
             return len(self.items) or UNKNOWN
         except TypeError:
@@ -90,7 +89,7 @@ class Stream:
         return pair_of(self._example(0))
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
-        """The rows of a `Part`; for sample numbers, as many samples from the beginning, as examples."""
+        """Return the rows of a `Part`; for sample indices, return as many example samples from the stream's start."""
         if isinstance(indices, Part):
             return indices.inputs, indices.target
         numbers = indices.tolist()
@@ -99,7 +98,7 @@ class Stream:
 
     @property
     def _join(self) -> Callable[[list[Any]], Any]:
-        """The function that joins items to a batch."""
+        """The function that collates items into a batch."""
         loader = self._loader
         return default_collate if loader is None or loader.batch_size is None else loader.collate_fn
 
@@ -112,7 +111,7 @@ class Stream:
         return self._examples[index % len(self._examples)]
 
     def _read_all(self) -> Iterator[Any]:
-        """All samples from the first one on, read from a copy, so that the stream's position does not change."""
+        """Yield all samples from the start. A copy is read, so that the stream's position does not change."""
         if self._loader is None or self._loader.batch_size is not None:
             yield from fresh(self.items)
             return
@@ -123,7 +122,7 @@ class Stream:
                 yield tuple(_single_row(rows_between(x, i, i + 1)) for x in (inputs, target))
 
     def tested(self) -> Collated:
-        """All samples, numbered and kept in memory."""
+        """Read all samples into an indexed data set in memory."""
         with Apart(0):
             samples = list(islice(self._read_all(), MOST_TESTED + 1))
         if len(samples) > MOST_TESTED:
@@ -136,36 +135,37 @@ class Stream:
     def batches(
         self, size: int, part_of: PartOf, *, seed: int, place: Any = None, passed: int = 0, processes: int = 0
     ) -> Iterator[Part]:
-        """This worker's part of every batch of ``size``, from ``place`` or the beginning until the stream ends.
+        """Yield this worker's shard of every batch of ``size``, from the position ``place`` or from the start.
 
         The first ``passed`` samples are skipped. ``seed`` is for draws from the shared generators, and equal on all
         workers.
         """
         template = self._loader
         if template is None:
-            items, passed = Restarting(partial(islice, self.items, passed, None)), 0
+            items = Restarting(partial(islice, self.items, passed, None))
+            passed = 0
             template = DataLoader(items, size, num_workers=min(processes, 1))  # each would read the whole stream
         loader = self._reader(template, part_of, seed)
         if place is not None:
             self.items.load_state_dict(place)
         apart = Apart(seed)
         if loader.num_workers:
-            with running(loader) as parts:
-                yield from _skip_samples(passed, parts)
+            with running(loader) as shards:
+                yield from _skip_samples(passed, shards)
             return
         with apart:
-            parts = iter(loader)
-        yield from _skip_samples(passed, _fetch_within(apart, parts))
+            shards = iter(loader)
+        yield from _skip_samples(passed, _fetch_within(apart, shards))
 
     def _reader(self, template: DataLoader[Any], part_of: PartOf, seed: int) -> DataLoader[Any]:
-        """A loader like ``template`` that joins only one worker's part."""
-        take_part = _cut_part if template.batch_size is None else _join_part
+        """Build a loader like ``template`` that collates only this worker's shard."""
+        take_shard = _cut_part if template.batch_size is None else _join_part
         return DataLoader(
             template.dataset,
             batch_size=template.batch_size,
             sampler=_sampler(template),
             drop_last=template.drop_last,
-            collate_fn=partial(take_part, template.collate_fn, part_of),
+            collate_fn=partial(take_shard, template.collate_fn, part_of),
             num_workers=template.num_workers,
             worker_init_fn=Begin(self.items, template.worker_init_fn),
             timeout=template.timeout,
@@ -176,31 +176,31 @@ class Stream:
 
 
 def _sampler(loader: DataLoader[Any]) -> Any:
-    """The sampler of a loader whose items are whole batches with numbers, else None."""
+    """Return the sampler of a loader whose indexed items are whole batches, else None."""
     return None if isinstance(loader.dataset, IterableDataset) else loader.sampler
 
 
 def _single_row(tree: Any) -> Any:
-    """The single row of a pytree of tensors."""
+    """Return the single row of a pytree of tensors."""
     return tree_map(lambda x: x[0] if isinstance(x, Tensor) else x, tree)
 
 
-def _fetch_within(apart: Apart, parts: Iterator[Part]) -> Iterator[Part]:
-    """Fetch each batch within ``apart``."""
+def _fetch_within(apart: Apart, shards: Iterator[Part]) -> Iterator[Part]:
+    """Fetch each batch with the random state of ``apart``."""
     while True:
         with apart:
-            part = next(parts, None)
-        if part is None:
+            shard = next(shards, None)
+        if shard is None:
             return
-        yield part
+        yield shard
 
 
-def _skip_samples(passed: int, parts: Iterator[Part]) -> Iterator[Part]:
-    """Skip the parts of the first ``passed`` samples."""
-    for part in parts:
+def _skip_samples(passed: int, shards: Iterator[Part]) -> Iterator[Part]:
+    """Skip the batches that hold the first ``passed`` samples."""
+    for shard in shards:
         if passed <= 0:
-            yield part
-        passed -= part.of
+            yield shard
+        passed -= shard.of
 
 
 class Restarting(IterableDataset[Any]):
@@ -214,7 +214,7 @@ class Restarting(IterableDataset[Any]):
 
 
 def _join_part(collate: Callable[[Any], Any], part_of: PartOf, items: list[Any]) -> Part:
-    """Join one worker's part of a batch's items."""
+    """Collate one worker's shard of a batch's items."""
     first, last = part_of(len(items))
     inputs, target = pair_of(collate(items[first:last] or items[:1]))
     if first == last:
@@ -223,7 +223,7 @@ def _join_part(collate: Callable[[Any], Any], part_of: PartOf, items: list[Any])
 
 
 def _cut_part(collate: Callable[[Any], Any], part_of: PartOf, batch: Any) -> Part:
-    """Take one worker's part of a batch that the data set has joined itself."""
+    """Slice one worker's shard out of a batch that the data set has collated itself."""
     inputs, target = pair_of(collate(batch))
     total = rows_in(inputs)
     first, last = part_of(total)

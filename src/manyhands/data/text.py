@@ -17,13 +17,13 @@ from manyhands.errors import BadInput
 
 
 def windows(text: Tensor, length: int) -> Arrays:
-    """All windows of ``text`` (int64, one dim); inputs and targets are ``(windows, length)``."""
+    """Split ``text`` (int64, one dim) into windows; inputs and targets are ``(windows, length)``."""
     n = (len(text) - 1) // length
     return Arrays(text[: n * length].view(n, length), text[1 : n * length + 1].view(n, length))
 
 
 def split(name: str, text: Tensor, *, length: int, limit: int | None = None) -> tuple[Arrays, Arrays]:
-    """Training windows from the first nine tenths of ``text``, test windows from the rest.
+    """Return training windows from the first nine tenths of ``text``, and test windows from the rest.
 
     ``limit`` keeps only that many of the training windows. Raises `BadInput` if a part is shorter than a window.
     """

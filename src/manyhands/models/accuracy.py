@@ -1,13 +1,13 @@
-"""Decides which answers of a model are right, from how the loss uses the outputs and from all targets together.
+"""Count correct predictions, inferring the target format from how the loss uses the outputs and from all targets.
 
-    labels       an integer for each row of outputs       the largest output is the answer
-    one-hot      rows of zeros with a single one          the largest output is the answer
-    yes or no    zeros and ones, as many as outputs       yes is an output above 0, or a probability above 0.5
-    other        numbers, as in a regression              no answer is right or wrong
+    labels     an integer for each row of outputs     the largest output is the prediction
+    one-hot    rows of zeros with a single one        the largest output is the prediction
+    binary     zeros and ones, as many as outputs     1 is an output above 0, or a probability above 0.5
+    other      numbers, as in a regression            accuracy is undefined
 
 A few samples are not enough to distinguish these: a regression's target may also be 1. So each chunk is counted in
-every way in which it can be read. Counts and evidence are added over chunks and workers, and `way_of` then decides once
-for all of them.
+every format that fits it. Counts and evidence are summed over chunks and workers, and `way_of` then decides once for
+all of them.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from manyhands._internal.number_checks import IGNORED_LABEL
 
 
 class Way(IntEnum):
-    """The ways in which outputs and targets can be read."""
+    """How the outputs and targets of a classifier are interpreted."""
 
     LABELS = 0
     ONE_HOT = 1
-    LOGITS = 2  # yes or no; yes is above 0
-    PROBABILITIES = 3  # yes or no; yes is above 0.5
+    LOGITS = 2  # binary; 1 is predicted above 0
+    PROBABILITIES = 3  # binary; 1 is predicted above 0.5
 
 
 _CLASSES, _LOGITS, _PROBABILITIES, _NUMBERS = range(4)
-#: What torch's functions use their input as. For a loss that calls none of them, the targets alone decide.
+#: How torch's functions interpret their input. For a loss that calls none of them, the targets alone decide.
 _USE_OF_INPUT = {
     **dict.fromkeys(("cross_entropy", "nll_loss", "log_softmax", "softmax", "kl_div", "multi_margin_loss"), _CLASSES),
     **dict.fromkeys(("binary_cross_entropy_with_logits", "multilabel_soft_margin_loss"), _LOGITS),
@@ -47,17 +47,17 @@ _USE_OF_INPUT = {
 
 @dataclass(frozen=True)
 class Read:
-    """Samples read in one way; ``truth`` is −1 where a label is left out."""
+    """Predicted and expected labels of a batch in one target format; ``truth`` is −1 where a label is ignored."""
 
-    outputs: Tensor  # classes, or yes-or-no questions, in dim 1
+    outputs: Tensor  # classes, or binary labels, in dim 1
     guess: Tensor
     truth: Tensor
-    classes: bool = True  # else each output is a yes-or-no answer
-    whole: bool = False  # no label is left out
+    classes: bool = True  # else each output is a binary prediction
+    whole: bool = False  # no label is ignored
 
 
 class Uses(TorchFunctionMode):
-    """Inside ``with``, records how a loss uses the outputs, and which labels it leaves out."""
+    """A torch function mode that records how a loss interprets the outputs, and which labels it ignores."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,12 +75,12 @@ class Uses(TorchFunctionMode):
 
 
 class Answers:
-    """Counts right answers in a test set, chunk by chunk. Workers add up their `sums`."""
+    """Counts correct predictions in a test set, chunk by chunk. Workers add up their `sums`."""
 
     def __init__(self, uses: Uses) -> None:
         self._uses = uses
-        self._counts = [0.0] * (2 * len(Way))  # for each way: right answers, all answers
-        # Numbers of: chunks that fit no way, targets that are neither 0 nor 1, rows that are not one-hot, outputs
+        self._counts = [0.0] * (2 * len(Way))  # for each format: correct predictions, all predictions
+        # Numbers of: chunks that fit no format, targets that are neither 0 nor 1, rows that are not one-hot, outputs
         # outside 0 … 1.
         self._evidence = [0.0] * 4
 
@@ -90,12 +90,14 @@ class Answers:
         return torch.tensor([*self._counts, *self._evidence, *self._uses.taken_for], dtype=torch.float64)
 
     def add(self, outputs: Any, target: Any) -> dict[Way, Read]:
-        """Count one more chunk; returns the ways in which it can be read."""
-        ways = self._read(outputs, target)
-        for way, read in ways.items():
-            self._counts[2 * way] += int((read.guess == read.truth).sum())
-            self._counts[2 * way + 1] += read.truth.numel() if read.whole else int((read.truth >= 0).sum())
-        return ways
+        """Count one more chunk, and return it decoded in every format that fits."""
+        formats = self._read(outputs, target)
+        for target_format, decoded in formats.items():
+            self._counts[2 * target_format] += int((decoded.guess == decoded.truth).sum())
+            self._counts[2 * target_format + 1] += (
+                decoded.truth.numel() if decoded.whole else int((decoded.truth >= 0).sum())
+            )
+        return formats
 
     def _read(self, outputs: Any, target: Any) -> dict[Way, Read]:
         if isinstance(outputs, Tensor) and isinstance(target, Tensor) and outputs.dim():
@@ -111,43 +113,45 @@ class Answers:
         return {}
 
     def _labels(self, outputs: Tensor, target: Tensor) -> dict[Way, Read]:
-        guess, classes = outputs.argmax(dim=1), outputs.shape[1]
+        guess = outputs.argmax(dim=1)
+        classes = outputs.shape[1]
         ignored = [label for label in self._uses.ignored if 0 <= label < classes]
         low, high = (int(bound) for bound in target.aminmax()) if target.numel() else (0, 0)
         if low >= 0 and high < classes and not ignored:
             return {Way.LABELS: Read(outputs, guess, target, whole=True)}
-        labelled = (target >= 0) & (target < classes)  # other labels can only be ones that the loss leaves out
+        labeled = (target >= 0) & (target < classes)  # other labels can only be ones that the loss leaves out
         for label in ignored:
-            labelled &= target != label
-        return {Way.LABELS: Read(outputs, guess, target.where(labelled, -1))}
+            labeled &= target != label
+        return {Way.LABELS: Read(outputs, guess, target.where(labeled, -1))}
 
     def _elements(self, outputs: Tensor, target: Tensor) -> dict[Way, Read]:
-        """Read targets of the outputs' shape, with columns in dim 1."""
+        """Decode targets of the outputs' shape, with columns in dim 1."""
         if self._evidence[1] and not self._uses.taken_for[_CLASSES]:
             return {}  # it is a regression
         target = target if target.is_floating_point() else target.float()
-        labelled = target != IGNORED_LABEL
-        fractions = int((labelled & (target != 0) & (target != 1)).sum())
+        labeled = target != IGNORED_LABEL
+        fractions = int((labeled & (target != 0) & (target != 1)).sum())
         self._evidence[1] += fractions
-        ways = {}
+        formats = {}
         if outputs.shape[1] > 1 and (self._uses.taken_for[_CLASSES] or not fractions):
-            known = labelled.any(dim=1)
-            one_hot = labelled.all(dim=1) & ((target == 1).sum(dim=1) == 1)
+            known = labeled.any(dim=1)
+            one_hot = labeled.all(dim=1) & ((target == 1).sum(dim=1) == 1)
             self._evidence[2] += int((known & ~one_hot).sum())
-            ways[Way.ONE_HOT] = Read(outputs, outputs.argmax(dim=1), target.argmax(dim=1).where(known, -1))
+            formats[Way.ONE_HOT] = Read(outputs, outputs.argmax(dim=1), target.argmax(dim=1).where(known, -1))
         if not fractions:
-            truth = target.to(torch.int8).where(labelled, -1)
+            truth = target.to(torch.int8).where(labeled, -1)
             self._evidence[3] += int(((outputs < 0) | (outputs > 1)).sum())
-            ways[Way.LOGITS] = Read(outputs, outputs > 0, truth, classes=False)
-            ways[Way.PROBABILITIES] = Read(outputs, outputs > 0.5, truth, classes=False)
-        return ways
+            formats[Way.LOGITS] = Read(outputs, outputs > 0, truth, classes=False)
+            formats[Way.PROBABILITIES] = Read(outputs, outputs > 0.5, truth, classes=False)
+        return formats
 
 
 def way_of(sums: Sequence[float]) -> Way | None:
-    """The way to read the counted samples; None if no answer is right or wrong."""
-    counts, (shapeless, fractions, mixed, outside) = sums[: 2 * len(Way)], sums[2 * len(Way) :][:4]
+    """Infer the target format from the summed counts; None if accuracy is undefined."""
+    counts = sums[: 2 * len(Way)]
+    unmatched, fractions, mixed, outside = sums[2 * len(Way) :][:4]
     classes, logits, probabilities, numbers = sums[2 * len(Way) + 4 :]
-    if shapeless:
+    if unmatched:
         return None
     if counts[2 * Way.LABELS + 1]:
         return Way.LABELS
@@ -159,14 +163,14 @@ def way_of(sums: Sequence[float]) -> Way | None:
 
 
 def share_of(sums: Sequence[float]) -> float | None:
-    """The accuracy over the counted samples; None if there is none."""
-    way = way_of(sums)
-    if way is None:
+    """Compute the accuracy over the counted samples; None if there is none."""
+    target_format = way_of(sums)
+    if target_format is None:
         return None
-    right, counted = sums[2 * way : 2 * way + 2]
-    return right / counted if counted else None
+    correct, counted = sums[2 * target_format : 2 * target_format + 2]
+    return correct / counted if counted else None
 
 
 def _sizes(tensor: Tensor) -> list[int]:
-    """The shape without dims of size 1, which outputs or targets may leave out."""
+    """Return the shape without dims of size 1, which outputs or targets may leave out."""
     return [n for n in tensor.shape if n != 1]

@@ -1,4 +1,4 @@
-"""Builds models from text, a factory or a live module.
+"""Build models from text, a factory or a live module.
 
 A model factory is any callable that returns a `torch.nn.Module`, also a class. If its signature names ``inputs`` (the
 shape of one sample without the batch, e.g. ``(1, 28, 28)``) or ``classes`` (the number of outputs), they are filled in
@@ -28,7 +28,7 @@ ModelFactory = Callable[..., nn.Module]
 def build(
     spec: str | ModelFactory | nn.Module, *, inputs: tuple[int, ...] | None = None, classes: int | None = None
 ) -> nn.Module:
-    """The model that ``spec`` describes: text, a factory, or a live module, which is returned unchanged.
+    """Build the model that ``spec`` describes: text, a factory, or a live module, which is returned unchanged.
 
         build("perceptron(hidden=100)", inputs=(1, 28, 28), classes=10)   # 79,510 parameters
         build(lambda classes: nn.LazyLinear(classes), classes=10)
@@ -57,12 +57,12 @@ def build(
             f"model {name} returned a {type(model).__name__}; the rule is: a model factory returns a torch.nn.Module, "
             "e.g. def factory(inputs, classes): return torch.nn.Linear(inputs[0], classes)."
         )
-    # Models are tried and cut on the CPU; then each worker moves its own.
+    # Models are checked and partitioned on the CPU; then each worker moves its own.
     return model.cpu() if any(p.is_cuda for p in model.parameters()) else model
 
 
 def fitted(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
-    """Prepare ``model`` for the samples of ``splits``; see `several_inputs` and `settle`."""
+    """Prepare ``model`` for the samples of ``splits``; see `unpack_inputs` and `settle`."""
     if splits.inputs is None:
         unpack_inputs(model, *splits.train.rows(torch.tensor([0])), loss=loss)
     settle(model, lambda: splits.train.rows(torch.tensor([0])), name=name)
@@ -71,7 +71,7 @@ def fitted(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
 def settle(model: nn.Module, sample: Callable[[], tuple[Any, Any]], *, name: str) -> None:
     """Give lazy modules their shapes from one ``(inputs, target)`` sample, and reject models that cannot be stored.
 
-    Lazy parameters are initialised here rather than in the first step. The model sees the sample in evaluation mode, so
+    Lazy parameters are initialized here rather than in the first step. The model sees the sample in evaluation mode, so
     running statistics do not change. A model that returns its own loss also gets the target.
     """
     forget_graphs(model)
@@ -111,8 +111,7 @@ def settle(model: nn.Module, sample: Callable[[], tuple[Any, Any]], *, name: str
 
 
 def forget_graphs(model: nn.Module) -> None:
-    """Detach tensors that forward passes have left in attributes, because torch can neither copy nor send tensors with
-    a graph.
+    """Detach tensors that forward passes left in attributes: torch can neither copy nor send a tensor with a graph.
 
     Examples are activations that a model keeps for inspection, and the weight that the older ``weight_norm`` computes
     in each forward pass.
@@ -125,15 +124,15 @@ def forget_graphs(model: nn.Module) -> None:
 
 
 def copied(model: nn.Module) -> nn.Module:
-    """A copy of ``model`` that includes the hooks on its parameters' gradients, which torch does not copy."""
-    copy_ = copy.deepcopy(model)
-    for own, original in zip(copy_.parameters(), model.parameters(), strict=True):
-        hooked(own, list(gradient_hooks(original).values()))
-    return copy_
+    """Deep-copy ``model``, including the gradient hooks of its parameters, which torch does not copy."""
+    clone = copy.deepcopy(model)
+    for parameter, original in zip(clone.parameters(), model.parameters(), strict=True):
+        hooked(parameter, list(gradient_hooks(original).values()))
+    return clone
 
 
 def hooked(parameter: nn.Parameter, hooks: Sequence[Callable[[torch.Tensor], Any]]) -> nn.Parameter:
-    """``parameter``, with ``hooks`` registered on its gradient."""
+    """Register gradient ``hooks`` on ``parameter`` and return it."""
     for hook in hooks:
         parameter.register_hook(hook)  # type: ignore[no-untyped-call]
     return parameter

@@ -18,24 +18,24 @@ _copies: Any = WeakIdKeyDictionary()
 
 
 def remember(x: Tensor, copy: Callable[[], Tensor]) -> None:
-    """Note that ``copy()`` gives the present values of ``x`` on the host."""
+    """Record that ``copy()`` returns the current values of ``x`` on the host."""
     if x.is_contiguous() and not x.storage_offset() and not x.is_inference():
         _copies[x] = tensor_version(x), copy
 
 
 def known(x: Tensor) -> Tensor | None:
-    """The values of ``x`` on the host, if they are known there."""
+    """Return the values of ``x`` on the host, if they are known there."""
     base = view_base(x)
-    whole = x if base is None or x in _copies else base
-    version, copy = _copies.get(whole, (None, None))
-    if copy is None or version != tensor_version(x) or whole.dtype != x.dtype:
+    owner = x if base is None or x in _copies else base
+    version, copy = _copies.get(owner, (None, None))
+    if copy is None or version != tensor_version(x) or owner.dtype != x.dtype:
         return None
     values: Tensor = copy().contiguous()
     return values.as_strided(x.shape, x.stride(), values.storage_offset() + x.storage_offset())
 
 
 def read_once(x: Tensor) -> Tensor:
-    """The values of ``x`` on the host; waits for the GPU only the first time, and after ``x`` has changed."""
+    """Return the values of ``x`` on the host; waits for the GPU only the first time, and after ``x`` has changed."""
     if (values := known(x)) is not None:
         return values
     copy = x.detach().cpu()

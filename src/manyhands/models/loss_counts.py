@@ -26,7 +26,7 @@ _NEXT_LABEL = ("ForCausalLM", "LMHeadModel")
 
 
 def counter(loss: Any, model: nn.Module) -> Counter | None:
-    """A function that maps a target to the weight of its mean; None if that is the number of samples.
+    """Return a function that maps a target to the weight of its mean loss; None if that is the number of samples.
 
     A loss, or a model that returns its own loss, may define it as a method ``counted(target)``.
     """
@@ -43,13 +43,13 @@ def counter(loss: Any, model: nn.Module) -> Counter | None:
 
 
 def is_users(loss: Any) -> bool:
-    """Whether a loss is the user's own, not torch's or ours."""
+    """Return whether a loss is the user's own, not torch's or ours."""
     kind = loss if inspect.isroutine(loss) else type(loss)
     return str(getattr(kind, "__module__", "")).partition(".")[0] not in ("torch", "manyhands")
 
 
 def loss_among(outputs: Any) -> Any:
-    """The loss of a model that returns its own: the only scalar among the outputs, ``outputs.loss``, or ``outputs``."""
+    """Extract the loss that a model returned: the only scalar among its outputs, ``outputs.loss``, or ``outputs``."""
     if isinstance(outputs, Mapping) and "loss" in outputs:
         return outputs["loss"]
     if isinstance(outputs, tuple) and any(isinstance(x, Tensor) and x.dim() for x in outputs):
@@ -59,26 +59,27 @@ def loss_among(outputs: Any) -> Any:
 
 
 def weight_of(counts: Counter | None, inputs: Any, target: Any, samples: int) -> float:
-    """The weight of a mean over ``samples`` samples. If there is no target, the inputs have the labels."""
+    """Return the weight of a mean over ``samples`` samples. If there is no target, the inputs have the labels."""
     count = -1.0 if counts is None else counts(inputs if target is None else target)
     return float(samples) if count < 0 else count
 
 
 def target_weight(target: Any, ignored: int, weights: Tensor | None) -> float:
-    """The number of labels that are not ``ignored``, or the sum of their ``weights``; for probabilities, of samples."""
+    """Count the labels that are not ``ignored``, or sum their ``weights``; for probabilities, count the samples."""
     if not isinstance(target, Tensor):
         return 0.0
     if target.is_floating_point():
         return float(len(target))
     if target.is_cuda and (labels := host_copies.known(target)) is not None:
-        target, weights = labels, None if weights is None else host_copies.read_once(weights)
+        target = labels
+        weights = None if weights is None else host_copies.read_once(weights)
     return float(label_weight(target, ignored, weights))
 
 
 def label_weight(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:
-    """As `target_weight`, for integer labels, as a tensor."""
-    stays = target != ignored
-    return stays.sum() if weights is None else (weights[torch.where(stays, target, 0)] * stays).sum()
+    """Like `target_weight`, but for integer labels only, and return a tensor."""
+    is_kept = target != ignored
+    return is_kept.sum() if weights is None else (weights[torch.where(is_kept, target, 0)] * is_kept).sum()
 
 
 def _count_labels(target: Any, *, shifted: bool) -> float:
@@ -91,7 +92,7 @@ def _count_labels(target: Any, *, shifted: bool) -> float:
 
 
 class LabelMeans(TorchFunctionMode):
-    """Inside ``with``, records each mean that torch computes over labels, as ``(mean, labels, ignored, weights)``."""
+    """A torch function mode that records each mean loss over labels, as ``(mean, labels, ignored, weights)``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,7 +100,7 @@ class LabelMeans(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if func in (F.cross_entropy, F.nll_loss):  # torch hands on all their options by keyword
+        if func in (F.cross_entropy, F.nll_loss):  # torch passes all their options by keyword
             labels = args[1]
             is_mean = kwargs["reduction"] == "mean" and kwargs["size_average"] is None and kwargs["reduce"] is None
             if is_mean and result.dim() == 0 and not labels.is_floating_point():

@@ -1,4 +1,4 @@
-"""Losses with several named terms: training minimises their sum, and each term is reported.
+"""Losses with several named terms: training minimizes their sum, and each term is reported.
 
 Instead of a tensor a loss may return a dict of tensors:
 
@@ -38,14 +38,14 @@ class Terms:
         self._counted = counted
 
     def joined(self, result: Any, target: Any) -> Any:
-        """The result of a loss, with named terms replaced by their sum."""
+        """Return the result of a loss with its named terms replaced by their sum."""
         terms, *count = result if isinstance(result, tuple) and result else (result,)
         if not isinstance(terms, Mapping):
             return result
         if not terms or not all(map(_is_number, terms.values())):
             kinds = ", ".join(f"{name}: {type(value).__name__}" for name, value in terms.items()) or "nothing"
             raise BadInput(
-                f"the loss returned a dict of {kinds}. Named terms must be numbers; training minimises their sum. "
+                f"the loss returned a dict of {kinds}. Named terms must be numbers; training minimizes their sum. "
                 'Return {"fit": mean, "prior": mean}, or ({"fit": total, "prior": total}, count).'
             )
         if self.keeps and torch.is_grad_enabled():
@@ -56,7 +56,8 @@ class Terms:
 
     def _keep(self, terms: Mapping[str, Any], count: list[Any], target: Any) -> None:
         if count and count[0] is not None:
-            weight, factor = float(count[0]), 1.0
+            weight = float(count[0])
+            factor = 1.0
         else:
             weight = -1.0 if count or self._counted is None else self._counted(target)
             weight = float(_samples(target)) if weight < 0 else weight
@@ -68,12 +69,12 @@ class Terms:
                 self.sums[str(name)] = total + number * factor, counted + weight
 
     def means(self) -> dict[str, float]:
-        """The mean of each term."""
+        """Return the mean of each term."""
         return {name: total / counted for name, (total, counted) in self.sums.items() if counted}
 
 
 def added(sums: list[Mapping[str, Any]]) -> dict[str, tuple[float, float]]:
-    """The ``sums`` of several workers, added up."""
+    """Add up the ``sums`` of several workers."""
     names = dict.fromkeys(name for terms in sums for name in terms)
     pairs = {name: [terms[name] for terms in sums if name in terms] for name in names}
     return {name: (sum(t for t, _ in values), sum(n for _, n in values)) for name, values in pairs.items()}
@@ -84,7 +85,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _samples(target: Any) -> int:
-    """The size of the first tensor's first dim."""
+    """Return the size of the first tensor's first dim."""
     first = next((leaf for leaf in tree_leaves(target) if isinstance(leaf, Tensor) and leaf.dim()), None)
     return 1 if first is None else len(first)
 
@@ -98,7 +99,8 @@ class UsersLoss:
     """
 
     def __init__(self, loss: Callable[[Any, Any], Any]) -> None:
-        self.loss, self.terms = loss, Terms(counter(loss, nn.Module()))
+        self.loss = loss
+        self.terms = Terms(counter(loss, nn.Module()))
         self.__name__ = getattr(loss, "__name__", type(loss).__name__)
         for name in ("reduction", "l2", "counted"):
             if hasattr(loss, name):
@@ -116,7 +118,7 @@ class UsersLoss:
         self._warned = True
 
     def _with_count(self, outputs: Any, target: Any) -> Any:
-        """``(total, count)`` for a mean over labels, else the loss's own result."""
+        """Call the loss; return ``(total, count)`` if it is a mean over labels, else its own result."""
         with LabelMeans() as means:
             result = self.loss(outputs, target)
         for mean, labels, ignored, weights in means.taken:
@@ -137,5 +139,5 @@ class UsersLoss:
 
 
 def own_loss(outputs: Any, target: Any = None, terms: Terms | None = None) -> Any:
-    """The loss of a model that returns its own; see `loss_counts.loss_among`."""
+    """Return the loss of a model that returns its own; see `loss_counts.loss_among`."""
     return (terms or Terms()).joined(loss_among(outputs), target)

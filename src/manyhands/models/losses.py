@@ -1,10 +1,10 @@
-"""Losses: what training minimises, and how the workers' parts are joined.
+"""Losses: what training minimizes, and how the workers' losses are combined.
 
 A loss is any callable ``(outputs, target)`` that returns one of
 
     mean              0-dim, a mean over the samples; workers are weighted by their samples
     (total, count)    a total over ``count`` tokens, weighted samples …; workers are weighted by count
-    (total, None)     a sum: the workers' totals and gradients are added, so that P workers equal the joined batch
+    (total, None)     a sum: the workers' totals and gradients are added, so that P workers equal the global batch
 
 A dict of named terms may replace the mean or the total (see `loss_terms`). A loss may have the attributes ``reduction``
 (``"mean"`` by default; a sum must set ``"sum"``) and ``l2`` (λ). Those here have both.
@@ -42,7 +42,7 @@ class CrossEntropy:
     If a sample has many labels (characters of a text, pixels), it is a mean over them, too.
 
     Labels of −100 are left out, as in torch. With ``ignore_index`` those labels are left out instead, and the loss
-    returns ``(total, kept)``. Shares with different numbers of kept labels are joined to the mean over all kept labels.
+    returns ``(total, kept)``. Shares with different numbers of kept labels are combined into the mean over all kept labels.
     """
 
     label_smoothing: float = 0.0
@@ -66,7 +66,7 @@ class CrossEntropy:
             )
 
     def __call__(self, outputs: Tensor, target: Tensor) -> Returned:
-        """The mean, or ``(total, kept)`` with ``ignore_index``."""
+        """Return the mean, or ``(total, kept)`` with ``ignore_index``."""
         if self.ignore_index is None:
             return F.cross_entropy(outputs, target, label_smoothing=self.label_smoothing)
         total = F.cross_entropy(
@@ -75,7 +75,7 @@ class CrossEntropy:
         return total, (target != self.ignore_index).sum()
 
     def counted(self, target: Tensor) -> float:
-        """The weight of this target's mean."""
+        """Return the weight of this target's mean."""
         return target_weight(target, IGNORED_LABEL, None)
 
 
@@ -107,7 +107,7 @@ class SquaredError:
             raise BadInput(f"loss squared_error: l2={self.l2!r}; it must be a finite number that is not negative.")
 
     def __call__(self, outputs: Tensor, target: Tensor) -> tuple[Tensor, None]:
-        """``(total, None)``."""
+        """Return ``(total, None)``."""
         if not target.is_floating_point():
             target = F.one_hot(target.long(), outputs.shape[-1]).to(outputs.dtype)
         elif target.shape != outputs.shape and target.numel() == outputs.numel():
@@ -115,7 +115,7 @@ class SquaredError:
         if target.shape != outputs.shape:
             raise BadInput(
                 f"loss squared_error: outputs {tuple(outputs.shape)} and target {tuple(target.shape)} differ in shape. "
-                "A target must have the outputs' shape, or be a whole number for each sample."
+                "A target must have the outputs' shape, or be an integer for each sample."
             )
         return 0.5 * F.mse_loss(outputs, target, reduction="sum"), None
 
@@ -129,12 +129,12 @@ class TorchSum:
     l2: ClassVar[float] = 0.0
 
     def __call__(self, outputs: Any, target: Any) -> tuple[Tensor, None]:
-        """``(total, None)``."""
+        """Return ``(total, None)``."""
         return self.loss(outputs, target), None
 
 
 def build(spec: str | Loss | None, *, device: str | None = None) -> Loss | None:
-    """The loss that ``spec`` describes; None means that the model returns its own loss.
+    """Build the loss that ``spec`` describes; None means that the model returns its own loss.
 
     Text names one of ours or ``my_pkg.module:name``. A class, a function without required arguments, or a name with
     options is called and returns the loss. A function that takes ``(outputs, target)`` is the loss itself. A module
@@ -158,8 +158,8 @@ def _from_text(text: str) -> Any:
     parsed = parse_call(text, kind="loss")
     entry = loss_functions.load(parsed.name)
     has_options = bool(parsed.args or parsed.kwargs)
-    makes_one = isinstance(entry, type) or has_options or (callable(entry) and not _required_arguments(entry))
-    return call("loss", parsed.name, entry, parsed.args, parsed.kwargs) if makes_one else entry
+    is_factory = isinstance(entry, type) or has_options or (callable(entry) and not _required_arguments(entry))
+    return call("loss", parsed.name, entry, parsed.args, parsed.kwargs) if is_factory else entry
 
 
 def _required_arguments(function: Callable[..., Any]) -> int:
@@ -185,10 +185,10 @@ def _from_torch(module: nn.Module) -> Loss:
 
 
 def reduction(loss: Loss | None) -> Reduction:
-    """ "mean" if workers' gradients are averaged, weighted by count; "sum" if they are added."""
+    """Return ``"mean"`` if the workers' gradients are averaged, weighted by count; ``"sum"`` if they are added."""
     return "sum" if getattr(loss, "reduction", "mean") == "sum" else "mean"
 
 
 def l2(loss: Loss | None) -> float:
-    """The λ of a loss; 0 if it has none."""
+    """Return the L2 coefficient λ of a loss; 0 if it has none."""
     return float(getattr(loss, "l2", 0.0))

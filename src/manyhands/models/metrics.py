@@ -1,16 +1,15 @@
-"""Metrics of a test set, exact for any number of workers: their sums over samples are added up, then one figure is
-computed.
+"""Test metrics that are exact for any number of workers: per-sample sums are added up, then the value is computed.
 
 A metric is a callable ``(outputs, targets)`` that returns one of
 
     number            a mean over these samples; means are weighted by samples
-    (total, count)    the figure is total / count for the whole test set
-    sums              any number of them, each added up; the metric's ``figure(*sums)`` computes the figure
+    (total, count)    the value is total / count for the whole test set
+    sums              any number of them, each added up; the metric's ``figure(*sums)`` computes the value
 
 or an object with ``update(outputs, targets)`` and ``compute()``, such as those of torchmetrics, which receives every
 sample. For any of them ``higher_is_better = False`` means that lower is better.
 
-Metrics of classes (`of_answers`) get a `Read` instead, in which right and wrong are already decided (see `answers`).
+Classification metrics (`of_answers`) receive decoded labels instead, as a `Read`.
 """
 
 from __future__ import annotations
@@ -33,22 +32,22 @@ from manyhands.models.accuracy import Read
 Metric = Any  # a callable or an object, as above
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-#: The number of guesses that `top5` allows.
+#: The number of largest outputs that `top5` considers.
 GUESSES = 5
 
 
 def makes(figure: Callable[..., float | None], *, higher_is_better: bool = True) -> Callable[[_F], _F]:
-    """Attach to a metric the function that computes its figure from its sums."""
+    """Return a decorator that attaches to a metric the function that computes its value from its sums."""
 
-    def marked(metric: _F) -> _F:
+    def decorate(metric: _F) -> _F:
         vars(metric).update(figure=figure, higher_is_better=higher_is_better)
         return metric
 
-    return marked
+    return decorate
 
 
 def of_answers(metric: _F) -> _F:
-    """Mark a metric that takes a `Read`; it returns None if it does not apply to that."""
+    """Mark a metric that takes a `Read`; such a metric returns None for a target format that it does not support."""
     vars(metric)["of_answers"] = True
     return metric
 
@@ -62,52 +61,52 @@ def _ratio(total: float, count: float) -> float | None:
 
 @of_answers
 @makes(_ratio)
-def accuracy(read: Read) -> Any:
-    """The share of right answers; the same as ``test_accuracy``."""
-    return (read.guess == read.truth).sum(), (read.truth >= 0).sum()
+def accuracy(batch: Read) -> Any:
+    """Compute the fraction of correct predictions; the same as ``test_accuracy``."""
+    return (batch.guess == batch.truth).sum(), (batch.truth >= 0).sum()
 
 
 @of_answers
 @makes(_ratio)
-def top5(read: Read) -> Any:
-    """The share of samples whose class is among the five largest outputs."""
-    if not read.classes:
+def top5(batch: Read) -> Any:
+    """Compute the fraction of samples whose class is among the five largest outputs."""
+    if not batch.classes:
         return None
-    guesses = read.outputs.topk(min(GUESSES, read.outputs.shape[1]), dim=1).indices
-    return (guesses == read.truth.unsqueeze(1)).sum(), (read.truth >= 0).sum()
+    top_classes = batch.outputs.topk(min(GUESSES, batch.outputs.shape[1]), dim=1).indices
+    return (top_classes == batch.truth.unsqueeze(1)).sum(), (batch.truth >= 0).sum()
 
 
-def _mean_f1(right: Tensor, guessed: Tensor, true: Tensor) -> float | None:
-    occurs = guessed + true > 0
-    return float((2 * right[occurs] / (guessed + true)[occurs]).mean()) if occurs.any() else None
+def _mean_f1(correct: Tensor, predicted: Tensor, true: Tensor) -> float | None:
+    occurs = predicted + true > 0
+    return float((2 * correct[occurs] / (predicted + true)[occurs]).mean()) if occurs.any() else None
 
 
 @of_answers
 @makes(_mean_f1)
-def f1(read: Read) -> Any:
-    """F1, the harmonic mean of precision and recall, as the mean over all classes or questions that occur.
+def f1(batch: Read) -> Any:
+    """Compute F1, the harmonic mean of precision and recall, averaged over all classes or binary labels that occur.
 
-    For a single output it is the F1 of yes.
+    For a single output it is the F1 of the positive class.
     """
-    labelled = read.truth >= 0
-    if read.classes:
-        count = functools.partial(torch.bincount, minlength=read.outputs.shape[1])
-        guess, truth = read.guess[labelled], read.truth[labelled]
+    labeled = batch.truth >= 0
+    if batch.classes:
+        count = functools.partial(torch.bincount, minlength=batch.outputs.shape[1])
+        guess, truth = batch.guess[labeled], batch.truth[labeled]
         return count(guess[guess == truth]), count(guess), count(truth)
-    other_dims = [dim for dim in range(read.truth.dim()) if dim != 1]
-    yes, true = read.guess.bool() & labelled, read.truth == 1
-    return (yes & true).sum(other_dims), yes.sum(other_dims), true.sum(other_dims)
+    other_dims = [dim for dim in range(batch.truth.dim()) if dim != 1]
+    positive, true = batch.guess.bool() & labeled, batch.truth == 1
+    return (positive & true).sum(other_dims), positive.sum(other_dims), true.sum(other_dims)
 
 
 @of_answers
 @makes(lambda total, count: math.exp(total / count) if count else None, higher_is_better=False)
-def perplexity(read: Read) -> Any:
-    """exp of the mean −log probability of the right class: the number of equally likely classes with the same loss."""
-    if not read.classes:
+def perplexity(batch: Read) -> Any:
+    """Compute the exponential of the mean cross entropy: the number of equally likely classes with the same loss."""
+    if not batch.classes:
         return None
-    outputs = read.outputs if read.outputs.dtype.itemsize >= 4 else read.outputs.float()
-    losses = F.cross_entropy(outputs, read.truth, ignore_index=-1, reduction="none")
-    return losses.sum(dtype=torch.float64), (read.truth >= 0).sum()
+    outputs = batch.outputs if batch.outputs.dtype.itemsize >= 4 else batch.outputs.float()
+    losses = F.cross_entropy(outputs, batch.truth, ignore_index=-1, reduction="none")
+    return losses.sum(dtype=torch.float64), (batch.truth >= 0).sum()
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
@@ -115,35 +114,40 @@ def perplexity(read: Read) -> Any:
 
 @makes(lambda total, count: math.sqrt(total / count), higher_is_better=False)
 def rmse(outputs: Any, targets: Any) -> Any:
-    """The root of the mean squared error, over samples and outputs."""
+    """Compute the root mean squared error over samples and outputs."""
     predicted, expected = _numbers("rmse", outputs, targets)
     return (predicted - expected).square().sum(), expected.numel()
 
 
 @makes(_ratio, higher_is_better=False)
 def mae(outputs: Any, targets: Any) -> Any:
-    """The mean absolute error, over samples and outputs."""
+    """Compute the mean absolute error over samples and outputs."""
     predicted, expected = _numbers("mae", outputs, targets)
     return (predicted - expected).abs().sum(), expected.numel()
 
 
-def _explained(missed: Tensor, total: Tensor, squares: Tensor, count: float) -> float:
+def _explained(squared_error: Tensor, total: Tensor, squares: Tensor, count: float) -> float:
     spread = (squares - total.square() / count).clamp(min=0)
     # If all targets are equal there is no variance: 0, or 1 if all outputs are right, as in scikit-learn.
-    return float(torch.where(spread > 0, 1 - missed / spread, (missed == 0).double()).mean())
+    return float(torch.where(spread > 0, 1 - squared_error / spread, (squared_error == 0).double()).mean())
 
 
 @makes(_explained)
 def r2(outputs: Any, targets: Any) -> Any:
-    """R², the explained part of the targets' variance, as the mean over outputs."""
+    """Compute R², the explained fraction of the targets' variance, averaged over outputs."""
     predicted, expected = _numbers("r2", outputs, targets)
     other_dims = [dim for dim in range(expected.dim()) if dim != 1]
-    missed = (predicted - expected).square().sum(other_dims)
-    return missed, expected.sum(other_dims), expected.square().sum(other_dims), expected.numel() / expected.shape[1]
+    squared_error = (predicted - expected).square().sum(other_dims)
+    return (
+        squared_error,
+        expected.sum(other_dims),
+        expected.square().sum(other_dims),
+        expected.numel() / expected.shape[1],
+    )
 
 
 def _numbers(name: str, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
-    """Outputs and targets in one shape ``(n, …)`` of at least two dims; in float64, for precise sums."""
+    """Reshape outputs and targets to one shape ``(n, …)`` of at least two dims, in float64 for precise sums."""
     if isinstance(outputs, Tensor) and isinstance(targets, Tensor) and outputs.dim():
         shape = outputs.shape if outputs.dim() > 1 else (*outputs.shape, 1)
         if outputs.shape == targets.shape or outputs.squeeze().shape == targets.squeeze().shape:
@@ -159,7 +163,7 @@ def _numbers(name: str, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
 
 
 def build(spec: Any) -> dict[str, Metric]:
-    """The metrics that ``spec`` names: text such as ``f1, my_pkg.module:name``, one metric, or several in a list."""
+    """Build the metrics that ``spec`` names: text such as ``f1, my_pkg.module:name``, one metric, or a list."""
     items = [spec] if isinstance(spec, str) or not isinstance(spec, Sequence) else spec
     metrics: dict[str, Metric] = {}
     for item in [] if spec is None else items:
@@ -189,19 +193,19 @@ def _from_text(text: str) -> list[tuple[str, Metric]]:
 
 
 def name_of(metric: Metric) -> str:
-    """The name under which a user's metric is recorded."""
+    """Return the name under which a user's metric is recorded."""
     while isinstance(metric, functools.partial):
         metric = metric.func
     return str(getattr(metric, "__name__", type(metric).__name__)).strip("<>")
 
 
 def is_counting(metric: Metric) -> bool:
-    """Whether a metric is an object with ``update`` and ``compute``, like those of torchmetrics."""
+    """Return whether a metric is an object with ``update`` and ``compute``, like those of torchmetrics."""
     return not isinstance(metric, type) and all(callable(getattr(metric, n, None)) for n in ("update", "compute"))
 
 
 def higher_is_better(metric: Metric) -> bool:
-    """Whether higher is better; true unless the metric says otherwise."""
+    """Return whether higher is better; true unless the metric says otherwise."""
     return getattr(metric, "higher_is_better", None) is not False
 
 
@@ -228,15 +232,15 @@ def sums_of(name: str, metric: Metric, result: Any, samples: int) -> list[Tensor
 
 
 def figure_of(metric: Metric, sums: Sequence[Tensor]) -> float | None:
-    """The figure for a whole test set, from its sums."""
-    plain = [float(x) if not x.dim() else x for x in sums]
-    finish: Callable[..., Any] = getattr(metric, "figure", _ratio)
-    figure = finish(*plain)
-    return None if figure is None else float(figure)
+    """Compute a metric's value for a whole test set from its sums."""
+    arguments = [float(x) if not x.dim() else x for x in sums]
+    finalize: Callable[..., Any] = getattr(metric, "figure", _ratio)
+    value = finalize(*arguments)
+    return None if value is None else float(value)
 
 
 def flat(name: str, computed: Any) -> dict[str, float | None]:
-    """The result of ``compute()`` as one or several figures, each with a name."""
+    """Flatten the result of ``compute()`` into named values."""
     if isinstance(computed, Mapping):
         return {k: v for key, value in computed.items() for k, v in flat(str(key), value).items()}
     if isinstance(computed, Tensor) and computed.dim():

@@ -1,4 +1,4 @@
-"""Passes a batch's ``inputs`` to a model as the several arguments of its ``forward``.
+"""Pass a batch's ``inputs`` to a model as the several arguments of its ``forward``.
 
 If ``forward`` takes more than one argument, a mapping is passed by keyword and a tuple by position; otherwise
 ``inputs`` is passed as a single argument. A hook before the model's forward pass does this, so training, evaluation and
@@ -22,14 +22,14 @@ _BY_KEYWORD = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWOR
 _TARGET = "labels"
 
 
-def _unpack(model: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any]:
-    """The forward hook that passes a batch's inputs as separate arguments."""
-    if named or not args:
-        return args, named
+def _unpack(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    """Pass a batch's inputs as separate arguments (a forward pre-hook)."""
+    if kwargs or not args:
+        return args, kwargs
     inputs, *target = args
     if isinstance(inputs, Mapping):
         return (), {**inputs, **dict(zip((_TARGET,), target, strict=False))}
-    return ((*inputs, *target), named) if isinstance(inputs, list | tuple) else (args, named)
+    return ((*inputs, *target), kwargs) if isinstance(inputs, list | tuple) else (args, kwargs)
 
 
 def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -> None:
@@ -47,7 +47,7 @@ def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -
 
 
 def as_it_was(model: nn.Module) -> None:
-    """Remove the hook, so that the model is again as the user gave it."""
+    """Remove the hook that `unpack_inputs` registered."""
     remove_forward_pre_hook(model, _unpack)
 
 
@@ -61,7 +61,9 @@ def _accepts_by_name(model: nn.Module, names: set[str]) -> bool:
 
 
 def _accepts_by_position(model: nn.Module, inputs: Sequence[Any], target: list[Any]) -> bool:
-    """Whether the model takes inputs as separate arguments. If their number is not conclusive, it tries both calls."""
+    """Return whether the model takes inputs as separate arguments. If their number is not conclusive, it tries both
+    calls.
+    """
     parameters = inspect.signature(model.forward).parameters.values()
     positional = [p for p in parameters if p.kind in _BY_POSITION]
     needed = sum(p.default is p.empty for p in positional)

@@ -54,12 +54,12 @@ MATRICES, SAMPLES = FORMS = ("matrices", "samples")
 
 
 def reference(rows: Tensor, weights: Tensors, biases: Tensors, f: Activation) -> Tensor:
-    """The outputs in plain torch, for autograd to differentiate."""
+    """Compute the outputs in plain torch, for autograd to differentiate."""
     return forward_pass(rows, weights, biases, f)[-1]
 
 
 def forward_pass(a: Tensor, weights: Tensors, biases: Tensors, f: Activation) -> list[Tensor]:
-    """The inputs of every layer, then the outputs; for one sample or for a batch."""
+    """Return the inputs of every layer, then the outputs; for one sample or for a batch."""
     layers = [a]
     for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
         layers.append(f.apply_(F.linear(layers[-1], weight, bias)))
@@ -67,7 +67,7 @@ def forward_pass(a: Tensor, weights: Tensors, biases: Tensors, f: Activation) ->
 
 
 def backward_by_samples(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
-    """The first layer's Δ', every dW and every db, from the last layer's Δ' and the ``inputs`` of every layer."""
+    """Compute the first layer's Δ', every dW and every db, from the last layer's Δ' and the ``inputs`` of every layer."""
     dw, db = [torch.zeros_like(w) for w in weights], [w.new_zeros(len(w)) for w in weights]
     first = deltas.new_empty(len(deltas), len(weights[0]))
     for sample in range(len(deltas)):
@@ -83,7 +83,7 @@ def backward_by_samples(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Ac
 
 
 def backward_by_matrices(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
-    """The same as `backward_by_samples`, for all samples at once."""
+    """Compute the same as `backward_by_samples`, for all samples at once."""
     dw, db = [], []
     for layer in reversed(range(len(weights))):
         dw.append(deltas.T @ inputs[layer])
@@ -97,7 +97,7 @@ class Backpropagation(nn.Module):
     """A perceptron with its own backward pass, by matrix products or sample by sample; ``(n, *inputs) → (n, classes)``.
 
     ``form`` is ``matrices`` or ``samples``. The other options are those of ``perceptron``, and so are the first weights
-    for the same seed. Under autocast and torch's transforms autograd differentiates it. No pipeline can cut it.
+    for the same seed. Under autocast and torch's transforms autograd differentiates it. It cannot be split into pipeline stages.
     """
 
     paper = Reference(
@@ -123,7 +123,8 @@ class Backpropagation(nn.Module):
         if form not in FORMS:
             raise UnknownName("form of backpropagation", str(form), FORMS)
         sizes = hidden if isinstance(hidden, tuple | list) else (hidden,)
-        self.activation, self.form = activation, form
+        self.activation = activation
+        self.form = form
         self.widths = (
             prod(sample_shape("backpropagation", inputs)),
             *(whole("model backpropagation: hidden", size) for size in sizes),
@@ -134,15 +135,16 @@ class Backpropagation(nn.Module):
                 self.register_parameter(f"{name}{number}", parameter)
 
     def layers(self) -> tuple[list[Tensor], list[Tensor]]:
-        """The weights and the biases, from the first layer to the last."""
+        """Return the weights and the biases, from the first layer to the last."""
         numbers = range(1, len(self.widths))
         return [getattr(self, f"weight{n}") for n in numbers], [getattr(self, f"bias{n}") for n in numbers]
 
     def forward(self, input: Tensor) -> Tensor:
-        """The outputs, ``(n, classes)``."""
-        (weights, biases), f = self.layers(), ACTIVATIONS[self.activation]
+        """Compute the outputs, ``(n, classes)``."""
+        weights, biases = self.layers()
+        f = ACTIVATIONS[self.activation]
         if type(input).__module__.startswith("torch.fx"):
-            raise BadInput("its backward pass is one piece; model=perceptron is the same network, and can be cut")
+            raise BadInput("its backward pass is indivisible; model=perceptron is the same network, and can be split")
         rows = as_rows("backpropagation", input, self.widths[0])
         # A dispatch mode, which `predict` counts with, sees every operator inside our function.
         transformed = is_watched() and (torch.compiler.is_compiling() or not dispatch_mode_count())
@@ -152,7 +154,7 @@ class Backpropagation(nn.Module):
         return output
 
     def extra_repr(self) -> str:
-        """Widths and options."""
+        """Describe the widths and options."""
         return f"{'-'.join(map(str, self.widths))}, activation={self.activation}, form={self.form}"
 
 
@@ -161,7 +163,7 @@ class _Passes(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, form: str, f: Activation, rows: Tensor, *parameters: Tensor) -> Tensor:
-        """The outputs."""
+        """Compute the outputs, and save every layer's inputs."""
         depth = len(parameters) // 2
         weights, biases = parameters[:depth], parameters[depth:]
         if form == SAMPLES:
@@ -175,7 +177,7 @@ class _Passes(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, deltas: Tensor) -> tuple[Tensor | None, ...]:
-        """The gradients of the rows, the weights and the biases."""
+        """Compute the gradients of the rows, the weights and the biases."""
         saved, depth = ctx.saved_tensors, ctx.depth
         weights, biases, inputs = saved[:depth], saved[depth : 2 * depth], saved[2 * depth :]
         if torch.is_grad_enabled():  # a second derivative needs the graph of the hidden layers

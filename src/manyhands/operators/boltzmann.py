@@ -38,7 +38,7 @@ _ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64), (
 
 
 def noise(rows: Tensor, draw: Tensor, count: int) -> Tensor:
-    """``count`` uniform numbers in [0, 1) for each row. They depend on that row's contents and on ``draw`` alone.
+    """Generate ``count`` uniform numbers in [0, 1) for each row, from only that row's contents and ``draw``.
 
     So it does not matter which worker has a sample, or where in its batch. A row is hashed to a key of 32 bits, and its
     number j is the top of a_j · key + b_j mod 2⁶⁴, with new random a and b for each draw (Dietzfelbinger 1996). A row's
@@ -54,7 +54,7 @@ def noise(rows: Tensor, draw: Tensor, count: int) -> Tensor:
 
 
 def reference(machine: RBM, rows: Tensor, uniform: Tensor) -> Tensor:
-    """In plain torch, a number whose gradient by autograd is that of CD-k. ``uniform`` is as from `RBM.next_noise`."""
+    """Return a scalar whose autograd gradient is that of CD-k, in plain torch; ``uniform`` is from `RBM.next_noise`."""
     v = rows
     with torch.no_grad():
         for u in uniform.unbind(1):
@@ -102,7 +102,7 @@ class RBM(nn.Module):
         self.register_buffer("draw", torch.randint(2**30, ()))
 
     def forward(self, input: Tensor, target: object = None) -> Tensor:
-        """‖v₁ − v₀‖² as a mean over samples, with CD-k's gradients in place of its own. ``target`` is ignored.
+        """Return the mean of ‖v₁ − v₀‖² over samples, with CD-k's gradients in place of its own; ignore ``target``.
 
         In evaluation mode without gradients the noise is always the same, so evaluations repeat and can be compared.
         """
@@ -116,32 +116,32 @@ class RBM(nn.Module):
                 )
         uniform = self.next_noise(rows)
         if not torch.is_grad_enabled():
-            uniform = uniform[:, :1]  # the figure needs only one step
+            uniform = uniform[:, :1]  # the reconstruction error needs only one step
         parameters = self.weight, self.visible_bias, self.hidden_bias
         error: Tensor = _Divergence.apply(self, rows, uniform, *parameters)  # type: ignore[no-untyped-call]
         return error
 
     def hidden_given(self, input: Tensor) -> Tensor:
-        """The probability that each hidden unit is on, ``(n, hidden)``: the learned features."""
+        """Return the probability that each hidden unit is on, ``(n, hidden)``: the learned features."""
         return F.linear(self._rows(input), self.weight, self.hidden_bias).sigmoid_()
 
     def visible_given(self, hidden: Tensor) -> Tensor:
-        """The probability that each visible unit is on, with a row for each sample."""
+        """Return the probability that each visible unit is on, with a row for each sample."""
         return F.linear(hidden, self.weight.T, self.visible_bias).sigmoid_()
 
     def free_energy(self, input: Tensor) -> Tensor:
-        """−log of each sample's probability, up to a term that is the same for all."""
+        """Return −log of each sample's probability, up to a term that is the same for all samples."""
         rows = self._rows(input)
         return -(rows @ self.visible_bias) - F.softplus(F.linear(rows, self.weight, self.hidden_bias)).sum(1)
 
     def next_noise(self, input: Tensor) -> Tensor:
-        """The noise that the next call will use, ``(n, k, units)``: for the hidden units, then any visible ones."""
+        """Return the noise that the next call will use, ``(n, k, units)``: for the hidden units, then any visible ones."""
         units = self.hidden + (self.features if self.visible == SAMPLED else 0)
         draw = self.draw if self.training or torch.is_grad_enabled() else torch.zeros_like(self.draw)
         return noise(self._rows(input), draw, self.k * units).view(len(input), self.k, units)
 
     def extra_repr(self) -> str:
-        """Sizes and options."""
+        """Describe the sizes and options."""
         return f"{self.features}, hidden={self.hidden}, k={self.k}, visible={self.visible}"
 
     def _rows(self, input: Tensor) -> Tensor:
@@ -167,7 +167,7 @@ class _Divergence(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, factor: Tensor) -> tuple[Tensor | None, ...]:
-        """dW, db and dc."""
+        """Return dW, db and dc."""
         v0, p0, v, p = ctx.saved_tensors
         ctx.draw.add_(1)
         factor = factor / max(len(v0), 1)
@@ -176,5 +176,5 @@ class _Divergence(torch.autograd.Function):
 
 
 def _drawn(probability: Tensor, uniform: Tensor) -> Tensor:
-    """1 where ``uniform < probability``, else 0. Unlike a comparison it keeps NaN, and is vectorised."""
+    """Return 1 where ``uniform < probability``, else 0. Unlike a comparison, this keeps NaN and is vectorized."""
     return (probability - uniform).ceil_().to(probability.dtype)

@@ -40,7 +40,7 @@ _STACK_B = 16 * 1024
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """The formulas above in plain torch."""
+    """Compute the 8-bit linear layer of the module docstring in plain torch."""
     x, w, b = _in_float64(input, weight, bias)
     low, width = _interval(x)
     top = w.abs().amax(-1, keepdim=True)
@@ -50,7 +50,7 @@ def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tens
 
 
 def error_bound(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """The most by which each 8-bit output can differ from the exact one; float64, in the shape of the outputs.
+    """Bound the difference of each 8-bit output from the exact one; float64, in the shape of the outputs.
 
         |ŷ − y| ≤ s/2 · ‖w‖₁ + t/2 · ‖x‖₁ + K · s · t / 4            for K inputs, plus one rounding to float32
 
@@ -77,7 +77,7 @@ def _in_float64(input: Tensor, weight: Tensor, bias: Tensor | None) -> tuple[Ten
 
 
 def _interval(x: Tensor) -> tuple[Tensor, Tensor]:
-    """Lower end and width of the smallest interval that holds a sample and 0."""
+    """Return the lower end and the width of the smallest interval that holds a sample and 0."""
     low = x.amin(-1, keepdim=True).clamp(max=0)
     return low, x.amax(-1, keepdim=True).clamp(min=0) - low
 
@@ -88,7 +88,7 @@ def _levels(x: Tensor, width: Tensor) -> Tensor:
 
 
 def workspace_B(samples: int, weight: Tensor) -> int:
-    """The quantised weight, which is kept between calls, and the quantised samples."""
+    """Return the bytes of the quantized weight, which is kept between calls, and of the quantized samples."""
     outputs, inputs = weight.shape
     return int(kernel("mh_int8_bytes", "ll", "l")(inputs, outputs)) + samples * (inputs + _SAMPLE_B)
 
@@ -102,11 +102,11 @@ class Quantised:
         self._memory = weight.new_zeros(workspace_B(0, weight), dtype=torch.int8)
         sizes, memory = (self._inputs, self._outputs), self._memory.data_ptr()
         kernel("mh_int8_quantise", "llppi")(*sizes, weight.data_ptr(), memory, threads)
-        # ``QuantisedLayer`` in the C++: ctypes takes its time for every argument.
+        # ``QuantisedLayer`` in the C++: ctypes is slow for each separate argument.
         self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), address(bias) or 0, memory)
 
     def fits(self, input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
-        """Whether it takes this input, was made from these tensors, and torch knows of no change to them."""
+        """Return whether this supports ``input`` and was built from these tensors, with no change known to torch."""
         return (
             input is not None
             and can_compute(input)
@@ -118,7 +118,7 @@ class Quantised:
         )
 
     def forward(self, input: Tensor, threads: int) -> tuple[Tensor, int]:
-        """The layer's outputs for a call that `fits`, and whether they are stale nevertheless.
+        """Return the outputs for a call that `fits`, and a flag that is set if the 8-bit weights turn out to be stale.
 
         Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
         as long as multiplying by them. So the kernel compares a sample with a copy: some numbers of every column, in
@@ -137,5 +137,5 @@ def _stamp(weight: Tensor, bias: Tensor | None) -> tuple[object, ...]:
         version = tensor_version(weight)
     except RuntimeError:  # tensors that were made in inference mode have none
         version = None
-    of_bias = None if bias is None else (bias.data_ptr(), bias.shape, bias.dtype, bias.is_contiguous())
-    return weight.data_ptr(), weight.shape, weight.dtype, weight.is_contiguous(), version, of_bias
+    bias_fingerprint = None if bias is None else (bias.data_ptr(), bias.shape, bias.dtype, bias.is_contiguous())
+    return weight.data_ptr(), weight.shape, weight.dtype, weight.is_contiguous(), version, bias_fingerprint

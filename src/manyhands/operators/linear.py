@@ -1,9 +1,9 @@
-"""A linear layer that is blocked, vectorised and batched, in float32 or, for inference, in 8-bit fixed point.
+"""A linear layer that is blocked, vectorized and batched, in float32 or, for inference, in 8-bit fixed point.
 
     y = x · Wᵀ + b          dx = dy · W          dW = dyᵀ · x          db = Σ dy          x has a row for each sample
 
 A BLAS copies the weights into a layout of its own in every call, which few samples do not pay for. ``blocked`` reads
-them once where they lie, for all samples together, and packs only for large batches. It equals torch up to the order of
+them once in place, for all samples together, and packs only for large batches. It equals torch up to the order of
 sums. ``int8`` is an approximation; see `fixed_point`.
 
 Vanhoucke, Senior and Mao (2011), "Improving the speed of neural networks on CPUs".
@@ -34,11 +34,14 @@ _MOST_FEATURES = 2**30
 _WORK_OF_A_THREAD = 2**17
 #: Where ``blocked`` beat MKL on a Zen 3, also when MKL took its kernels for Intel's processors: samples, features on
 #: either side, and weights for each thread. MKL does not pack for one sample, and from about 16 on its packing pays.
-_FEW, _WIDE, _LARGE, _LARGE_WITH_BACKWARD = range(2, 9), 256, 2**19, 2**21
+_FEW = range(2, 9)
+_WIDE = 256
+_LARGE = 2**19
+_LARGE_WITH_BACKWARD = 2**21
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """The formula in plain torch."""
+    """Compute the formula in plain torch."""
     output = input @ weight.T
     return output if bias is None else output + bias
 
@@ -57,7 +60,7 @@ class Linear(Operator, nn.Linear):
     ``eval()``, ``load_state_dict``, ``.to()``, a call in floats, and when the weight is replaced or changed in place.
     Writes that torch does not count (``.data``, flat vectors, other processes) are found by comparing about 2,000
     weights in every call. That finds a step of training, and any change of a whole column or of a hundredth of the rows
-    in one piece. After such a write to single rows or numbers, call ``eval()`` again.
+    in one block. After such a write to single rows or numbers, call ``eval()`` again.
     """
 
     paper = Reference(
@@ -74,7 +77,7 @@ class Linear(Operator, nn.Linear):
     _quantised: fixed_point.Quantised | None = None
 
     def forward(self, input: Tensor) -> Tensor:
-        """``(…, in_features) → (…, out_features)``."""
+        """Map ``(…, in_features)`` to ``(…, out_features)``."""
         if self._quantised is not None:
             if (output := self._by_kept_weights(input)) is not None:
                 return output
@@ -84,8 +87,8 @@ class Linear(Operator, nn.Linear):
             return F.linear(input, self.weight, self.bias)
         weight, bias = self._operands()
         if algorithm == INT8:
-            self._quantised = quantised = fixed_point.Quantised(weight, bias, torch.get_num_threads())
-            return quantised.forward(input, _threads(input, weight))[0]
+            self._quantised = quantized = fixed_point.Quantised(weight, bias, torch.get_num_threads())
+            return quantized.forward(input, _threads(input, weight))[0]
         if _needs_gradient(input, weight, bias):
             with_graph: Tensor = _Blocked.apply(input, weight, bias)  # type: ignore[no-untyped-call]
             return with_graph
@@ -151,38 +154,39 @@ class Linear(Operator, nn.Linear):
         vars(self).pop("_quantised", None)
 
     def _operands(self) -> tuple[Any, Any]:
-        """Weight and bias, a few microseconds sooner than by ``Module.__getattr__``."""
+        """Return weight and bias, a few microseconds faster than ``Module.__getattr__``."""
         parameters, attributes = own_parameters(self), self.__dict__
         if "weight" in attributes or "bias" in attributes or len(parameters) != 2:  # pruned, for example
             return self.weight, self.bias
         return parameters["weight"], parameters["bias"]
 
     def _by_kept_weights(self, input: Tensor) -> Tensor | None:
-        """The outputs in 8 bits, or None if the kept weights will not do.
+        """Compute the outputs with the cached 8-bit weights; None if those are stale or do not apply.
 
         It leaves out what `takes` has checked before: for one sample Python is a third of the time.
         """
-        quantised, (weight, bias) = self._quantised, self._operands()
-        if quantised is None or self.algorithm != INT8 or self.training:
+        quantized = self._quantised
+        weight, bias = self._operands()
+        if quantized is None or self.algorithm != INT8 or self.training:
             return None
-        if not quantised.fits(input, weight, bias) or _needs_gradient(input, weight, bias):
+        if not quantized.fits(input, weight, bias) or _needs_gradient(input, weight, bias):
             return None
-        output, stale = quantised.forward(input, _threads(input, weight))
+        output, stale = quantized.forward(input, _threads(input, weight))
         return None if stale else output
 
 
 class _Blocked(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        """The outputs. As in torch, a factor is kept only if the other one needs a gradient."""
-        of_input, of_weight, _ = ctx.needs_input_grad
-        ctx.save_for_backward(input if of_weight else None, weight if of_input else None)
+        """Compute the outputs. As in torch, a factor is kept only if the other one needs a gradient."""
+        needs_input_grad, needs_weight_grad, _ = ctx.needs_input_grad
+        ctx.save_for_backward(input if needs_weight_grad else None, weight if needs_input_grad else None)
         ctx.shapes, ctx.threads = (input.shape, weight.shape), _threads(input, weight)
         return _forward(input, weight, bias)
 
     @staticmethod
     def backward(ctx: Any, dy: Tensor) -> tuple[Tensor | None, ...]:
-        """The gradients; by torch if they need a graph, or if an operand is no longer what it was in forward."""
+        """Compute the gradients; by torch if they need a graph, or if an operand is no longer what it was in forward."""
         input, weight = saved = ctx.saved_tensors
         input_shape, (outputs, features) = ctx.shapes
         rows = dy.reshape(-1, outputs)

@@ -1,4 +1,4 @@
-"""The facts that a plan is checked against, and the words that its options accept."""
+"""The context that a plan is validated against, and the values that its options accept."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class Facts:
     shared_memory: bool = True  # whether the shared transport works here
     launched: int | None = None  # ranks that a launcher started, with this process among them
     launcher: str | None = None  # "torchrun", "mpi" or "slurm"
-    elementwise: bool = True
-    stateless: bool = False
+    elementwise: bool = True  # whether the optimizer can update slices of a tensor
+    stateless: bool = False  # whether the optimizer keeps no state
     optimizer_problem: Problem | None = None
-    clip: bool = False
+    clip: bool = False  # whether the gradient norm is clipped
     served: bool = True  # whether a parameter server can apply the optimizer
     batch_size: int = 1
     memory_B: int | None = None  # of the machine; None: unknown
@@ -37,7 +37,7 @@ class Facts:
     starts: bool = True  # False: the plan is only outlined or predicted, so its mesh need not fit this machine
 
     def cores_per_worker(self, workers: int) -> int:
-        """One worker's share of the cores of its host, if there are ``workers`` on all hosts."""
+        """Return one worker's share of its host's cores, if there are ``workers`` on all hosts together."""
         if self.launched is None:
             return max(1, self.cores // workers)
         share = (self.host_cores or self.cores) // min(self.host_ranks or workers, workers)

@@ -1,7 +1,6 @@
-"""The `Plan`: how the work is split, which is everything except task and hardware. `checking` checks it.
+"""The `Plan`: how the work is split, which is everything except task and hardware. `validation` checks it.
 
-It combines a `Strategy` from ``consistency``, a cut from ``partition`` and a transport from ``communication``, which do
-not import each other.
+It combines a `Strategy` from ``strategies``, a `Cut` from ``parallelism`` and a transport from ``communication``.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from manyhands.strategies import strategies
 
 
 def strategy_from(value: str | Strategy) -> Strategy:
-    """Read a strategy from its text; `str` of the result reads back to an equal one."""
-    if isinstance(value, Strategy):  # asked many times for each plan of a search or study
+    """Parse a strategy from its text; `str` of the result parses back to an equal one."""
+    if isinstance(value, Strategy):  # called many times for each plan of a search or study
         return value
-    catalogue = Catalogue("strategy", {**strategies, **cut_strategies})
-    return described("strategy", value, catalogue, Strategy, "synchronous")  # type: ignore[type-abstract]
+    registry = Catalogue("strategy", {**strategies, **cut_strategies})
+    return described("strategy", value, registry, Strategy, "synchronous")  # type: ignore[type-abstract]
 
 
 def _mesh_from(text: str) -> Mesh:
@@ -42,14 +41,14 @@ class Plan:
 
         Plan(strategy="synchronous", workers=2)
 
-    strategy       when workers agree on the parameters: text such as ``local(every=16)``, or an object (`consistency`)
+    strategy       when workers synchronize parameters: text such as ``local(every=16)``, or an object (`strategies`)
     mesh           named axes over the workers, e.g. ``data=2,tensor=2``; by default all workers lie along ``data``
     compress       what is sent instead of dense vectors (`communication.compression`); sets the option of that name of
                    any strategy that has one
     tensor         which modules are split along the mesh's tensor axis (`parallelism.tensor.rules`), or a scheme that
                    splits the network (`parallelism.tensor.schemes`)
     pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`parallelism.pipeline.options`)
-    shard          what workers divide instead of each holding all of it (ZeRO): 1 optimizer state, 2 gradients too, 3
+    shard          what is sharded among the workers (ZeRO stage): 1 optimizer state, 2 gradients too, 3
                    parameters too (`parallelism.sharded`)
     micro_batches  number of passes over a worker's share, whose gradients are added (gradient accumulation, bunch
                    mode); by default 1, in a pipeline 4 per stage
@@ -62,7 +61,7 @@ class Plan:
     timeout_s      the deadline of every wait for another worker
     engine         how each worker computes its gradients (`manyhands.engines`): ``eager`` is plain torch, ``auto`` is
                    ``native`` where the model's sizes and the threads promise a gain
-    fetchers       processes that fetch and join samples for each worker while it computes: 0 fetches within the step,
+    fetchers       processes that fetch and collate samples for each worker while it computes: 0 fetches within the step,
                    ``auto`` starts some where fetching takes long
     shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as
                    it is measured during the run
@@ -108,7 +107,7 @@ class Plan:
             )
 
     def __eq__(self, other: object) -> bool:
-        """A decided plan equals a requested one with the same fields."""
+        """Compare fields only, so that a resolved plan equals a requested one with the same fields."""
         return vars(self) == vars(other) if isinstance(other, Plan) else NotImplemented
 
     def __str__(self) -> str:
@@ -130,7 +129,7 @@ class Plan:
 class Decided(Plan):
     """A plan after `resolve`: fields that `Plan` accepts as text or None are objects or numbers here.
 
-    ``compress``, ``engine`` and ``fetchers`` depend on the model or the data, and may stay ``auto`` until the verb has
+    ``compress``, ``engine`` and ``fetchers`` depend on the model or the data, and may stay ``auto`` until the API function has
     seen those. ``shares=auto`` stays, as the workers decide it.
     """
 

@@ -1,4 +1,4 @@
-"""Cuts: how a plan splits the model among workers, and what that excludes."""
+"""Build and validate a plan's `Cut`: how the model is partitioned among the workers."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ from manyhands.plan.description import Plan, strategy_from
 
 
 def cut_of(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = None) -> Cut:
-    """Return the plan's cut; ``mesh`` and ``strategy`` replace the plan's where those are not decided yet."""
+    """Build the plan's `Cut`; ``mesh`` and ``strategy`` replace the plan's where those are not resolved yet."""
     if mesh is None:
         assert isinstance(plan.mesh, Mesh)
         mesh = plan.mesh
     strategy = strategy or strategy_from(plan.strategy)
-    asked = Asked(
+    # Stage 1 is implemented by the strategy, and an invalid value is reported by `sharded`.
+    shard = plan.shard if plan.shard is not None and is_whole(plan.shard, 2) else 0
+    request = Asked(
         strategy,
         mesh,
         tensor=plan.tensor,
         pipeline=plan.pipeline,
-        shard=plan.shard or 0 if is_whole(plan.shard, 2) else 0,
+        shard=shard,
         micro_batches=plan.micro_batches,
         recompute=plan.recompute,
         engine="eager" if plan.engine == "auto" else plan.engine,
@@ -34,16 +36,16 @@ def cut_of(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = Non
     if scheme is not None and (scheme.name in schemes or ":" in scheme.name):
         scheme_class = schemes.load(scheme.name)
         if isinstance(scheme_class, type) and issubclass(scheme_class, Cut):  # others are functions that split layers
-            cut_scheme: Cut = call(schemes.kind, scheme.name, scheme_class, (asked, *scheme.args), scheme.kwargs)
+            cut_scheme: Cut = call(schemes.kind, scheme.name, scheme_class, (request, *scheme.args), scheme.kwargs)
             return cut_scheme
     by_axis = partitions[next((axis for axis in ("pipeline", "tensor") if mesh[axis] > 1), "data")]
-    path = strategy.cut or (SHARDED if asked.shard and mesh.size > 1 else by_axis)
+    path = strategy.cut or (SHARDED if request.shard and mesh.size > 1 else by_axis)
     cut: type[Cut] = import_object(path, kind="cut")
-    return cut(asked)
+    return cut(request)
 
 
-def check_cuts(plan: Plan, mesh: Mesh, setting: Setting, strategy: Strategy, found: list[Problem]) -> None:
-    """Add to ``found`` what does not work with this cut, and options for an axis that the mesh does not have."""
+def check_cuts(plan: Plan, mesh: Mesh, setting: Setting, strategy: Strategy, problems: list[Problem]) -> None:
+    """Add to ``problems`` what the plan's `Cut` does not support, and options for an axis that the mesh lacks."""
     cut = cut_of(plan, mesh, strategy)
     for name, value, axis, rule in (
         ("tensor", plan.tensor, cut.axis, "the model is split among the ranks of the mesh's tensor axis."),
@@ -51,33 +53,33 @@ def check_cuts(plan: Plan, mesh: Mesh, setting: Setting, strategy: Strategy, fou
         ("recompute", plan.recompute, "pipeline", "the stages run on the ranks of the mesh's pipeline axis."),
     ):
         if value and axis != "data" and mesh[axis] == 1:
-            cure = f"Add this axis, e.g. mesh={axis}=2 (--mesh {axis}=2), or leave {name} out."
-            found.append(Problem(f"{name}={value!r} on {mesh}", rule, cure))
-    found.extend(cut.problems(setting))
+            fix = f"Add this axis, e.g. mesh={axis}=2 (--mesh {axis}=2), or leave {name} out."
+            problems.append(Problem(f"{name}={value!r} on {mesh}", rule, fix))
+    problems.extend(cut.problems(setting))
 
 
-def sharded(plan: Plan, found: list[Problem]) -> Strategy:
-    """Return the strategy, with optimizer state shared as the plan's ``shard`` says; problems go to ``found``."""
+def sharded(plan: Plan, problems: list[Problem]) -> Strategy:
+    """Return the strategy with optimizer state sharded as ``plan.shard`` requests; append errors to ``problems``."""
     strategy = plan.strategy
     assert isinstance(strategy, Strategy)
     if plan.shard is None:
         return strategy
     if not is_whole(plan.shard, 0) or plan.shard > 3:
         rule = "0 divides nothing among workers, 1 optimizer state, 2 also gradients, 3 also parameters."
-        found.append(Problem(f"shard={plan.shard!r}", rule, "Use shard=1, 2 or 3."))
+        problems.append(Problem(f"shard={plan.shard!r}", rule, "Use shard=1, 2 or 3."))
         return strategy
     changed = strategy.with_state_shared(plan.shard > 0)
     if changed is not None:
         if strategy == strategy.with_state_shared(plan.shard == 0):
-            found.append(
+            problems.append(
                 Problem(f"shard={plan.shard} with {strategy}", "they contradict each other.", "Give only one of them.")
             )
         return changed
     if strategy.parameters == "common":
         rule = f"every worker of {strategy.name} updates a slice, so optimizer state is always divided."
-        found.append(Problem(f"shard={plan.shard} with {strategy}", rule, "Leave shard out."))
+        problems.append(Problem(f"shard={plan.shard} with {strategy}", rule, "Leave shard out."))
     elif plan.shard:
-        found.append(
+        problems.append(
             Problem(
                 f"shard={plan.shard} with {strategy}",
                 "only the synchronous strategy can divide optimizer state."

@@ -37,7 +37,7 @@ def _launcher_transports(launcher: str | None) -> dict[str, type[Transport]]:
 
 
 def check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> None:
-    """Refuse more processes than fit into memory; model and data need more on top."""
+    """Reject more worker processes than fit into memory, before counting model and data."""
     requested = transport_asked(plan)
     in_caller = requested is not None and not requested.own_process()
     if in_caller and facts.nodes is None and workers > MAX_WORKERS_IN_PROCESS:
@@ -56,7 +56,9 @@ def check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> No
 def workers_for(plan: Plan, facts: Facts, problems: Problems) -> int:
     """Return the number of workers: from the plan, the launcher or the mesh, else one per GPU or core."""
     if plan.workers is not None and not is_whole(plan.workers, 1):
-        problems.add(f"workers={plan.workers!r}", "the number of workers is a whole number from 1.", "E.g. workers=2.")
+        problems.add(
+            f"workers={plan.workers!r}", "the number of workers is an integer of at least 1.", "E.g. workers=2."
+        )
         return 1
     if facts.launched is not None:
         return _launched_workers(plan, facts.launched, str(facts.launcher), problems)
@@ -85,8 +87,8 @@ def _reason_for_cpu(plan: Plan, workers: int) -> str:
         return f"compress={compress}"
     kind = transport_named(_chosen_transport(Facts(cores=workers, gpus=workers), workers, "cuda", []))
     setting = Setting(workers, kind.name, kind.shares_memory, elementwise=True, stateless=True)
-    refused = any(kind.name in problem.asked for problem in strategy.problems(setting))
-    return str(strategy) if strategy.needs_cpu or refused else ""
+    is_rejected = any(kind.name in problem.asked for problem in strategy.problems(setting))
+    return str(strategy) if strategy.needs_cpu or is_rejected else ""
 
 
 def _launched_workers(plan: Plan, launched: int, launcher: str, problems: Problems) -> int:
@@ -123,7 +125,7 @@ def device_for(plan: Plan, facts: Facts, workers: int, problems: Problems, notes
     """Choose the device.
 
     With ``auto``, GPUs are used by the nccl transport. If the transport is ``auto`` too, they are also used by a single
-    worker and if there is one for every worker, unless the plan would be refused there.
+    worker and if there is one for every worker, unless the plan would be rejected there.
     """
     if facts.nodes is not None:  # a simulation computes on the CPU
         return "cpu"
@@ -245,7 +247,7 @@ def mesh_for(plan: Plan, workers: int, problems: Problems) -> Mesh:
     if unknown:
         similar = difflib.get_close_matches(unknown[0], partitions, n=1)
         problems.add(
-            f"{mesh} cuts along {', '.join(unknown)}",
+            f"{mesh} partitions along {', '.join(unknown)}",
             f"the axes that exist are {', '.join(partitions)}.",
             f"Did you mean {similar[0]}={mesh[unknown[0]]}?" if similar else f"Use data={workers}.",
         )

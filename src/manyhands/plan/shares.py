@@ -32,44 +32,48 @@ def check_shares(plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts:
     """Add to ``problems`` the first reason why batches cannot be divided as the plan says."""
     if plan.shares == EQUAL:
         return
-    asked, given, cut = f"shares={plan.shares}", proportions(plan.shares), cut_of(plan, mesh, strategy)
+    option = f"shares={plan.shares}"
+    weights = proportions(plan.shares)
+    cut = cut_of(plan, mesh, strategy)
     example = ",".join(["2", *["1"] * (mesh.size - 1)])
-    if not given and plan.shares != AUTO:
+    if not weights and plan.shares != AUTO:
         rule = "it is equal, auto, or a positive number for each worker."
         problems.add(f"shares={plan.shares!r}", rule, f"E.g. shares={example}.")
     elif facts.nodes is not None:
         problems.append(_only_in_training(plan))
     elif cut.divides:
         rule = "only workers that each hold the whole model can take unequal shares."
-        problems.add(f"{asked} with {cut}", rule, "Use shares=equal, or a mesh with only a data axis and shard=0 or 1.")
-    elif given and len(given) != mesh.size:
-        cure = f"Use e.g. shares={example}, shares=auto, or workers={len(given)}."
-        problems.add(f"{asked} with workers={mesh.size}", "there must be one number for each worker.", cure)
+        problems.add(
+            f"{option} with {cut}", rule, "Use shares=equal, or a mesh with only a data axis and shard=0 or 1."
+        )
+    elif weights and len(weights) != mesh.size:
+        fix = f"Use e.g. shares={example}, shares=auto, or workers={len(weights)}."
+        problems.add(f"{option} with workers={mesh.size}", "there must be one number for each worker.", fix)
     elif mesh.size > 1 and not strategy.weighs_shares:
         problems.add(
-            f"{asked} with {strategy}",
+            f"{option} with {strategy}",
             "every worker computes on the whole batch."
             if strategy.whole_batch
             else "it does not weight workers by their samples, so those of a small share would count more.",
             "Use shares=equal, or e.g. synchronous (without votes or a robust rule), local, diloco or ssp.",
         )
-    elif mesh.size > 1 and not given and device == "cuda":
-        rule = "workers are timed on the host, which cannot tell a GPU's computing from its waiting."
-        problems.add(f"{asked} on cuda", rule, f"Give proportions, e.g. shares={example}.")
+    elif mesh.size > 1 and not weights and device == "cuda":
+        rule = "workers are timed on the host, which cannot distinguish a GPU's computing from its waiting."
+        problems.add(f"{option} on cuda", rule, f"Give proportions, e.g. shares={example}.")
 
 
 def check_equal(plan: Plan | None) -> None:
-    """Refuse unequal shares in a plan whose cost is to be predicted."""
+    """Reject unequal shares in a plan whose cost is to be predicted."""
     if plan is not None and plan.shares != EQUAL:
         raise InvalidPlan([_only_in_training(plan)])
 
 
 def check_for_stream(plan: Plan) -> None:
-    """Refuse shares that change during a run, for data that is a stream."""
+    """Reject shares that change during a run, for data that is a stream."""
     if plan.shares == AUTO and plan.workers != 1:
-        rule = "a stream's reader is told its share once, before it starts."
-        cure = "Give proportions, e.g. shares=2,1, or use a data set with numbered samples."
-        raise InvalidPlan([Problem("shares=auto with a stream", rule, cure)])
+        rule = "a stream's reader receives its share once, before it starts."
+        fix = "Give proportions, e.g. shares=2,1, or use a data set with numbered samples."
+        raise InvalidPlan([Problem("shares=auto with a stream", rule, fix)])
 
 
 def _only_in_training(plan: Plan) -> Problem:

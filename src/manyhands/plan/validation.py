@@ -69,8 +69,8 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
     if plan.precision == "flexpoint":
         _check_flexpoint(plan, mesh, strategy, problems)
     if plan.precision in ("float16", "tf32") and device != "cuda":
-        cure = "Use device=cuda, or one of float32, bfloat16."
-        problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", cure)
+        fix = "Use device=cuda, or one of float32, bfloat16."
+        problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", fix)
     elif plan.precision == "float16":
         _check_float16(plan, mesh, strategy.resolve(setting), problems)
     engine = engine_for(plan, mesh, device, facts, problems)
@@ -126,7 +126,7 @@ def _count_passes(plan: Plan, ranks: int) -> int:
 
 
 def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equally: bool) -> Iterator[str]:
-    """Yield notes about what works, but worse than the user may expect; ``equally``: how batches are divided."""
+    """Yield notes about settings that work, but worse than the user may expect; ``equally``: batches are split evenly."""
     if not facts.elementwise and workers > 1:
         yield "the optimizer needs whole tensors, so every worker updates all parameters and holds all optimizer state"
     holders = "workers" if replicas == workers else "replicas of the model"
@@ -148,20 +148,20 @@ def _with_compressor(plan: Plan, strategy: Strategy, device: str, problems: Prob
     """Return the strategy with the compressor that the plan's ``compress`` names."""
     options = {f.name for f in dataclasses.fields(strategy)}
     compress = plan.compress or strategy.compressed_by
-    asked = f"compress={compress}"
+    option = f"compress={compress}"
     if compress == "none":
         return strategy
     if "compress" not in options and compress != AUTO:
         compressing_names = [name for name in strategies if issubclass(strategies.load(name), Compressing)]
-        cure = f"Use {', '.join(compressing_names)}, or leave compress out."
-        problems.add(f"{asked} with {strategy}", strategy.uncompressed, cure)
+        fix = f"Use {', '.join(compressing_names)}, or leave compress out."
+        problems.add(f"{option} with {strategy}", strategy.uncompressed, fix)
         return strategy
     if device == "cuda" and compress != AUTO:
         problems.add(
-            f"{asked} on cuda", "vectors are compressed in host memory.", "Use device=cpu, or leave compress out."
+            f"{option} on cuda", "vectors are compressed in host memory.", "Use device=cpu, or leave compress out."
         )
     if strategy.compressed_by not in ("none", compress):
-        problems.add(f"{asked} with {strategy}", "they contradict each other.", "Give only one of them.")
+        problems.add(f"{option} with {strategy}", "they contradict each other.", "Give only one of them.")
         return strategy
     if compress == AUTO:
         return strategy
@@ -177,7 +177,7 @@ def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problem
     if _is_cut(plan, mesh) or not can_guard(strategy, mesh["data"]):
         problems.add(
             f"precision='float16' with strategy={strategy} on {mesh}",
-            "all workers have to scale the loss alike, so each needs the whole mean gradient in every step.",
+            "all workers have to use the same loss scale, so each needs the whole mean gradient in every step.",
             "Use strategy=synchronous with shard=0 and a mesh with only a data axis, or precision=bfloat16.",
         )
 
@@ -186,7 +186,7 @@ def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Probl
     if _is_cut(plan, mesh) or not strategy.identical:
         problems.add(
             f"precision='flexpoint' with strategy={strategy.name} on {mesh}",
-            "between two steps, every worker rounds whole weight tensors, and all workers have to round alike.",
+            "between two steps, every worker rounds whole weight tensors, and all workers have to round identically.",
             "Use strategy=synchronous and a mesh with only a data axis, or precision=float32.",
         )
 
@@ -226,9 +226,14 @@ def _check_options(plan: Plan, problems: Problems) -> None:
     for name, at_least in (("micro_batches", 1), ("threads", 0)):
         value = getattr(plan, name)
         check(
-            name, value is None or is_whole(value, at_least), f"{name} is a whole number from {at_least}.", at_least + 1
+            name,
+            value is None or is_whole(value, at_least),
+            f"{name} is an integer of at least {at_least}.",
+            at_least + 1,
         )
-    check("fetchers", plan.fetchers == "auto" or is_whole(plan.fetchers, 0), "it is auto or a whole number from 0.", 2)
+    check(
+        "fetchers", plan.fetchers == "auto" or is_whole(plan.fetchers, 0), "it is auto or an integer of at least 0.", 2
+    )
     check("timeout_s", is_positive(plan.timeout_s), "a deadline is a positive number of seconds.", 60)
     for name, choices in (("buffers", BUFFER_POLICIES), ("precision", PRECISIONS), ("allocator", ALLOCATORS)):
         check(name, getattr(plan, name) in choices, f"{name} is one of {', '.join(choices)}.", choices[0])

@@ -76,9 +76,9 @@ def _opened_and_locked(path: Path, owner: str) -> int:
             lock(fd)
         except OSError as e:
             if e.errno in HELD_ERRORS:
-                refusal = _in_use_error(fd, path.parent, owner)
+                error = _in_use_error(fd, path.parent, owner)
                 os.close(fd)
-                raise refusal from None
+                raise error from None
             log.warning(
                 "%s folder %s cannot be locked (%s): nothing keeps a second process from writing there, so start "
                 "only one",

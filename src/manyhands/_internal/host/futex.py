@@ -20,7 +20,7 @@ _WAIT, _WAKE = 0, 1
 _EVERYONE = 2**31 - 1
 
 #: x86-64 never reorders a store with an earlier store nor a load with an earlier load. The protocols here rely on that
-#: and on `fence`. On weakly ordered processors they have not been proven, so the shared transport is refused there.
+#: and on `fence`. On weakly ordered processors they have not been proven, so the shared transport is unavailable there.
 AVAILABLE = sys.platform == "linux" and platform.machine() == "x86_64"
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -31,9 +31,9 @@ class _Timespec(ctypes.Structure):
 
 
 def timespec(seconds: float) -> _Timespec:
-    """``seconds`` as C's struct."""
-    whole = int(seconds)
-    return _Timespec(whole, int((seconds - whole) * 1e9))
+    """Convert seconds to a C ``timespec``."""
+    full_seconds = int(seconds)
+    return _Timespec(full_seconds, int((seconds - full_seconds) * 1e9))
 
 
 if _libc is not None:
@@ -44,7 +44,7 @@ if _libc is not None:
 
 
 def fence() -> int:
-    """Full memory barrier: every store before it is visible before any load after it. Returns the current core.
+    """Issue a full memory barrier (earlier stores become visible before later loads) and return the current core.
 
     A ctypes call releases the interpreter lock and takes it again. Both use a locked instruction, which orders
     everything on x86-64. The C function called is cheap, and its result is useful.
@@ -54,7 +54,7 @@ def fence() -> int:
 
 
 def give_way() -> int:
-    """A `fence` that also lets another runnable process have the core."""
+    """Yield the core to another runnable process, then issue a `fence`."""
     _yield()
     return fence()
 

@@ -7,18 +7,18 @@ import tempfile
 
 
 def refusal() -> str | None:
-    """Why ``memfd_create`` does not work here; None if it does. A sandbox may forbid it, so it is tried."""
+    """Return why ``memfd_create`` does not work here, or None. A sandbox may forbid it, so it is tried."""
     try:
         os.close(os.memfd_create("manyhands-trial"))
     except AttributeError:
         return "this system has no memfd_create"
     except OSError as e:
-        return f"this system refuses memfd_create ({e.strerror})"
+        return f"this system rejects memfd_create ({e.strerror})"
     return None
 
 
 def create(label: str) -> int:
-    """The descriptor of a new file: in memory where that works, else in the temporary directory."""
+    """Create an anonymous file and return its descriptor: in memory where that works, else in the temporary directory."""
     if refusal() is None:
         return os.memfd_create(label, os.MFD_CLOEXEC)
     with tempfile.TemporaryFile(prefix=label) as file:

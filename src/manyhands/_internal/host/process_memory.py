@@ -2,7 +2,7 @@
 
 A training step allocates and frees the same large blocks each time. By default glibc serves blocks over a threshold
 by ``mmap`` and unmaps them on free, so that every step faults in (and the kernel zeroes) each page again. ``tuned``
-serves everything from the heap and never trims it: steps of the cnn on one core are 1.3 to 1.9 × as fast, at the price
+serves everything from the heap and never trims it: steps of the cnn on one core are 1.3 to 1.9 × as fast, at the cost
 that memory once used stays with the process until it ends. The settings are those of ``mallopt(3)``.
 
 A process that trains one plan after another (as a study with one worker does) resets its peak before each; otherwise it
@@ -22,7 +22,7 @@ import torch
 Allocator = Literal["tuned", "plain"]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
-#: mallopt refuses a larger mmap threshold than half a heap (HEAP_MAX_SIZE / 2 in glibc's malloc/arena.c).
+#: mallopt rejects a larger mmap threshold than half a heap (HEAP_MAX_SIZE / 2 in glibc's malloc/arena.c).
 _SETTINGS = (
     (_M_MMAP_THRESHOLD, 32 * 2**20),
     (_M_MMAP_MAX, 0),

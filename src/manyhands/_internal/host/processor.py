@@ -7,13 +7,13 @@ import platform
 import re
 from pathlib import Path
 
-#: Assumed where the system does not say: the second-level cache of most server cores since 2017.
+#: Assumed where the system does not report it: the second-level cache of most server cores since 2017.
 USUAL_CACHE_B = 2**20
 
 
 @functools.cache
 def processor() -> str:
-    """The processor's name."""
+    """Return the processor's name."""
     try:
         match = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     except OSError:
@@ -23,7 +23,7 @@ def processor() -> str:
 
 @functools.cache
 def cache_B() -> int:
-    """The size of a core's second-level cache."""
+    """Return the size of a core's second-level cache."""
     try:
         return 1024 * int(Path("/sys/devices/system/cpu/cpu0/cache/index2/size").read_text().strip().removesuffix("K"))
     except (OSError, ValueError):

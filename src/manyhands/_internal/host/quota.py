@@ -1,4 +1,4 @@
-"""The limits of a container or job: CPU time and memory of its control group, and the room in ``/dev/shm``.
+"""The limits of a container or job: CPU time and memory of its control group, and the space in ``/dev/shm``.
 
 Neither the processor affinity nor the machine's memory shows them. A limit on a group (a Kubernetes pod, a systemd
 slice, a Slurm job) holds for all groups inside it, so the lowest one on the way to the root counts. Both versions of
@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-_ROOT, _OWN = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_ROOT = Path("/sys/fs/cgroup")
+_OWN = Path("/proc/self/cgroup")
 #: Version 1 writes "no limit" as the last page below 2**63.
 _UNLIMITED_B = 2**62
 #: The file is missing, or holds the word "max".
@@ -22,7 +23,7 @@ _NO_LIMIT = (OSError, ValueError, ZeroDivisionError)
 
 
 def cpu_quota(root: Path = _ROOT, own: Path = _OWN) -> float | None:
-    """How many cores' worth of time the control groups allow; None if no limit is set or visible."""
+    """Return how many cores' worth of time the control groups allow; None if no limit is set or visible."""
     quotas = []
     for group in _groups("cpu", root, own):
         with contextlib.suppress(*_NO_LIMIT):
@@ -36,7 +37,7 @@ def cpu_quota(root: Path = _ROOT, own: Path = _OWN) -> float | None:
 
 
 def memory_limit_B(root: Path = _ROOT, own: Path = _OWN) -> int | None:
-    """The memory above which the control groups kill or stall a process; None if no limit is set or visible."""
+    """Return the memory above which the control groups kill or stall a process; None if no limit is set or visible."""
     limits_B = []
     for group in _groups("memory", root, own):
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
@@ -46,7 +47,7 @@ def memory_limit_B(root: Path = _ROOT, own: Path = _OWN) -> int | None:
 
 
 def _groups(controller: str, root: Path, own: Path) -> Iterator[Path]:
-    """The folders of this process's groups and their ancestors. A container may see only its own group, as the root."""
+    """Yield the folders of this process's cgroups and their ancestors. A container may see only its own, as the root."""
     paths = {"": "/", controller: "/"}  # version 2 names no controller
     with contextlib.suppress(OSError, ValueError):
         for line in own.read_text().splitlines():
@@ -59,13 +60,13 @@ def _groups(controller: str, root: Path, own: Path) -> Iterator[Path]:
 
 @functools.cache
 def own_quota() -> float | None:
-    """`cpu_quota` of this process, read once: it is asked for often, and a container keeps its quota."""
+    """Return this process's `cpu_quota`, cached: it is needed often, and a container keeps its quota."""
     return cpu_quota()
 
 
 @functools.cache
 def usable_memory_B() -> int | None:
-    """The machine's memory, or `memory_limit_B` if that is lower; None if the system tells neither. Read once."""
+    """Return the machine's memory, or `memory_limit_B` if that is lower; None if both are unknown. Cached."""
     sizes_B = [memory_limit_B()]
     with contextlib.suppress(AttributeError, OSError, ValueError):
         sizes_B.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
@@ -80,7 +81,7 @@ class Room(NamedTuple):
 
 
 def shm_room() -> Room | None:
-    """The room in ``/dev/shm``; None if there is no such folder, or it has no limit."""
+    """Return the space in ``/dev/shm``; None if there is no such folder, or it has no limit."""
     try:
         status = os.statvfs("/dev/shm")
     except (AttributeError, OSError):

@@ -17,18 +17,18 @@ from manyhands.errors import BadInput
 LONGEST_B = 107 if sys.platform == "linux" else 103
 #: Where sockets go if the temporary directory's path is too long.
 SHORT_PLACES = ("/tmp", "/var/tmp", "/dev/shm")
-#: The longest that is added to a place: a team's folder and socket. Multiprocessing adds two bytes less.
+#: The longest suffix added to a directory: a worker group's folder and socket. Multiprocessing adds two bytes less.
 _ADDED_B = len("/manyhands-4194304-12345678/socket")
 
 
 def place() -> str:
-    """The directory in which to make a private folder for sockets."""
+    """Return the directory in which to make a private folder for sockets."""
     usual = tempfile.gettempdir()
     for folder in (usual, *SHORT_PLACES):
         if _is_short(folder) and os.access(folder, os.W_OK | os.X_OK):
             return folder
     raise BadInput(
-        f"TMPDIR={usual}: processes meet at a socket in it, so it must be writable and have at most "
+        f"TMPDIR={usual}: processes connect through a socket in it, so it must be writable and have at most "
         f"{LONGEST_B - _ADDED_B} bytes; {', '.join(SHORT_PLACES)} cannot be written instead. Set a shorter TMPDIR."
     )
 

@@ -1,7 +1,7 @@
-"""Ready clusters: common hardware as its makers describe it, each figure with its source.
+"""Preset clusters: common hardware as its vendors describe it, each value with its source.
 
 Each is a TOML file in this folder, which you can copy and change, and here a function of that name without arguments. A
-figure that is not from a datasheet is marked as derived or assumed.
+value that is not from a datasheet is marked as derived or assumed.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ def __getattr__(name: str) -> Callable[[], Cluster]:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     cluster = read(file)
 
-    def ready() -> Cluster:
+    def get_preset() -> Cluster:
         return cluster
 
-    ready.__name__, ready.__doc__ = name, cluster.about
-    return ready
+    get_preset.__name__ = name
+    get_preset.__doc__ = cluster.about
+    return get_preset

@@ -1,9 +1,9 @@
-"""Generated Boolean expressions, as binary trees of different shapes; the task is to tell whether they are true.
+"""Generated Boolean expressions, as binary trees of different shapes; the task is to predict whether they are true.
 
     leaves: 0 false, 1 true      operators: 2 and, 3 or, 4 exclusive or, 5 not both
 
 The number of leaves is drawn uniformly from 2 to ``leaves``, and of n leaves 1 to n − 1 are on the left, also
-uniformly; so are operators and leaves. Places in the tree are numbered as in a heap: the root is 1, the children of i
+uniformly; so are operators and leaves. Positions (``place``) in the tree are numbered as in a heap: the root is 1, the children of i
 are 2i and 2i + 1.
 """
 
@@ -26,10 +26,9 @@ _MAX_LEAVES = 62  # place numbers are 64-bit integers
 
 
 def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, seed: int = 0) -> Splits:
-    """Boolean expressions, as items ``({"token": (2·leaves − 1,), "place": (2·leaves − 1,)}, 0 or 1)``, int64; place 0
-    is padding.
+    """Generate Boolean expressions, as int64 items ``({"token": (n,), "place": (n,)}, 0 or 1)`` with n = 2·leaves − 1.
 
-    Places are in ascending order. The same arguments give the same trees, drawn by NumPy's PCG64 from ``seed``.
+    Positions ascend; 0 is padding. The same arguments give the same trees, drawn by NumPy's PCG64 from ``seed``.
     """
     whole("data boolean_trees: leaves", leaves, at_least=2)
     whole("data boolean_trees: seed", seed, at_least=0, at_most=None)
@@ -54,7 +53,7 @@ def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, s
 
 
 def value(tokens: dict[int, int], place: int = 1) -> bool:
-    """Whether the expression at ``place`` is true; ``tokens`` maps places to tokens."""
+    """Evaluate the subtree at position ``place``; ``tokens`` maps positions to tokens."""
     token = tokens[place]
     if token < 2:
         return bool(token)
@@ -75,7 +74,7 @@ def _draw(n: int, leaves: int, generator: np.random.Generator) -> Arrays:
 
 
 def _tree(leaves: int, generator: np.random.Generator) -> dict[int, int]:
-    """A random tree, as a map from places to tokens."""
+    """Generate a random tree, as a map from positions to tokens."""
     tokens = {}
     pending = [(1, leaves)]
     while pending:

@@ -20,7 +20,7 @@ TRAIN = 1437  # the first four fifths, in the file's order
 
 
 def digits(*, limit: int | None = None) -> Splits:
-    """8×8 digits in 10 classes: the first 1,437 to train, the last 360 to test; pixels scaled to 0 … 1.
+    """Load 8×8 digits in 10 classes: the first 1,437 to train, the last 360 to test; pixels scaled to 0 … 1.
 
     ``limit`` keeps only that many of the training samples.
     """

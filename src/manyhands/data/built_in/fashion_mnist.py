@@ -1,8 +1,8 @@
 """Fashion-MNIST: 60,000 + 10,000 pictures of clothes, 28×28 pixels in 10 classes; its files have the same names as
 MNIST's.
 
-H. Xiao, K. Rasul, R. Vollgraf; MIT licence. It is not part of the package and never downloaded: the four files are
-looked up in the folders of `places`, under ``fashion_mnist`` or a similar name. Their format is checked, and the
+H. Xiao, K. Rasul, R. Vollgraf; MIT license. It is not part of the package and never downloaded: the four files are
+looked up in the folders of `search_path`, under ``fashion_mnist`` or a similar name. Their format is checked, and the
 labels, which distinguish them from MNIST. There are no checksums, except those in gzipped files.
 """
 
@@ -26,23 +26,24 @@ FILES = (
     IdxFile("t10k-labels-idx1-ubyte", (10000,), ""),
 )
 #: The first and last training labels. All classes are equally frequent, which is not so in MNIST.
-FIRST, LAST = (9, 0, 0), (3, 0, 5)
+FIRST = (9, 0, 0)
+LAST = (3, 0, 5)
 MEAN, DEVIATION = 0.2860, 0.3530  # of all training pixels, with the values that are usual in examples
 
 
 def fashion_mnist(*, folder: Path | None = None, limit: int | None = None, normalize: bool = False) -> Splits:
-    """28×28 pictures of clothes in 10 classes; pixels as float32 from 0 to 1, or (x − 0.2860) / 0.3530 if normalized.
+    """Load 28×28 images of clothes in 10 classes, as float32 from 0 to 1, or (x − 0.2860) / 0.3530 if normalized.
 
     ``limit`` keeps only that many training samples, the first ones.
     """
-    place = find_folder("fashion_mnist", folder, is_in)
-    if place is None:
-        looked = ", ".join(map(str, search_path("fashion_mnist", folder)))
+    directory = find_folder("fashion_mnist", folder, is_in)
+    if directory is None:
+        searched = ", ".join(map(str, search_path("fashion_mnist", folder)))
         raise BadInput(
-            f"Fashion-MNIST was not found. Searched: {looked}. Put its four files {', '.join(f.name for f in FILES)} "
+            f"Fashion-MNIST was not found. Searched: {searched}. Put its four files {', '.join(f.name for f in FILES)} "
             "plain or as .gz, into a folder and name it with --data-dir FOLDER or MANYHANDS_DATA=FOLDER."
         )
-    return pixels.read("fashion_mnist", place, FILES, limit, (MEAN, DEVIATION) if normalize else None)
+    return pixels.read("fashion_mnist", directory, FILES, limit, (MEAN, DEVIATION) if normalize else None)
 
 
 vars(fashion_mnist)["paper"] = Reference(
@@ -53,9 +54,9 @@ vars(fashion_mnist)["paper"] = Reference(
 )
 
 
-def is_in(place: Path) -> bool:
-    """Whether a folder has the four files, with the labels of Fashion-MNIST."""
-    paths = find_files(place, FILES)
+def is_in(directory: Path) -> bool:
+    """Return whether a folder has the four files, with the labels of Fashion-MNIST."""
+    paths = find_files(directory, FILES)
     if paths is None:
         return False
     try:

@@ -22,7 +22,7 @@ OPERATORS = 4
 
 
 def list_reduction(*, samples: int = 10_000, test: int = 1000, longest: int = 10, seed: int = 0) -> Splits:
-    """Lists to reduce, as items ``({"token": (longest,), "length": ()}, digit)``, int64; padded with 0.
+    """Generate lists to reduce, as items ``({"token": (longest,), "length": ()}, digit)``, int64; padded with 0.
 
     The same arguments give the same lists, drawn by NumPy's PCG64 from ``seed``.
     """
@@ -54,7 +54,7 @@ vars(list_reduction)["paper"] = Reference(
 
 
 def reduced(operator: int, digits: list[int]) -> int:
-    """The digit to which a list reduces."""
+    """Compute the digit to which a list reduces."""
     if operator == 0:
         return sum(digits) // len(digits)
     if operator == 1:

@@ -26,7 +26,7 @@ _SHARPNESS = 2.0
 def markov(
     *, characters: int = 100_000, length: int = 64, classes: int = 16, limit: int | None = None, seed: int = 0
 ) -> Splits:
-    """A generated text of ``characters`` characters out of ``classes`` different ones; needs no file.
+    """Generate a text of ``characters`` characters from an alphabet of ``classes``; needs no file.
 
     Windows and split are those of ``tinyshakespeare``. The same arguments give the same text, drawn by NumPy's PCG64
     from ``seed``, independently of torch's generators. ``source`` has the lowest loss that can be expected.
@@ -41,7 +41,7 @@ def markov(
     table /= table.sum(axis=2, keepdims=True)
     text = _draw(table, generator.random(characters))
     train, test = split("markov", torch.from_numpy(text), length=length, limit=limit)
-    least = -(table * np.log(table)).sum(axis=2)[text[:-2], text[1:-1]].mean()
+    entropy = -(table * np.log(table)).sum(axis=2)[text[:-2], text[1:-1]].mean()
     return Splits(
         train,
         test,
@@ -49,7 +49,7 @@ def markov(
         classes=classes,
         name="markov",
         source=f"markov: {len(train):,} + {len(test):,} windows of {length} characters out of {classes}, seed {seed}; "
-        f"the lowest possible expected loss is {least:.3f}",
+        f"the lowest possible expected loss is {entropy:.3f}",
     )
 
 
@@ -60,9 +60,10 @@ vars(markov)["paper"] = Reference(
 
 def _draw(table: np.ndarray, uniform: np.ndarray) -> np.ndarray:
     """Draw one character for each number of ``uniform``; int64. It uses lists, which access single elements faster."""
-    below = table.cumsum(axis=2)
-    below[:, :, -1] = 1.0  # a sum of rounded shares may be less
-    rows, text = below.tolist(), []
+    cumulative = table.cumsum(axis=2)
+    cumulative[:, :, -1] = 1.0  # a sum of rounded probabilities may be less
+    rows = cumulative.tolist()
+    text = []
     before, last = 0, 0
     for u in uniform.tolist():
         before, last = last, bisect(rows[before][last], u)

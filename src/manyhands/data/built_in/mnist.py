@@ -50,20 +50,22 @@ MEAN, DEVIATION = 0.1307, 0.3081  # of all training pixels, with the values that
 def mnist(
     *, folder: Path | None = None, limit: int | None = None, normalize: bool = False, test_every: int = 1
 ) -> Splits:
-    """28×28 digits in 10 classes; pixels as float32 from 0 to 1, no further scaling unless ``normalize=True``.
+    """Load 28×28 digits in 10 classes; pixels as float32 from 0 to 1, no further scaling unless ``normalize=True``.
 
     ``normalize=True`` gives (x − 0.1307) / 0.3081. ``limit`` keeps only that many training samples, the first ones.
     ``test_every=k`` keeps every k-th test image, for quicker evaluations; the two halves of the test set are not
     equally hard, so its first images would not represent it.
     """
     stride = whole("data mnist: test_every", test_every)
-    place = at_hand(folder) or _download(folder)
+    directory = at_hand(folder) or _download(folder)
     try:
-        return pixels.read("mnist", place, FILES, limit, (MEAN, DEVIATION) if normalize else None, test_every=stride)
+        return pixels.read(
+            "mnist", directory, FILES, limit, (MEAN, DEVIATION) if normalize else None, test_every=stride
+        )
     except DamagedFile:
-        if fashion_mnist.is_in(place):
+        if fashion_mnist.is_in(directory):
             raise BadInput(
-                f"{place} holds Fashion-MNIST, whose files have the same names as MNIST's. To train on it use "
+                f"{directory} holds Fashion-MNIST, whose files have the same names as MNIST's. To train on it use "
                 "--data fashion_mnist; for MNIST name another folder (--data-dir FOLDER)."
             ) from None
         raise
@@ -78,33 +80,33 @@ vars(mnist)["paper"] = Reference(
 
 
 def places(folder: Path | None = None) -> Iterator[Path]:
-    """Folders that may have the files, in the order of search."""
+    """Yield the folders that may hold the files, in search order."""
     return search_path("mnist", folder)
 
 
 def at_hand(folder: Path | None = None) -> Path | None:
-    """The first folder that has all four files, or None. Their content is not checked."""
-    return find_folder("mnist", folder, lambda place: find_files(place, FILES) is not None)
+    """Return the first folder that has all four files, or None. Their content is not checked."""
+    return find_folder("mnist", folder, lambda directory: find_files(directory, FILES) is not None)
 
 
 def _download(folder: Path | None) -> Path:
-    place = get_cache_root() / "mnist"
+    directory = get_cache_root() / "mnist"
     reason = ""
     for mirror in MIRRORS:
         try:
             for file in FILES:
-                target = place / f"{file.name}.gz"
+                target = directory / f"{file.name}.gz"
                 if not target.is_file():
                     url = f"{mirror}{file.name}.gz"
                     log.info("fetching %s", url)
                     fetch(url, target, cap_B=file.file_cap_B, check=partial(file.decode, where=url))
-            return place
+            return directory
         except (OSError, BadInput) as e:
             reason = reason or str(e)
-    looked = ", ".join(map(str, places(folder)))
+    searched = ", ".join(map(str, places(folder)))
     names = ", ".join(f"{f.name}.gz" for f in FILES)
     raise BadInput(
-        f"MNIST was not found and could not be downloaded ({reason}). Searched: {looked}. Put the four files {names} "
+        f"MNIST was not found and could not be downloaded ({reason}). Searched: {searched}. Put the four files {names} "
         "into a folder and name it with --data-dir FOLDER or MANYHANDS_DATA=FOLDER; or use --data digits, "
         "which needs no file."
     )

@@ -36,7 +36,7 @@ def sparse_logistic(
     test: int | None = None,
     seed: int = 0,
 ) -> Splits:
-    """Two classes separated by a hyperplane; each sample has ``support`` of ``features`` coordinates.
+    """Generate two classes separated by a hyperplane; each sample has ``support`` of ``features`` coordinates.
 
         target = [Σ_k w[index_k] · value_k > 0],   w and √support · value ~ N(0, 1)
 
@@ -56,8 +56,8 @@ def sparse_logistic(
         raise BadInput(f"{what}: support={support}; it must be at most features={features}.")
     _fraction(f"{what}: noise", noise)
     size_B = (samples + test) * (12 * support + 8) + 12 * features
-    described = f"{what}: {samples:,} + {test:,} samples of support {support} in {features:,} features"
-    check_memory(described, size_B, "Take fewer.")
+    description = f"{what}: {samples:,} + {test:,} samples of support {support} in {features:,} features"
+    check_memory(description, size_B, "Take fewer.")
     generator = np.random.default_rng(seed)
     weight = generator.standard_normal(features, dtype=np.float32)
 
@@ -65,19 +65,19 @@ def sparse_logistic(
         indices = _draw_supports(generator, n, features, support)
         values = generator.standard_normal((n, support), dtype=np.float32) / np.float32(support**0.5)
         target = (weight[indices] * values).sum(axis=1) > 0
-        by_lot = generator.random(n) < noise
-        target[by_lot] = generator.random(int(by_lot.sum())) < 0.5
+        is_noisy = generator.random(n) < noise
+        target[is_noisy] = generator.random(int(is_noisy.sum())) < 0.5
         return Arrays((torch.from_numpy(indices), torch.from_numpy(values)), torch.from_numpy(target.astype(np.int64)))
 
     train, held_out = draw(samples), draw(test)
-    dealt = f"Ω = {support}, Δ = {delta(train.inputs[0]):.2g}"
+    sparsity = f"Ω = {support}, Δ = {delta(train.inputs[0]):.2g}"
     return Splits(
         train,
         held_out,
         inputs=(features,),
         classes=2,
         name="sparse_logistic",
-        source=f"sparse_logistic: {samples:,} + {test:,} samples in {features:,} features, {dealt}, seed {seed}",
+        source=f"sparse_logistic: {samples:,} + {test:,} samples in {features:,} features, {sparsity}, seed {seed}",
     )
 
 
@@ -91,7 +91,7 @@ def ratings(
     test: int | None = None,
     seed: int = 0,
 ) -> Splits:
-    """Some entries of a ``users`` × ``items`` matrix of low rank, to be completed by `factorisation`.
+    """Generate some entries of a low-rank ``users`` × ``items`` matrix, to be completed by `factorisation`.
 
         target = Σ_k L[user, k] · R[item, k] + noise · z,   L and R ~ N(0, 1/√rank), so that targets vary by about 1
 
@@ -142,14 +142,14 @@ vars(ratings)["paper"] = _HOGWILD
 
 
 def _draw_supports(generator: np.random.Generator, n: int, features: int, support: int) -> np.ndarray:
-    """``(n, support)`` int64, each row sorted: all features are shuffled and divided into rows, repeatedly."""
-    hands = features // support
-    dealt = np.empty((n, support), dtype=np.int64)
-    for first in range(0, n, hands):
-        deck = generator.permutation(features)[: hands * support].reshape(hands, support)
-        dealt[first : first + hands] = deck[: n - first]
-    dealt.sort(axis=1)
-    return dealt
+    """Draw ``(n, support)`` int64 indices, each row sorted, by repeatedly shuffling all features into rows."""
+    rows_per_shuffle = features // support
+    supports = np.empty((n, support), dtype=np.int64)
+    for first in range(0, n, rows_per_shuffle):
+        shuffled = generator.permutation(features)[: rows_per_shuffle * support].reshape(rows_per_shuffle, support)
+        supports[first : first + rows_per_shuffle] = shuffled[: n - first]
+    supports.sort(axis=1)
+    return supports
 
 
 def _fraction(what: str, value: object) -> None:

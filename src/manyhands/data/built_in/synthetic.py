@@ -1,9 +1,9 @@
 """A generated classification set of any size and shape: Gaussian clusters.
 
-    x = centre_k + noise · z,   z ~ N(0, 1) for each element,   centre_k a random direction of length 4
+    x = center_k + noise · z,   z ~ N(0, 1) for each element,   center_k a random direction of length 4
 
-The centres are about 4√2 apart whatever the shape. So ``noise`` determines how well classes can be separated, and the
-shape how many samples that takes. The best possible rule (the nearest centre) is right for 98 % of samples at noise 1,
+The centers are about 4√2 apart whatever the shape. So ``noise`` determines how well classes can be separated, and the
+shape how many samples that takes. The best possible rule (the nearest center) is right for 98 % of samples at noise 1,
 84 % at 1.5 and 67 % at 2, with ten classes of 8×8 (measured on 20,000).
 """
 
@@ -19,7 +19,7 @@ from manyhands._internal.number_checks import check_memory, whole
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.errors import BadInput
 
-_LENGTH = 4.0  # of a centre; at noise 1 two centres are 5.7 standard deviations apart, an error of 0.2 % for each pair
+_LENGTH = 4.0  # of a center; at noise 1 two centers are 5.7 standard deviations apart, an error of 0.2 % for each pair
 
 
 def synthetic(
@@ -31,7 +31,8 @@ def synthetic(
     test: int | None = None,
     seed: int = 0,
 ) -> Splits:
-    """Gaussian clusters, with ``samples`` training samples and ``test`` test samples (by default a quarter as many).
+    """Generate Gaussian clusters: ``samples`` training samples and ``test`` test samples (by default a quarter as
+    many).
 
     The same arguments give the same numbers, drawn by NumPy's PCG64 from ``seed``, independently of torch's generators.
     Classes are as equal in size as possible, in random order.
@@ -50,15 +51,15 @@ def synthetic(
     size_B = (samples + test) * (4 * prod(inputs) + 8)
     check_memory(f"data synthetic: {samples:,} + {test:,} samples of {shape}", size_B, "Take fewer or smaller.")
     generator = np.random.default_rng(seed)
-    occurring = min(classes, max(samples, test))  # centres of classes that do not occur could take most of the memory
-    centres = generator.standard_normal((occurring, prod(inputs)), dtype=np.float32)
-    centres *= np.float32(_LENGTH) / np.linalg.norm(centres, axis=1, keepdims=True)
+    occurring = min(classes, max(samples, test))  # centers of classes that do not occur could take most of the memory
+    centers = generator.standard_normal((occurring, prod(inputs)), dtype=np.float32)
+    centers *= np.float32(_LENGTH) / np.linalg.norm(centers, axis=1, keepdims=True)
 
     def draw(n: int) -> Arrays:
         labels = generator.permutation(np.arange(n, dtype=np.int64) % classes)
         x = generator.standard_normal((n, prod(inputs)), dtype=np.float32)
         x *= np.float32(noise)
-        x += centres[labels]
+        x += centers[labels]
         return Arrays(torch.from_numpy(x).view(n, *inputs), torch.from_numpy(labels))
 
     train, held_out = draw(samples), draw(test)

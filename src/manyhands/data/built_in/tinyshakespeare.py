@@ -1,7 +1,7 @@
 """Tiny Shakespeare: 1,115,394 characters of his plays, 65 different ones; the usual text for character models.
 
 Public domain; collected by A. Karpathy. It is not part of the package: ``input.txt`` is looked up in the folders of
-`places` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the checksum
+`search_path` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the checksum
 below.
 """
 
@@ -36,14 +36,13 @@ MIRRORS = (
 
 
 def tinyshakespeare(*, length: int = 64, limit: int | None = None, folder: Path | None = None) -> Splits:
-    """Shakespeare's plays in windows of ``length`` characters, each to predict the next; 90 % for training, the rest
-    for tests.
+    """Load Shakespeare's plays as next-character windows of ``length``; 90 % for training, the rest for testing.
 
     A sample is ``(inputs, target)``, int64 ``(length,)`` each: the characters' numbers in the text's sorted vocabulary;
     the target is one character further on. Windows do not overlap. ``limit`` keeps only that many of the training
     windows.
     """
-    path = (find_folder(NAME, folder, lambda place: (place / FILE).is_file()) or _download(folder)) / FILE
+    path = (find_folder(NAME, folder, lambda directory: (directory / FILE).is_file()) or _download(folder)) / FILE
     with path.open("rb") as f:
         text = _check(f.read(LENGTH_B + 1), where=str(path))
     vocabulary, numbers = np.unique(np.frombuffer(text, np.uint8), return_inverse=True)
@@ -75,13 +74,13 @@ def _check(text: bytes, *, where: str) -> bytes:
 
 
 def _download(folder: Path | None) -> Path:
-    place = get_cache_root() / NAME
+    directory = get_cache_root() / NAME
     reason = ""
     for url in MIRRORS:
         try:
             log.info("fetching %s", url)
-            fetch(url, place / FILE, cap_B=LENGTH_B, check=partial(_check, where=url))
-            return place
+            fetch(url, directory / FILE, cap_B=LENGTH_B, check=partial(_check, where=url))
+            return directory
         except (OSError, BadInput) as e:
             reason = reason or str(e)
     raise BadInput(

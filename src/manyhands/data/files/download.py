@@ -1,4 +1,4 @@
-"""Downloads one file over HTTPS, with limits for size and time, and checks it before it appears under its name."""
+"""Download one file over HTTPS, with limits for size and time, and verify it before it appears under its name."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ def fetch(
     an error.
     """
     deadline = time.monotonic() + deadline_s
-    parts: list[bytes] = []
+    chunks: list[bytes] = []
     try:
-        with contextlib.closing(_open(url, timeout_s)) as answer:
-            while part := answer.read(_CHUNK):
-                parts.append(part)
-                if sum(map(len, parts)) > cap_B:
+        with contextlib.closing(_open(url, timeout_s)) as response:
+            while chunk := response.read(_CHUNK):
+                chunks.append(chunk)
+                if sum(map(len, chunks)) > cap_B:
                     raise OSError(f"{url} sends more than {cap_B:,} bytes")
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"{url} took longer than {deadline_s:.0f} s")
     except http.client.HTTPException as e:  # incomplete, or not HTTP; this is not an OSError
         raise OSError(f"{url}: {type(e).__name__}") from e
-    content = b"".join(parts)
+    content = b"".join(chunks)
     check(content)
     to.parent.mkdir(parents=True, exist_ok=True)
     with atomic_path(to) as new_path:

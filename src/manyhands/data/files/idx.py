@@ -1,4 +1,4 @@
-"""Reads idx files, plain or gzipped, whose length is known beforehand, usually with the SHA-256 of their content.
+"""Read idx files, plain or gzipped, whose length is known beforehand, usually with the SHA-256 of their content.
 
 The checksum is that of the *decompressed* content, so plain files and files compressed by another program are both
 accepted. No more is read or unpacked than a valid file can have: a gzip bomb ends one byte after the expected length.
@@ -51,32 +51,34 @@ class IdxFile:
         return self.content_B + self.content_B // 1000 + _PACKED_OVERHEAD
 
     def elements(self, path: Path) -> NDArray[np.uint8]:
-        """The elements in the file ``path``, read-only; raises `DamagedFile` if anything is not as expected."""
+        """Return the file's elements as a read-only array; raise `DamagedFile` if it is not as expected."""
         with path.open("rb") as f:
             raw = f.read(self.file_cap_B + 1)
         return self.decode(raw, str(path))
 
     def decode(self, raw: bytes, where: str) -> NDArray[np.uint8]:
-        """As `elements`, from the bytes of a file; ``where`` names it in messages."""
-        content, trouble = raw, ""
+        """Like `elements`, but decode the bytes of a file; ``where`` names it in messages."""
+        content = raw
+        problem = ""
         if raw.startswith(_GZIP):
-            unpack = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+            decompressor = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
             try:
-                content = unpack.decompress(raw, self.content_B + 1)
+                content = decompressor.decompress(raw, self.content_B + 1)
             except zlib.error as e:
-                content, trouble = b"", f"it cannot be unpacked ({e})"
-        trouble = trouble or self._difference(content)
+                content = b""
+                problem = f"it cannot be unpacked ({e})"
+        problem = problem or self._difference(content)
         if self.sha256 and (digest := hashlib.sha256(content).hexdigest()) != self.sha256:
             raise DamagedFile(
-                f"{where} is damaged: {trouble or _WRONG_CONTENT}. SHA-256 of its content: found {digest}, expected "
+                f"{where} is damaged: {problem or _WRONG_CONTENT}. SHA-256 of its content: found {digest}, expected "
                 f"{self.sha256}. Delete the file and get {self.name} again: a fresh copy, plain or as .gz, works."
             )
-        if trouble:
-            raise DamagedFile(f"{where} is not a valid {self.name}: {trouble}. Get the file again, plain or as .gz.")
+        if problem:
+            raise DamagedFile(f"{where} is not a valid {self.name}: {problem}. Get the file again, plain or as .gz.")
         return np.frombuffer(content, np.uint8, offset=len(self.header)).reshape(self.shape)
 
     def _difference(self, content: bytes) -> str:
-        """How the format differs from the expected one; empty if it does not."""
+        """Describe how the format differs from the expected one; empty if it does not."""
         magic = self.header[:4]
         if content[:4] != magic:
             return f"it begins with {content[:4].hex() or 'nothing'}; such an idx file begins with {magic.hex()}"
@@ -90,15 +92,15 @@ class IdxFile:
         )
 
 
-def find_files(place: Path, files: Sequence[IdxFile]) -> list[Path] | None:
-    """The path of each of ``files`` in a folder, or None if one is missing. Names may differ in case and punctuation,
-    and plain files come before gzipped ones.
+def find_files(directory: Path, files: Sequence[IdxFile]) -> list[Path] | None:
+    """Return the path of each of ``files`` in a folder, or None if one is missing. Names may differ in case and
+    punctuation, and plain files come before gzipped ones.
 
     Kaggle's copies, for example, are named ``train-images.idx3-ubyte``, or each lies in a folder of its own name.
     """
     available: dict[str, Path] = {}
     exact = {name for file in files for name in (file.name, f"{file.name}.gz")}
-    for path in sorted(contents(place), key=lambda p: p.name not in exact):
+    for path in sorted(contents(directory), key=lambda p: p.name not in exact):
         inner = path / path.name if path.is_dir() else path
         if inner.is_file():
             available.setdefault(plain_name(path.name), inner)

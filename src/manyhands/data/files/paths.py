@@ -1,4 +1,4 @@
-"""Finds data files that are not part of the package.
+"""Find data files that are not part of the package.
 
 They are looked up in the given folder (``--data-dir``), in ``$MANYHANDS_DATA`` and in the user's cache
 ``~/.cache/manyhands``: in the folder itself, in one inside it with the data set's name, in any letter case, and in
@@ -16,18 +16,18 @@ from manyhands.errors import BadInput
 
 
 def search_path(name: str, folder: Path | None = None) -> Iterator[Path]:
-    """Folders that may have the files, in the order of search."""
-    stated = os.environ.get("MANYHANDS_DATA")
-    for root in (folder, Path(stated) if stated else None, get_cache_root()):
+    """Yield the folders that may hold the files, in search order."""
+    from_environment = os.environ.get("MANYHANDS_DATA")
+    for root in (folder, Path(from_environment) if from_environment else None, get_cache_root()):
         if root is not None:
             candidates = list(dict.fromkeys((root, root / name, *_folders_called(root, name))))
             yield from candidates
-            for place in candidates:
-                yield from _folders_called(place, "raw")
+            for directory in candidates:
+                yield from _folders_called(directory, "raw")
 
 
 def plain_name(name: str) -> str:
-    """A name in lower case and without punctuation, since copies of a file differ in these.
+    """Lowercase a name and strip its punctuation, since copies of a file differ in these.
 
     >>> plain_name("FashionMNIST"), plain_name("train-images.idx3-ubyte")
     ('fashionmnist', 'trainimagesidx3ubyte')
@@ -35,21 +35,21 @@ def plain_name(name: str) -> str:
     return "".join(c for c in name.lower() if c.isalnum())
 
 
-def contents(place: Path) -> list[Path]:
-    """The entries of a folder, sorted; empty if it cannot be read."""
+def contents(directory: Path) -> list[Path]:
+    """Return the entries of a folder, sorted; empty if it cannot be read."""
     try:
-        return sorted(place.iterdir())
+        return sorted(directory.iterdir())
     except OSError:
         return []
 
 
-def _folders_called(place: Path, name: str) -> list[Path]:
-    """Folders in ``place`` called ``name``, in any letter case and punctuation."""
-    return [p for p in contents(place) if plain_name(p.name) == plain_name(name) and p.is_dir()]
+def _folders_called(directory: Path, name: str) -> list[Path]:
+    """Find the subfolders called ``name``, ignoring case and punctuation."""
+    return [p for p in contents(directory) if plain_name(p.name) == plain_name(name) and p.is_dir()]
 
 
 def find_folder(name: str, folder: Path | None, complete: Callable[[Path], bool]) -> Path | None:
-    """The first folder of `search_path` that is ``complete``, or None."""
+    """Return the first folder of `search_path` that is ``complete``, or None."""
     if folder is not None and not folder.is_dir():
         raise BadInput(f"the data folder {folder} does not exist; name one that does (--data-dir FOLDER).")
-    return next((place for place in search_path(name, folder) if complete(place)), None)
+    return next((directory for directory in search_path(name, folder) if complete(directory)), None)

@@ -5,7 +5,7 @@ reverse.
     classifier   linear 9216 → 4096 → 4096 → 1000                                                        58,631,144
 
 ReLU follows each layer but the last. Pools take the maximum of 3×3 pixels with stride 2. The parameter counts are for
-224×224 pixels in three colours. The model shows why its two halves are best split in different ways.
+224×224 pixels in three colors. The model shows why its two halves are best split in different ways.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _HIDDEN = 4096
 def alexnet(
     inputs: tuple[int, ...], classes: int, *, scale: float = 1.0, stride: int = 4, dropout: float = 0.0
 ) -> nn.Sequential:
-    """AlexNet for images, ``(n, channels, height, width) → (n, classes)``; 61,100,840 parameters for ``(3, 224, 224)``
-    and 1000 classes.
+    """Build AlexNet, ``(n, channels, height, width) → (n, classes)``; 61,100,840 parameters for ``(3, 224, 224)`` and
+    1000 classes.
 
     - ``scale`` multiplies the numbers of channels and hidden neurons; 0.125 gives 0.3 million parameters for 64×64
       pixels and 10 classes.
@@ -107,7 +107,7 @@ def _initialise_(model: nn.Module) -> None:
 
 
 def _pixels(side: int, stride: int) -> int:
-    """The pixels of a side after ``features`` (a convolution and three pools); 0 or less if none are left."""
+    """Return the side length after ``features`` (a convolution and three pools); 0 or less if the image is too small."""
     side = (side + 4 - 11) // stride + 1
     for _ in range(3):
         side = (side - 3) // 2 + 1
@@ -115,5 +115,5 @@ def _pixels(side: int, stride: int) -> int:
 
 
 def _smallest(stride: int) -> int:
-    """The smallest side that leaves a pixel."""
+    """Return the smallest side length for which ``features`` outputs at least one pixel."""
     return 14 * stride + 7

@@ -33,7 +33,7 @@ class ChannelsLast(nn.Module):
     changes_layout_alone: ClassVar[bool] = True
 
     def forward(self, images: Tensor) -> Tensor:
-        """Returns ``(n, channels, height, width)`` with unchanged shape and values."""
+        """Return ``(n, channels, height, width)`` with unchanged shape and values."""
         n, channels, height, width = images.shape
         if channels == 1:
             return images.reshape(n, height, width, 1).permute(0, 3, 1, 2)
@@ -43,10 +43,10 @@ class ChannelsLast(nn.Module):
 def cnn(
     inputs: tuple[int, ...], classes: int, *, channels_last: bool = True, batch_norm: bool = False
 ) -> nn.Sequential:
-    """A small convolutional network, ``(n, channels, height, width) → (n, classes)``; 28,938 parameters on MNIST.
+    """Build a small convolutional network, ``(n, channels, height, width) → (n, classes)``; 28,938 parameters on MNIST.
 
     Takes images of at least 4×4 pixels; each pooling halves the sides, rounding down. Returns a plain `nn.Sequential`,
-    which can be split between any two layers. ``batch_norm`` adds batch normalisation after each pooling.
+    which can be split between any two layers. ``batch_norm`` adds batch normalization after each pooling.
     """
     shape = sample_shape("cnn", inputs)
     if len(shape) != 3 or min(shape[1:]) < 4:

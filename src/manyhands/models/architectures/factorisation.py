@@ -1,4 +1,4 @@
-"""Matrix factorisation: approximates a matrix by the product L·Rᵀ of two narrow ones, learned from some of its entries.
+"""Matrix factorization: approximates a matrix by the product L·Rᵀ of two narrow ones, learned from some of its entries.
 
     output[u, i] = Σ_k L[u, k] · R[i, k]
 
@@ -29,14 +29,14 @@ class Factorisation(nn.Module):
         nn.init.normal_(self.table.weight, std=0.5 * rank**-0.25)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """The matrix entries, ``(n, 1)``."""
+        """Compute the matrix entries, ``(n, 1)``."""
         users, items = self.table(inputs).unbind(1)
         product: Tensor = torch.sum(users * items, dim=1, keepdim=True)
         return product
 
 
 def factorisation(inputs: tuple[int, ...], *, rank: int = 4) -> Factorisation:
-    """Matrix factorisation, ``(n, 2) → (n, 1)``; ``rank`` parameters for each user and each item."""
+    """Build a matrix factorization, ``(n, 2) → (n, 1)``; ``rank`` parameters for each user and each item."""
     shape = sample_shape("factorisation", inputs)
     if len(shape) != 1:
         raise BadInput(

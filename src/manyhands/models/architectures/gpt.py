@@ -34,7 +34,7 @@ class Embedding(nn.Module):
         self.dropout = nn.Dropout(dropout)
 
     def forward(self, characters: Tensor) -> Tensor:
-        """Accepts any length up to that of the windows."""
+        """Embed sequences of any length up to that of the windows."""
         embedded: Tensor = self.dropout(self.token(characters) + self.position.weight[: characters.shape[1]])
         return embedded
 
@@ -42,7 +42,7 @@ class Embedding(nn.Module):
 class Attention(nn.Module):
     """Causal self-attention on ``(n, length, width)``.
 
-    A head is ``head_width`` neighbouring outputs of ``query``, ``key`` and ``value``, and their size determines the
+    A head is ``head_width`` adjacent outputs of ``query``, ``key`` and ``value``, and their size determines the
     number of heads. So with layers that have only some of the heads, and those columns of ``out``, this computes their
     share of the sum.
     """
@@ -57,7 +57,7 @@ class Attention(nn.Module):
         self.out = nn.Linear(width, width)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Position t attends to positions 0 … t."""
+        """Apply attention, in which position t attends to positions 0 … t."""
         query, key, value = (
             layer(x).unflatten(-1, (-1, self.head_width)).transpose(1, 2)  # (n, heads, length, head_width)
             for layer in (self.query, self.key, self.value)
@@ -84,7 +84,7 @@ class Block(nn.Module):
         self.dropout = nn.Dropout(dropout)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Keeps the shape ``(n, length, width)``."""
+        """Apply the block; the shape ``(n, length, width)`` is unchanged."""
         x = x + self.dropout(self.attention(self.attention_norm(x)))
         x = x + self.dropout(self.mlp(self.mlp_norm(x)))
         return x
@@ -107,7 +107,7 @@ def gpt(
     heads: int = 4,
     dropout: float = 0.0,
 ) -> nn.Sequential:
-    """A small GPT, ``(n, length) → (n, classes, length)``, that predicts the next character at each position.
+    """Build a small GPT, ``(n, length) → (n, classes, length)``, that predicts the next character at each position.
 
     It has 818,176 parameters for windows of 64 out of 65 characters (Tiny Shakespeare); ``gpt(width=256)`` has
     3,209,216. ``dropout`` applies, as in GPT-2, to the embedding, to attention weights and to each block's additions.

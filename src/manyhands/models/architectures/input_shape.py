@@ -1,4 +1,4 @@
-"""Checks the shape of the samples that a model is built for."""
+"""Check the shape of the samples that a model is built for."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from manyhands.errors import BadInput
 
 
 def sample_shape(model: str, inputs: Any) -> tuple[int, ...]:
-    """``inputs`` as a tuple of positive sizes, the shape of one sample."""
+    """Check that ``inputs`` is the shape of one sample, and return it as a tuple of positive sizes."""
     if isinstance(inputs, str) or not isinstance(inputs, Sequence) or not inputs:
         raise BadInput(f"model {model}: inputs={inputs!r} is not the shape of a sample; e.g. inputs=(1, 28, 28).")
     return tuple(whole(f"model {model}: a size in inputs", n) for n in inputs)
 
 
 def as_rows(model: str, input: Any, features: int) -> Tensor:
-    """A batch of samples of any shape with ``features`` numbers each, as ``(n, features)``."""
+    """Flatten a batch of samples with ``features`` elements each to ``(n, features)``."""
     is_tensor = isinstance(input, Tensor)
     if not is_tensor or input.dim() < 2 or prod(input.shape[1:]) != features or not input.is_floating_point():
-        given = f"{tuple(input.shape)} of {input.dtype}" if is_tensor else f"a {type(input).__name__}"
+        actual = f"{tuple(input.shape)} of {input.dtype}" if is_tensor else f"a {type(input).__name__}"
         raise BadInput(
-            f"model {model} was given {given}; it takes a batch of samples with {features} floating-point numbers "
+            f"model {model} was given {actual}; it takes a batch of samples with {features} floating-point numbers "
             f"each, e.g. of shape (10, {features})."
         )
     rows: Tensor = input.flatten(1)

@@ -17,7 +17,7 @@ from manyhands.models.architectures.input_shape import sample_shape
 
 
 def logistic(inputs: tuple[int, ...], classes: int) -> nn.Sequential:
-    """Logistic regression, ``(n, *inputs) → (n, classes)``; (d + 1)·classes parameters, 7,850 on MNIST."""
+    """Build a logistic regression, ``(n, *inputs) → (n, classes)``; (d + 1)·classes parameters, 7,850 on MNIST."""
     d = prod(sample_shape("logistic", inputs))
     layers = {"flatten": nn.Flatten(), "output": nn.Linear(d, whole("model logistic: classes", classes))}
     return nn.Sequential(OrderedDict(layers))

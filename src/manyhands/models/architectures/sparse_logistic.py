@@ -28,14 +28,14 @@ class SparseLogistic(nn.Module):
         nn.init.zeros_(self.weights.weight)
 
     def forward(self, inputs: tuple[Tensor, Tensor]) -> Tensor:
-        """Logits of the classes 0 and 1; that of class 0 is always 0."""
+        """Return the logits of the classes 0 and 1; that of class 0 is always 0."""
         indices, values = inputs
         z: Tensor = self.weights(indices, per_sample_weights=values.to(self.weights.weight.dtype))
         return F.pad(z, (1, 0))
 
 
 def sparse_logistic(inputs: tuple[int, ...], classes: int = 2) -> SparseLogistic:
-    """Sparse logistic regression, ``((n, support), (n, support)) → (n, 2)``; one parameter for each feature."""
+    """Build a sparse logistic regression, ``((n, support), (n, support)) → (n, 2)``; one parameter for each feature."""
     shape = sample_shape("sparse_logistic", inputs)
     if len(shape) != 1 or classes != 2:
         raise BadInput(

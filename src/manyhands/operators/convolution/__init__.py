@@ -1,6 +1,6 @@
 """Convolution with a choice of algorithms (section IV of the survey). The drop-in module is `module.Conv2d`.
 
-`algorithms` is the table of contents: a new algorithm is one file with an `algorithm.Algorithm`, and one line here.
+`algorithms` is the registry: a new algorithm is one file with an `algorithm.Algorithm`, and one line here.
 """
 
 from manyhands._internal.registry import Catalogue

@@ -1,4 +1,4 @@
-"""What an algorithm of convolution has to provide."""
+"""The interface of a convolution algorithm."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class Tensors(NamedTuple):
 
 
 class Algorithm(ABC):
-    """One way to compute the three passes. It has no state."""
+    """A stateless way to compute the forward pass, the input gradient and the weight gradient."""
 
     name: ClassVar[str]
     paper: ClassVar[Reference]
 
     def takes(self, problem: Problem) -> bool:
-        """Whether it can compute this problem."""
+        """Return whether this algorithm can compute ``problem``."""
         return True
 
     @abstractmethod
@@ -42,15 +42,15 @@ class Algorithm(ABC):
 
     @abstractmethod
     def workspace_B(self, problem: Problem, which: Pass) -> int:
-        """The most memory that `compute_` holds at once."""
+        """Return the peak temporary memory of `compute_`."""
 
     @abstractmethod
     def traffic(self, problem: Problem, cache: int) -> float:
-        """How many numbers miss a cache of ``cache`` numbers in forward, on one thread; see `traffic`."""
+        """Estimate the floats that miss a cache of ``cache`` floats in the forward pass, on one thread."""
 
 
 @functools.cache
 def named(name: str) -> Algorithm:
-    """The algorithm that the catalogue lists under this name."""
+    """Return the algorithm registered under ``name``."""
     algorithm: Algorithm = algorithms.load(name)()
     return algorithm

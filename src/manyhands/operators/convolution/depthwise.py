@@ -3,7 +3,7 @@
     y[n, c] = Σ_r Σ_s shift(x[n, c], r, s) · w[c, 0, r, s]
 
 There is no sum over channels, so memory limits it and not arithmetic. Kernels of 3×3 with padding 1 and stride 1 or 2
-walk over the images in strips, where they lie. All others are computed as in `implicit_gemm`, in panels whose lanes are
+walk over the images in strips, in place. All others are computed as in `implicit_gemm`, in panels whose lanes are
 groups. The workspace is about 100 kB for each thread. Its reference in plain torch is `direct.reference`.
 """
 
@@ -19,7 +19,7 @@ PIXELS, DEPTH = 800, 128
 
 
 def in_strips(problem: Problem) -> bool:
-    """Whether the faster kernels of ``native/conv2d_depthwise.cpp`` take it. They count places in 32 bits."""
+    """Return whether the faster kernels of ``native/conv2d_depthwise.cpp`` apply; they use 32-bit indices."""
     usual = all((a.kernel, a.padding, a.dilation) == (3, 1, 1) and a.input < 2**30 for a in (problem.y, problem.x))
     return usual and problem.y.stride == problem.x.stride <= 2 and not (problem.channels_last and problem.groups % 8)
 
@@ -50,8 +50,8 @@ class Depthwise(Native):
     def traffic(self, problem: Problem, cache: int) -> float:
         if in_strips(problem):
             # With channels last, three rows of inputs are read for each row of outputs.
-            a_row = (3 * problem.x.input + problem.x.output) * problem.groups if problem.channels_last else 0
-            inputs = misses(cache, problem.input_size, (3 / problem.y.stride, a_row))
+            row_floats = (3 * problem.x.input + problem.x.output) * problem.groups if problem.channels_last else 0
+            inputs = misses(cache, problem.input_size, (3 / problem.y.stride, row_floats))
             return inputs + problem.output_size + problem.weight_size
         box = self.blocks(problem, Pass.FORWARD, problem.output_pixels).box
         boxes, panels = problem.output_pixels.pieces(box), self.panels(problem, Pass.FORWARD)

@@ -2,7 +2,7 @@
 
     y = Σ_r Σ_s shift(x, r, s) · w[:, :, r, s]ᵀ
 
-The loops are blocked for registers and caches, as Zhang et al. 2018 describe. The images are read where they lie, so it
+The loops are blocked for registers and caches, as Zhang et al. 2018 describe. The images are read in place, so it
 needs no workspace, whatever the number of threads. It is slower than `implicit_gemm`, which copies them first.
 """
 
@@ -24,8 +24,9 @@ PIXELS, SOURCES = 256, 64
 
 
 def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
-    """The formula in plain torch."""
-    y, x, groups = problem.y, problem.x, (problem.groups, -1)
+    """Compute the formula in plain torch."""
+    y, x = problem.y, problem.x
+    groups = (problem.groups, -1)
     padded = torch.unflatten(functional.pad(input, (x.padding, x.padding, y.padding, y.padding)), 1, groups)
     output = input.new_zeros(())
     for r, s in itertools.product(range(y.kernel), range(x.kernel)):
@@ -55,11 +56,11 @@ class Direct(Native):
         boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
         window = min(problem.window(box).size, box.size * problem.taps) * problem.inputs
         sums, depth = box.size * lanes(), min(depth, problem.inputs)
-        a_tap = (box.size + 2 * lanes()) * depth + sums
-        a_panel = window + problem.patch * lanes() + 2 * sums
-        a_box = problem.groups * (window + box.size * problem.outputs) + problem.weight_size + sums
-        if a_tap > cache:
-            images = boxes * problem.groups * panels * problem.patch / depth * (a_tap - depth * lanes())
+        tap_floats = (box.size + 2 * lanes()) * depth + sums
+        panel_floats = window + problem.patch * lanes() + 2 * sums
+        box_floats = problem.groups * (window + box.size * problem.outputs) + problem.weight_size + sums
+        if tap_floats > cache:
+            images = boxes * problem.groups * panels * problem.patch / depth * (tap_floats - depth * lanes())
         else:
-            images = misses(cache, used_inputs(problem), (panels, a_panel)) + sums
-        return images + misses(cache, problem.weight_size, (boxes, a_box)) + problem.output_size
+            images = misses(cache, used_inputs(problem), (panels, panel_floats)) + sums
+        return images + misses(cache, problem.weight_size, (boxes, box_floats)) + problem.output_size

@@ -76,31 +76,31 @@ class Fft(Algorithm):
     def traffic(self, problem: Problem, cache: int) -> float:
         x, w, y = _sizes(problem)
         rounds = ceil_div(problem.outputs, CHANNELS)
-        a_round = x + THERE * w + BACK * y
+        round_floats = x + THERE * w + BACK * y
         rereads = product_rereads(cache // 2, problem.batch, min(CHANNELS, problem.outputs), problem.inputs)
         # Each operand passes through three arrays, and the result through four; each array is written and read.
         return (
             (problem.input_size + problem.weight_size + problem.output_size)
             + misses(cache, 2 * x, (2, 2 * x))
-            + misses(cache, x, (rounds + 1, a_round))
-            + misses(cache, 3 * w, (rounds, a_round), (2, 2 * w))
-            + misses(cache, 4 * y, (rounds, a_round), (2, 2 * y))
+            + misses(cache, x, (rounds + 1, round_floats))
+            + misses(cache, 3 * w, (rounds, round_floats), (2, 2 * w))
+            + misses(cache, 4 * y, (rounds, round_floats), (2, 2 * y))
             + 2 * rounds * _matrices(problem) * rereads
         )
 
 
 def _side(axis: Axis) -> int:
-    """The smallest size with no prime factor above 5 that holds the padded images."""
+    """Return the smallest size with no prime factor above 5 that holds the padded images."""
     return next(n for n in itertools.count(axis.input + 2 * axis.padding) if pow(30, 64, n) == 0)
 
 
 def _matrices(problem: Problem) -> int:
-    """One for each frequency and group."""
+    """Count the matrix products: one for each frequency and group."""
     return _side(problem.y) * (_side(problem.x) // 2 + 1) * problem.groups
 
 
 def _sizes(problem: Problem) -> tuple[int, int, int]:
-    """Real numbers in the spectra of the inputs, and in those of the filters and outputs that exist at a time."""
+    """Count the floats in the spectra of the inputs, and of the filters and outputs that exist at a time."""
     numbers, outputs = 2 * _matrices(problem), min(CHANNELS, problem.outputs)
     return (
         numbers * problem.batch * problem.inputs,
@@ -110,7 +110,7 @@ def _sizes(problem: Problem) -> tuple[int, int, int]:
 
 
 def _spectra(planes: Tensor, canvas: tuple[int, int], at: list[slice]) -> Tensor:
-    """(groups, a, b, height, width) → (frequencies · groups, a, b)."""
+    """Transform ``(groups, a, b, height, width)`` to spectra ``(frequencies · groups, a, b)``."""
     padded = planes.new_zeros(*planes.shape[:3], *canvas)
     padded[..., at[0], at[1]] = planes
     spectra: Tensor = torch.fft.rfft2(padded)
@@ -119,6 +119,6 @@ def _spectra(planes: Tensor, canvas: tuple[int, int], at: list[slice]) -> Tensor
 
 
 def _restore_(planes: Tensor, spectra: Tensor, canvas: tuple[int, int], at: list[slice]) -> None:
-    """The inverse of `_spectra`, into ``planes``."""
+    """Write the inverse of `_spectra` into ``planes``."""
     by_plane = spectra.view(canvas[0], -1, *planes.shape[:3]).permute(2, 3, 4, 0, 1).contiguous()
     planes.copy_(torch.fft.irfft2(by_plane, canvas)[..., at[0], at[1]])

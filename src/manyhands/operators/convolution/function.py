@@ -1,4 +1,4 @@
-"""Joins the three passes of an algorithm to autograd."""
+"""The autograd function that runs the three passes of a convolution algorithm."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution.algorithm import Algorithm, Tensors
 from manyhands.operators.convolution.problem import Pass, Problem
 
-#: By whether channels are last.
+#: Indexed by the flag ``channels_last``.
 FORMATS = (torch.contiguous_format, torch.channels_last)
 
 
 def convolve(algorithm: Algorithm, problem: Problem, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-    """The outputs for a batch of images with any strides."""
+    """Convolve a batch of images with any memory strides, using ``algorithm``."""
     input, weight = _dense(input, problem.channels_last), _dense(weight, problem.weight_channels_last)
     compute = _Convolution.apply if torch.is_grad_enabled() else _forward
     output: Tensor = compute(input, weight, None if bias is None else bias.contiguous(), algorithm, problem)
@@ -62,12 +62,12 @@ class _Convolution(torch.autograd.Function):
             return *(result if need else None for result, need in zip(results, needed, strict=True)), None, None
         input, weight = _dense(input, problem.channels_last), _dense(weight, problem.weight_channels_last)
         gradient = _dense(gradient, problem.channels_last)
-        of_bias = gradient.sum((0, 2, 3)) if needed[2] else None
-        of_input = of_weight = None
+        grad_bias = gradient.sum((0, 2, 3)) if needed[2] else None
+        grad_input = grad_weight = None
         if needed[1]:
-            of_weight = _empty(weight.shape, problem.weight_channels_last)
-            algorithm.compute_(problem, Pass.WEIGHT_GRADIENT, Tensors(input, of_weight, gradient))
+            grad_weight = _empty(weight.shape, problem.weight_channels_last)
+            algorithm.compute_(problem, Pass.WEIGHT_GRADIENT, Tensors(input, grad_weight, gradient))
         if needed[0]:  # last, so that the layer before finds it in the cache
-            of_input = _empty(input.shape, problem.channels_last)
-            algorithm.compute_(problem, Pass.INPUT_GRADIENT, Tensors(of_input, weight, gradient))
-        return of_input, of_weight, of_bias, None, None
+            grad_input = _empty(input.shape, problem.channels_last)
+            algorithm.compute_(problem, Pass.INPUT_GRADIENT, Tensors(grad_input, weight, gradient))
+        return grad_input, grad_weight, grad_bias, None, None

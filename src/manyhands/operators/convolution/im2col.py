@@ -2,7 +2,7 @@
 
     y = w · columns        ∂w = ∂y · columnsᵀ        ∂x = the columns of wᵀ · ∂y, added to where they came from
 
-It takes every convolution and is plain torch; BLAS multiplies. The columns are R·S / σ² times as large as the inputs,
+It supports every convolution and is plain torch; BLAS multiplies. The columns are R·S / σ² times as large as the inputs,
 and the workspace also holds a padded copy of the inputs and a reordered copy of the outputs.
 """
 
@@ -21,11 +21,11 @@ from manyhands.operators.convolution.traffic import misses, product_rereads
 
 
 class Unrolled(Algorithm):
-    """Builds the columns of one box of outputs after the other."""
+    """Base of the algorithms that build the column matrix for one box of outputs at a time."""
 
     @abstractmethod
     def box(self, problem: Problem) -> Box:
-        """The outputs whose columns exist at the same time."""
+        """Return the box of outputs whose columns exist at the same time."""
 
     def workspace_B(self, problem: Problem, which: Pass) -> int:
         return FLOAT_B * sum(_sizes(problem, self.box(problem)))
@@ -46,14 +46,14 @@ class Unrolled(Algorithm):
         box = self.box(problem)
         boxes = problem.output_pixels.pieces(box)
         window, columns, products = _sizes(problem, box)
-        a_product = columns + products + problem.weight_size
-        each_box = boxes, a_product + 2 * window + products
+        product_floats = columns + products + problem.weight_size
+        each_box = boxes, product_floats + 2 * window + products
         return (
             problem.input_size
             + problem.output_size
             + misses(cache, problem.weight_size, each_box)
             + misses(cache, window, each_box, (2, columns / 2), (1.5, window))
-            + misses(cache, columns + products, each_box, (2, a_product))
+            + misses(cache, columns + products, each_box, (2, product_floats))
             + boxes * problem.groups * product_rereads(cache, problem.outputs, box.size, problem.patch)
         )
 
@@ -74,13 +74,13 @@ class Im2col(Unrolled):
 
 
 def _sizes(problem: Problem, box: Box) -> tuple[int, ...]:
-    """Numbers in the padded inputs, the columns and the products of one box."""
-    a_group = problem.window(box).size * problem.inputs, box.size * problem.patch, box.size * problem.outputs
-    return tuple(problem.groups * size for size in a_group)
+    """Count the floats in the padded inputs, the columns and the products of one box."""
+    group_floats = problem.window(box).size * problem.inputs, box.size * problem.patch, box.size * problem.outputs
+    return tuple(problem.groups * size for size in group_floats)
 
 
 def _overlap(axis: Axis, first: int, outputs: int) -> tuple[slice, slice]:
-    """Where the images and the window of some outputs overlap: in the images, and in the window."""
+    """Return the overlap of the images and the window of some outputs, as a slice of each."""
     corner = first * axis.stride - axis.padding
     start = max(corner, 0)
     stop = max(start, min(corner + axis.window(outputs), axis.input))
@@ -88,7 +88,7 @@ def _overlap(axis: Axis, first: int, outputs: int) -> tuple[slice, slice]:
 
 
 def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, left: int, workspace: Tensor) -> None:
-    """One box: ``tensors`` has its images and its outputs, which begin at (top, left)."""
+    """Compute one box; ``tensors`` holds its images and its outputs, which begin at (top, left)."""
     input, weight, output, bias = tensors
     y, x, groups = problem.y, problem.x, problem.groups
     input, output = input.transpose(0, 1), output.transpose(0, 1)

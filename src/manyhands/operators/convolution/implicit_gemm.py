@@ -4,7 +4,7 @@
     y = patches · wᵀ        ∂w = ∂yᵀ · patches
 
 The gradient of the inputs is the same product over ∂y, once for each remainder of a pixel's place by the stride, so
-that no inserted zeros are multiplied. It takes every convolution. The workspace is a padded copy of the inputs under
+that no inserted zeros are multiplied. It supports every convolution. The workspace is a padded copy of the inputs under
 one box of pixels and one panel of weights for each thread, about a megabyte whatever the batch.
 """
 
@@ -19,17 +19,18 @@ from manyhands.operators.convolution.native import Blocks, Native, Sides, lanes
 from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
 from manyhands.operators.convolution.traffic import misses, used_inputs
 
-#: Numbers in the copy of the sources: half of a second cache of 512 kB.
+#: Floats in the copy of the sources: half of an L2 cache of 512 kB.
 STAGED = 65_536
 #: Pixels in a box. Each box reorders the weights again, which costs as much as about ten pixels.
 FEWEST, MOST = 400, 1024
-#: Numbers in the piece of a panel that stays in the first cache: a third of 32 kB was fastest.
+#: Floats in the part of a panel that stays in the L1 cache: a third of 32 kB was fastest.
 PIECE = 2560
 
 
 def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
-    """The formula in plain torch: the patches are a view."""
-    y, x, groups = problem.y, problem.x, (problem.groups, -1)
+    """Compute the formula in plain torch, with the patches as a view."""
+    y, x = problem.y, problem.x
+    groups = (problem.groups, -1)
     padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding))
     patches = padded.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
     patches = torch.unflatten(patches[..., :: y.dilation, :: x.dilation], 1, groups)
@@ -46,27 +47,27 @@ class ImplicitGemm(Native):
 
     def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
         strides = problem.y.stride * problem.x.stride
-        back = which is Pass.INPUT_GRADIENT
-        fitting = STAGED // (Sides.of(problem, which).sources * (1 if back else min(strides, problem.taps)))
-        most = min(max(fitting, FEWEST), MOST) * (min(strides, 4) if back else 1)
-        # A sum over every second pixel uses only every second set of the first cache.
+        is_backward = which is Pass.INPUT_GRADIENT
+        fitting = STAGED // (Sides.of(problem, which).sources * (1 if is_backward else min(strides, problem.taps)))
+        max_pixels = min(max(fitting, FEWEST), MOST) * (min(strides, 4) if is_backward else 1)
+        # A sum over every second pixel uses only every second set of the L1 cache.
         sparse = which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8
-        return Blocks(pixels.cut(most), PIECE // lanes() // (2 if sparse else 1))
+        return Blocks(pixels.cut(max_pixels), PIECE // lanes() // (2 if sparse else 1))
 
     def traffic(self, problem: Problem, cache: int) -> float:
         box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
         boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
         window = (box if problem.taps == 1 else problem.window(box)).size * problem.inputs
-        weights, sums, pieces = problem.patch * lanes(), box.size * lanes(), ceil_div(problem.patch, depth)
-        a_piece = (window + weights) / pieces + sums
-        a_panel = window + 2 * (weights + sums)
-        a_box = window + problem.groups * (window + box.size * problem.outputs) + problem.weight_size
-        all_panels = boxes * problem.groups * panels, a_panel
+        weights, sums, chunks = problem.patch * lanes(), box.size * lanes(), ceil_div(problem.patch, depth)
+        chunk_floats = (window + weights) / chunks + sums
+        panel_floats = window + 2 * (weights + sums)
+        box_floats = window + problem.groups * (window + box.size * problem.outputs) + problem.weight_size
+        all_panels = boxes * problem.groups * panels, panel_floats
         return (
             used_inputs(problem)
             + problem.output_size
-            + misses(cache, problem.weight_size, (boxes, a_box))
-            + misses(cache, window, (boxes * problem.groups, window + a_panel), (panels + 1, a_panel))
-            + misses(cache, weights, all_panels, (2, weights + a_piece))
-            + misses(cache, sums, all_panels, (pieces + 1, a_piece))
+            + misses(cache, problem.weight_size, (boxes, box_floats))
+            + misses(cache, window, (boxes * problem.groups, window + panel_floats), (panels + 1, panel_floats))
+            + misses(cache, weights, all_panels, (2, weights + chunk_floats))
+            + misses(cache, sums, all_panels, (chunks + 1, chunk_floats))
         )

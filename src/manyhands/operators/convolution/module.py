@@ -34,7 +34,7 @@ class Conv2d(Operator, nn.Conv2d):
     """Convolution of images: direct, as a product of matrices, by FFT or by Winograd's algorithm.
 
     ``Conv2d(64, 64, 3, padding=1, algorithm="winograd4")`` takes torch's arguments and gives torch's results up to
-    rounding, in the same layout. Torch computes the calls that the algorithm does not take.
+    rounding, in the same layout. Torch computes the calls that the algorithm does not support.
     """
 
     paper = Reference(
@@ -58,7 +58,7 @@ class Conv2d(Operator, nn.Conv2d):
         return output if input.dim() == 4 else output.squeeze(0)
 
     def problem(self, *inputs: Any) -> Problem | None:
-        """The sizes of this call; None if only torch can compute it."""
+        """Return the sizes of this call; None if only torch can compute it."""
         call = self._examine(inputs[0], self.weight, self.bias) if len(inputs) == 1 else None
         return None if call is None else call.problem
 
@@ -71,19 +71,19 @@ class Conv2d(Operator, nn.Conv2d):
         return TORCH if problem is None else likely_fastest(problem, inputs[0].requires_grad)
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
-        """As `Operator.workspace_B`. It assumes that the outputs' gradient comes in the outputs' layout."""
+        """See `Operator.workspace_B`. The outputs' gradient is assumed to have the outputs' layout."""
         if not self.takes(algorithm, *inputs):
-            able = ", ".join(name for name in self.algorithms if self.takes(name, *inputs)) or "none"
+            supported = ", ".join(name for name in self.algorithms if self.takes(name, *inputs)) or "none"
             raise BadInput(
                 f"The workspace of {algorithm!r} in {self}: it is known only for an algorithm that takes the call. "
-                f"Those that take it: {able}."
+                f"Those that take it: {supported}."
             )
         input, weight = inputs[0], self.weight
         call = self._examine(input, weight, self.bias)
         assert call is not None
         problem = call.problem
-        learning = torch.is_grad_enabled()
-        needed = True, learning and input.requires_grad, learning and weight.requires_grad
+        is_grad_enabled = torch.is_grad_enabled()
+        needed = True, is_grad_enabled and input.requires_grad, is_grad_enabled and weight.requires_grad
         batch = input if input.dim() == 4 else input.unsqueeze(0)
         copies = int(not batch.is_contiguous(memory_format=FORMATS[problem.channels_last]))
         if call.edges:  # the padded images, and their gradient or a copy in the other layout
@@ -134,7 +134,7 @@ def _call(
     mode: str,
     threads: int,
 ) -> _Call | None:
-    """The problem, or None if the sizes do not fit together."""
+    """Describe a convolution call from its shapes and settings; None if the sizes do not fit together."""
     outputs, inputs, *kernel = weight_shape
     reaches = [(size - 1) * step for size, step in zip(kernel, dilation, strict=True)]
     if not isinstance(padding, str):
@@ -165,7 +165,7 @@ def _call(
 
 
 def _is_channels_last(shape: Sizes, strides: Sizes) -> bool:
-    """Whether torch takes these strides for channels_last. They need not be dense, and in doubt it does not."""
+    """Return whether torch treats these strides, which need not be dense, as channels_last; False if ambiguous."""
     image, channel, row, column = strides
     ordered = column >= channel * shape[1] and row >= column * shape[3] and image >= row * shape[2]
     return ordered and channel > 0 and row * shape[2] != channel

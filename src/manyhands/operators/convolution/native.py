@@ -1,7 +1,7 @@
-"""What the algorithms in the native library share: how a pass is cut into blocks and jobs, and how it is called.
+"""The base of the convolution algorithms in the native library: how a pass is split into blocks and jobs, and called.
 
 A pass reads *sources* and writes *targets*: the inputs and the outputs, or the reverse for the gradient of the inputs.
-The targets' pixels are cut into boxes, their channels into panels of `lanes` channels. See ``native/conv2d_job.h``.
+The targets' pixels are split into boxes, their channels into panels of `lanes` channels. See ``native/conv2d_job.h``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Sides(NamedTuple):
 
     @classmethod
     def of(cls, problem: Problem, which: Pass) -> Sides:
-        """Of one pass."""
+        """Return the sources, targets and pixels of one pass."""
         if which is Pass.INPUT_GRADIENT:
             return cls(problem.outputs, problem.inputs, problem.input_pixels)
         return cls(problem.inputs, problem.outputs, problem.output_pixels)
@@ -62,14 +62,14 @@ class Native(Algorithm):
 
     @abstractmethod
     def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
-        """The blocks in which one thread computes these pixels."""
+        """Return the blocks in which one thread computes these pixels."""
 
     def function(self, problem: Problem) -> str:
-        """The name that the library exports."""
+        """Return the name of the kernel that the library exports."""
         return f"mh_conv2d_{self.name}"
 
     def panels(self, problem: Problem, which: Pass) -> int:
-        """Into how many pieces the target channels can be divided."""
+        """Count the panels into which the target channels can be divided."""
         return problem.groups * ceil_div(Sides.of(problem, which).targets, lanes())
 
     def workspace_B(self, problem: Problem, which: Pass) -> int:
@@ -87,7 +87,7 @@ class Native(Algorithm):
 
 
 def lanes() -> int:
-    """The channels in a panel: two vectors of this processor."""
+    """Return the number of channels in a panel: two SIMD vectors of this processor."""
     return int(kernels.kernel("mh_conv2d_lanes", "", "i")())
 
 
@@ -130,7 +130,7 @@ def _plan(algorithm: Native, problem: Problem, which: Pass) -> _Plan:
 
 
 def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:
-    """Into how many parts the pixels are divided, and into how many slices the panels."""
+    """Choose the number of parts of the pixels and of slices of the panels; each pair of them is one job."""
     sources, _, pixels = Sides.of(problem, which)
     products = problem.output_size * max(problem.patch, 32)  # storing an output takes as long as 32 products
     threads = max(1, min(problem.threads, products // PRODUCTS_A_THREAD))
@@ -139,14 +139,14 @@ def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:
         return 1, min(threads, panels)
 
     def longest_job(jobs: tuple[int, int]) -> float:
-        """In the time of one product. Each part moves the weights again, and each slice its groups' sources."""
+        """Estimate the longest job, in products. Each part moves the weights again, and each slice its groups' sources."""
         parts, slices = jobs
-        piece = pixels.cut(ceil_div(pixels.size, parts))
-        of_pixels = ceil_div(pixels.pieces(piece), parts) * piece.size / pixels.size
-        of_panels = ceil_div(panels, slices) / panels
-        weights = problem.weight_size * of_panels * (3 if which is Pass.WEIGHT_GRADIENT and parts > 1 else 1)
+        tile = pixels.cut(ceil_div(pixels.size, parts))
+        pixel_fraction = ceil_div(pixels.pieces(tile), parts) * tile.size / pixels.size
+        panel_fraction = ceil_div(panels, slices) / panels
+        weights = problem.weight_size * panel_fraction * (3 if which is Pass.WEIGHT_GRADIENT and parts > 1 else 1)
         groups = problem.groups if problem.channels_last else ceil_div(problem.groups, slices)
-        moved = weights + pixels.size * of_pixels * sources * groups
-        return products * of_pixels * of_panels + 32 * moved
+        moved = weights + pixels.size * pixel_fraction * sources * groups
+        return products * pixel_fraction * panel_fraction + 32 * moved
 
     return min(((threads // slices, slices) for slices in range(1, min(threads, panels) + 1)), key=longest_job)

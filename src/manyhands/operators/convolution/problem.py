@@ -1,4 +1,4 @@
-"""The sizes of one call of a convolution, from which algorithms decide and count.
+"""The sizes of one convolution call, on which algorithms base their choices and cost estimates.
 
     y[n, k, i, j] = bias[k] + Σ_c Σ_r Σ_s x[n, c, σ·i + δ·r − p, σ·j + δ·s − p] · w[k, c, r, s]
 
@@ -15,7 +15,7 @@ FLOAT_B = 4
 
 
 class Pass(IntEnum):
-    """What is computed. The numbers are those of ``native/conv2d_job.h``."""
+    """The pass of a convolution to compute. The values are those of ``native/conv2d_job.h``."""
 
     FORWARD = 0
     INPUT_GRADIENT = 1
@@ -33,7 +33,7 @@ class Axis(NamedTuple):
     dilation: int
 
     def window(self, outputs: int) -> int:
-        """How many padded inputs lie under this many neighbouring outputs."""
+        """Return the number of padded inputs that this many adjacent outputs read."""
         return (outputs - 1) * self.stride + (self.kernel - 1) * self.dilation + 1
 
 
@@ -49,19 +49,19 @@ class Box(NamedTuple):
         """The number of pixels."""
         return self.images * self.height * self.width
 
-    def cut(self, most: int) -> Box:
-        """The size of nearly equal pieces of at most ``most`` pixels: whole images if they fit, else whole rows."""
-        width = _even(self.width, most)
-        height = _even(self.height, most // self.width)
-        return Box(_even(self.images, most // (self.height * self.width)), height, width)
+    def cut(self, max_pixels: int) -> Box:
+        """Return the size of nearly equal tiles of at most ``max_pixels``: whole images if they fit, else whole rows."""
+        width = _even(self.width, max_pixels)
+        height = _even(self.height, max_pixels // self.width)
+        return Box(_even(self.images, max_pixels // (self.height * self.width)), height, width)
 
-    def pieces(self, piece: Box) -> int:
-        """How many pieces of this size cover it."""
-        return Box(*map(ceil_div, self, piece)).size
+    def pieces(self, tile: Box) -> int:
+        """Count the tiles of size ``tile`` that cover this box."""
+        return Box(*map(ceil_div, self, tile)).size
 
 
 class Problem(NamedTuple):
-    """One call. ``inputs`` and ``outputs`` are the channels of one group."""
+    """The sizes and layouts of one convolution call. ``inputs`` and ``outputs`` are the channels of one group."""
 
     batch: int
     groups: int
@@ -75,12 +75,12 @@ class Problem(NamedTuple):
 
     @property
     def taps(self) -> int:
-        """Places in the kernel."""
+        """The number of positions in the kernel."""
         return self.y.kernel * self.x.kernel
 
     @property
     def patch(self) -> int:
-        """Products in one output."""
+        """The number of products summed for one output."""
         return self.inputs * self.taps
 
     @property
@@ -95,28 +95,28 @@ class Problem(NamedTuple):
 
     @property
     def input_size(self) -> int:
-        """Numbers in the inputs."""
+        """The number of elements in the inputs."""
         return self.input_pixels.size * self.groups * self.inputs
 
     @property
     def output_size(self) -> int:
-        """Numbers in the outputs."""
+        """The number of elements in the outputs."""
         return self.output_pixels.size * self.groups * self.outputs
 
     @property
     def weight_size(self) -> int:
-        """Numbers in the weights."""
+        """The number of elements in the weights."""
         return self.groups * self.outputs * self.patch
 
     def window(self, outputs: Box) -> Box:
-        """The padded inputs under a box of outputs."""
+        """Return the padded inputs under a box of outputs."""
         return Box(outputs.images, self.y.window(outputs.height), self.x.window(outputs.width))
 
 
 def ceil_div(n: int, by: int) -> int:
-    """The quotient, rounded up."""
+    """Return the quotient, rounded up."""
     return -(-n // by)
 
 
-def _even(n: int, most: int) -> int:
-    return ceil_div(n, ceil_div(n, max(1, most)))
+def _even(n: int, limit: int) -> int:
+    return ceil_div(n, ceil_div(n, max(1, limit)))

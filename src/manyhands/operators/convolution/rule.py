@@ -1,4 +1,4 @@
-"""Which algorithm is likely to be fastest, by sizes alone.
+"""A heuristic that picks the convolution algorithm that is likely to be fastest, from sizes alone.
 
 The limits come from timing 1,300 random layers against torch 2.13 in the same layout, forward alone and with backward,
 on one core with AVX2 (Zen 3). On other processors, where nothing was measured, only the large gains are taken.
@@ -22,11 +22,11 @@ FEWEST_PRODUCTS = 4_000_000
 
 @functools.lru_cache(maxsize=4096)
 def likely_fastest(problem: Problem, input_requires_grad: bool) -> str:
-    """The name of an algorithm that takes the problem, or `TORCH`."""
+    """Return the name of the algorithm that is likely to be fastest for ``problem``, or `TORCH`."""
     measured = library.name() == "avx2"
     if named("depthwise").takes(problem):
-        gains = _strips_gain(problem) if in_strips(problem) else measured and _depthwise_panels_gain(problem)
-        return "depthwise" if gains else TORCH
+        is_faster = _strips_gain(problem) if in_strips(problem) else measured and _depthwise_panels_gain(problem)
+        return "depthwise" if is_faster else TORCH
     products = problem.output_size * problem.patch
     if products < FEWEST_PRODUCTS:
         return TORCH
@@ -46,7 +46,7 @@ def _depthwise_panels_gain(problem: Problem) -> bool:
 
 
 def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
-    """It forms the same products as torch, so it gains where torch spends much of its time on reordering."""
+    """Predict whether implicit GEMM beats torch: it forms the same products, so only where torch mostly reorders data."""
     if not _fills_panels(problem.outputs) or _inside(problem) < 0.8 or problem.channels_last:
         return False
     if problem.inputs <= 4:  # a first layer; the gradient of its inputs would leave most lanes empty
@@ -68,7 +68,7 @@ def _fills_panels(channels: int) -> bool:
 
 
 def _inside(problem: Problem) -> float:
-    """Roughly the share of the products that are not with the padding. Torch skips the others."""
+    """Estimate the fraction of products that do not involve padding. Torch skips the others."""
     y, x = (
         max(0.0, 1 - a.padding * (a.padding / a.dilation + 1) / (a.kernel * a.output * a.stride))
         for a in (problem.y, problem.x)
@@ -77,8 +77,8 @@ def _inside(problem: Problem) -> float:
 
 
 def _winograd_cost(problem: Problem, tile: int) -> float:
-    """In products: transforming a number of a tile or of a filter takes about as long as 16."""
+    """Estimate Winograd's cost in products; transforming an element of a tile or filter costs about 16."""
     tiles = problem.batch * ceil_div(problem.y.output, tile) * ceil_div(problem.x.output, tile)
     inputs, outputs = (ceil_div(n, lanes()) * lanes() for n in (problem.inputs, problem.outputs))
-    a_point = inputs * outputs * (tiles + 16 * ceil_div(tiles, TILES)) + 16 * tiles * (inputs + outputs)
-    return problem.groups * (tile + problem.y.kernel - 1) ** 2 * a_point
+    point_cost = inputs * outputs * (tiles + 16 * ceil_div(tiles, TILES)) + 16 * tiles * (inputs + outputs)
+    return problem.groups * (tile + problem.y.kernel - 1) ** 2 * point_cost

@@ -1,4 +1,4 @@
-"""Chooses the kernel and the blocks of one pass in a recorded program, where channels are last and calls cost nothing.
+"""Choose the kernel and the blocks of one pass in a recorded program, where channels are last and calls cost nothing.
 
 Every candidate gets an estimate in cycles of a core with two vector multiply-adds a cycle, and the lowest is taken. The
 choice depends on sizes alone, so that results repeat. The constants were fitted on Zen 5 with AVX-512.
@@ -16,17 +16,17 @@ from manyhands.operators.convolution.problem import Axis, Box, Pass, Problem, ce
 #: Cycles for one vector: of a point in Winograd's transforms, and of weights or pixels that are moved.
 TRANSFORM_CYCLES = 3.0
 MOVE_CYCLES = 4.0
-#: The share of the peak that a product reaches, by the vectors in its panel.
+#: The fraction of the peak that a product reaches, by the vectors in its panel.
 EFFICIENCY = {1: 0.7, 2: 0.9, 3: 0.92, 4: 0.92}
 #: Loading and storing a sum takes as long as so many of its terms.
 SUM_OVERHEAD = 3
-#: Numbers in the transformed tiles of a box, and in the filters that a job keeps: they share the second cache.
+#: Floats in the transformed tiles of a box, and in the filters that a job keeps: they share the L2 cache.
 TILE_FLOATS = 80_000
 MAX_KEPT_FLOATS = 700_000
 #: Tiles in a box: enough to pay for reading kept filters, or else for transforming them anew.
 MIN_TILES = 32
 MAX_TILES = 128
-#: Numbers in the piece of a panel that stays in the first cache.
+#: Floats in the part of a panel that stays in the L1 cache.
 PIECE_FLOATS = 4096
 MAX_DEPTH = 160
 #: For the implicit product: numbers in the sources and targets of a box, and the limits of its pixels.
@@ -99,16 +99,16 @@ def list_choices(problem: Problem, which: Pass) -> Iterator[Choice]:
     """Yield all ways to compute a pass that is not depthwise."""
     pixels = Sides.of(problem, which).pixels
     is_strided = problem.x.stride > 1
-    for share in _list_shares(problem, which, pixels):
-        yield _plan_implicit(problem, share, by_taps=False)
+    for job in _list_shares(problem, which, pixels):
+        yield _plan_implicit(problem, job, by_taps=False)
         # The weights' gradient sums over runs of pixels, which are long only in sequences.
-        if share.sources >= _vector_width() and (which is not Pass.WEIGHT_GRADIENT or pixels.height == 1):
-            yield _plan_implicit(problem, share, by_taps=True)
+        if job.sources >= _vector_width() and (which is not Pass.WEIGHT_GRADIENT or pixels.height == 1):
+            yield _plan_implicit(problem, job, by_taps=True)
         if which is not Pass.INPUT_GRADIENT or not is_strided:
-            yield from (_plan_winograd(problem, share, tile, scatters=False) for tile in _list_tiles(problem))
+            yield from (_plan_winograd(problem, job, tile, scatters=False) for tile in _list_tiles(problem))
     if which is Pass.INPUT_GRADIENT and problem.y.kernel > 1 and _tiles_cover_inputs(problem):
-        for share in _list_shares(problem, which, problem.output_pixels, max_parts=problem.batch):
-            yield from (_plan_winograd(problem, share, tile, scatters=True) for tile in _list_tiles(problem))
+        for job in _list_shares(problem, which, problem.output_pixels, max_parts=problem.batch):
+            yield from (_plan_winograd(problem, job, tile, scatters=True) for tile in _list_tiles(problem))
 
 
 def _vector_width() -> int:
@@ -149,60 +149,60 @@ def _count_products(axis: Axis) -> int:
     return count
 
 
-def _plan_implicit(problem: Problem, share: _Share, *, by_taps: bool) -> Choice:
+def _plan_implicit(problem: Problem, job: _Share, *, by_taps: bool) -> Choice:
     width = _vector_width()
     strides = problem.y.stride * problem.x.stride
-    is_backward = share.which is Pass.INPUT_GRADIENT
-    staged = share.sources * (1 / strides if is_backward else min(strides, problem.taps))
+    is_backward = job.which is Pass.INPUT_GRADIENT
+    staged = job.sources * (1 / strides if is_backward else min(strides, problem.taps))
     min_pixels = MIN_PIXELS * (min(strides, 4) if is_backward else 1)
-    box = share.pixels.cut(min(max(int(BOX_FLOATS / (staged + share.panel_width)), min_pixels), MAX_PIXELS))
-    boxes = share.count_boxes(box)
-    filter_vectors = share.vectors * share.sources * problem.taps
+    box = job.pixels.cut(min(max(int(BOX_FLOATS / (staged + job.panel_width)), min_pixels), MAX_PIXELS))
+    boxes = job.count_boxes(box)
+    filter_vectors = job.vectors * job.sources * problem.taps
     keeps_filters = boxes > 1 and filter_vectors * width <= MAX_KEPT_FLOATS
-    moved = boxes * box.size * (staged / width + share.vectors) + filter_vectors * (1 if keeps_filters else boxes)
-    depth = min(PIECE_FLOATS // share.panel_width, MAX_DEPTH)
+    moved = boxes * box.size * (staged / width + job.vectors) + filter_vectors * (1 if keeps_filters else boxes)
+    depth = min(PIECE_FLOATS // job.panel_width, MAX_DEPTH)
     if by_taps:
         inside = problem.batch * _count_products(problem.y) * _count_products(problem.x)
-        taps = inside / share.all_pixels.size * (1 + SUM_OVERHEAD / min(depth, share.sources))
+        taps = inside / job.all_pixels.size * (1 + SUM_OVERHEAD / min(depth, job.sources))
     else:
         taps = problem.taps / (strides if is_backward else 1)
         if is_backward and strides > 1:  # the filters are sorted by phase
             moved += 2 * filter_vectors * boxes
-    if share.which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8:
-        depth //= 2  # a sum over every second pixel uses only every second set of the first cache
-    cycles = share.estimate_products(boxes * box.size * taps) + MOVE_CYCLES * moved
-    schedule = share.schedule(Blocks(box, depth), keeps_filters)._replace(by_taps=by_taps)
-    return Choice(cycles + share.estimate_adding(problem), "conv2d_implicit_gemm", schedule)
+    if job.which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8:
+        depth //= 2  # a sum over every second pixel uses only every second set of the L1 cache
+    cycles = job.estimate_products(boxes * box.size * taps) + MOVE_CYCLES * moved
+    schedule = job.schedule(Blocks(box, depth), keeps_filters)._replace(by_taps=by_taps)
+    return Choice(cycles + job.estimate_adding(problem), "conv2d_implicit_gemm", schedule)
 
 
-def _plan_winograd(problem: Problem, share: _Share, tile: int, *, scatters: bool) -> Choice:
+def _plan_winograd(problem: Problem, job: _Share, tile: int, *, scatters: bool) -> Choice:
     width = _vector_width()
-    y, x, pixels = problem.y, problem.x, share.pixels
+    y, x, pixels = problem.y, problem.x, job.pixels
     kind = "_row" if y.kernel == 1 else "_strided" if x.stride > 1 else ""
     tile_height = 1 if y.kernel == 1 else tile
     points = ((tile_height - 1) * y.stride + y.kernel) * ((tile - 1) * x.stride + x.kernel)
-    filter_vectors = share.vectors * share.sources * min(points, MAX_FILTER_POINTS)
-    source_vectors = ceil_div(share.sources, width)
+    filter_vectors = job.vectors * job.sources * min(points, MAX_FILTER_POINTS)
+    source_vectors = ceil_div(job.sources, width)
     # A span of a row holds as many interleaved tiles as the dilation.
     span = tile * x.dilation
     spans = Box(pixels.images, ceil_div(pixels.height, tile_height), ceil_div(pixels.width, span))
-    most = TILE_FLOATS // (points * (source_vectors * width + share.panel_width))
-    keeps_filters = filter_vectors * width <= MAX_KEPT_FLOATS and spans.size * x.dilation > max(most, 2 * MIN_TILES)
-    spans = spans.cut((max(most, MIN_TILES) if keeps_filters else MAX_TILES) // x.dilation)
-    box = Box(spans.images, spans.height * tile_height, min(spans.width * span, share.all_pixels.width))
-    boxes = share.count_boxes(box)
-    tiles = spans.images * spans.height * (box.width // span * x.dilation + min(box.width % span, x.dilation))
-    groups = ceil_div(problem.groups, share.slices)
-    transformed = (
-        boxes * tiles * points * (groups * source_vectors * (1 if problem.channels_last else 3) + share.vectors)
+    max_tiles = TILE_FLOATS // (points * (source_vectors * width + job.panel_width))
+    keeps_filters = filter_vectors * width <= MAX_KEPT_FLOATS and spans.size * x.dilation > max(
+        max_tiles, 2 * MIN_TILES
     )
+    spans = spans.cut((max(max_tiles, MIN_TILES) if keeps_filters else MAX_TILES) // x.dilation)
+    box = Box(spans.images, spans.height * tile_height, min(spans.width * span, job.all_pixels.width))
+    boxes = job.count_boxes(box)
+    tiles = spans.images * spans.height * (box.width // span * x.dilation + min(box.width % span, x.dilation))
+    groups = ceil_div(problem.groups, job.slices)
+    transformed = boxes * tiles * points * (groups * source_vectors * (1 if problem.channels_last else 3) + job.vectors)
     repeats = 1 if keeps_filters else boxes
-    cycles = share.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / share.sources))
+    cycles = job.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / job.sources))
     cycles += TRANSFORM_CYCLES * (transformed * (1.1 if scatters else 1) + filter_vectors * repeats)
-    cycles += MOVE_CYCLES * share.vectors * share.sources * problem.taps * repeats
-    depth = (PIECE_FLOATS if keeps_filters else PIECE_FLOATS // 2) // share.panel_width
-    schedule = share.schedule(Blocks(box, depth), keeps_filters)._replace(scatters=scatters)
-    return Choice(cycles + share.estimate_adding(problem), f"conv2d_winograd{kind}_{tile}_{x.kernel}", schedule)
+    cycles += MOVE_CYCLES * job.vectors * job.sources * problem.taps * repeats
+    depth = (PIECE_FLOATS if keeps_filters else PIECE_FLOATS // 2) // job.panel_width
+    schedule = job.schedule(Blocks(box, depth), keeps_filters)._replace(scatters=scatters)
+    return Choice(cycles + job.estimate_adding(problem), f"conv2d_winograd{kind}_{tile}_{x.kernel}", schedule)
 
 
 def _choose_depthwise(problem: Problem, which: Pass) -> Choice:

@@ -2,8 +2,8 @@
 
     y[tile] = w · columns(x[tile and its halo])
 
-The columns of a tile stay in the last cache between being written and multiplied, and the workspace is a few megabytes
-whatever the batch. The halo, R − σ rows that neighbouring tiles share, is copied twice.
+The columns of a tile stay in the last-level cache between being written and multiplied, and the workspace is a few megabytes
+whatever the batch. The halo, R − σ rows that adjacent tiles share, is copied twice.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from manyhands._internal.registry import Reference
 from manyhands.operators.convolution.im2col import Unrolled
 from manyhands.operators.convolution.problem import Box, Problem
 
-#: Numbers in a tile's columns and products: 4 MB, a core's share of a usual last cache.
+#: Floats in a tile's columns and products: 4 MB, a core's share of a usual last cache.
 NUMBERS = 2**20
 #: BLAS reorders the weights for each tile, which must have enough pixels to pay for that.
 FEWEST = 128

@@ -16,7 +16,7 @@ move, at most M + T are at hand: a inputs, b weights and c outputs.
 It holds for every order of the definition's products. Winograd's algorithm and the FFT form others; only the first
 term binds them.
 
-An algorithm's own figure is a model of its loops: the reads and writes that miss a cache which drops the least
+An algorithm's own estimate is a model of its loops: the reads and writes that miss a cache which drops the least
 recently used number. It ignores cache lines and sets, and assumes that a cache holds the innermost block (32 kB).
 """
 
@@ -28,7 +28,7 @@ from manyhands.operators.convolution.problem import Axis, Problem, ceil_div
 
 
 def lower_bound(problem: Problem, cache: int) -> float:
-    """The bound above. Products with the padding, and numbers that no other product uses, do not count."""
+    """Compute the lower bound in the module docstring, ignoring products with padding and otherwise unused elements."""
     rows, columns = _pairs(problem.y), _pairs(problem.x)
     filters = problem.groups * problem.inputs * problem.outputs
     weights = filters * len({tap for _, tap in rows}) * len({tap for _, tap in columns})
@@ -42,13 +42,13 @@ def lower_bound(problem: Problem, cache: int) -> float:
 
 
 def used_inputs(problem: Problem) -> int:
-    """The inputs that some output depends on; a stride may skip others."""
+    """Return the inputs that some output depends on; a stride may skip others."""
     height, width = (len({place for place, _ in _pairs(axis)}) for axis in (problem.y, problem.x))
     return problem.batch * problem.groups * problem.inputs * height * width
 
 
 def misses(cache: int, size: float, *loops: tuple[float, float]) -> float:
-    """The misses of an array that nested loops use again and again.
+    """Count the cache misses of an array that nested loops use repeatedly.
 
     Each loop, the outermost first, is a pair: its rounds, and how many numbers one round touches. The array stays in
     the cache from the first loop whose round fits.
@@ -61,7 +61,9 @@ def misses(cache: int, size: float, *loops: tuple[float, float]) -> float:
 
 
 def product_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
-    """What a product of matrices moves beyond its operands. BLAS hides its blocks; three squares are assumed."""
+    """Estimate what a matrix product moves beyond its operands. BLAS hides its blocking; three square blocks are
+    assumed.
+    """
     side = max(1, math.isqrt(cache // 3))
     if min(rows * depth, columns * depth, rows * columns) <= side * side:
         return 0
@@ -69,7 +71,7 @@ def product_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
 
 
 def _pairs(axis: Axis) -> list[tuple[int, int]]:
-    """The input and the tap of every product along an axis."""
+    """Return the input and the tap of every product along an axis."""
     starts = range(-axis.padding, axis.output * axis.stride - axis.padding, axis.stride)
     pairs = ((start + tap * axis.dilation, tap) for start in starts for tap in range(axis.kernel))
     return [(place, tap) for place, tap in pairs if 0 <= place < axis.input]

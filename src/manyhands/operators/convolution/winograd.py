@@ -4,7 +4,7 @@
     ∂w = Gᵀ [ Σ_tiles (A ∂y Aᵀ) ⊙ (Bᵀ x B) ] G
 
 A and G evaluate polynomials at m + r − 1 points, and B interpolates. The sums are products of matrices, one for each
-point. ∂x is the first formula on ∂y with the filters turned round. Lavin and Gray 2016, arXiv 1509.09308.
+point. ∂x is the first formula on ∂y with the filters flipped. Lavin and Gray 2016, arXiv 1509.09308.
 
 F(2, 3) saves a factor of 2.25, F(2, 5) 2.78 and F(4, 3) 4; there are no strides or dilations. It is exact but for
 rounding. With six points the error is about 2e-6 of the largest result, five times that of `implicit_gemm`, and a
@@ -25,17 +25,18 @@ from manyhands.operators.convolution.native import Blocks, Native, lanes
 from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
 from manyhands.operators.convolution.traffic import misses
 
-#: Those of ``native/conv2d_transforms.h``, by their number with infinity.
+#: The finite points of ``native/conv2d_transforms.h``, keyed by the number of points including infinity.
 POINTS = {4: (0, 1, -1), 6: (0, 0.625, -0.625, 1.5, -1.5)}
 #: Tiles in a box: they share the cost of transforming the filters. 64 were 4 % slower, and 256 no faster.
 TILES = 128
-#: Source channels whose transformed filters exist at a time; with the sums they fit a second cache of 512 kB.
+#: Source channels whose transformed filters exist at a time; with the sums they fit an L2 cache of 512 kB.
 DEPTH = 64
 
 
 def reference(problem: Problem, input: Tensor, weight: Tensor, *, tile: int) -> Tensor:
-    """The formula in plain torch."""
-    y, x, groups = problem.y, problem.x, (problem.groups, -1)
+    """Compute the formula in plain torch."""
+    y, x = problem.y, problem.x
+    groups = (problem.groups, -1)
     n = tile + y.kernel - 1
 
     def evaluation(size: int) -> Tensor:
@@ -50,7 +51,7 @@ def reference(problem: Problem, input: Tensor, weight: Tensor, *, tile: int) -> 
 
 
 class Winograd(Native):
-    """What the sizes of tile share."""
+    """Base of the Winograd algorithms, which differ in their tile size."""
 
     paper = Reference(
         "Lavin and Gray", "Fast Algorithms for Convolutional Neural Networks", 2016, "arXiv 1509.09308", survey="IV"
@@ -74,19 +75,19 @@ class Winograd(Native):
         box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
         boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
         points, depth = (self.tile + problem.y.kernel - 1) ** 2, min(depth, problem.inputs)
-        a_channel, pieces = points * box.size // self.tile**2, ceil_div(problem.inputs, depth)
-        sources, sums, filters = a_channel * problem.inputs, a_channel * lanes(), points * depth * lanes()
-        a_piece = a_channel * depth + sums + filters
-        a_panel = sources + sums + filters + (problem.patch + box.size) * lanes()
-        a_box = a_panel + (problem.input_size + problem.output_size) / boxes + problem.weight_size
+        channel_floats, chunks = points * box.size // self.tile**2, ceil_div(problem.inputs, depth)
+        sources, sums, filters = channel_floats * problem.inputs, channel_floats * lanes(), points * depth * lanes()
+        chunk_floats = channel_floats * depth + sums + filters
+        panel_floats = sources + sums + filters + (problem.patch + box.size) * lanes()
+        box_floats = panel_floats + (problem.input_size + problem.output_size) / boxes + problem.weight_size
         rounds = boxes * problem.groups
         return (
             problem.input_size
             + problem.output_size
-            + misses(cache, problem.weight_size, (boxes, a_box))
-            + misses(cache, sources, (rounds * (panels + 1), a_panel))
-            + misses(cache, sums, (rounds * panels * pieces, a_piece), (1 + 1 / pieces, a_piece / 2))
-            + misses(cache, filters, (rounds * panels * pieces * 2, a_piece / 2))
+            + misses(cache, problem.weight_size, (boxes, box_floats))
+            + misses(cache, sources, (rounds * (panels + 1), panel_floats))
+            + misses(cache, sums, (rounds * panels * chunks, chunk_floats), (1 + 1 / chunks, chunk_floats / 2))
+            + misses(cache, filters, (rounds * panels * chunks * 2, chunk_floats / 2))
         )
 
 
@@ -94,11 +95,13 @@ class Winograd2(Winograd):
     """Tiles of 2×2 outputs for kernels of 3×3 and 5×5: 2.25 and 2.78 times fewer products."""
 
     name = "winograd2"
-    tile, kernels = 2, (3, 5)
+    tile = 2
+    kernels = (3, 5)
 
 
 class Winograd4(Winograd):
     """Tiles of 4×4 outputs for kernels of 3×3: four times fewer products."""
 
     name = "winograd4"
-    tile, kernels = 4, (3,)
+    tile = 4
+    kernels = (3,)

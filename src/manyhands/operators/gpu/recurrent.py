@@ -63,7 +63,7 @@ class Launch:
 
 
 def choose(mode: str, batch: int, hidden: int) -> Launch:
-    """The launch for these sizes."""
+    """Choose the kernel form and launch options for these sizes."""
     gates = GATES[mode]
     block = max(16, 1 << (hidden - 1).bit_length())
     weights_B = 4 * gates * hidden**2
@@ -79,14 +79,14 @@ def choose(mode: str, batch: int, hidden: int) -> Launch:
 
 
 def takes(*tensors: Tensor | None) -> bool:
-    """Whether these are dense float32 tensors on one device where Triton runs, and nothing of torch's watches.
+    """Return whether these are dense float32 tensors on one device where Triton runs, and torch is not tracing.
 
     The CPU is such a device if TRITON_INTERPRET=1 was set before Triton was imported. That is slow, and for tests.
     """
-    given = [x for x in tensors if x is not None]
-    if is_watched() or not given or not all(is_plain(x) and x.device == given[0].device for x in given):
+    present = [x for x in tensors if x is not None]
+    if is_watched() or not present or not all(is_plain(x) and x.device == present[0].device for x in present):
         return False
-    return _runs_on(given[0].device) and not torch.is_autocast_enabled(given[0].device.type)
+    return _runs_on(present[0].device) and not torch.is_autocast_enabled(present[0].device.type)
 
 
 def layer(
@@ -99,9 +99,9 @@ def layer(
     b_ih: Tensor | None,
     b_hh: Tensor | None,
 ) -> tuple[Tensor, Tensor, Tensor | None]:
-    """The outputs [T, B, H] and the last h and c [B, H] for x [T, B, I]. Only an LSTM has c0 and c.
+    """Run one layer on x [T, B, I]; return the outputs [T, B, H] and the last h and c [B, H]. Only an LSTM has c.
 
-    ``mode`` and the parameters are those of ``nn.RNNBase``. `reference` computes a call that `takes` refuses.
+    ``mode`` and the parameters are those of ``nn.RNNBase``. `reference` computes a call that `takes` rejects.
     """
     _check(mode, x, h0, c0, w_ih, w_hh, b_ih, b_hh)
     if not takes(x, h0, c0, w_ih, w_hh, b_ih, b_hh):
@@ -122,7 +122,7 @@ def reference(
     b_ih: Tensor | None,
     b_hh: Tensor | None,
 ) -> tuple[Tensor, Tensor, Tensor | None]:
-    """`layer` in plain torch, operation by operation. Unlike cuDNN it has second derivatives."""
+    """Compute `layer` in plain torch, operation by operation. Unlike cuDNN, this has second derivatives."""
     h, c, outputs = h0, c0, []
     for a in linear(x, w_ih, b_ih).unbind():
         b = linear(h, w_hh, b_hh)
@@ -142,7 +142,7 @@ def reference(
 
 
 def _check(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
-    """The kernels trust these shapes."""
+    """Check the mode and the shapes, which the kernels rely on."""
     if mode not in GATES:
         raise UnknownName("mode of a recurrent layer", mode, GATES)
     if x.dim() != 3 or h0.dim() != 2 or len(x) == 0:
@@ -153,17 +153,17 @@ def _check(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
     (_, batch, inputs), hidden = x.shape, h0.shape[1]
     rows, state = GATES[mode] * hidden, [batch, hidden]
     shapes = (state, state if mode == "LSTM" else None, [rows, inputs], [rows, hidden], [rows], [rows])
-    for name, tensor, needed in zip(("h0", "c0", "w_ih", "w_hh", "b_ih", "b_hh"), (h0, *others), shapes, strict=True):
-        given = None if tensor is None else list(tensor.shape)
-        if given != needed and not (given is None and name.startswith("b_")):
+    for name, tensor, expected in zip(("h0", "c0", "w_ih", "w_hh", "b_ih", "b_hh"), (h0, *others), shapes, strict=True):
+        actual = None if tensor is None else list(tensor.shape)
+        if actual != expected and not (actual is None and name.startswith("b_")):
             raise BadInput(
-                f"A layer of mode {mode} got {name} as {given}. "
-                f"With x as {list(x.shape)} and {hidden} hidden units it must be {needed}."
+                f"A layer of mode {mode} got {name} as {actual}. "
+                f"With x as {list(x.shape)} and {hidden} hidden units it must be {expected}."
             )
 
 
 class _Layer(torch.autograd.Function):
-    """The arrays are described in ``recurrent_kernels.py``."""
+    """The autograd function of one recurrent layer on Triton; ``recurrent_kernels.py`` describes its arrays."""
 
     @staticmethod
     def forward(ctx: Any, mode: str, keep: bool, *inputs: Any) -> tuple[Tensor, Tensor, Tensor | None]:
@@ -222,7 +222,7 @@ def _run_forward(
 def _run_backward(
     mode: str, launch: Launch, dy: Tensor, dh: Tensor, dc: Tensor | None, w_hh: Tensor, *saved: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
-    """The gradients of a and b as [T·B, G·H], and of h0 and c0. ``saved`` is hs, cs and kept."""
+    """Compute the gradients of a and b as [T·B, G·H], and of h0 and c0. ``saved`` is hs, cs and kept."""
     steps, batch, _ = dy.shape
     d_from_x = dy.new_empty(steps, batch, len(w_hh))
     d_from_h = torch.empty_like(d_from_x) if mode == "GRU" else d_from_x
@@ -243,7 +243,7 @@ def _run_backward(
 def _backward_by_torch(
     mode: str, inputs: Sequence[Tensor | None], needed: Sequence[bool], gradients: Sequence[Tensor]
 ) -> list[Tensor | None]:
-    """For a backward that is itself differentiated, batched or watched."""
+    """Compute the gradients with autograd, for a backward pass that is itself differentiated, batched or traced."""
     with torch.enable_grad():
         # Through views each input gets only its own gradient, even if it is another input or was computed from one.
         views: list[Any] = [None if t is None else t.view_as(t) for t in inputs]
@@ -262,7 +262,7 @@ def _history(first: Tensor, steps: int) -> Tensor:
 
 
 def _dense(x: Tensor) -> Tensor:
-    """Contiguous and aligned to 16 B. For other addresses Triton would compile another kernel, with narrow loads."""
+    """Make ``x`` contiguous and 16-byte aligned. Otherwise Triton would compile another kernel, with narrow loads."""
     return x if x.is_contiguous() and x.data_ptr() % 16 == 0 else x.clone(memory_format=torch.contiguous_format)
 
 
@@ -290,7 +290,7 @@ def _is_supported(device: torch.device) -> bool:
 
 @functools.cache
 def _kernels() -> Any:
-    """The module of the kernels, or None without a recent Triton."""
+    """Return the module of the kernels, or None without a recent Triton."""
     try:
         import triton
     except ImportError:

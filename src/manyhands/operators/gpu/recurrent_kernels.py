@@ -24,7 +24,9 @@ import triton.language as tl
 
 @triton.jit
 def _tanh(x):
-    """The interpreter has no libdevice. Below 1/4, where 1 − e cancels, Taylor's series is exact to 1e-8."""
+    """Compute tanh without libdevice, which the interpreter lacks. Below 1/4, a Taylor series (to 1e-8) avoids
+    cancellation.
+    """
     e = tl.exp(-2 * tl.abs(x))
     magnitude = (1 - e) / (1 + e)
     s = x * x
@@ -118,7 +120,7 @@ def _cell_backward(dh, dc, hs, cs, kept, d_from_x, d_from_h, row, batch, units, 
 
 @triton.jit
 def _load_weights(weights, units, G: tl.constexpr, H: tl.constexpr):
-    """Each gate's square of weights, a column to a thread.
+    """Load each gate's square weight matrix, one column per thread.
 
     Their alignment is hidden from Triton. For wide loads it would give each thread four columns, and then every step
     would compute four cells in each thread and need twice the barriers.
@@ -133,13 +135,13 @@ def _load_weights(weights, units, G: tl.constexpr, H: tl.constexpr):
 
 @triton.jit
 def _column(vector, units, H: tl.constexpr):
-    """The padding is cleared: an infinite state makes it NaN, which weights of zero would not stop."""
+    """Return a column with zero padding: an infinite state makes the padding NaN, which zero weights would not cancel."""
     return tl.where(units < H, vector, 0.0)[:, None]
 
 
 @triton.jit
 def _streamed_product(vector, matrix, units, ROWS: tl.constexpr, H: tl.constexpr, CHUNK: tl.constexpr):
-    """vector[ROWS] · matrix[ROWS, H], both in memory. Threads exchange their sums only once, at the end."""
+    """Multiply vector[ROWS] by matrix[ROWS, H], both in memory. Threads exchange their sums only once, at the end."""
     sums = tl.zeros((CHUNK, units.shape[0]), tl.float32)
     for first in range(0, ROWS, CHUNK):
         rows, columns = first + tl.arange(0, CHUNK)[:, None], units[None, :]

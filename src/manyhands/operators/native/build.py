@@ -32,7 +32,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 #: The folder in which a clone keeps object files, so that only changed sources are compiled again.
 OBJECTS = "build"
-#: By processor: the builds there are, best first, and what the compiler is told for each.
+#: By processor: the builds there are, best first, and the compiler flags of each.
 BUILDS: dict[str, dict[str, tuple[str, ...]]] = {
     "x86_64": {
         "avx512": (
@@ -45,7 +45,7 @@ BUILDS: dict[str, dict[str, tuple[str, ...]]] = {
 }
 FLAGS = (
     *("-std=c++17", "-O3", "-fPIC", "-shared", "-fvisibility=hidden", "-fno-exceptions", "-fno-rtti"),
-    # Products and sums may be joined (as torch's own kernels do), but never reordered: results repeat bit for bit.
+    # Products and sums may be fused (as torch's own kernels do), but never reordered: results repeat bit for bit.
     *("-ffp-contract=fast", "-fno-math-errno", "-fno-trapping-math"),
     # Without this one GCC 12 drops calls of static functions that only write through a pointer. It turns an address in
     # nested loops into null + offset + index, later takes the store there for a store to null, which no right program
@@ -56,7 +56,7 @@ FLAGS = (
 
 
 def compiler() -> list[str] | None:
-    """The command that compiles C++: ``CXX``, else the first of the usual names; None where there is none."""
+    """Return the command that compiles C++: ``CXX``, else the first of the usual names; None where there is none."""
     command = os.environ.get("CXX", "").split()
     if command:
         return command if shutil.which(command[0]) else None
@@ -64,17 +64,17 @@ def compiler() -> list[str] | None:
 
 
 def sources() -> list[Path]:
-    """The files to compile; headers are not among them."""
+    """Return the files to compile; headers are not among them."""
     return sorted(HERE.glob("*.cpp"))
 
 
 def targets() -> dict[str, tuple[str, ...]]:
-    """The builds for this machine, best first; none where there is no source yet."""
+    """Return the builds for this machine, best first; none where there is no source yet."""
     return BUILDS.get(platform.machine(), {}) if sys.platform == "linux" and sources() else {}
 
 
 def is_current(library: Path) -> bool:
-    """Whether a library is at least as new as everything that it is compiled from."""
+    """Return whether a library is at least as new as everything that it is compiled from."""
     newest = max(path.stat().st_mtime for path in (*sources(), *HERE.glob("*.h"), Path(__file__)))
     return library.exists() and library.stat().st_mtime >= newest
 
@@ -87,23 +87,27 @@ def build(
     ``sets`` names the instruction sets, all by default. With ``keep_current`` a library that `is_current` stays.
     Raises `FileNotFoundError` without a compiler and `ChildProcessError` when it fails.
     """
-    libraries = {folder / f"manyhands-{name}.so": told for name, told in targets().items() if not sets or name in sets}
+    libraries = {
+        folder / f"manyhands-{name}.so": target_flags
+        for name, target_flags in targets().items()
+        if not sets or name in sets
+    }
     todo = [path for path in libraries if not (keep_current and is_current(path))]
     command = compiler()
     if todo and command is None:
         raise FileNotFoundError("there is no C++ compiler (g++, clang++ or what CXX names)")
 
     def compile_one(library: Path) -> None:
-        line = [*(command or ()), *FLAGS, *libraries[library], *flags]
-        began = time.time()
-        with tempfile.TemporaryDirectory(dir=folder) as aside, ThreadPoolExecutor(os.cpu_count()) as pool:
-            cache = folder / OBJECTS if keep_current else Path(aside)
+        command_line = [*(command or ()), *FLAGS, *libraries[library], *flags]
+        start_time = time.time()
+        with tempfile.TemporaryDirectory(dir=folder) as scratch_dir, ThreadPoolExecutor(os.cpu_count()) as pool:
+            cache = folder / OBJECTS if keep_current else Path(scratch_dir)
             cache.mkdir(exist_ok=True)
-            objects = list(pool.map(lambda source: _compile_object(line, source, cache, library), sources()))
+            objects = list(pool.map(lambda source: _compile_object(command_line, source, cache, library), sources()))
             # The new library replaces the old one as a whole, so that a process which has that one open keeps it.
-            new = Path(aside) / library.name
-            _run([*line, *map(str, objects), "-o", str(new)], library)
-            os.utime(new, (began, began))  # a source that was changed meanwhile is newer
+            new = Path(scratch_dir) / library.name
+            _run([*command_line, *map(str, objects), "-o", str(new)], library)
+            os.utime(new, (start_time, start_time))  # a source that was changed meanwhile is newer
             new.replace(library)
 
     for library in todo:
@@ -111,27 +115,29 @@ def build(
     return list(libraries)
 
 
-def _compile_object(line: Sequence[str], source: Path, cache: Path, library: Path) -> Path:
+def _compile_object(command_line: Sequence[str], source: Path, cache: Path, library: Path) -> Path:
     """Compile one source file, unless ``cache`` has the result of this command for this text and these headers."""
     files = [source]
     for path in files:
         names = re.findall(r'^#include "(.+?)"', path.read_text(encoding="utf-8"), re.MULTILINE)
         files += [HERE / name for name in names if HERE / name not in files and (HERE / name).exists()]
-    digest = hashlib.sha256(b"\0".join([" ".join(line).encode(), *(path.read_bytes() for path in files)])).hexdigest()
+    digest = hashlib.sha256(
+        b"\0".join([" ".join(command_line).encode(), *(path.read_bytes() for path in files)])
+    ).hexdigest()
     prefix = f"{library.stem}-{source.stem}-"
     result = cache / f"{prefix}{digest[:16]}.o"
     if not result.exists():
         for old in cache.glob(f"{prefix}*"):
             old.unlink()
         partial = result.with_suffix(".partial")
-        _run([*(word for word in line if word != "-shared"), "-c", str(source), "-o", str(partial)], library)
+        _run([*(word for word in command_line if word != "-shared"), "-c", str(source), "-o", str(partial)], library)
         partial.replace(result)
     return result
 
 
-def _run(line: Sequence[str], library: Path) -> None:
-    if subprocess.run(line, check=False).returncode:
-        raise ChildProcessError(f"{line[0]} could not compile {library.name}")
+def _run(command_line: Sequence[str], library: Path) -> None:
+    if subprocess.run(command_line, check=False).returncode:
+        raise ChildProcessError(f"{command_line[0]} could not compile {library.name}")
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""Brings the many forms of a recurrent module's arguments into one, and the results back into the caller's form."""
+"""Normalize the arguments of a recurrent module, and convert its results back to the caller's layout."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from manyhands.operators.recurrence.stack import Stack
 
 
 def stack_of(module: nn.RNNBase, sequence: Any) -> Stack | None:
-    """The sizes of a call; None if the sequence is empty or wrong, or the module has projections."""
-    is_packed, offsets = isinstance(sequence, PackedSequence), None
+    """Return the sizes of a call; None if the sequence is empty or wrong, or the module has projections."""
+    is_packed = isinstance(sequence, PackedSequence)
+    offsets = None
     x = sequence.data if is_packed else sequence
     if module.proj_size or not isinstance(x, Tensor) or x.is_nested or x.dim() not in (2, 3):
         return None
@@ -42,7 +43,7 @@ def stack_of(module: nn.RNNBase, sequence: Any) -> Stack | None:
 
 @dataclass(frozen=True)
 class Arguments:
-    """A call whose shapes have all been checked."""
+    """The arguments of a recurrent module's call, with all shapes checked."""
 
     stack: Stack
     sequence: Tensor | PackedSequence
@@ -52,7 +53,7 @@ class Arguments:
 
     @classmethod
     def of(cls, module: nn.RNNBase, sequence: Any, hx: Any = None) -> Arguments | None:
-        """None where `stack_of` is, and if states or parameters have wrong shapes."""
+        """Collect the arguments of a call; None if `stack_of` rejects it, or if states or parameters have wrong shapes."""
         stack = stack_of(module, sequence)
         if stack is None:
             return None
@@ -61,9 +62,11 @@ class Arguments:
             return None
         batch = (stack.batch,) if stack.packed or sequence.dim() == 3 else ()
         shapes = [(stack.layers * stack.directions, *batch, stack.hidden)] * len(states) + stack.shapes()
-        known = own_parameters(module)  # ten times as fast as getattr, which finds pruned and parametrized weights too
+        parameters = own_parameters(
+            module
+        )  # ten times as fast as getattr, which finds pruned and parametrized weights too
         weights: list[Any] = [
-            known[n] if n in known else getattr(module, n, None) for n in recurrent_weight_names(module)
+            parameters[n] if n in parameters else getattr(module, n, None) for n in recurrent_weight_names(module)
         ]
         if [isinstance(x, Tensor) and x.shape for x in (*states, *weights)] != shapes:
             return None
@@ -76,7 +79,7 @@ class Arguments:
         return [x, *self.states, *self.weights]
 
     def operands(self) -> tuple[Tensor, Sequence[Tensor], Sequence[Tensor]]:
-        """The sequence with time first, any initial states in the order of its samples, and the weights."""
+        """Return the sequence with time first, any initial states in the order of its samples, and the weights."""
         x, states = self.sequence, self.states
         if isinstance(x, PackedSequence):
             states, x = _permuted(states, x.sorted_indices), x.data
@@ -87,7 +90,7 @@ class Arguments:
         return x, states, self.weights
 
     def result(self, y: Tensor, *states: Tensor) -> tuple[Any, Any]:
-        """What torch's module returns."""
+        """Convert the output and the final states to what torch's module returns."""
         x = self.sequence
         output: Tensor | PackedSequence
         if isinstance(x, PackedSequence):

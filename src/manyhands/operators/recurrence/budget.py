@@ -28,7 +28,7 @@ from manyhands.operators.recurrence.stepwise import Stepwise
 
 
 def to_bytes(memory: str | float) -> int:
-    """``"64MB"``, ``"1.5 GiB"`` or a number of bytes."""
+    """Parse a memory budget: ``"64MB"``, ``"1.5 GiB"`` or a number of bytes."""
     if (size := round(quantity("memory", memory, "64MB"))) < 1:
         raise BadInput(f"memory={memory!r}: it must be at least one byte, e.g. 64MB.")
     return size
@@ -36,23 +36,23 @@ def to_bytes(memory: str | float) -> int:
 
 @dataclass(frozen=True)
 class Method:
-    """Who computes: one of the native algorithms on so many threads, or torch step by step."""
+    """The backend of a sweep: a native algorithm on ``threads`` threads, or torch step by step."""
 
     algorithm: str
     threads: int
 
     def sweep(self, group: Stack) -> Sweep:
-        """A new sweep, which holds no memory yet."""
+        """Create a sweep for a group of layers; it holds no memory yet."""
         return Stepwise(group) if self.algorithm == TORCH else Fused(group, self.algorithm, self.threads)
 
     def and_fewer_threads(self) -> list[Method]:
-        """Itself, then with half the threads, and so on down to one."""
+        """Return this method, then the same with half the threads, and so on down to one."""
         return [Method(self.algorithm, self.threads >> halvings) for halvings in range(self.threads.bit_length())]
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a call with its backward will take. A *cell* is one step of one layer in one direction."""
+    """The memory and recomputation of a call and its backward pass. A *cell* is one step of one layer in one direction."""
 
     method: Method
     schedule: Schedule
@@ -95,12 +95,14 @@ class Footprint:
     """The bytes of a call as a function of its schedule."""
 
     def __init__(self, stack: Stack, method: Method, itemsize: int) -> None:
-        self.stack, self.method, self._itemsize = stack, method, itemsize
+        self.stack = stack
+        self.method = method
+        self._itemsize = itemsize
         self._sweeps = [method.sweep(group) for group in stack.groups()]
         self.state_B = stack.states * stack.layers * stack.directions * stack.batch * self._sweeps[0].width * itemsize
 
     def peak_B(self, tape_steps: int, *, recomputes: bool) -> int:
-        """All but the slots. It grows by the same amount with every step."""
+        """Return the peak memory without the slots for states; it is linear in ``tape_steps``."""
         rows, directions = tape_steps * self.stack.batch, self.stack.directions
         tapes = directions * sum(sweep.tape_size(rows) for sweep in self._sweeps)
         passes = [(True, False), (recomputes, True)]
@@ -108,13 +110,13 @@ class Footprint:
         return (tapes + scratch + self._masks(rows)) * self._itemsize + self._reserved_B(rows)
 
     def inference_B(self) -> int:
-        """The peak of a native call without gradients."""
+        """Return the peak of a native call without gradients."""
         rows = self.stack.offsets[-1]
         scratch = max(sweep.scratch_size(rows, forward=True, backward=False) for sweep in self._sweeps)
         return (scratch + self._masks(rows)) * self._itemsize + self._reserved_B(rows)
 
     def plan(self, schedule: Schedule) -> Plan:
-        """The figures of a schedule."""
+        """Compute the memory and recomputation of a schedule."""
         stack = self.stack
         return Plan(
             self.method,
@@ -131,7 +133,7 @@ class Footprint:
 
     def _reserved_B(self, rows: int) -> int:
         stack = self.stack
-        # The state in work, the initial one sorted by length, the final one before it is joined or
+        # The state in work, the initial one sorted by length, the final one before it is concatenated or
         # unsorted, and their gradients.
         size_B = 6 * self.state_B
         if len(self._sweeps) > 1:
@@ -143,7 +145,7 @@ class Footprint:
 
 
 def fit(stack: Stack, methods: Sequence[Method], itemsize: int, memory_B: int | None, share: Fraction) -> Plan:
-    """The fastest plan within ``share`` of ``memory_B``.
+    """Find the fastest plan that fits into the fraction ``share`` of ``memory_B``.
 
     ``methods`` begin with the fastest. The others need less working memory, and are tried if the budget is tight.
     """
@@ -174,5 +176,5 @@ def fit(stack: Stack, methods: Sequence[Method], itemsize: int, memory_B: int | 
 
 
 def _duration(plan: Plan) -> float:
-    """Roughly, in native forward passes on one thread. Backward takes two, and torch three times as long as we do."""
+    """Estimate the time in single-threaded native forward passes. Backward counts as two; torch is three times slower."""
     return (3 + plan.recomputation) * (3 if plan.method.algorithm == TORCH else 1 / plan.method.threads)

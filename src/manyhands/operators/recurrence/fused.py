@@ -2,9 +2,9 @@
 
     by samples   Each thread takes a part of the batch through all layers. Nobody waits, but each reads all weights and
                  has its own copy of their gradients.
-    by units     Each thread takes some hidden units of every layer, and all meet at a barrier in every step.
+    by units     Each thread takes some hidden units of every layer, and all wait at a barrier in every step.
     wavefront    Each thread takes layers. Chunk c of layer l starts when (l − 1, c) and (l, c − 1) are done, so L
-                 layers of C chunks take L + C − 1 turns on L cores. Backward runs the same way from the other corner.
+                 layers of C chunks take L + C − 1 rounds on L cores. Backward runs the same way from the other corner.
 
 The algorithm ``fused`` takes one of the first two. For each row and layer, the tape has 6 H numbers of an LSTM with H
 units, 5 H of a GRU and H of a plain layer. Appleyard, Kočiský and Blunsom 2016, arXiv:1604.01946.
@@ -22,9 +22,10 @@ from torch import Tensor
 from manyhands.operators.bindings.kernels import address, kernel
 from manyhands.operators.recurrence.stack import GATES, Operands, Stack, Sweep
 
-#: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the second cache. Wide layers
+#: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the L2 cache. Wide layers
 #: overflow that anyway, and gain up to 9 % from twice as many.
-CHUNK_ROWS, WIDE_UNITS = 64, 256
+CHUNK_ROWS = 64
+WIDE_UNITS = 256
 #: Rows in a full tile of the product.
 TILE_ROWS = 4
 #: Multiply-adds that a thread needs between two barriers (about 1 µs), and in the whole call, to be worth having.
@@ -46,7 +47,7 @@ class Division(NamedTuple):
 
 @functools.lru_cache(maxsize=64)
 def divide(stack: Stack, algorithm: str, threads: int) -> Division:
-    """The division among at most ``threads``, by sizes alone."""
+    """Choose how at most ``threads`` threads share a call, from sizes alone."""
     sums = GATES[stack.mode] * stack.hidden
     work = stack.offsets[-1] * stack.layers * sums * (stack.inputs + stack.hidden)
     threads = max(1, min(threads, work // CALL_WORK))
@@ -85,11 +86,12 @@ class _Call(ctypes.Structure):
 
 
 class Fused(Sweep):
-    """The native kernels."""
+    """A sweep that runs on the native kernels."""
 
     def __init__(self, stack: Stack, algorithm: str, threads: int) -> None:
         lanes = kernel("mh_recurrent_lanes", "", "i")()
-        self.stack, self.width = stack, -(-stack.hidden // lanes) * lanes
+        self.stack = stack
+        self.width = -(-stack.hidden // lanes) * lanes
         sizes = (list(GATES).index(stack.mode), stack.layers, stack.inputs, stack.hidden, stack.batch)
         self._fields = (*sizes, *divide(stack, algorithm, threads))
 
@@ -120,7 +122,9 @@ class Fused(Sweep):
         weights = [weight.contiguous() for weight in operands.weights]
         self._alive = operands, scratch
         call = self._call = _Call(*self._fields, forward, backward, operands.reverse)
-        call.tape_rows, call.x, call.parameters = operands.rows, _sequence(operands.x), self._table(weights)
+        call.tape_rows = operands.rows
+        call.x = _sequence(operands.x)
+        call.parameters = self._table(weights)
         call.scratch, call.tape, call.masks = address(scratch), address(operands.tape), address(operands.masks)
         if self.stack.packed:
             call.offsets = _array(self.stack.packed)
@@ -141,16 +145,18 @@ class Fused(Sweep):
         kernel("mh_recurrent_unpack", "p")(ctypes.byref(self._call))
 
     def _between(self, rows: int) -> int:
-        """The end of the scratch, where gradients pass from layer to layer."""
+        """Count the floats at the end of the scratch buffer, where gradients pass from layer to layer."""
         return rows * self.width if self.stack.layers > 1 else 0
 
     def _run(self, name: str, steps: range, state: Tensor, y: Tensor | None) -> None:
         call = self._call
-        call.first, call.last, call.state, call.y = steps.start, steps.stop, state.data_ptr(), _sequence(y)
+        call.first, call.last = steps.start, steps.stop
+        call.state = state.data_ptr()
+        call.y = _sequence(y)
         kernel(name, "p")(ctypes.byref(call))
 
     def _table(self, tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_int64]:
-        """``Parameters`` for each layer."""
+        """Build the C++ ``Parameters`` struct of each layer, as an array of pointers."""
         if not self.stack.bias:
             tensors = [x for i in range(0, len(tensors), 2) for x in (*tensors[i : i + 2], None, None)]
         return _array([0 if x is None else x.data_ptr() for x in tensors])

@@ -20,7 +20,7 @@ from manyhands.operators.recurrence.stack import Stack
 
 
 def cell(mode: str, a: Tensor, u: Tensor, state: Sequence[Tensor]) -> list[Tensor]:
-    """The next state."""
+    """Compute the next state of one cell from its input and hidden projections."""
     if mode == "LSTM":
         i, f, g, o = (a + u).chunk(4, 1)
         c = f.sigmoid() * state[1] + i.sigmoid() * g.tanh()
@@ -35,7 +35,7 @@ def cell(mode: str, a: Tensor, u: Tensor, state: Sequence[Tensor]) -> list[Tenso
 def reference(
     stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor], masks: Tensor | None = None
 ) -> list[Tensor]:
-    """The output and the final states. ``masks`` multiply the rows between layers."""
+    """Compute the output and the final states. ``masks`` multiply the rows between layers."""
     sizes = [stop - start for start, stop in pairwise(stack.offsets)]
     initial = initial or stack.zeros(x)
     rows, finals = x.flatten(0, -2), []

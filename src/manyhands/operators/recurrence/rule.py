@@ -1,4 +1,5 @@
-"""Which algorithm is likely to be fastest, by sizes alone. The limits were measured on two cores of a Zen 3 with AVX2.
+"""A heuristic that picks the fastest recurrent algorithm by size. The limits were measured on two Zen 3 cores with
+AVX2.
 
 A native call first pays for Python and for transposing the weights. It wins that back in two ways: torch spends many
 operators on each step of a GRU, a plain layer or a packed sequence, and its products are slow with few rows.
@@ -21,7 +22,7 @@ LARGE_STEP = 2**15
 
 @functools.lru_cache(maxsize=64)
 def gains(stack: Stack, *, backward: bool) -> bool:
-    """Whether the native kernels are clearly faster than torch."""
+    """Return whether the native kernels are clearly faster than torch."""
     is_plain = stack.mode.startswith("RNN")
     least_steps = LEAST_STEPS * (1 if backward else 2) * (2 if is_plain else 1)
     if stack.steps < least_steps or stack.offsets[-1] < stack.hidden // 16:
@@ -35,12 +36,12 @@ def gains(stack: Stack, *, backward: bool) -> bool:
 
 
 def fastest_native(stack: Stack, threads: int) -> str:
-    """``wavefront`` if it keeps more threads busy than ``fused``, which loses a little to sharing."""
+    """Choose ``wavefront`` if it keeps more threads busy than ``fused``, which loses a little to sharing."""
     if min(threads, stack.layers) == 1 or stack.directions == 2:
         return "fused"
     wave, layered = divide(stack, "wavefront", threads), divide(stack, "fused", threads)
     if stack.hidden >= WIDE_UNITS and layered.threads >= wave.threads:  # a whole layer overflows one core's cache
         return "fused"
     tasks = wave.parts * stack.layers * -(-stack.steps // wave.chunk)
-    turns = max(tasks / wave.threads + wave.threads / wave.parts - 1, stack.layers - 1 + stack.steps / wave.chunk)
-    return "wavefront" if wave.is_wavefront and tasks / turns > max(1, 0.95 * layered.threads) else "fused"
+    rounds = max(tasks / wave.threads + wave.threads / wave.parts - 1, stack.layers - 1 + stack.steps / wave.chunk)
+    return "wavefront" if wave.is_wavefront and tasks / rounds > max(1, 0.95 * layered.threads) else "fused"

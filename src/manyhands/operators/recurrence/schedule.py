@@ -6,7 +6,7 @@ and m *slots* for hidden states, from which other steps are computed again. The 
     C(t, m) = t                                           if t ≤ k
     C(t, m) = min over y of  y + C(t − y, m − 1) + C(y, m)    otherwise, and ∞ if m < 0
 
-(run y steps, store the state, finish the right part, then the left). C is convex in t, so the programme tabulates only
+(run y steps, store the state, finish the right part, then the left). C is convex in t, so the dynamic program tabulates only
 its corners: k·N(m, r) steps can be done with none computed more than r times, where
 
     N(m, r) = N(m − 1, r) + N(m, r − 1),   N(−1, r) = 1,   N(m, 0) = 0,   C(t, m) = Σ_r max(0, t − k·N(m, r)).
@@ -39,7 +39,7 @@ class Action(Enum):
 
 @dataclass(frozen=True)
 class Schedule:
-    """A sequence of ``steps``, cut into blocks that fit the tape. ``forward_steps`` includes the first pass."""
+    """A sequence of ``steps``, split into blocks that fit the tape. ``forward_steps`` includes the first pass."""
 
     steps: int
     tape_steps: int
@@ -49,7 +49,7 @@ class Schedule:
     @classmethod
     @functools.lru_cache(maxsize=64)
     def keeping_all(cls, steps: int) -> Schedule:
-        """Ordinary backpropagation through time."""
+        """Return the schedule of ordinary backpropagation through time, which recomputes nothing."""
         return cls(steps, steps, 0, steps)
 
     @functools.cached_property
@@ -58,24 +58,24 @@ class Schedule:
         return -(-self.steps // self.tape_steps)
 
     def block(self, number: int) -> range:
-        """The steps of a block. The first block is the short one, because it is computed most often."""
+        """Return the steps of a block. The first block is the short one, because it is computed most often."""
         stop = self.steps - (self.blocks - 1 - number) * self.tape_steps
         return range(max(0, stop - self.tape_steps), stop)
 
     def first_pass(self) -> Iterable[tuple[Action, int]]:
-        """The actions of forward, which visit every block once."""
+        """Return the actions of forward, which visit every block once."""
         if self.blocks == 1:
             return (Action.LOAD, -1), (Action.RECORD, 0)
         return takewhile(lambda pair: pair[0] is not Action.REVERSE, self.actions())
 
     def remainder(self) -> Iterable[tuple[Action, int]]:
-        """The actions of backward."""
+        """Return the actions of backward."""
         if self.blocks == 1:
             return ((Action.REVERSE, 0),)
         return dropwhile(lambda pair: pair[0] is not Action.REVERSE, self.actions())
 
     def actions(self) -> Iterator[tuple[Action, int]]:
-        """Each action with its slot or block."""
+        """Yield each action with its slot or block number."""
         reach = list(islice(_reaches(self.blocks), self.slots + 1))
         stored = [0]  # the blocks whose starting states are at hand
         for end in range(self.blocks, 0, -1):
@@ -96,7 +96,7 @@ class Schedule:
 
 @functools.lru_cache(maxsize=1024)
 def best(steps: int, memory: int, *, step_size: int, state_size: int) -> Schedule:
-    """The schedule with the fewest forward steps whose tape and slots fit. One step has to fit."""
+    """Return the schedule with the fewest forward steps whose tape and slots fit. One step has to fit."""
     assert memory >= step_size
     if steps * step_size <= memory:
         return Schedule.keeping_all(steps)
@@ -114,12 +114,12 @@ def best(steps: int, memory: int, *, step_size: int, state_size: int) -> Schedul
 
 @functools.lru_cache(maxsize=1024)
 def least_for_two_passes(steps: int, *, step_size: int, state_size: int) -> int:
-    """The least memory with which no step is computed more than twice."""
+    """Return the least memory with which no step is computed more than twice."""
     return min(tape * step_size + max(0, -(-steps // tape) - 2) * state_size for tape in range(1, steps + 1))
 
 
 def _reaches(blocks: int) -> Iterator[list[int]]:
-    """The rows N(0, ·), N(1, ·), …, each up to its first entry that covers ``blocks``."""
+    """Return the rows N(0, ·), N(1, ·), …, each up to its first entry that covers ``blocks``."""
     row = list(range(blocks + 1))
     while True:
         yield row
@@ -128,7 +128,7 @@ def _reaches(blocks: int) -> Iterator[list[int]]:
 
 
 def _split(blocks: int, slots: int, reach: list[list[int]]) -> int:
-    """The largest y that attains the minimum, in blocks."""
+    """Return the number of blocks to advance before storing a state: the largest y that minimizes C."""
     if slots == 0:
         return blocks - 1
     repeats = bisect_left(reach[slots], blocks)

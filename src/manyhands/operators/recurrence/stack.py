@@ -16,7 +16,7 @@ GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 
 
 class Stack(NamedTuple):
-    """Layers above each other, and the sequence that passes through them."""
+    """The sizes of stacked recurrent layers and of the sequence that passes through them."""
 
     mode: str
     layers: int
@@ -36,30 +36,32 @@ class Stack(NamedTuple):
 
     @property
     def states(self) -> int:
-        """Tensors in a state: h, and an LSTM's c."""
+        """The number of tensors in a state: h, and an LSTM's c."""
         return 2 if self.mode == "LSTM" else 1
 
     @property
     def per_layer(self) -> int:
-        """Parameters of one layer in one direction."""
+        """The number of parameter tensors of one layer in one direction."""
         return 4 if self.bias else 2
 
     def width(self, layer: int) -> int:
-        """The features of a layer's input."""
+        """Return the features of a layer's input."""
         return self.directions * self.hidden if layer else self.inputs
 
     def shapes(self) -> list[tuple[int, ...]]:
-        """The shapes of all parameters, in torch's order."""
+        """Return the shapes of all parameters, in torch's order."""
         sums = GATES[self.mode] * self.hidden
         rest = [(sums, self.hidden), (sums,), (sums,)][: self.per_layer - 1]
         return [shape for i in range(self.layers) for shape in [(sums, self.width(i)), *rest] * self.directions]
 
     def zeros(self, like: Tensor) -> list[Tensor]:
-        """The initial states where none are given."""
+        """Return the initial states where none are given."""
         return [like.new_zeros(self.layers * self.directions, self.batch, self.hidden)] * self.states
 
     def groups(self) -> list[Stack]:
-        """The layers that can pass through time together. A bidirectional layer needs all steps of the one below."""
+        """Return the layers that can pass through time together. A bidirectional layer needs all steps of the one
+        below.
+        """
         if self.directions == 1:
             return [self]
         return [self._replace(layers=1, inputs=self.width(layer), dropout=0.0) for layer in range(self.layers)]
@@ -79,7 +81,7 @@ class Operands(NamedTuple):
 
 
 class Sweep(ABC):
-    """Computes blocks of steps in one direction, in memory that it is given. Sizes count numbers, not bytes.
+    """Computes blocks of steps in one direction, in memory that it is given. Sizes count elements, not bytes.
 
     A state, and its gradient, is a tensor [h and c, layers, batch, `width`] that is updated in place.
     """
@@ -98,18 +100,18 @@ class Sweep(ABC):
                 state[index, ..., : self.stack.hidden] = part
 
     def store(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
-        """The opposite of `load`, into contiguous tensors."""
+        """Copy h and c out of a state into contiguous tensors, without padding; the inverse of `load`."""
         for index, part in enumerate(parts):
             if part is not None:
                 part.copy_(state[index, ..., : self.stack.hidden])
 
     @abstractmethod
     def tape_size(self, rows: int) -> int:
-        """What backward needs to know of a block."""
+        """Return the number of elements that backward needs to be saved for a block of ``rows``."""
 
     @abstractmethod
     def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
-        """The working memory for these passes."""
+        """Return the working memory for these passes."""
 
     @abstractmethod
     def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:

@@ -1,7 +1,7 @@
 """Blocks of steps by torch's elementary operators, so that a budget holds on any device and in any precision.
 
-Torch's own recurrent kernels (oneDNN, cuDNN) do not tell beforehand what they will allocate. Here every operator writes
-into the tape or the scratch. The price is some ten calls from Python for each step and layer, forward and backward: on
+Torch's own recurrent kernels (oneDNN, cuDNN) do not report beforehand what they will allocate. Here every operator writes
+into the tape or the scratch. The cost is some ten calls from Python for each step and layer, forward and backward: on
 a GPU, expect that to be much slower than cuDNN. The formulas are those of `reference`.
 """
 
@@ -16,12 +16,16 @@ from manyhands.operators.recurrence.stack import Operands, Stack, Sweep
 
 
 class Stepwise(Sweep):
-    """A row of the tape holds a layer's gates (a GRU's are r, z, n and u_n), its output, and the state before."""
+    """A sweep on torch's elementary operators.
+
+    A row of the tape holds a layer's gates (a GRU's are r, z, n and u_n), its output, and the previous state.
+    """
 
     needs_tape = True
 
     def __init__(self, stack: Stack) -> None:
-        self.stack, self.width = stack, stack.hidden
+        self.stack = stack
+        self.width = stack.hidden
         hidden = stack.hidden
         self._sums = 4 * hidden if stack.mode in ("LSTM", "GRU") else hidden
         self._tape_row = [self._sums] + [hidden] * (1 + stack.states)
@@ -73,7 +77,8 @@ class Stepwise(Sweep):
             block.copy_(output.view(block.shape))
 
     def backward(self, steps: range, dstate: Tensor, dy: Tensor | None, dx: Tensor | None) -> None:
-        operands, (rows, spans) = self._operands, self._spans(steps)
+        operands = self._operands
+        rows, spans = self._spans(steps)
         _, dsums, doutput = (part[:rows] for part in self._scratch)
         if dy is None:
             doutput.zero_()
@@ -101,7 +106,7 @@ class Stepwise(Sweep):
                 )
 
     def finish(self) -> None:
-        """Every block has added to the gradients already."""
+        """Do nothing: every block has already added to the gradients."""
 
     def _add_gradients(self, layer: int, dsums: Tensor, x: Tensor, h: Tensor) -> None:
         dw_ih, dw_hh, *dbiases = self._operands.gradients[self._parameters(layer)]
@@ -121,7 +126,7 @@ class Stepwise(Sweep):
         return slice(layer * self.stack.per_layer, (layer + 1) * self.stack.per_layer)
 
     def _spans(self, steps: range) -> tuple[int, list[slice]]:
-        """The number of rows in a block, and the rows of each step in the order of forward."""
+        """Return the number of rows in a block, and the rows of each step in the order of forward."""
         offsets = self.stack.offsets
         first = offsets[steps.start]
         spans = [slice(offsets[t] - first, offsets[t + 1] - first) for t in steps]

@@ -1,4 +1,4 @@
-"""Backpropagation through time as a function of autograd, which carries out a `Schedule` with a `Sweep`.
+"""Backpropagation through time as an autograd function, which executes a `Schedule` with a `Sweep`.
 
 Without a budget the schedule has a single block. All that backward needs is saved through autograd, so it is freed
 with the graph, and activation checkpointing and offloading see it.
@@ -37,7 +37,7 @@ def through_time(
     schedule: Schedule | None = None,
     usage: Usage | None = None,
 ) -> Sequence[Tensor]:
-    """The output and the final states. ``schedule`` is that of a budget."""
+    """Run the layers over a sequence and return the output and the final states; a budget supplies ``schedule``."""
     groups, finals = stack.groups(), []
     count = len(weights) // len(groups)
     for index, group in enumerate(groups):
@@ -55,7 +55,7 @@ def through_time(
 
 
 def needs_gradients(tensors: Iterable[Tensor]) -> bool:
-    """Whether autograd would record an operator on these."""
+    """Return whether autograd would record an operator on these."""
     return torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
 
 
@@ -85,18 +85,23 @@ class _Run:
     """
 
     def __init__(self, stack: Stack, method: Method, schedule: Schedule | None, usage: Usage) -> None:
-        self.stack, self.method, self.usage = stack, method, usage
+        self.stack = stack
+        self.method = method
+        self.usage = usage
         self.has_budget = schedule is not None
         self.schedule = schedule or Schedule.keeping_all(stack.steps)
         self.rows = schedule.tape_steps * stack.batch if schedule else stack.offsets[-1]
         self.recomputes = self.schedule.blocks > 1
         self.seed = int(torch.randint(2**62, (), device="cpu")) if stack.dropout and self.recomputes else None
         #: Recomputing overwrites tape and slots, so a second backward waits, and starts from the first step.
-        self.is_spent, self.lock = False, threading.Lock()
+        self.is_spent = False
+        self.lock = threading.Lock()
 
     def forward(self, inputs: Sequence[Tensor], *, keep: bool) -> tuple[list[Tensor], _Kept]:
-        """The outputs, and with ``keep`` what backward needs."""
-        stack, new, sweep = self.stack, inputs[-1].new_empty, self.method.sweep(self.stack)
+        """Compute the outputs, and with ``keep`` what backward needs."""
+        stack = self.stack
+        new = inputs[-1].new_empty
+        sweep = self.method.sweep(stack)
         state = (stack.states, stack.layers, stack.batch, sweep.width)
         kept = _Kept(
             new(stack.directions * sweep.tape_size(self.rows)) if keep or sweep.needs_tape else None,
@@ -113,7 +118,7 @@ class _Run:
     def backward(
         self, inputs: Sequence[Tensor], kept: _Kept, doutputs: Sequence[Tensor | None], wanted: Sequence[bool]
     ) -> list[Tensor | None]:
-        """The gradients of the inputs."""
+        """Compute the gradients of the inputs."""
         new = inputs[-1].new_empty
         gradients = [new(x.shape) if want else None for x, want in zip(inputs, wanted, strict=True)]
         with self.lock:
@@ -131,7 +136,10 @@ class _Direction:
         self, run: _Run, direction: int, inputs: Sequence[Tensor], kept: _Kept, gradients: Sequence[Tensor | None] = ()
     ) -> None:
         stack = self.stack = run.stack
-        self.run, self.direction, self.kept, self.gradients = run, direction, kept, gradients
+        self.run = run
+        self.direction = direction
+        self.kept = kept
+        self.gradients = gradients
         self.initial = inputs[1 : _first_weight(stack, inputs)]
         self.sweep = run.method.sweep(stack)
         self.state = inputs[-1].new_empty(stack.states, stack.layers, stack.batch, self.sweep.width)
@@ -145,14 +153,14 @@ class _Direction:
         self.sweep.begin(operands, scratch, **passes)
 
     def forward(self, outputs: Sequence[Tensor]) -> None:
-        """Fill its half of the outputs."""
+        """Fill this direction's half of the outputs."""
         y = self._half(outputs[0], -1)
         for action, number in self.run.schedule.first_pass():
             self._do(action, number, y)
         self.sweep.store(self.state, self._halves(outputs[1:]))
 
     def backward(self, actions: Iterable[tuple[Action, int]], doutputs: Sequence[Tensor | None]) -> None:
-        """Fill its part of the gradients."""
+        """Fill this direction's part of the gradients."""
         dy = None if doutputs[0] is None else self._half(doutputs[0], -1)
         dstate = torch.empty_like(self.state) if self.run.recomputes else self.state
         self.sweep.load(dstate, self._halves(doutputs[1:]))
@@ -239,7 +247,7 @@ def _by_reference(
     doutputs: Sequence[Tensor | None],
     wanted: Sequence[bool],
 ) -> list[Tensor | None]:
-    """The gradients by autograd, which can differentiate them again."""
+    """Compute the gradients by autograd, which can differentiate them again."""
     with torch.enable_grad():
         # Views keep inputs apart that are the same tensor, or were computed from each other.
         inputs = [x.view_as(x) for x in inputs]

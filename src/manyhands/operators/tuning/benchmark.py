@@ -1,4 +1,4 @@
-"""Measures the algorithms of one call of a layer. They alternate, so that a change of the host's speed hits all."""
+"""Measure the algorithms of one call of a layer. They alternate, so that a change of the host's speed hits all."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MOST_WORKSPACE_B = 2e9
 
 
 def measure(call: LayerCall) -> dict[str, Cost]:
-    """The cost of torch's algorithm, and of each of ours that takes the call and gives torch's results."""
+    """Measure torch's algorithm, and each of ours that supports the call and reproduces torch's results."""
     with torch.random.fork_rng(devices=[]):
         workspaces = {TORCH: max(temporary_B(functools.partial(call.run, TORCH, backward=b)) for b in (False, True))}
         for name, workspace_B in call.workspaces().items():
@@ -40,6 +40,6 @@ def measure(call: LayerCall) -> dict[str, Cost]:
 
 
 def temporary_B(work: Callable[[], object]) -> int:
-    """The most memory that ``work`` holds from torch's allocator, beyond that of its results."""
+    """Measure the peak memory that ``work`` holds from torch's allocator, beyond that of its results."""
     held_B = [0, *itertools.accumulate(record_allocations_B(work))]
     return max(held_B) - held_B[-1]

@@ -1,4 +1,4 @@
-"""Keeps the measured costs of a layer's call in the user's cache, so that the same choice is made next time.
+"""Keep the measured costs of a layer's call in the user's cache, so that the same choice is made next time.
 
 There is one JSON file for each machine and call. It maps versions to their costs, the newest last:
 
@@ -29,7 +29,7 @@ History = dict[str, dict[str, Cost]]
 
 @functools.cache
 def versions() -> str:
-    """The versions of torch and manyhands, and a hash of the native library."""
+    """Return the versions of torch and manyhands, and a hash of the native library."""
     native, build = library.load(), "no native library"
     if native is not None:
         build = f"{library.name()} {hashlib.sha256(Path(native._name).read_bytes()).hexdigest()[:8]}"

@@ -1,9 +1,9 @@
-"""Chooses precision, algorithms and batch size so that inference answers within a time.
+"""Choose precision, algorithms and batch size so that inference answers within a time.
 
-    maximise batch / median time    subject to    95th percentile of the time ≤ deadline,  loss of accuracy ≤ allowed
+    maximize batch / median time    subject to    95th percentile of the time ≤ deadline,  loss of accuracy ≤ allowed
 
 Batch sizes double until one is late; then the gap to it is halved twice. At each size the layers' algorithms are chosen
-by `choosing`, and the whole model is timed with them. Layers lose precision where that is faster; while the accuracy is
+by `selection`, and the whole model is timed with them. Layers lose precision where that is faster; while the accuracy is
 too low, the one that harms it most alone gets its precision back. The best setting must then pass a longer
 measurement, or the next best is taken.
 
@@ -33,12 +33,14 @@ from manyhands.operators.common.class_swap import check_model, restore, set_algo
 from manyhands.operators.common.layer_calls import working_copy
 from manyhands.operators.tuning.selection import Measurements, TooLittleWorkspace, Tuning, limit_of
 
-#: The part of all batches that must be in time.
+#: The fraction of all batches that must be in time.
 IN_TIME = 0.95
 #: A model is timed `RUNS` times, but only `FEWEST_RUNS` times if it is always twice too slow.
-RUNS, FEWEST_RUNS = 40, 5
+RUNS = 40
+FEWEST_RUNS = 5
 #: The best setting is timed again, this often or this long: a shared host changes its speed within seconds.
-CONFIRMING_RUNS, CONFIRMING_S = 1000, 5.0
+CONFIRMING_RUNS = 1000
+CONFIRMING_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -58,7 +60,7 @@ class Setting:
         return self.batch_size / self.median_s
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the fields as JSON-compatible values."""
         return dataclasses.asdict(self) | {"tuning": self.tuning.as_dict(), "samples_per_s": self.samples_per_s}
 
 
@@ -69,7 +71,7 @@ class Inference:
     deadline_s: float
     best: Setting
     tried: Sequence[Setting]
-    #: Of the model in its own precision.
+    #: The accuracy of the model in its own precision.
     full_accuracy: float | None
     missing: str
 
@@ -79,7 +81,7 @@ class Inference:
         return self.best.tuning.algorithms
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the fields as JSON-compatible values."""
         settings = {"best": self.best.as_dict(), "tried": [setting.as_dict() for setting in self.tried]}
         return {"algorithms": self.algorithms, **vars(self), **settings}
 
@@ -105,7 +107,8 @@ def meet_deadline(
     under ``torch.no_grad()``: where gradients are needed, layers compute in floats.
     """
     check_model(model)
-    deadline_s, most = check_request(deadline, accuracy_loss), _samples(inputs)
+    deadline_s = check_request(deadline, accuracy_loss)
+    max_size = _samples(inputs)
     if (accuracy_loss, accuracy) != (None, None) and not callable(accuracy):
         raise BadInput(f"accuracy={accuracy!r}: a loss of accuracy must be measured. Give a function of the model.")
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
@@ -124,7 +127,7 @@ def meet_deadline(
             # Far below the deadline, a late batch is a disturbance and no reason to stop.
             return min(tried[-1].p95_s, 2 * tried[-1].median_s) <= deadline_s
 
-        search_sizes(is_in_time, most)
+        search_sizes(is_in_time, max_size)
         for i in sorted(range(len(tried)), key=lambda i: -tried[i].samples_per_s):
             if tried[i].p95_s <= deadline_s:
                 best = tried[i] = trials.timed(tried[i].batch_size, tried[i].tuning, deadline_s, CONFIRMING_RUNS)
@@ -146,7 +149,7 @@ vars(meet_deadline)["paper"] = Reference(
 
 
 def check_request(deadline: str | float, accuracy_loss: float | None) -> float:
-    """The deadline in seconds; raises `BadInput` if it or the loss is out of range."""
+    """Return the deadline in seconds; raise `BadInput` if it or the accuracy loss is out of range."""
     if accuracy_loss not in (None, 0) and not (is_positive(accuracy_loss) and accuracy_loss <= 100):
         raise BadInput(f"an accuracy loss of {accuracy_loss!r}: it is in percentage points, from 0 to 100, e.g. 0.5.")
     if not (deadline_s := quantity("deadline", deadline, "5ms")):
@@ -154,13 +157,13 @@ def check_request(deadline: str | float, accuracy_loss: float | None) -> float:
     return deadline_s
 
 
-def search_sizes(is_in_time: Callable[[int], bool], most: int) -> None:
-    """Try batch sizes from 1 to ``most``, until the largest that is in time is known to within a quarter."""
+def search_sizes(is_in_time: Callable[[int], bool], max_size: int) -> None:
+    """Try batch sizes from 1 to ``max_size``, until the largest that is in time is known to within a quarter."""
     good, size = 0, 1
     while is_in_time(size):
-        if size == most:
+        if size == max_size:
             return
-        good, size = size, min(2 * size, most)
+        good, size = size, min(2 * size, max_size)
     while size - good > max(1, good // 4):
         middle = (good + size) // 2
         good, size = (middle, size) if is_in_time(middle) else (good, middle)
@@ -185,7 +188,10 @@ class _Trials:
         fresh: bool,
     ) -> None:
         self._model = model
-        self._inputs, self._limit_B, self._measure_accuracy, self._fresh = inputs, limit_B, accuracy, fresh
+        self._inputs = inputs
+        self._limit_B = limit_B
+        self._measure_accuracy = accuracy
+        self._fresh = fresh
         self._accuracies: dict[frozenset[tuple[str, str]], float] = {}
 
     def setting(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> Setting:
@@ -221,7 +227,7 @@ class _Trials:
             allowed.remove(max(used, key=lambda name: self.loss({name: used[name]})))
 
     def loss(self, algorithms: Mapping[str, str]) -> float:
-        """Percentage points of accuracy that these algorithms cost; 0 if that is not measured."""
+        """Return the percentage points of accuracy that these algorithms cost; 0 if accuracy is not measured."""
         return round(100 * ((self.accuracy({}) or 0.0) - (self.accuracy(algorithms) or 0.0)), 4)
 
     def accuracy(self, algorithms: Mapping[str, str]) -> float | None:
@@ -233,19 +239,19 @@ class _Trials:
         return self._accuracies.get(key)
 
     def _with(self, algorithms: Mapping[str, str]) -> nn.Module:
-        """A new copy each time, since a model may keep a state of the last batch's size."""
+        """Return a new copy of the model with these algorithms; a model may keep state of the last batch's size."""
         set_algorithms(model := restore(working_copy(self._model)).eval(), algorithms)
         return model
 
 
 def _check_one_sample(measurements: Measurements) -> None:
-    """Refuse inputs whose first dim is time: one row of them is one step of several samples."""
+    """Reject inputs whose first dim is time: one row of them is one step of several samples."""
     for name, (call, *later) in measurements.calls.items():
         x, layer = call.inputs[0], call.operator
         is_time_first = isinstance(layer, nn.RNNBase) and not layer.batch_first and isinstance(x, Tensor)
         if is_time_first and not later and x.dim() == 3 and len(x) == 1 < x.shape[1]:
             raise BadInput(
-                f"layer {name!r} takes the inputs' first dim for time, but batches are cut along it. Use "
+                f"layer {name!r} takes the inputs' first dim for time, but batches are sliced along it. Use "
                 "batch_first=True, or transpose the inputs inside the model."
             )
 
@@ -255,7 +261,7 @@ def _approximations(tuning: Tuning) -> dict[str, str]:
 
 
 def _missing(trials: _Trials, nearest: Setting, deadline_s: float) -> str:
-    """By how much one sample is late, and what would help."""
+    """Explain by how much a single sample misses the deadline, and what would help."""
     text = f"One sample takes {1e3 * nearest.p95_s:.3g} ms, {nearest.p95_s / deadline_s:.3g} times the deadline."
     coarsest = trials.setting(1, math.inf, deadline_s)
     used = _approximations(coarsest.tuning)

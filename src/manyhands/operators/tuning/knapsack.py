@@ -1,6 +1,6 @@
-"""Chooses an algorithm for each layer: the least total time whose workspaces fit a limit together.
+"""Choose an algorithm for each layer: the least total time whose workspaces fit a limit together.
 
-    minimise Σ seconds[layer, a(layer)]    subject to    Σ workspace[layer, a(layer)] ≤ limit
+    minimize Σ seconds[layer, a(layer)]    subject to    Σ workspace[layer, a(layer)] ≤ limit
 
 This is the multiple-choice knapsack problem. It is solved exactly, layer by layer, keeping only the partial choices
 that no other one beats in both time and workspace.
@@ -16,19 +16,19 @@ import numpy as np
 
 
 class Cost(NamedTuple):
-    """What an algorithm takes."""
+    """The time and workspace of an algorithm."""
 
     seconds: float
     workspace_B: int
 
 
 def least_workspace_B(layers: Sequence[Mapping[str, Cost]]) -> int:
-    """The smallest limit that some choice fits."""
+    """Return the smallest limit that some choice fits."""
     return sum(min(cost.workspace_B for cost in layer.values()) for layer in layers)
 
 
 def choose(layers: Sequence[Mapping[str, Cost]], limit_B: float = math.inf) -> list[str]:
-    """An algorithm for each layer. ``limit_B`` is at least `least_workspace_B`."""
+    """Choose an algorithm for each layer. ``limit_B`` must be at least `least_workspace_B`."""
     fastest = [min(layer, key=layer.__getitem__) for layer in layers]
     if sum(layer[name].workspace_B for layer, name in zip(layers, fastest, strict=True)) <= limit_B:
         return fastest

@@ -1,4 +1,4 @@
-"""Measures the algorithms of a model's layers, and chooses those with the least total time within a workspace.
+"""Measure the algorithms of a model's layers, and choose those with the least total time within a workspace.
 
 The limit is on the sum of all layers' workspaces, so it also holds when each keeps its own until backward. Torch's
 algorithm counts with the memory that it is seen to take.
@@ -54,14 +54,14 @@ class TunedLayer:
 
 @dataclass(frozen=True)
 class Tuning:
-    """The choice for a model. Its times are those of these layers alone."""
+    """The algorithms chosen for a model's layers. Its times cover these layers only."""
 
     layers: Sequence[TunedLayer]
     backward: bool
     threads: int
     limit_B: int | None
     versions: str
-    #: Whether some figures are from an earlier measurement.
+    #: Whether some costs are from an earlier measurement.
     from_cache: bool
     notes: Sequence[str]
 
@@ -81,7 +81,7 @@ class Tuning:
         return _total([layer.costs[TORCH] for layer in self.layers])
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the fields as JSON-compatible values."""
         table = dataclasses.asdict(self)
         for layer in table["layers"]:
             layer["costs"] = {name: cost._asdict() for name, cost in layer["costs"].items()}
@@ -102,7 +102,7 @@ def tune(
 ) -> Tuning:
     """Measure each layer's algorithms and choose the fastest within a workspace; compare with the bound on traffic.
 
-    A copy of ``model`` is called once with ``inputs``. In training mode, backward is measured too. Figures are
+    A copy of ``model`` is called once with ``inputs``. In training mode, backward is measured too. Costs are
     kept for this machine and these versions; ``fresh`` measures again.
     """
     limit_B = limit_of(workspace)
@@ -118,7 +118,7 @@ vars(tune)["paper"] = Reference(
 
 
 def limit_of(workspace: str | int | None) -> int | None:
-    """A workspace in bytes; None is no limit."""
+    """Parse a workspace limit to bytes; None means no limit."""
     return None if workspace is None else round(quantity("workspace", workspace, "64MB"))
 
 
@@ -130,13 +130,14 @@ class Measurements:
     ) -> None:
         _check(model, inputs)
         self.calls = record(model, inputs)
-        self._from_cache, self._notes = False, list[str]()
+        self._from_cache = False
+        self._notes: list[str] = []
         self._history: dict[str, dict[str, dict[str, Cost]]] = {}  # by call, version and algorithm
         distinct = {call.key: call for calls in self.calls.values() for call in calls}
         for number, (key, call) in enumerate(distinct.items(), 1):
             history = self._history[key] = cache.load(key)
-            known = history.get(cache.versions())
-            if known and not fresh and set(known) <= {TORCH, *call.operator.algorithms}:
+            cached = history.get(cache.versions())
+            if cached and not fresh and set(cached) <= {TORCH, *call.operator.algorithms}:
                 self._from_cache = True
                 continue
             if progress is not None:
@@ -150,11 +151,11 @@ class Measurements:
                 del self._history[key]
 
     def choose(self, limit_B: int | None, approximate: Collection[str] = ()) -> Tuning:
-        """The fastest choice within the limit; only the layers in ``approximate`` may lose precision."""
+        """Return the fastest choice within the limit; only the layers in ``approximate`` may lose precision."""
         costs = self._costs(cache.versions(), approximate)
         layers = [
-            _tuned(name, self.calls[name], of_layer, algorithm)
-            for name, of_layer, algorithm in zip(self.calls, costs, _fastest(costs, limit_B), strict=True)
+            _tuned(name, self.calls[name], layer_costs, algorithm)
+            for name, layer_costs, algorithm in zip(self.calls, costs, _fastest(costs, limit_B), strict=True)
         ]
         notes = self._notes + self._regression(layers, limit_B, approximate)
         if library.missing():
@@ -163,7 +164,7 @@ class Measurements:
         return Tuning(layers, backward, torch.get_num_threads(), limit_B, cache.versions(), self._from_cache, notes)
 
     def _costs(self, version: str, approximate: Collection[str]) -> list[dict[str, Cost]]:
-        """For each layer, the algorithms that it may use in all its calls."""
+        """Return, for each layer, the total cost of every algorithm that it may use in all its calls."""
         layers = []
         for name, calls in self.calls.items():
             tables = [self._history[call.key][version] for call in calls]
@@ -173,7 +174,7 @@ class Measurements:
         return layers
 
     def _regression(self, layers: Sequence[TunedLayer], limit_B: int | None, approximate: Collection[str]) -> list[str]:
-        """A note if the choice is slower than that of the last other version that measured all these layers."""
+        """Return a note if the choice is slower than that of the last other version that measured all these layers."""
         histories = list(self._history.values())
         others = [v for first in histories[:1] for v in first if all(v in history for history in histories)]
         others = [version for version in others if version != cache.versions()]
@@ -184,7 +185,7 @@ class Measurements:
             algorithms = _fastest(costs, limit_B)
         except TooLittleWorkspace:
             return []
-        before_s = [of_layer[name].seconds for of_layer, name in zip(costs, algorithms, strict=True)]
+        before_s = [layer_costs[name].seconds for layer_costs, name in zip(costs, algorithms, strict=True)]
         now_s = [layer.costs[layer.algorithm].seconds for layer in layers]
         if sum(now_s) < WORSE * sum(before_s):
             return []
@@ -224,8 +225,8 @@ def _fastest(layers: Sequence[Mapping[str, Cost]], limit_B: int | None) -> list[
             f"a workspace of {limit_B / 1e6:g} MB is too small: it must hold the workspaces of all layers. Give at "
             f"least {math.ceil(least_B / 1e3)}kB, or take a smaller batch."
         )
-    favoured = [{**costs, TORCH: costs[TORCH]._replace(seconds=costs[TORCH].seconds / (1 + WORTH))} for costs in layers]
-    return knapsack.choose(favoured, math.inf if limit_B is None else limit_B)
+    favored = [{**costs, TORCH: costs[TORCH]._replace(seconds=costs[TORCH].seconds / (1 + WORTH))} for costs in layers]
+    return knapsack.choose(favored, math.inf if limit_B is None else limit_B)
 
 
 def _total(costs: Sequence[Cost]) -> Cost:
