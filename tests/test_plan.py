@@ -1,4 +1,4 @@
-"""Plans: what prints parses back, `auto` is decided by rule, and all that cannot work is said at once."""
+"""Plans: text round trips, how `auto` is resolved, and reporting of all problems at once."""
 
 import contextlib
 import dataclasses
@@ -21,13 +21,12 @@ from manyhands.plan import Decided, Facts, Plan, resolve, strategy_from
 from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS
 from manyhands.strategies import strategies
 from manyhands.strategies.synchronous import Synchronous
-from manyhands.task import Task, from_table
-from manyhands.task import described as described_part
+from manyhands.task import Task, described, from_table
 
 MACHINE = Facts(cores=4, batch_size=100)
 
 
-def described(cls: type[Strategy]) -> st.SearchStrategy[Strategy]:
+def strategy_instances(cls: type[Strategy]) -> st.SearchStrategy[Strategy]:
     """Any instance of a strategy class, its fields drawn by their types; one with a value it refuses keeps its default.
 
     Text in a field is a description itself, and has tests where it is read.
@@ -49,7 +48,7 @@ def with_accepted(cls: type[Strategy], drawn: dict) -> Strategy:
     return strategy
 
 
-any_strategy = st.one_of([described(strategies.load(name)) for name in strategies])
+any_strategy = st.one_of([strategy_instances(strategies.load(name)) for name in strategies])
 axes = st.dictionaries(st.sampled_from([*partitions, "tensor", "pipeline"]), st.integers(1, 8), min_size=1)
 #: Fields, and not plans: what is type-checked draws numbers of its own, which Hypothesis does not allow while it draws.
 plans = st.fixed_dictionaries(
@@ -72,7 +71,7 @@ plans = st.fixed_dictionaries(
 )
 
 
-def made(fields: dict) -> Plan:
+def make_plan(fields: dict) -> Plan:
     return Plan(**fields | ({"mesh": Mesh(fields["mesh"])} if "mesh" in fields else {}))
 
 
@@ -102,24 +101,24 @@ def test_a_meshs_text_reads_back_to_an_equal_one(axes):
 
 @given(plans)
 def test_a_plans_table_reads_back_to_an_equal_plan(fields):
-    plan = made(fields)
+    plan = make_plan(fields)
     assert from_table(Plan, plan.as_table(), "[plan]") == plan
 
 
 @given(plans)
 def test_a_plans_text_reads_back_to_an_equal_plan(fields):
-    plan = made(fields)
+    plan = make_plan(fields)
     from manyhands._internal.factories import call
     from manyhands._internal.grammar import parse_call
 
-    said = parse_call(str(plan))
-    assert said.name == "plan"
-    assert call("plan", said.name, Plan, said.args, said.kwargs) == plan
+    parsed = parse_call(str(plan))
+    assert parsed.name == "plan"
+    assert call("plan", parsed.name, Plan, parsed.args, parsed.kwargs) == plan
 
 
 @given(plans)
 def test_a_plans_table_survives_a_toml_file(fields):
-    plan = made(fields)
+    plan = make_plan(fields)
     import tomllib
 
     import tomli_w
@@ -139,12 +138,12 @@ def test_a_resolved_plan_resolves_to_itself():
 # -- auto --------------------------------------------------------------------------------------------------------------
 
 
-def decided(plan: Plan, **facts: object) -> Decided:
+def resolve_plan(plan: Plan, **facts: object) -> Decided:
     return resolve(plan, dataclasses.replace(MACHINE, **facts)).plan
 
 
 def test_resolved_plan_equals_the_plan_read_from_its_table():
-    plan = decided(Plan(mesh="data=2,tensor=2"))
+    plan = resolve_plan(Plan(mesh="data=2,tensor=2"))
     for kind in (Plan, Decided):
         assert from_table(kind, plan.as_table(), "[plan]") == plan
         assert hash(from_table(kind, plan.as_table(), "[plan]")) == hash(plan)
@@ -152,17 +151,17 @@ def test_resolved_plan_equals_the_plan_read_from_its_table():
 
 
 def test_workers_default_to_launcher_then_mesh_then_cores():
-    assert decided(Plan()).workers == 4
-    assert decided(Plan(mesh="data=3")).workers == 3
-    assert decided(Plan(transport="single")).workers == 1
-    assert decided(Plan(), launched=7, launcher="torchrun").workers == 7
-    assert decided(Plan(workers=2)).workers == 2
+    assert resolve_plan(Plan()).workers == 4
+    assert resolve_plan(Plan(mesh="data=3")).workers == 3
+    assert resolve_plan(Plan(transport="single")).workers == 1
+    assert resolve_plan(Plan(), launched=7, launcher="torchrun").workers == 7
+    assert resolve_plan(Plan(workers=2)).workers == 2
 
 
 def test_threads_are_the_cores_over_the_workers():
-    assert decided(Plan(workers=2)).threads == 2
-    assert decided(Plan(workers=9)).threads == 1
-    assert decided(Plan(workers=2, threads=5)).threads == 5
+    assert resolve_plan(Plan(workers=2)).threads == 2
+    assert resolve_plan(Plan(workers=9)).threads == 1
+    assert resolve_plan(Plan(workers=2, threads=5)).threads == 5
 
 
 @pytest.mark.parametrize(
@@ -183,12 +182,12 @@ def test_threads_are_the_cores_over_the_workers():
     ],
 )
 def test_auto_transport_choice(plan, facts, transport):
-    assert decided(plan, **facts).transport == transport
+    assert resolve_plan(plan, **facts).transport == transport
 
 
 def test_auto_never_picks_mpi_without_mpis_own_launcher():
     for workers, gpus, memory in itertools.product((1, 2, 8), (0, 1, 8), (True, False)):
-        assert decided(Plan(workers=workers), gpus=gpus, shared_memory=memory).transport != "mpi"
+        assert resolve_plan(Plan(workers=workers), gpus=gpus, shared_memory=memory).transport != "mpi"
 
 
 @pytest.mark.parametrize(
@@ -196,13 +195,13 @@ def test_auto_never_picks_mpi_without_mpis_own_launcher():
     [({}, "sharded"), ({"elementwise": False}, "replicated"), ({"shared_memory": False}, "replicated")],
 )
 def test_synchronous_shards_the_update_if_memory_and_optimizer_allow(facts, update):
-    assert decided(Plan(workers=2), **facts).strategy == Synchronous(update=update)
+    assert resolve_plan(Plan(workers=2), **facts).strategy == Synchronous(update=update)
 
 
 def test_shard_option_is_equivalent_to_update_option():
-    assert decided(Plan(workers=2, shard=1)).strategy == Synchronous(update="sharded")
-    assert decided(Plan(workers=2, shard=0)).strategy == Synchronous(update="replicated")
-    assert decided(Plan(workers=2, shard=3)).strategy == Synchronous(update="sharded")
+    assert resolve_plan(Plan(workers=2, shard=1)).strategy == Synchronous(update="sharded")
+    assert resolve_plan(Plan(workers=2, shard=0)).strategy == Synchronous(update="replicated")
+    assert resolve_plan(Plan(workers=2, shard=3)).strategy == Synchronous(update="sharded")
 
 
 @pytest.mark.parametrize(
@@ -222,14 +221,14 @@ def test_shard_option_is_equivalent_to_update_option():
     ],
 )
 def test_the_engine_is_left_undecided_only_where_there_is_a_choice(plan, facts, engine):
-    assert decided(plan, **facts).engine == engine
+    assert resolve_plan(plan, **facts).engine == engine
 
 
 # -- notes -------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("plan", "facts", "said"),
+    ("plan", "facts", "message"),
     [
         (Plan(workers=3), {"batch_size": 100}, "cannot be divided equally among 3"),
         (Plan(workers=4), {"batch_size": 2}, "leaves 2 of them idle"),
@@ -243,9 +242,9 @@ def test_the_engine_is_left_undecided_only_where_there_is_a_choice(plan, facts, 
         (Plan(workers=2, device="cuda"), {"gpus": 1}, "not been tested on GPUs"),
     ],
 )
-def test_each_note_appears_once(plan, facts, said):
+def test_each_note_appears_once(plan, facts, message):
     notes = resolve(plan, dataclasses.replace(MACHINE, **facts)).notes
-    assert sum(said in note for note in notes) == 1
+    assert sum(message in note for note in notes) == 1
     assert len(set(notes)) == len(notes)
 
 
@@ -255,8 +254,8 @@ def test_ordinary_plan_has_no_notes():
 
 def test_whole_batch_strategies_have_no_notes_on_shares():
     for batch_size in (3, 1):
-        found = resolve(Plan(strategy="slice_update", workers=2), dataclasses.replace(MACHINE, batch_size=batch_size))
-        assert found.notes == ()
+        result = resolve(Plan(strategy="slice_update", workers=2), dataclasses.replace(MACHINE, batch_size=batch_size))
+        assert result.notes == ()
 
 
 # -- problems ----------------------------------------------------------------------------------------------------------
@@ -344,8 +343,8 @@ def problems(plan: Plan, facts: dict) -> tuple[Problem, ...]:
 
 @pytest.mark.parametrize(("plan", "facts", "asked"), PROBLEMS, ids=[p[2][:40] for p in PROBLEMS])
 def test_invalid_plan_error_has_request_rule_and_fix(plan, facts, asked):
-    found = problems(plan, facts)
-    (problem,) = [p for p in found if asked in p.asked]
+    result = problems(plan, facts)
+    (problem,) = [p for p in result if asked in p.asked]
     assert problem.rule.endswith((".", ")"))
     assert problem.cure.endswith((".", ")"))
     assert str(problem) == f"{problem.asked}: {problem.rule} {problem.cure}"
@@ -371,17 +370,17 @@ def test_all_problems_are_listed_at_once():
         device="cuda",
     )
     facts = {"elementwise": False, "optimizer_problem": ALSO}
-    found = problems(plan, facts)
+    result = problems(plan, facts)
     wanted = (
         "slice_update with an opt|mesh(data=2, expert=2) cuts|needs 4 ranks|micro_batches|"
         "threads=|timeout_s|buffers|precision|allocator|compress|tensor=|pipeline|recompute|shard|simulated|cuda|opt"
     )
     for asked in wanted.split("|"):
-        assert any(asked in p.asked for p in found), asked
+        assert any(asked in p.asked for p in result), asked
     with pytest.raises(InvalidPlan) as e:
         resolve(plan, dataclasses.replace(MACHINE, **facts))
     lines = str(e.value).splitlines()
-    assert len(lines) == len(found)
+    assert len(lines) == len(result)
     assert [line.partition(". ")[0] for line in lines] == [str(i + 1) for i in range(len(lines))]
     assert e.value.exit_code == 2
 
@@ -422,16 +421,16 @@ def test_an_unknown_name_offers_the_nearest(make, near):
 
 
 def test_unknown_names_are_listed_with_other_problems():
-    found = problems(Plan(transport="share", device="gpu", workers=0), {})
-    said = [str(p) for p in found]
-    assert [s.partition("=")[0] for s in said] == ["workers", "device", "transport"]
-    assert "Did you mean 'shared'?" in said[2]
+    result = problems(Plan(transport="share", device="gpu", workers=0), {})
+    messages = [str(p) for p in result]
+    assert [s.partition("=")[0] for s in messages] == ["workers", "device", "transport"]
+    assert "Did you mean 'shared'?" in messages[2]
 
 
 def test_rejected_shard_gives_the_reason():
     (shared,) = problems(Plan(shard=0, strategy="slice_update"), {})
     assert "always divided" in shared.rule
-    assert decided(Plan(shard=0, strategy="replica_average")).strategy == strategy_from("replica_average")
+    assert resolve_plan(Plan(shard=0, strategy="replica_average")).strategy == strategy_from("replica_average")
 
 
 @pytest.mark.parametrize(
@@ -450,9 +449,9 @@ def test_rejected_shard_gives_the_reason():
     ],
 )
 def test_auto_device_choice(plan, gpus, device):
-    made = decided(plan, gpus=gpus)
-    assert made.device == device
-    assert decided(made, gpus=gpus) == made
+    resolved = resolve_plan(plan, gpus=gpus)
+    assert resolved.device == device
+    assert resolve_plan(resolved, gpus=gpus) == resolved
 
 
 @pytest.mark.parametrize(
@@ -473,8 +472,8 @@ def test_invalid_mesh_is_bad_input(mesh):
 
 
 def test_user_strategy_is_loaded_from_its_module():
-    made = strategy_from("manyhands.strategies.synchronous:Synchronous(update='sharded')")
-    assert made == Synchronous(update="sharded")
+    strategy = strategy_from("manyhands.strategies.synchronous:Synchronous(update='sharded')")
+    assert strategy == Synchronous(update="sharded")
 
 
 # -- tasks -------------------------------------------------------------------------------------------------------------
@@ -519,7 +518,7 @@ def test_task_table_names_live_objects():
 
 def test_partial_is_described_identically_in_every_process():
     """An address would be another one in each, and a resume would take it for something else."""
-    assert described_part(functools.partial(dict, key=dataclasses.asdict, n=2)) == (
+    assert described(functools.partial(dict, key=dataclasses.asdict, n=2)) == (
         "builtins:dict(key=dataclasses:asdict, n=2)"
     )
-    assert " at 0x" not in described_part(functools.partial(dict, key=object()))
+    assert " at 0x" not in described(functools.partial(dict, key=object()))

@@ -1,4 +1,4 @@
-"""A calibrated cluster, made up."""
+"""A synthetic calibrated cluster."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""A cluster file is read with every figure checked, written so that it reads back, and ready for common hardware."""
+"""Cluster files: validation, round trips and presets."""
 
 import pytest
 from hypothesis import given
@@ -69,14 +69,14 @@ def test_write_round_trips_and_leaves_no_temporary_file(tmp_path):
 @given(st.floats(1e8, 1e14), st.sampled_from([u for u, (m, _) in UNITS.items() if m == "rate"]))
 def test_any_plausible_bandwidth_round_trips(si, unit):
     small = parse(SMALL)
-    figure = Figure(si / UNITS[unit][1], unit, "made up")
-    if plausible(type(small.device))["memory_bandwidth"].complaint(figure.value, unit) is None:
-        text = dumps(small).replace("value = 12\n", f"value = {figure.value!r}\n").replace("GB/s", unit, 1)
+    quantity = Figure(si / UNITS[unit][1], unit, "made up")
+    if plausible(type(small.device))["memory_bandwidth"].complaint(quantity.value, unit) is None:
+        text = dumps(small).replace("value = 12\n", f"value = {quantity.value!r}\n").replace("GB/s", unit, 1)
         assert parse(text).device.memory_bandwidth.si == pytest.approx(si, rel=1e-12)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "fragments"),
     [
         ('"GFLOP/s"', '"GB/s"', ["line 12", "device.peak.float32", "measures a rate", "TFLOP/s"]),
         ('80, unit = "GFLOP/s"', '80, unit = "gigaflops"', ["line 12", "'gigaflops' is not a unit", "GFLOP/s"]),
@@ -100,11 +100,11 @@ def test_any_plausible_bandwidth_round_trips(si, unit):
         ("about = ", "about", ["not valid TOML", "line 2"]),
     ],
 )  # fmt: skip
-def test_a_wrong_file_is_rejected_with_line_unit_and_range(old, new, says):
+def test_a_wrong_file_is_rejected_with_line_unit_and_range(old, new, fragments):
     assert old in SMALL
-    with pytest.raises(BadInput) as refused:
+    with pytest.raises(BadInput) as error:
         parse(SMALL.replace(old, new, 1), name="mine.toml")
-    assert all(part in str(refused.value) for part in says), str(refused.value)
+    assert all(part in str(error.value) for part in fragments), str(error.value)
 
 
 def test_unknown_entry_suggests_the_nearest_name():
@@ -113,11 +113,11 @@ def test_unknown_entry_suggests_the_nearest_name():
 
 
 @pytest.mark.parametrize(
-    ("name", "says"), [("dgx_a10", "dgx_a100"), ("nowhere.toml", "No such file"), ("a/b", "cannot be read")]
+    ("name", "fragments"), [("dgx_a10", "dgx_a100"), ("nowhere.toml", "No such file"), ("a/b", "cannot be read")]
 )
-def test_missing_cluster_is_rejected(name, says, tmp_path, monkeypatch):
+def test_missing_cluster_is_rejected(name, fragments, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(BadInput, match=says):
+    with pytest.raises(BadInput, match=fragments):
         load(name)
 
 
@@ -146,20 +146,20 @@ def test_missing_entry_raises_when_accessed():
 
 def test_every_quantity_has_unit_and_source():
     for name in clusters:
-        figures = list(_figures(load(name)))
-        assert len(figures) > 10
-        assert all(f.source and f.unit in UNITS for f in figures)
+        quantities = list(_iter_quantities(load(name)))
+        assert len(quantities) > 10
+        assert all(f.source and f.unit in UNITS for f in quantities)
 
 
-def _figures(described):
-    if isinstance(described, Figure):
-        yield described
-    elif isinstance(described, dict):
-        for value in described.values():
-            yield from _figures(value)
-    elif hasattr(described, "__dataclass_fields__"):
-        for name in described.__dataclass_fields__:
-            yield from _figures(getattr(described, name))
+def _iter_quantities(component):
+    if isinstance(component, Figure):
+        yield component
+    elif isinstance(component, dict):
+        for value in component.values():
+            yield from _iter_quantities(value)
+    elif hasattr(component, "__dataclass_fields__"):
+        for name in component.__dataclass_fields__:
+            yield from _iter_quantities(getattr(component, name))
 
 
 def test_preset_matches_its_file():

@@ -1,4 +1,4 @@
-"""The tables of a calibration: curves between and beyond their knots, and a file that says what was measured."""
+"""Calibration tables: interpolation of curves, round trips and validation."""
 
 import dataclasses
 import math
@@ -19,32 +19,32 @@ knots = st.lists(st.tuples(st.integers(0, 2**26), seconds), min_size=1, max_size
 )
 
 
-def of(points, **more):
+def make_curve(points, **more):
     return curve(seconds=tuple(s for _, s in points), sizes_B=tuple(n for n, _ in points), **more)
 
 
 @given(knots, st.floats(0, 2**30))
 def test_a_curve_goes_through_its_knots_and_stays_between_them(points, size):
-    found = of(points)
+    subject = make_curve(points)
     for n, s in points:
-        assert found.at(n) == pytest.approx(s, rel=1e-12)
+        assert subject.at(n) == pytest.approx(s, rel=1e-12)
     around = [s for n, s in points if n <= size][-1:] + [s for n, s in points if n >= size][:1]
     if len(around) == 2:
-        assert min(around) * (1 - 1e-9) <= found.at(size) <= max(around) * (1 + 1e-9)
+        assert min(around) * (1 - 1e-9) <= subject.at(size) <= max(around) * (1 + 1e-9)
 
 
 def test_curve_is_log_log_between_knots_and_linear_beyond():
-    found = curve(seconds=(1e-5, 2e-5, 4e-4))
-    assert found.at(512) == pytest.approx(math.sqrt(1e-5 * 2e-5))
+    subject = curve(seconds=(1e-5, 2e-5, 4e-4))
+    assert subject.at(512) == pytest.approx(math.sqrt(1e-5 * 2e-5))
     slope = (4e-4 - 2e-5) / (2**20 - 4096)
-    assert found.at(2**22) == pytest.approx(4e-4 + slope * (2**22 - 2**20))
-    assert found.at(0) == 1e-5
-    assert (found.spread_at(1), found.spread_at(2**30)) == (0.02, 0.02)
+    assert subject.at(2**22) == pytest.approx(4e-4 + slope * (2**22 - 2**20))
+    assert subject.at(0) == 1e-5
+    assert (subject.spread_at(1), subject.spread_at(2**30)) == (0.02, 0.02)
 
 
 def test_curve_is_linear_next_to_zero():
-    assert of([(0, 1e-6), (100, 3e-6)]).at(50) == pytest.approx(2e-6)
-    assert of([(64, 0.0), (192, 4e-6)]).at(128) == pytest.approx(2e-6)
+    assert make_curve([(0, 1e-6), (100, 3e-6)]).at(50) == pytest.approx(2e-6)
+    assert make_curve([(64, 0.0), (192, 4e-6)]).at(128) == pytest.approx(2e-6)
 
 
 def test_operation_names_match_the_transports():
@@ -69,14 +69,14 @@ operator = st.builds(
 
 @given(knots, st.booleans(), st.lists(operator, max_size=3), st.text(max_size=10))
 def test_measurements_round_trip(points, crowded, operators, note):
-    made = calibrated(
-        of(points, operation="barrier", oversubscribed=crowded, probe_s=(2.4e-7, 8.9e-7)),
+    cluster = calibrated(
+        make_curve(points, operation="barrier", oversubscribed=crowded, probe_s=(2.4e-7, 8.9e-7)),
         curve("gloo", "send", 8),
         operators=operators,
         host={"processor": "a", "cores": 2, "jitter": {"ratios": [1.0, 1.5]}},
         notes=(note,),
     )
-    assert parse(dumps(made)) == made
+    assert parse(dumps(cluster)) == cluster
 
 
 def test_zero_time_is_accepted_only_for_small_sizes():
@@ -103,7 +103,7 @@ CURVE_LINE, ROW = line_of("shared.all_reduce.2"), line_of('["addmm"')
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "fragments"),
     [
         ('unit = "s", sizes', 'unit = "us", sizes', [f"line {CURVE_LINE}", "1e-05 us cannot be right", "Is the unit"]),
         ('unit = "s", sizes', 'unit = "ns", sizes', [f"line {CURVE_LINE}", "cannot be right", "lies between"]),
@@ -133,11 +133,11 @@ CURVE_LINE, ROW = line_of("shared.all_reduce.2"), line_of('["addmm"')
         ("cores = 2", "cores = 2026-11-21", ["host.cores", "must be a number, a text"]),
     ],
 )  # fmt: skip
-def test_wrong_tables_are_rejected_with_line_and_unit(old, new, says):
+def test_wrong_tables_are_rejected_with_line_and_unit(old, new, fragments):
     assert old in TEXT
-    with pytest.raises((BadInput, UnknownName)) as refused:
+    with pytest.raises((BadInput, UnknownName)) as error:
         parse(TEXT.replace(old, new, 1), name="mine.toml")
-    assert all(part in str(refused.value) for part in says), str(refused.value)
+    assert all(part in str(error.value) for part in fragments), str(error.value)
 
 
 def test_error_in_second_row_names_its_line():
@@ -148,6 +148,6 @@ def test_error_in_second_row_names_its_line():
 
 
 def test_datasheet_cluster_has_no_measurements():
-    made = calibrated(curve())
-    assert isinstance(made.measured.curve("shared", "all_reduce", 2), Curve)
-    assert made.measured.curve("shared", "all_reduce", 3) is None
+    cluster = calibrated(curve())
+    assert isinstance(cluster.measured.curve("shared", "all_reduce", 2), Curve)
+    assert cluster.measured.curve("shared", "all_reduce", 3) is None

@@ -1,1 +1,1 @@
-"""Claims about `manyhands.data`."""
+"""Tests of `manyhands.data`."""

@@ -1,4 +1,4 @@
-"""Where the real MNIST files are in development and CI, if anywhere; and small stand-ins for them."""
+"""The location of the real MNIST files, if any, and small fakes of them."""
 
 import gzip
 import hashlib
@@ -32,7 +32,7 @@ def small(name: str, shape: tuple[int, ...], seed: int) -> tuple[IdxFile, bytes]
 
 
 def small_mnist() -> dict[IdxFile, bytes]:
-    """Four stand-ins in MNIST's order: 30 training and 10 test samples, content by description."""
+    """Four fake files in MNIST's order: 30 training and 10 test samples, content by description."""
     names = ["train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"]
     shapes: list[tuple[int, ...]] = [(30, 28, 28), (30,), (10, 28, 28), (10,)]
     return dict(small(n, s, i) for i, (n, s) in enumerate(zip(names, shapes, strict=True)))

@@ -1,4 +1,4 @@
-"""The data that needs no file: it is what it says, and it can be learned."""
+"""The data sets that need no download match their descriptions and can be learned."""
 
 import gc
 import hashlib
@@ -129,7 +129,7 @@ def test_every_data_set_cites_its_source(name: str):
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("digits(limit=0)", "limit=0"),
         ("digits(limit=5000)", "from 1 to 1,437"),
@@ -143,7 +143,7 @@ def test_every_data_set_cites_its_source(name: str):
         ("synthetic(seed=-1)", "seed=-1"),
     ],
 )
-def test_invalid_options_are_rejected(spec: str, said: str):
+def test_invalid_options_are_rejected(spec: str, message: str):
     with pytest.raises(BadInput) as e:
         load(spec)
-    assert said in str(e.value)
+    assert message in str(e.value)

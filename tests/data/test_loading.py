@@ -1,4 +1,4 @@
-"""Whatever form data comes in, it becomes numbered samples; what is no data is refused in words."""
+"""Every accepted form of data becomes indexed samples; anything else is rejected with a message."""
 
 from collections import namedtuple
 from pathlib import Path
@@ -71,21 +71,21 @@ def not_data() -> str:
     return "no data"
 
 
-def same(a: Any, b: Any) -> bool:
+def assert_same_samples(a: Any, b: Any) -> bool:
     return torch.equal(a, b)
 
 
 @pytest.mark.parametrize("factory", [splits, pair, single, arrays, Squares])
 @pytest.mark.parametrize("as_text", [True, False])
 def test_every_factory_result_form_gives_the_same_samples(factory: Any, as_text: bool):
-    found = load(f"{HERE}:{factory.__name__}" if as_text else factory)
-    assert isinstance(found.train, Dataset)
-    inputs, target = found.train.rows(torch.tensor([3, 0, 3]))
-    assert same(inputs, X[[3, 0, 3]])
-    assert same(target, Y[[3, 0, 3]])
-    assert (found.inputs, found.classes, len(found.train)) == ((2,), 3, 12)
-    assert (found.test is None) == (factory is not pair)
-    assert found.source
+    loaded = load(f"{HERE}:{factory.__name__}" if as_text else factory)
+    assert isinstance(loaded.train, Dataset)
+    inputs, target = loaded.train.rows(torch.tensor([3, 0, 3]))
+    assert assert_same_samples(inputs, X[[3, 0, 3]])
+    assert assert_same_samples(target, Y[[3, 0, 3]])
+    assert (loaded.inputs, loaded.classes, len(loaded.train)) == ((2,), 3, 12)
+    assert (loaded.test is None) == (factory is not pair)
+    assert loaded.source
 
 
 @pytest.mark.parametrize(
@@ -103,10 +103,10 @@ def test_every_factory_result_form_gives_the_same_samples(factory: Any, as_text:
     ],
 )
 def test_live_data_is_used_directly(data: Any):
-    found = load(data)
-    inputs, target = found.train.rows(torch.tensor([1, 5]))
-    assert same(inputs, X[[1, 5]])
-    assert same(target, Y[[1, 5]])
+    loaded = load(data)
+    inputs, target = loaded.train.rows(torch.tensor([1, 5]))
+    assert assert_same_samples(inputs, X[[1, 5]])
+    assert assert_same_samples(target, Y[[1, 5]])
 
 
 class Table(Squares):
@@ -130,8 +130,8 @@ class Counting(Squares):
 @pytest.mark.parametrize("kind", [Table, Counting])
 def test_unrelated_rows_attribute_is_ignored(kind: Any):
     inputs, target = load(kind()).train.rows(torch.tensor([1, 5]))
-    assert same(inputs, X[[1, 5]])
-    assert same(target, Y[[1, 5]])
+    assert assert_same_samples(inputs, X[[1, 5]])
+    assert assert_same_samples(target, Y[[1, 5]])
 
 
 def test_tensors_in_memory_become_arrays():
@@ -162,8 +162,8 @@ def test_ignored_label_is_not_counted_as_a_class():
 
 
 def test_structured_inputs_have_no_shape_and_float_targets_no_classes():
-    found = load(({"a": X, "b": (X, X)}, torch.rand(12, 3)))
-    assert (found.inputs, found.classes) == (None, None)
+    loaded = load(({"a": X, "b": (X, X)}, torch.rand(12, 3)))
+    assert (loaded.inputs, loaded.classes) == (None, None)
 
 
 TREES: list[tuple[Any, Any]] = [
@@ -188,7 +188,7 @@ def test_rows_are_the_items_stacked_for_every_pytree(tree: tuple[Any, Any], numb
 def test_a_users_data_set_and_arrays_give_the_same_rows(numbers: list[int]):
     indices = torch.tensor(numbers, dtype=torch.int64)
     for a, b in zip(Arrays(X, Y).rows(indices), Collated(Squares()).rows(indices), strict=True):
-        assert same(a, b)
+        assert assert_same_samples(a, b)
         assert a.dtype == b.dtype
 
 
@@ -208,12 +208,12 @@ def test_getitems_is_called_once_per_batch():
 def test_rows_are_a_copy_and_iteration_ends():
     held = Arrays(X.clone(), Y.clone())
     held.rows(torch.arange(12))[0].zero_()
-    assert same(held.inputs, X)
+    assert assert_same_samples(held.inputs, X)
     assert len(list(held)) == 12  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("digit", "Did you mean 'digits'"),
         (f"{HERE}:not_data", "is a str, which is not a data set"),
@@ -233,10 +233,10 @@ def test_rows_are_a_copy_and_iteration_ends():
         (None, "is a NoneType"),
     ],
 )
-def test_invalid_data_is_rejected(spec: Any, said: str):
+def test_invalid_data_is_rejected(spec: Any, message: str):
     with pytest.raises(BadInput) as e:
         load(spec)
-    assert said in str(e.value)
+    assert message in str(e.value)
 
 
 def test_an_unknown_name_lists_the_data_sets_and_auto():
@@ -246,5 +246,5 @@ def test_an_unknown_name_lists_the_data_sets_and_auto():
 
 
 def test_numpy_doubles_become_torchs_default_type():
-    found = load((np.zeros((4, 2)), np.arange(4)))
-    assert found.train[0][0].dtype == torch.get_default_dtype()
+    loaded = load((np.zeros((4, 2)), np.arange(4)))
+    assert loaded.train[0][0].dtype == torch.get_default_dtype()

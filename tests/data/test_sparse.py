@@ -1,4 +1,4 @@
-"""The made-up sparse problems: Ω, Δ and ρ are what counting finds, and follow from how the samples are dealt."""
+"""The generated sparse problems: Ω, Δ and ρ match direct counts and follow from how samples are drawn."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ from manyhands.data.sparsity import delta, omega, rho
 from manyhands.errors import BadInput
 
 
-def counted(indices: torch.Tensor) -> tuple[int, float, float]:
+def count_sparsity(indices: torch.Tensor) -> tuple[int, float, float]:
     """By the definitions, with sets."""
     supports = [set(row) for row in indices.tolist()]
     n = len(supports)
@@ -25,7 +25,7 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
     n, width, features = data.draw(st.integers(1, 12)), data.draw(st.integers(1, 4)), data.draw(st.integers(1, 20))
     numbers = data.draw(st.lists(st.integers(0, features - 1), min_size=n * width, max_size=n * width))
     indices = torch.tensor(numbers).view(n, width)  # an index may come twice in a row: padding
-    assert (omega(indices), delta(indices), rho(indices)) == counted(indices)
+    assert (omega(indices), delta(indices), rho(indices)) == count_sparsity(indices)
     assert delta(indices) <= rho(indices) <= omega(indices) * delta(indices) + 1e-12
 
 
@@ -43,7 +43,7 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
 def test_sparsity_measures_match_set_based_counts(spec: str):
     inputs = load(spec).train.inputs
     indices = inputs if isinstance(inputs, torch.Tensor) else inputs[0]
-    assert (omega(indices), delta(indices), rho(indices)) == counted(indices)
+    assert (omega(indices), delta(indices), rho(indices)) == count_sparsity(indices)
 
 
 @given(st.integers(1, 200), st.integers(1, 40), st.integers(1, 6))
@@ -121,7 +121,7 @@ def test_sparse_data_depends_only_on_its_seed(name: str):
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("sparse_logistic(samples=0)", "samples=0"),
         ("sparse_logistic(support=0)", "support=0"),
@@ -138,7 +138,7 @@ def test_sparse_data_depends_only_on_its_seed(name: str):
         ("ratings(users=3000000, items=2000000)", "do not fit into memory"),
     ],
 )
-def test_invalid_options_are_rejected(spec: str, said: str):
+def test_invalid_options_are_rejected(spec: str, message: str):
     with pytest.raises(BadInput) as e:
         load(spec)
-    assert said in str(e.value)
+    assert message in str(e.value)

@@ -1,4 +1,4 @@
-"""Text is cut into windows that lose nothing, comes from where it should, and is as predictable as is said of it."""
+"""Text data: windows, file lookup and download, and the entropy of generated text."""
 
 import hashlib
 import io
@@ -30,26 +30,26 @@ TEXT = b"To be, or not to be: that is the question.\n" * 20
 
 
 @pytest.fixture
-def stand_in(monkeypatch: pytest.MonkeyPatch) -> bytes:
+def fake_text(monkeypatch: pytest.MonkeyPatch) -> bytes:
     """A small text in place of the real one."""
     monkeypatch.setattr(module, "LENGTH_B", len(TEXT))
     monkeypatch.setattr(module, "SHA256", hashlib.sha256(TEXT).hexdigest())
     return TEXT
 
 
-def arrays(found: Any) -> Arrays:
-    assert isinstance(found, Arrays)
-    return found
+def arrays(dataset: Any) -> Arrays:
+    assert isinstance(dataset, Arrays)
+    return dataset
 
 
 @given(st.integers(1, 300), st.integers(1, 40))
 def test_windows_predict_every_character_once_but_the_first_and_the_last_few(n: int, length: int):
     text = torch.arange(n)
-    cut = windows(text, length)
-    assert len(cut) == (n - 1) // length
-    assert torch.equal(cut.target.flatten(), text[1 : 1 + len(cut) * length])
-    assert n - 1 - cut.target.numel() == (n - 1) % length
-    assert torch.equal(cut.inputs, cut.target - 1)  # the character before each
+    samples = windows(text, length)
+    assert len(samples) == (n - 1) // length
+    assert torch.equal(samples.target.flatten(), text[1 : 1 + len(samples) * length])
+    assert n - 1 - samples.target.numel() == (n - 1) % length
+    assert torch.equal(samples.inputs, samples.target - 1)  # the character before each
 
 
 @given(st.integers(20, 500), st.integers(1, 60))
@@ -82,14 +82,14 @@ def test_the_real_text_is_15_685_and_1_742_windows_of_64_out_of_65_characters():
 
 @pytest.mark.usefixtures("network")
 @pytest.mark.parametrize("place", ["folder", "stated/tinyshakespeare", "home/.cache/manyhands/tinyshakespeare"])
-def test_each_folder_is_searched(stand_in: bytes, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_each_folder_is_searched(fake_text: bytes, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "folder").mkdir()
     monkeypatch.setenv("MANYHANDS_DATA", str(tmp_path / "stated"))
     (tmp_path / place).mkdir(parents=True, exist_ok=True)
-    (tmp_path / place / "input.txt").write_bytes(stand_in)
+    (tmp_path / place / "input.txt").write_bytes(fake_text)
     splits = load("tinyshakespeare(length=8)", folder=tmp_path / "folder")
     assert splits.source.endswith(str(tmp_path / place))
-    assert splits.classes == len(set(stand_in))
+    assert splits.classes == len(set(fake_text))
     few = load("tinyshakespeare(length=8, limit=3)", folder=tmp_path / "folder")
     assert torch.equal(arrays(few.train).inputs, arrays(splits.train).inputs[:3])
     assert len(few.test or ()) == len(splits.test or ())
@@ -97,12 +97,12 @@ def test_each_folder_is_searched(stand_in: bytes, place: str, tmp_path: Path, mo
 
 @pytest.mark.usefixtures("network")
 @pytest.mark.parametrize("damage", [TEXT[:-1], TEXT + b"!", b"", b"X" + TEXT[1:], TEXT * 100])
-def test_wrong_text_error_has_both_checksums_and_a_fix(stand_in: bytes, damage: bytes, tmp_path: Path):
+def test_wrong_text_error_has_both_checksums_and_a_fix(fake_text: bytes, damage: bytes, tmp_path: Path):
     path = tmp_path / "input.txt"
     path.write_bytes(damage)
     with pytest.raises(DamagedFile) as e:
         load("tinyshakespeare", folder=tmp_path)
-    for part in (str(path), f"expected {hashlib.sha256(stand_in).hexdigest()}", "found ", "Delete the file"):
+    for part in (str(path), f"expected {hashlib.sha256(fake_text).hexdigest()}", "found ", "Delete the file"):
         assert part in str(e.value)
 
 
@@ -115,9 +115,9 @@ def test_missing_file_without_network_suggests_a_fix(network: Unreachable):
 
 
 def test_a_download_is_kept_and_used_again(
-    stand_in: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: Unreachable
+    fake_text: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: Unreachable
 ):
-    monkeypatch.setattr(download, "_open", lambda url, timeout_s: io.BytesIO(stand_in))
+    monkeypatch.setattr(download, "_open", lambda url, timeout_s: io.BytesIO(fake_text))
     first = load("tinyshakespeare(length=8)")
     assert [p.name for p in (tmp_path / "home/.cache/manyhands/tinyshakespeare").iterdir()] == ["input.txt"]
     monkeypatch.setattr(download, "_open", network)
@@ -128,7 +128,7 @@ def test_a_download_is_kept_and_used_again(
 @pytest.mark.usefixtures("network")
 @pytest.mark.parametrize("sent", [TEXT[:-5], b"<html>", TEXT + b"more"])
 def test_a_damaged_download_leaves_nothing_behind(
-    stand_in: bytes, sent: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fake_text: bytes, sent: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(download, "_open", lambda url, timeout_s: io.BytesIO(sent))
     with pytest.raises(BadInput, match="could not be downloaded"):
@@ -151,14 +151,16 @@ def test_markov_text_has_the_reported_entropy():
     counts = np.zeros((4, 4, 4))
     np.add.at(counts, (x[:, :-1], x[:, 1:], y[:, 1:]), 1)
     shares = counts / counts.sum(axis=2, keepdims=True)
-    found = -(counts * np.log(np.where(counts > 0, shares, 1))).sum() / counts.sum()
-    said = float(splits.source.rsplit(" ", 1)[1])
-    assert found == pytest.approx(said, abs=0.01)  # a mean of 180,000 numbers of deviation below 1: 0.0024, four times
-    assert said < math.log(4)
+    entropy = -(counts * np.log(np.where(counts > 0, shares, 1))).sum() / counts.sum()
+    reported = float(splits.source.rsplit(" ", 1)[1])
+    assert entropy == pytest.approx(
+        reported, abs=0.01
+    )  # a mean of 180,000 numbers of deviation below 1: 0.0024, four times
+    assert reported < math.log(4)
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("markov(characters=19)", "characters=19"),
         ("markov(characters=100)", "E.g. length=9"),
@@ -170,7 +172,7 @@ def test_markov_text_has_the_reported_entropy():
         ("markov(limit=5000)", "from 1 to 1,406"),
     ],
 )
-def test_invalid_options_are_rejected(spec: str, said: str):
+def test_invalid_options_are_rejected(spec: str, message: str):
     with pytest.raises(BadInput) as e:
         load(spec)
-    assert said in str(e.value)
+    assert message in str(e.value)

@@ -1,4 +1,4 @@
-"""A text file says the same in whatever encoding and with whatever line ends an editor has saved it."""
+"""Text files read the same in every supported encoding and line ending, and are written atomically."""
 
 import codecs
 import os

@@ -1,4 +1,4 @@
-"""The one text grammar: what prints parses back, what is not of the form is refused and never evaluated."""
+"""The text grammar: formatted calls parse back, and invalid text is rejected without being evaluated."""
 
 import dataclasses
 import keyword

@@ -1,1 +1,1 @@
-"""Claims about `manyhands.models`."""
+"""Tests of `manyhands.models`."""

@@ -1,4 +1,4 @@
-"""AlexNet has the published sizes, takes what images its strides leave a pixel of, and learns."""
+"""AlexNet has the published sizes, checks the image size, and learns."""
 
 import pytest
 import torch
@@ -97,7 +97,7 @@ def test_several_workers_equal_one_on_the_global_batch():
 
 
 @pytest.mark.parametrize(
-    ("spec", "inputs", "said"),
+    ("spec", "inputs", "message"),
     [
         ("alexnet", (1, 28, 28), "with stride=1 from 21×21"),
         ("alexnet", (784,), "(channels, height, width)"),
@@ -106,7 +106,7 @@ def test_several_workers_equal_one_on_the_global_batch():
         ("alexnet(dropout=2)", (3, 64, 64), "dropout=2"),
     ],
 )
-def test_invalid_options_are_rejected(spec: str, inputs: tuple[int, ...], said: str):
+def test_invalid_options_are_rejected(spec: str, inputs: tuple[int, ...], message: str):
     with pytest.raises(BadInput) as e:
         build(spec, inputs=inputs, classes=7)
-    assert said in str(e.value)
+    assert message in str(e.value)

@@ -1,4 +1,4 @@
-"""What counts as a right answer: by the loss where it shows, else by the targets; never in a regression."""
+"""Accuracy: the target format is inferred from the loss, else from the targets; a regression has none."""
 
 import functools
 
@@ -13,8 +13,8 @@ from manyhands.data.dataset import Arrays
 from manyhands.models.losses import SquaredError
 from manyhands.training.evaluation.evaluator import evaluate
 
-SAID = torch.tensor([2.0, -1.0, 0.3, -0.4, 0.2])  # three times yes as logits, once as probabilities
-ASKED = torch.tensor([1.0, 0.0, 0.0, 0.0, 1.0])
+OUTPUTS = torch.tensor([2.0, -1.0, 0.3, -0.4, 0.2])  # three times yes as logits, once as probabilities
+TARGETS = torch.tensor([1.0, 0.0, 0.0, 0.0, 1.0])
 TABLE = torch.tensor([[0.1, 3.0, 0.2], [2.0, 0.1, 0.1], [0.3, 0.2, 0.1], [0.1, 0.2, 0.3]])
 LABELS = torch.tensor([1, 0, 2, 2])
 
@@ -43,26 +43,26 @@ def own_labels(outputs, target):
 @pytest.mark.parametrize("loss", [nn.BCEWithLogitsLoss(), own_logits, own_sigmoid, own_distance])
 @pytest.mark.parametrize("columns", [1, 2])
 def test_binary_logits_are_thresholded_at_zero(loss, columns):
-    said, asked = (x if columns == 1 else x[:, None] for x in (SAID, ASKED))
-    assert accuracy(said, asked, loss) == 4 / 5
+    outputs, targets = (x if columns == 1 else x[:, None] for x in (OUTPUTS, TARGETS))
+    assert accuracy(outputs, targets, loss) == 4 / 5
     if loss in (own_logits, own_distance):
-        assert accuracy(said, ASKED, loss) == 4 / 5
+        assert accuracy(outputs, TARGETS, loss) == 4 / 5
 
 
 def test_logits_between_0_and_1_are_still_logits():
-    assert accuracy(SAID[2:] + 0.5, ASKED[2:], nn.BCEWithLogitsLoss()) == 1 / 3
-    assert accuracy(SAID[2:] + 0.5, ASKED[2:], own_sigmoid) == 1 / 3
+    assert accuracy(OUTPUTS[2:] + 0.5, TARGETS[2:], nn.BCEWithLogitsLoss()) == 1 / 3
+    assert accuracy(OUTPUTS[2:] + 0.5, TARGETS[2:], own_sigmoid) == 1 / 3
 
 
 @pytest.mark.parametrize("loss", [nn.BCELoss(), F.binary_cross_entropy, own_distance])
 def test_probabilities_are_thresholded_at_one_half(loss):
-    assert accuracy(SAID.sigmoid(), ASKED, loss) == 4 / 5
+    assert accuracy(OUTPUTS.sigmoid(), TARGETS, loss) == 4 / 5
 
 
 def test_multi_label_counts_each_label():
-    asked = torch.tensor([[0.0, 1.0, 1.0], [1.0, 0.0, 0.0], [0.0, 0.0, 0.0], [0.0, 0.0, 0.0]])
-    assert accuracy(TABLE - 0.25, asked, nn.BCEWithLogitsLoss()) == 9 / 12
-    assert accuracy(TABLE - 0.25, asked.long(), lambda o, t: own_logits(o, t.float())) == 9 / 12
+    targets = torch.tensor([[0.0, 1.0, 1.0], [1.0, 0.0, 0.0], [0.0, 0.0, 0.0], [0.0, 0.0, 0.0]])
+    assert accuracy(TABLE - 0.25, targets, nn.BCEWithLogitsLoss()) == 9 / 12
+    assert accuracy(TABLE - 0.25, targets.long(), lambda o, t: own_logits(o, t.float())) == 9 / 12
 
 
 @pytest.mark.parametrize("loss", [nn.BCEWithLogitsLoss(), nn.MSELoss(), F.cross_entropy, SquaredError(), own_distance])
@@ -80,16 +80,16 @@ def test_soft_labels_are_classes_only_for_a_classification_loss():
 @pytest.mark.parametrize("columns", [1, 3])
 def test_a_regression_has_no_accuracy(loss, columns):
     generator = torch.Generator().manual_seed(0)
-    said, asked = torch.randn(2, 10, columns, generator=generator)
-    assert accuracy(said, asked, loss) is None
+    outputs, targets = torch.randn(2, 10, columns, generator=generator)
+    assert accuracy(outputs, targets, loss) is None
 
 
 def test_binary_targets_of_a_regression_loss_have_no_accuracy():
-    assert accuracy(SAID, ASKED, nn.MSELoss()) is None
+    assert accuracy(OUTPUTS, TARGETS, nn.MSELoss()) is None
 
 
 def test_integer_counts_are_not_classes():
-    assert accuracy(SAID[:, None], torch.tensor([3, 0, 1, 5, 2]), lambda o, t: own_distance(o, t.float())) is None
+    assert accuracy(OUTPUTS[:, None], torch.tensor([3, 0, 1, 5, 2]), lambda o, t: own_distance(o, t.float())) is None
 
 
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), F.cross_entropy])
@@ -115,14 +115,14 @@ def test_mismatched_shapes_have_no_accuracy():
 @pytest.mark.parametrize("workers", [1, 2, 3])
 def test_all_workers_infer_the_same_format(workers):
     """The first half of the targets, alone, would be yes and no."""
-    rain = torch.cat([ASKED, ASKED * 2.5])
-    data = Arrays(torch.cat([SAID, SAID]), rain)
-    found = SimulatedWorld(workers).run(lambda comm: evaluate(nn.Identity(), own_distance, data, comm)[0])
-    assert found == [None] * workers
+    rain = torch.cat([TARGETS, TARGETS * 2.5])
+    data = Arrays(torch.cat([OUTPUTS, OUTPUTS]), rain)
+    accuracies = SimulatedWorld(workers).run(lambda comm: evaluate(nn.Identity(), own_distance, data, comm)[0])
+    assert accuracies == [None] * workers
     probable = torch.tensor([0.9, 0.1, 0.3, 0.2, 0.4])  # alone, these would be probabilities
-    data = Arrays(torch.cat([SAID, probable]), torch.cat([ASKED, ASKED]))
-    found = SimulatedWorld(workers).run(lambda comm: evaluate(nn.Identity(), own_distance, data, comm)[0])
-    assert found == [6 / 10] * workers
+    data = Arrays(torch.cat([OUTPUTS, probable]), torch.cat([TARGETS, TARGETS]))
+    accuracies = SimulatedWorld(workers).run(lambda comm: evaluate(nn.Identity(), own_distance, data, comm)[0])
+    assert accuracies == [6 / 10] * workers
 
 
 def test_targets_decide_the_format_for_an_unknown_loss():

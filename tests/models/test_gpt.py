@@ -1,4 +1,4 @@
-"""The transformer has its published size and start, sees no later character, can be cut both ways, and learns."""
+"""The transformer has its published size and initialization, is causal, can be partitioned, and learns."""
 
 import copy
 import math
@@ -109,16 +109,16 @@ def test_splitting_between_any_two_children_gives_the_same_output():
 
 def rows(layer: nn.Linear, part: slice) -> nn.Linear:
     """A layer of some of the outputs."""
-    cut = nn.Linear(layer.in_features, part.stop - part.start).double()
-    cut.weight.data, cut.bias.data = layer.weight.data[part], layer.bias.data[part]
-    return cut
+    shard = nn.Linear(layer.in_features, part.stop - part.start).double()
+    shard.weight.data, shard.bias.data = layer.weight.data[part], layer.bias.data[part]
+    return shard
 
 
 def columns(layer: nn.Linear, part: slice) -> nn.Linear:
     """A layer of some of the inputs: a share of the sum, the bias left out."""
-    cut = nn.Linear(part.stop - part.start, layer.out_features, bias=False).double()
-    cut.weight.data = layer.weight.data[:, part]
-    return cut
+    shard = nn.Linear(part.stop - part.start, layer.out_features, bias=False).double()
+    shard.weight.data = layer.weight.data[:, part]
+    return shard
 
 
 @pytest.mark.parametrize("parts", [2, 4])
@@ -198,7 +198,7 @@ def test_several_workers_equal_one_on_the_global_batch():
 
 
 @pytest.mark.parametrize(
-    ("spec", "inputs", "said"),
+    ("spec", "inputs", "message"),
     [
         ("gpt", (1, 28, 28), "data=markov, which needs no file"),
         ("gpt(width=30, heads=4)", (12,), "e.g. width=128"),
@@ -208,7 +208,7 @@ def test_several_workers_equal_one_on_the_global_batch():
         ("gpt(length=64)", (12,), "named 'length'"),
     ],
 )
-def test_invalid_options_are_rejected(spec: str, inputs: tuple[int, ...], said: str):
+def test_invalid_options_are_rejected(spec: str, inputs: tuple[int, ...], message: str):
     with pytest.raises(BadInput) as e:
         build(spec, inputs=inputs, classes=7)
-    assert said in str(e.value)
+    assert message in str(e.value)

@@ -1,4 +1,4 @@
-"""Losses agree with torch's, and shares of a batch join to the loss of the whole batch."""
+"""Losses match torch's, and the losses of a batch's shares combine to that of the whole batch."""
 
 import functools
 from itertools import pairwise
@@ -53,9 +53,9 @@ def test_shares_with_ignored_rows_combine_to_the_mean_over_kept_rows(n: int, dat
     outputs, target = a_batch(n)
     ignored = data.draw(st.lists(st.booleans(), min_size=n, max_size=n))
     target[torch.tensor(ignored)] = -1
-    cut = data.draw(st.integers(0, n))
+    boundary = data.draw(st.integers(0, n))
     loss = CrossEntropy(label_smoothing=smoothing, ignore_index=-1)
-    shares = [loss(outputs[s], target[s]) for s in (slice(0, cut), slice(cut, n))]
+    shares = [loss(outputs[s], target[s]) for s in (slice(0, boundary), slice(boundary, n))]
     total, kept = (sum(share[i] for share in shares) for i in (0, 1))
     assert int(kept) == n - sum(ignored)
     if kept:
@@ -115,7 +115,7 @@ def test_user_loss_may_be_a_function_factory_or_module():
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("cross_entrpy", "Did you mean 'cross_entropy'"),
         ("squared_error(lambda_=5)", "no option of loss squared_error named 'lambda_'"),
@@ -127,10 +127,10 @@ def test_user_loss_may_be_a_function_factory_or_module():
         (3, "gave a int; the rule is"),
     ],
 )
-def test_invalid_loss_is_rejected(spec: object, said: str):
+def test_invalid_loss_is_rejected(spec: object, message: str):
     with pytest.raises(BadInput) as e:
         build(spec)  # type: ignore[arg-type]
-    assert said in str(e.value)
+    assert message in str(e.value)
 
 
 def within(outputs, target):

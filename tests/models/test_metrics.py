@@ -1,4 +1,4 @@
-"""Metrics are their formulas, on the whole test set, whatever the number of workers and chunks."""
+"""Metrics match their formulas on the whole test set, for any number of workers and chunks."""
 
 import functools
 import math
@@ -21,11 +21,11 @@ N, CLASSES = 41, 7
 G = torch.Generator().manual_seed(3)
 SCORES = torch.randn(N, CLASSES, generator=G, dtype=torch.float64)
 LABELS = torch.randint(0, CLASSES - 1, (N,), generator=G)  # the last class never comes up
-NUMBERS, ASKED = torch.randn(2, N, 2, generator=G, dtype=torch.float64)
+NUMBERS, TARGETS = torch.randn(2, N, 2, generator=G, dtype=torch.float64)
 HERE = "tests.models.test_metrics"
 
 
-def found(metrics, outputs, target, loss, *, workers=1, chunk=500):
+def evaluate_metrics(metrics, outputs, target, loss, *, workers=1, chunk=500):
     """Of a model that says ``outputs``; all workers find the same."""
 
     def run(comm):
@@ -38,51 +38,53 @@ def found(metrics, outputs, target, loss, *, workers=1, chunk=500):
     return first
 
 
-def f1_of(guess, truth):
+def compute_f1(guess, truth):
     right, guessed, true = (int(each.sum()) for each in (guess & truth, guess, truth))
     return 2 * right / (guessed + true)
 
 
 @pytest.mark.parametrize(("workers", "chunk"), [(1, 500), (1, 6), (2, 500), (3, 6), (4, 1)])
 def test_classification_metrics_match_their_formulas(workers, chunk):
-    said = found("accuracy, top5,f1,perplexity", SCORES, LABELS, F.cross_entropy, workers=workers, chunk=chunk)
+    values = evaluate_metrics(
+        "accuracy, top5,f1,perplexity", SCORES, LABELS, F.cross_entropy, workers=workers, chunk=chunk
+    )
     guess = SCORES.argmax(1)
     ranks = SCORES.argsort(1, descending=True).argsort(1)[range(N), LABELS]
     there = sorted({*guess.tolist(), *LABELS.tolist()})
     expected = {
         "accuracy": float((guess == LABELS).double().mean()),
         "top5": float((ranks < 5).double().mean()),
-        "f1": sum(f1_of(guess == k, LABELS.eq(k)) for k in there) / len(there),
+        "f1": sum(compute_f1(guess == k, LABELS.eq(k)) for k in there) / len(there),
         "perplexity": math.exp(F.cross_entropy(SCORES, LABELS)),
     }
-    assert said == pytest.approx(expected, rel=1e-12)
-    assert list(said) == list(expected)
+    assert values == pytest.approx(expected, rel=1e-12)
+    assert list(values) == list(expected)
 
 
 @pytest.mark.parametrize(("workers", "chunk"), [(1, 500), (3, 6)])
 def test_regression_metrics_match_their_formulas(workers, chunk):
-    said = found(["rmse", "mae", "r2"], NUMBERS, ASKED, F.mse_loss, workers=workers, chunk=chunk)
-    off, spread = NUMBERS - ASKED, ASKED - ASKED.mean(0)
+    values = evaluate_metrics(["rmse", "mae", "r2"], NUMBERS, TARGETS, F.mse_loss, workers=workers, chunk=chunk)
+    off, spread = NUMBERS - TARGETS, TARGETS - TARGETS.mean(0)
     expected = {
         "rmse": math.sqrt(off.square().mean()),
         "mae": float(off.abs().mean()),
         "r2": float((1 - off.square().sum(0) / spread.square().sum(0)).mean()),
     }
-    assert said == pytest.approx(expected, rel=1e-12)
-    flat = found("rmse", NUMBERS[:, :1], ASKED[:, 0], lambda o, t: F.mse_loss(o[:, 0], t))
+    assert values == pytest.approx(expected, rel=1e-12)
+    flat = evaluate_metrics("rmse", NUMBERS[:, :1], TARGETS[:, 0], lambda o, t: F.mse_loss(o[:, 0], t))
     assert flat["rmse"] == pytest.approx(math.sqrt(off[:, 0].square().mean()), rel=1e-12)
 
 
 def test_r2_of_constant_targets_is_0_unless_exact():
     same = torch.ones(N, 2, dtype=torch.float64)
-    assert found("r2", NUMBERS, same, F.mse_loss) == {"r2": 0.0}
-    assert found("r2", same, same, F.mse_loss) == {"r2": 1.0}
+    assert evaluate_metrics("r2", NUMBERS, same, F.mse_loss) == {"r2": 0.0}
+    assert evaluate_metrics("r2", same, same, F.mse_loss) == {"r2": 1.0}
 
 
 def test_f1_of_one_output_is_that_of_the_positive_class():
-    yes = (ASKED[:, 0] > 0).double()
-    said = found("f1, top5", NUMBERS[:, 0], yes, F.binary_cross_entropy_with_logits, workers=2)
-    assert said == {"f1": pytest.approx(f1_of(NUMBERS[:, 0] > 0, yes == 1), rel=1e-12), "top5": None}
+    yes = (TARGETS[:, 0] > 0).double()
+    values = evaluate_metrics("f1, top5", NUMBERS[:, 0], yes, F.binary_cross_entropy_with_logits, workers=2)
+    assert values == {"f1": pytest.approx(compute_f1(NUMBERS[:, 0] > 0, yes == 1), rel=1e-12), "top5": None}
 
 
 def test_ignored_labels_are_excluded_from_metrics():
@@ -90,8 +92,8 @@ def test_ignored_labels_are_excluded_from_metrics():
     some[::3] = -100
     kept = some >= 0
     names = "accuracy, top5, f1, perplexity"
-    assert found(names, SCORES, some, F.cross_entropy) == pytest.approx(
-        found(names, SCORES[kept], LABELS[kept], F.cross_entropy), rel=1e-12
+    assert evaluate_metrics(names, SCORES, some, F.cross_entropy) == pytest.approx(
+        evaluate_metrics(names, SCORES[kept], LABELS[kept], F.cross_entropy), rel=1e-12
     )
 
 
@@ -135,7 +137,7 @@ class Median:
 @pytest.mark.parametrize(("workers", "chunk"), [(1, 500), (2, 6), (3, 6), (4, 1)])
 def test_user_metric_is_exact(workers, chunk):
     own = [largest, f"{HERE}:of_class_one", variance, counting := Median()]
-    said = found(own, SCORES, LABELS, F.cross_entropy, workers=workers, chunk=chunk)
+    values = evaluate_metrics(own, SCORES, LABELS, F.cross_entropy, workers=workers, chunk=chunk)
     expected = {
         "largest": float(SCORES.amax(1).mean()),
         "of_class_one": float(SCORES[LABELS == 1].mean()),
@@ -143,7 +145,7 @@ def test_user_metric_is_exact(workers, chunk):
         "median": float(SCORES[range(N), LABELS].median()),
         "samples": N,
     }
-    assert said == pytest.approx(expected, rel=1e-10)
+    assert values == pytest.approx(expected, rel=1e-10)
     assert len(counting.seen) == 1, "the user's object is left as it was"
 
 
@@ -155,7 +157,7 @@ def test_metric_may_declare_lower_is_better():
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("acuracy", "Did you mean 'accuracy'"),
         ("f1, f1", "two metrics have this name"),
@@ -163,22 +165,22 @@ def test_metric_may_declare_lower_is_better():
         ("f1(", "cannot be read"),
     ],
 )
-def test_invalid_metric_is_rejected(spec, said):
-    with pytest.raises(BadInput, match=said.replace("(", r"\(")):
+def test_invalid_metric_is_rejected(spec, message):
+    with pytest.raises(BadInput, match=message.replace("(", r"\(")):
         build(spec)
 
 
 @pytest.mark.parametrize(
-    ("metric", "said"),
+    ("metric", "message"),
     [
         ("rmse", r"outputs \(41, 7\) and targets \(41,\)"),
         (lambda outputs, targets: None, "metric lambda returned None"),
         (lambda outputs, targets: (1, 2, 3), "figure"),
     ],
 )
-def test_invalid_metric_inputs_or_results_are_rejected(metric, said):
-    with pytest.raises(BadInput, match=said):
-        found(metric, SCORES, LABELS, F.cross_entropy)
+def test_invalid_metric_inputs_or_results_are_rejected(metric, message):
+    with pytest.raises(BadInput, match=message):
+        evaluate_metrics(metric, SCORES, LABELS, F.cross_entropy)
 
 
 def test_every_registered_metric_declares_its_direction():

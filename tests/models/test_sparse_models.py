@@ -16,7 +16,7 @@ from manyhands.models.losses import SquaredError
 SPARSE = [name for name in models if getattr(models.load(name), "data", None) in ("sparse_logistic", "ratings")]
 
 
-def matched(name: str, options: str = "") -> tuple[nn.Module, Splits]:
+def build_model_and_data(name: str, options: str = "") -> tuple[nn.Module, Splits]:
     """The model and the data that it says it takes."""
     splits = load(models.load(name).data)
     return build(name + options, inputs=splits.inputs, classes=splits.classes), splits
@@ -27,7 +27,7 @@ def test_each_sparse_data_set_has_a_model():
 
 
 def test_sparse_logistic_equals_the_dense_model():
-    model, splits = matched("sparse_logistic")
+    model, splits = build_model_and_data("sparse_logistic")
     (indices, values), target = splits.train.rows(torch.arange(40))
     (weight,) = model.parameters()
     with torch.no_grad():
@@ -42,7 +42,7 @@ def test_sparse_logistic_equals_the_dense_model():
 
 
 def test_factorization_multiplies_user_and_item_rows():
-    model, splits = matched("factorisation", "(rank=3)")
+    model, splits = build_model_and_data("factorisation", "(rank=3)")
     rows, _ = splits.train.rows(torch.arange(40))
     left, right = model.table.weight[:300], model.table.weight[300:]
     whole = left @ right.T
@@ -51,7 +51,7 @@ def test_factorization_multiplies_user_and_item_rows():
 
 @pytest.mark.parametrize("name", SPARSE)
 def test_a_sample_touches_its_own_rows_and_no_others(name: str):
-    model, splits = matched(name)
+    model, splits = build_model_and_data(name)
     with torch.no_grad():
         for p in model.parameters():
             p.normal_(generator=torch.Generator().manual_seed(1))
@@ -126,7 +126,7 @@ def test_sparse_models_train_through_the_api(workers: int):
 
 
 @pytest.mark.parametrize(
-    ("spec", "sizes", "said"),
+    ("spec", "sizes", "message"),
     [
         ("sparse_logistic", {"inputs": (1, 8, 8), "classes": 2}, "takes sparse samples of two classes"),
         ("sparse_logistic", {"inputs": (64,), "classes": 10}, "in 10 classes"),
@@ -134,7 +134,7 @@ def test_sparse_models_train_through_the_api(workers: int):
         ("factorisation(rank=0)", {"inputs": (70,)}, "rank=0"),
     ],
 )
-def test_mismatched_data_is_rejected(spec: str, sizes: dict, said: str):
+def test_mismatched_data_is_rejected(spec: str, sizes: dict, message: str):
     with pytest.raises(BadInput) as e:
         build(spec, **sizes)
-    assert said in str(e.value)
+    assert message in str(e.value)

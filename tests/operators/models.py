@@ -1,4 +1,4 @@
-"""Small models of other people's kind, which no native chain covers."""
+"""Small typical user models that no native chain covers."""
 
 import torch
 from torch import nn

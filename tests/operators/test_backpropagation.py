@@ -10,7 +10,7 @@ from manyhands.models import build
 from manyhands.operators.backpropagation import ACTIVATIONS, FORMS
 
 
-def model_of(text):
+def build_model(text):
     torch.manual_seed(0)
     return build(text, inputs=(2, 3), classes=4).double()
 
@@ -20,7 +20,7 @@ def model_of(text):
 @pytest.mark.parametrize("hidden", [(), 5, (7, 1, 3)])
 def test_it_equals_autograd_on_the_perceptron(form, activation, hidden):
     def results(text):
-        model = model_of(text)
+        model = build_model(text)
         x = torch.randn(9, 2, 3, dtype=torch.float64, requires_grad=True)
         loss, operands = F.cross_entropy(model(x).mul_(2), torch.arange(9) % 4), [x, *model.parameters()]
         first = torch.autograd.grad(loss, operands, retain_graph=True)
@@ -34,7 +34,7 @@ def test_it_equals_autograd_on_the_perceptron(form, activation, hidden):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_it_equals_finite_differences(form):
-    model = model_of(f"backpropagation(hidden=2, activation=sigmoid, form={form})")
+    model = build_model(f"backpropagation(hidden=2, activation=sigmoid, form={form})")
     x = torch.randn(2, 6, dtype=torch.float64, requires_grad=True)
     assert "Passes" in model(x).grad_fn.name()
     assert torch.autograd.gradcheck(lambda x, *_: model(x), (x, *model.parameters()), atol=1e-6, rtol=0)
@@ -42,7 +42,7 @@ def test_it_equals_finite_differences(form):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_frozen_weights_empty_batches_autocast_and_vmap_work(form):
-    model, x = model_of(f"backpropagation(form={form})").float(), torch.randn(3, 6)
+    model, x = build_model(f"backpropagation(form={form})").float(), torch.randn(3, 6)
     model.weight1.requires_grad_(False)
     with torch.autocast("cpu"):
         rounded = model(x)
@@ -57,4 +57,4 @@ def test_frozen_weights_empty_batches_autocast_and_vmap_work(form):
 )
 def test_bad_input_is_rejected(options, message):
     with pytest.raises(BadInput, match=message):
-        model_of(f"backpropagation({options})")(torch.ones(3, 5))
+        build_model(f"backpropagation({options})")(torch.ones(3, 5))

@@ -56,14 +56,14 @@ def project(tmp_path, monkeypatch):
     return tmp_path
 
 
-def made(kind: str) -> Path:
+def build_distribution(kind: str) -> Path:
     """What hatchling makes of the project in the working directory: a wheel or an sdist."""
     return Path("dist", getattr(importlib.import_module("hatchling.build"), f"build_{kind}")("dist"))
 
 
 @NEEDS_COMPILER
 def test_a_wheel_holds_the_library_and_names_its_platform(project):
-    wheel = made("wheel")
+    wheel = build_distribution("wheel")
     assert "-py3-none-manylinux_2_" in wheel.name or "-py3-none-linux_" in wheel.name
     inside = [name for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name]
     assert inside == sorted(f"manyhands/operators/native/manyhands-{name}.so" for name in build.targets())
@@ -72,7 +72,7 @@ def test_a_wheel_holds_the_library_and_names_its_platform(project):
 @pytest.mark.parametrize("command", ["/nonexistent/c++", "false"], ids=["no compiler", "a compiler that fails"])
 def test_without_the_library_a_wheel_is_pure_python(project, monkeypatch, capfd, command):
     monkeypatch.setenv("CXX", command)
-    wheel = made("wheel")
+    wheel = build_distribution("wheel")
     assert wheel.name.endswith("-py3-none-any.whl")
     assert not [name for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name]
     if build.targets():
@@ -81,7 +81,7 @@ def test_without_the_library_a_wheel_is_pure_python(project, monkeypatch, capfd,
 
 
 def test_an_sdist_holds_what_a_wheel_is_compiled_from(project):
-    with tarfile.open(made("sdist")) as sdist:
+    with tarfile.open(build_distribution("sdist")) as sdist:
         inside = {name.partition("/")[2] for name in sdist.getnames()}
     assert inside >= {"hatch_build.py", f"{NATIVE}/build.py", f"{NATIVE}/one.cpp"}
 

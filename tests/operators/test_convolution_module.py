@@ -1,4 +1,4 @@
-"""`Conv2d` can stand wherever torch's does."""
+"""`Conv2d` is a drop-in replacement for torch's."""
 
 import copy
 import io

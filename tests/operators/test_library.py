@@ -1,4 +1,4 @@
-"""The native library is found, and where there is none, the reason and the cure are told."""
+"""The native library is found; if it is missing, the reason and a fix are reported."""
 
 import os
 import shutil
@@ -22,14 +22,14 @@ def folder(tmp_path, monkeypatch):
 
 
 def test_the_library_is_loaded_once_by_all_threads():
-    found = []
-    threads = [threading.Thread(target=lambda: found.append(library.load())) for _ in range(8)]
+    loaded = []
+    threads = [threading.Thread(target=lambda: loaded.append(library.load())) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert all(one is found[0] for one in found)
-    assert (found[0] is None) == bool(library.missing()) == (library.name() == "")
+    assert all(one is loaded[0] for one in loaded)
+    assert (loaded[0] is None) == bool(library.missing()) == (library.name() == "")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The blocked linear layer equals torch's, and can stand wherever that does."""
+"""The blocked linear layer equals torch's and is a drop-in replacement for it."""
 
 import copy
 import pickle

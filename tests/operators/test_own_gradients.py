@@ -1,4 +1,4 @@
-"""The models that compute their own gradients train, resume and are priced like any other."""
+"""Models that compute their own gradients can be trained, resumed and predicted like any other."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""A memory budget changes no gradient, is kept wherever the layer computes, and costs what was told beforehand."""
+"""A memory budget changes no gradient, holds on every backend, and costs what its plan predicts."""
 
 import copy
 import gc
@@ -27,15 +27,15 @@ def one_thread():
         yield
 
 
-def least_B(module, arguments):
-    with pytest.raises(BadInput, match="too little") as refusal:
+def find_min_budget_B(module, arguments):
+    with pytest.raises(BadInput, match="too little") as error:
         recurrent(module, memory=1)(*arguments)
-    return int(re.search(r"least that works is memory=(\d+)", str(refusal.value))[1])
+    return int(re.search(r"least that works is memory=(\d+)", str(error.value))[1])
 
 
-def limited(module, arguments, share=0.2):
+def apply_budget(module, arguments, share=0.2):
     """With a budget between the least and all that it can use."""
-    least = least_B(module, arguments)
+    least = find_min_budget_B(module, arguments)
     most = recurrent(module, memory="1TB").plan(*arguments).peak_B
     return recurrent(module, memory=least + int(share * (most - least))), arguments
 
@@ -49,7 +49,9 @@ def test_gradients_are_torchs_and_the_run_takes_what_was_planned(examples):
             case = replace(case, dropout=0.0)
         if way == "fused" and share:  # long enough for recomputation to save more than the second form of the weights
             case = replace(case, steps=4 * case.steps)
-        module, arguments = limited(*(case.make("auto", torch.float64) if way == "float64" else case.make(way)), share)
+        module, arguments = apply_budget(
+            *(case.make("auto", torch.float64) if way == "float64" else case.make(way)), share
+        )
         plan = module.plan(*arguments)
         assert_close(results(module, arguments), exact(case), 1e-12 if way == "float64" else 3e-5)
         assert module.usage.recomputed_cells == plan.recomputed_cells
@@ -72,7 +74,7 @@ def test_gradients_are_torchs_and_the_run_takes_what_was_planned(examples):
 def test_allocations_stay_within_the_plan_and_end_after_backward(case, algorithm, request):
     gc.disable()  # the garbage of other tests would count
     request.addfinalizer(gc.enable)
-    module, arguments = limited(*replace(case, steps=80, batch=8, hidden=16).make(algorithm))
+    module, arguments = apply_budget(*replace(case, steps=80, batch=8, hidden=16).make(algorithm))
     plan, doutputs = module.plan(*arguments), [torch.ones_like(y) for y in flat(module(*arguments))]
     with torch.autograd.profiler.profile(profile_memory=True) as profile:
         outputs = flat(module(*arguments))
@@ -91,7 +93,7 @@ def test_allocations_stay_within_the_plan_and_end_after_backward(case, algorithm
 def test_threads_are_used_as_far_as_their_memory_fits(algorithm, share, used):
     case = Case(hidden=24, steps=40, batch=16)
     with threads(2):
-        module, arguments = limited(*case.make(algorithm), share)
+        module, arguments = apply_budget(*case.make(algorithm), share)
         plan, ours = module.plan(*arguments), results(module, arguments)
     assert_close(ours, exact(case))
     assert plan.method.threads == used
@@ -102,7 +104,7 @@ def test_threads_are_used_as_far_as_their_memory_fits(algorithm, share, used):
 def test_recomputation_and_a_second_backward_draw_the_same_masks(algorithm):
     # Without biases a network of ReLUs is homogeneous: x · ∂y/∂x = y, if backward has the masks of forward.
     case = Case("relu", layers=3, steps=40, bias=False, states=False, dropout=0.5)
-    module, (x, _) = limited(*case.make(algorithm))
+    module, (x, _) = apply_budget(*case.make(algorithm))
     loss = module(x)[0].sum()
     for _ in range(2):
         assert_close([(torch.autograd.grad(loss, x, retain_graph=True)[0] * x).sum()], [loss])
@@ -116,7 +118,7 @@ def test_recomputation_and_a_second_backward_draw_the_same_masks(algorithm):
 def test_checkpointing_and_compiling_change_nothing(algorithm, share):
     module, (x, _) = Case("gru", steps=40, dropout=0.5).make(algorithm)
     if share:
-        limited(module, (x,), share)
+        apply_budget(module, (x,), share)
 
     def gradient(call, *before, **options):
         torch.manual_seed(0)
@@ -131,7 +133,7 @@ def test_checkpointing_and_compiling_change_nothing(algorithm, share):
 
 def test_budget_holds_without_the_library_and_under_autocast(monkeypatch):
     monkeypatch.setattr(kernels, "_library", lambda: None)
-    module, arguments = limited(*Case().make("auto"))
+    module, arguments = apply_budget(*Case().make("auto"))
     with torch.autocast("cpu"):
         ours = results(module, arguments)
         module(arguments[0].bfloat16())[1][0].sum().backward()
@@ -143,7 +145,7 @@ def test_budget_holds_without_the_library_and_under_autocast(monkeypatch):
     "device", [pytest.param("meta", marks=pytest.mark.slow), pytest.param("cuda", marks=pytest.mark.gpu)]
 )
 def test_budget_holds_on_other_devices(device):
-    module, (x,) = limited(LSTM(4, 8, 2, dropout=0.1, device=device), (torch.ones(9, 2, 4, device=device),))
+    module, (x,) = apply_budget(LSTM(4, 8, 2, dropout=0.1, device=device), (torch.ones(9, 2, 4, device=device),))
     module(x)[0].sum().backward()
     assert module.usage.recomputed_cells == module.plan(x).recomputed_cells > 0
 
@@ -164,7 +166,7 @@ def test_the_modules_of_a_model_share_the_budget():
     model = copy.deepcopy(recurrent(model, memory="0.3 MB"))
     assert_close(results(model, (x,)), expected)
     assert 280_000 < model.lower.usage.peak_B + model.upper.usage.peak_B <= 300_000
-    recurrent(model, memory=least_B(model, (x,))).lower.plan(x)
+    recurrent(model, memory=find_min_budget_B(model, (x,))).lower.plan(x)
     assert recurrent(model, memory=None).lower.plan(x).recomputed_cells == 0
 
 
@@ -172,7 +174,7 @@ def test_the_modules_of_a_model_share_the_budget():
 @pytest.mark.parametrize("steps", [1, 50])
 def test_suggested_minimum_budget_is_minimal(algorithm, steps):
     module, arguments = Case(steps=steps).make(algorithm)
-    least = least_B(module, arguments)
+    least = find_min_budget_B(module, arguments)
     assert recurrent(module, memory=least).plan(*arguments).peak_B == least
     with pytest.raises(BadInput, match=f"memory={least};"):
         recurrent(module, memory=least - 1)(*arguments)

@@ -1,4 +1,4 @@
-"""A model with operators is the same model: for its optimizer, for torch's tools, for engines and for cuts."""
+"""A model with operators behaves as before with its optimizer, torch's tools, engines and partitioning."""
 
 import copy
 import functools
@@ -100,7 +100,7 @@ def test_torch_can_trace_a_replaced_model():
     torch.testing.assert_close(torch.fx.symbolic_trace(model)(images()), model(images()))
 
 
-def trained(model, **plan):
+def train_model(model, **plan):
     task = mh.Task(model=model, data=(images(32), torch.arange(32) % 10), batch_size=16, steps=3)
     return mh.train(task, mh.Plan(**plan)).model
 
@@ -124,9 +124,9 @@ def test_native_engine_uses_operators_in_unrecorded_steps(factory, records, take
     if not records:
         forbid_recording(monkeypatch)
     model = factory()
-    eager = trained(copy.deepcopy(model), engine="eager", workers=1)
+    eager = train_model(copy.deepcopy(model), engine="eager", workers=1)
     assert not taken
-    native = trained(model, engine="native", workers=1, threads=1)
+    native = train_model(model, engine="native", workers=1, threads=1)
     assert records or any(taken)
     assert not any(map(call_override, (*model.modules(), *native.modules())))
     torch.testing.assert_close(native.state_dict(), eager.state_dict())
@@ -216,7 +216,7 @@ def test_a_replaced_chain_is_still_one_native_program():
 
 
 @pytest.mark.parametrize(
-    "cut",
+    "partitioning",
     [
         {"mesh": "tensor=2"},
         {"mesh": "tensor=2", "tensor": "spatial"},
@@ -226,7 +226,7 @@ def test_a_replaced_chain_is_still_one_native_program():
     ],
     ids=str,
 )
-def test_replaced_model_can_be_partitioned(cut):
+def test_replaced_model_can_be_partitioned(partitioning):
     model = mh.operators.replace(chain(), algorithms={"0": "direct", "3": "blocked", "5": "blocked"})
-    expected = trained(chain(), workers=1).state_dict()
-    torch.testing.assert_close(trained(model, transport="threads", **cut).state_dict(), expected)
+    expected = train_model(chain(), workers=1).state_dict()
+    torch.testing.assert_close(train_model(model, transport="threads", **partitioning).state_dict(), expected)

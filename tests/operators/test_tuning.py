@@ -196,11 +196,11 @@ def test_deadline_search_respects_the_allowed_accuracy_loss(timed_model, loss, c
     assert all(type(layer) is nn.Linear and layer.training for layer in timed_model[0])
 
 
-@pytest.mark.parametrize(("seconds", "cure"), [(4, "loses 3.5 points of accuracy. Allow"), (2, "a longer deadline")])
-def test_missed_deadline_is_explained(timed_model, seconds, cure):
+@pytest.mark.parametrize(("seconds", "fix"), [(4, "loses 3.5 points of accuracy. Allow"), (2, "a longer deadline")])
+def test_missed_deadline_is_explained(timed_model, seconds, fix):
     result = mh.operators.meet_deadline(*timed_model, deadline=seconds, accuracy_loss=0.5, accuracy=accuracy)
     assert f"{5 / seconds} times the deadline" in result.missing
-    assert cure in result.missing
+    assert fix in result.missing
 
 
 def test_setting_that_fails_confirmation_is_discarded(timed_model, monkeypatch):

@@ -117,8 +117,8 @@ def test_without_memfd_gloo_trains_live_objects_and_shared_is_refused(memfd_refu
     task = mh.Task(torch.nn.Linear(3, 2), (torch.ones(200, 3), torch.arange(200) % 2), steps=2)
     plan = mh.train(task, mh.Plan(workers=2)).plan
     assert plan.transport == doctor.examine(quick=True).default_transport == "gloo"
-    assert "refuses memfd_create" in caplog.text
-    with pytest.raises(BadInput, match=r"(?s)refuses memfd_create.*Use transport=gloo"):
+    assert "forbids memfd_create" in caplog.text
+    with pytest.raises(BadInput, match=r"(?s)forbids memfd_create.*Use transport=gloo"):
         mh.train(task, mh.Plan(workers=2, transport="shared"))
 
 

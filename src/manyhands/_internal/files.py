@@ -89,7 +89,7 @@ def _check_values(value: Any, depth: int = 0) -> None:
 
 
 def _unmarked(raw: bytes) -> str:
-    """Guess the encoding of text without a byte-order mark: UTF-16 if one of its first two bytes is zero, else UTF-8."""
+    """Guess the encoding without a byte-order mark: UTF-16 if one of the first two bytes is zero, else UTF-8."""
     if raw[1:2] == b"\0" and raw[:1] != b"\0":
         return "utf-16-le"
     return "utf-16-be" if raw[:1] == b"\0" and raw[1:2] not in (b"", b"\0") else "utf-8"

@@ -137,7 +137,7 @@ def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFi
 
 
 def student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimate:
-    """Compute the mean with Student's interval, which ends at the quantile ``probability``. One value has no interval."""
+    """Estimate the mean with Student's interval, up to the quantile ``probability``. One value has no interval."""
     mean = statistics.fmean(sample)
     if len(sample) == 1:
         return Estimate(mean)

@@ -14,8 +14,8 @@
     [link.within]
     …
 
-`measured_tables` handles the tables that `manyhands calibrate` adds under [measured]. An entry that is missing, unknown,
-implausible or in a wrong unit is rejected with its line, the unit and the plausible range.
+`measured_tables` handles the tables that `manyhands calibrate` adds under [measured]. An entry that is missing,
+unknown, implausible or in a wrong unit is rejected with its line, the unit and the plausible range.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class Link:
         return self.bandwidth.si * efficiency / max(1.0, min(sharing, users))
 
     def seconds(self, size_B: float, users: int = 1) -> float:
-        """Return α + βn, the time for one message of ``size_B`` bytes while ``users`` devices of a node send at once."""
+        """Return α + βn, the time to send ``size_B`` bytes while ``users`` devices of a node send at once."""
         return self.latency.si + size_B / self.bandwidth_Bps(users)
 
 

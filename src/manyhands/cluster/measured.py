@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-#: The names of `communication.transports.common.events.Operation`, and three more. Only shared memory has the first two: an
-#: all-gather of one copy, and the extra cost of reading there what another core has written. The third is the delay
-#: from the release of a lock until a waiting rank continues.
+#: The names of `communication.transports.common.events.Operation`, and three more. Only shared memory has the first
+#: two: an all-gather of one copy, and the extra cost of reading there what another core has written. The third is the
+#: delay from the release of a lock until a waiting rank continues.
 COMMON_GATHER, REREAD, WOKEN = "all_gather_common", "reread", "woken"
 OPERATIONS = (
     *("all_reduce", "reduce_scatter", "all_gather", "broadcast", "all_to_all", "barrier"),

@@ -108,7 +108,7 @@ def _reject_path(spec: str) -> None:
 
 
 def opened_anew(spec: DataSpec) -> DataSpec:
-    """Return ``spec`` for another reader in this process, with live data sets copied so that each opens its own files."""
+    """Return ``spec`` for another reader in this process; live data sets are copied, so each opens its files."""
     if isinstance(spec, Splits):
         return dataclasses.replace(spec, train=_reopen(spec.train), test=_reopen(spec.test))
     if isinstance(spec, tuple) and not _is_samples(spec):
@@ -253,7 +253,7 @@ def _shape(dataset: Dataset) -> tuple[int, ...] | None:
 
 
 def _classes(source: Any, *parts: Dataset | None) -> int | None:
-    """Return the number of classes, from integer targets in memory, or from an attribute ``classes`` as in torchvision."""
+    """Infer the number of classes from integer targets in memory, or from torchvision's attribute ``classes``."""
     first = source[0] if isinstance(source, tuple) else source
     class_names = getattr(first.dataset if isinstance(first, DataLoader) else first, "classes", None)
     if isinstance(class_names, list | tuple):

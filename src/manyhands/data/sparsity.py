@@ -27,7 +27,7 @@ def delta(indices: Tensor) -> float:
 
 
 def rho(indices: Tensor) -> float:
-    """Compute the largest fraction of samples that conflict with one; takes about 20 µs a sample, more if less sparse."""
+    """Compute the largest fraction of samples that conflict with one; about 20 µs a sample, more if less sparse."""
     samples, coordinates = _distinct_pairs(indices)
     samples_by_coordinate = samples[coordinates.argsort(stable=True)].tensor_split(
         coordinates.bincount().cumsum(0)[:-1].cpu()

@@ -1,9 +1,9 @@
 """Streams: samples without indices, from an iterable data set or a `DataLoader` over one.
 
-Every worker reads the whole stream and collates its shard of each batch, so all end together. The stream must be the same
-for all workers: its draws from the shared generators are the same (`random_state`), and a factory must create the same
-stream at every call. A resume restores the position of a stream with a ``state_dict``; otherwise the earlier samples
-are read again and skipped.
+Every worker reads the whole stream and collates its shard of each batch, so all end together. The stream must be the
+same for all workers: its draws from the shared generators are the same (`random_state`), and a factory must create the
+same stream at every call. A resume restores the position of a stream with a ``state_dict``; otherwise the earlier
+samples are read again and skipped.
 """
 
 from __future__ import annotations

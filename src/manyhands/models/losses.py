@@ -42,7 +42,8 @@ class CrossEntropy:
     If a sample has many labels (characters of a text, pixels), it is a mean over them, too.
 
     Labels of −100 are left out, as in torch. With ``ignore_index`` those labels are left out instead, and the loss
-    returns ``(total, kept)``. Shares with different numbers of kept labels are combined into the mean over all kept labels.
+    returns ``(total, kept)``. Shares with different numbers of kept labels are combined into the mean over all kept
+    labels.
     """
 
     label_smoothing: float = 0.0

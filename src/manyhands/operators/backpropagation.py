@@ -67,7 +67,7 @@ def forward_pass(a: Tensor, weights: Tensors, biases: Tensors, f: Activation) ->
 
 
 def backward_by_samples(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
-    """Compute the first layer's Δ', every dW and every db, from the last layer's Δ' and the ``inputs`` of every layer."""
+    """Compute the first layer's Δ' and every dW and db, from the last layer's Δ' and all layers' ``inputs``."""
     dw, db = [torch.zeros_like(w) for w in weights], [w.new_zeros(len(w)) for w in weights]
     first = deltas.new_empty(len(deltas), len(weights[0]))
     for sample in range(len(deltas)):
@@ -97,7 +97,8 @@ class Backpropagation(nn.Module):
     """A perceptron with its own backward pass, by matrix products or sample by sample; ``(n, *inputs) → (n, classes)``.
 
     ``form`` is ``matrices`` or ``samples``. The other options are those of ``perceptron``, and so are the first weights
-    for the same seed. Under autocast and torch's transforms autograd differentiates it. It cannot be split into pipeline stages.
+    for the same seed. Under autocast and torch's transforms autograd differentiates it. It cannot be split into
+    pipeline stages.
     """
 
     paper = Reference(

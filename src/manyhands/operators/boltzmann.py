@@ -135,7 +135,7 @@ class RBM(nn.Module):
         return -(rows @ self.visible_bias) - F.softplus(F.linear(rows, self.weight, self.hidden_bias)).sum(1)
 
     def next_noise(self, input: Tensor) -> Tensor:
-        """Return the noise that the next call will use, ``(n, k, units)``: for the hidden units, then any visible ones."""
+        """Return the next call's noise, ``(n, k, units)``: for the hidden units, then any visible ones."""
         units = self.hidden + (self.features if self.visible == SAMPLED else 0)
         draw = self.draw if self.training or torch.is_grad_enabled() else torch.zeros_like(self.draw)
         return noise(self._rows(input), draw, self.k * units).view(len(input), self.k, units)

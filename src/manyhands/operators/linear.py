@@ -186,7 +186,7 @@ class _Blocked(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, dy: Tensor) -> tuple[Tensor | None, ...]:
-        """Compute the gradients; by torch if they need a graph, or if an operand is no longer what it was in forward."""
+        """Compute the gradients; with torch if they need a graph, or if an operand has changed since forward."""
         input, weight = saved = ctx.saved_tensors
         input_shape, (outputs, features) = ctx.shapes
         rows = dy.reshape(-1, outputs)

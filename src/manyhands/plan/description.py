@@ -61,8 +61,8 @@ class Plan:
     timeout_s      the deadline of every wait for another worker
     engine         how each worker computes its gradients (`manyhands.engines`): ``eager`` is plain torch, ``auto`` is
                    ``native`` where the model's sizes and the threads promise a gain
-    fetchers       processes that fetch and collate samples for each worker while it computes: 0 fetches within the step,
-                   ``auto`` starts some where fetching takes long
+    fetchers       processes that fetch and collate samples for each worker while it computes: 0 fetches within the
+                   step, ``auto`` starts some where fetching takes long
     shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as
                    it is measured during the run
     """
@@ -129,8 +129,8 @@ class Plan:
 class Decided(Plan):
     """A plan after `resolve`: fields that `Plan` accepts as text or None are objects or numbers here.
 
-    ``compress``, ``engine`` and ``fetchers`` depend on the model or the data, and may stay ``auto`` until the API function has
-    seen those. ``shares=auto`` stays, as the workers decide it.
+    ``compress``, ``engine`` and ``fetchers`` depend on the model or the data, and may stay ``auto`` until the API
+    function has seen those. ``shares=auto`` stays, as the workers decide it.
     """
 
     strategy: Strategy

@@ -126,7 +126,7 @@ def _count_passes(plan: Plan, ranks: int) -> int:
 
 
 def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equally: bool) -> Iterator[str]:
-    """Yield notes about settings that work, but worse than the user may expect; ``equally``: batches are split evenly."""
+    """Yield notes about settings that work worse than the user may expect; ``equally``: batches are split evenly."""
     if not facts.elementwise and workers > 1:
         yield "the optimizer needs whole tensors, so every worker updates all parameters and holds all optimizer state"
     holders = "workers" if replicas == workers else "replicas of the model"

@@ -13,12 +13,12 @@ def refusal() -> str | None:
     except AttributeError:
         return "this system has no memfd_create"
     except OSError as e:
-        return f"this system rejects memfd_create ({e.strerror})"
+        return f"this system forbids memfd_create ({e.strerror})"
     return None
 
 
 def create(label: str) -> int:
-    """Create an anonymous file and return its descriptor: in memory where that works, else in the temporary directory."""
+    """Create an anonymous file, in memory if possible, else in the temporary directory; return its descriptor."""
     if refusal() is None:
         return os.memfd_create(label, os.MFD_CLOEXEC)
     with tempfile.TemporaryFile(prefix=label) as file:

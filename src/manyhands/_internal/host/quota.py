@@ -47,7 +47,7 @@ def memory_limit_B(root: Path = _ROOT, own: Path = _OWN) -> int | None:
 
 
 def _groups(controller: str, root: Path, own: Path) -> Iterator[Path]:
-    """Yield the folders of this process's cgroups and their ancestors. A container may see only its own, as the root."""
+    """Yield the folders of this process's cgroups and their ancestors; a container may see its own as the root."""
     paths = {"": "/", controller: "/"}  # version 2 names no controller
     with contextlib.suppress(OSError, ValueError):
         for line in own.read_text().splitlines():

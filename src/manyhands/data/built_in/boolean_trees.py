@@ -3,8 +3,8 @@
     leaves: 0 false, 1 true      operators: 2 and, 3 or, 4 exclusive or, 5 not both
 
 The number of leaves is drawn uniformly from 2 to ``leaves``, and of n leaves 1 to n − 1 are on the left, also
-uniformly; so are operators and leaves. Positions (``place``) in the tree are numbered as in a heap: the root is 1, the children of i
-are 2i and 2i + 1.
+uniformly; so are operators and leaves. Positions (``place``) in the tree are numbered as in a heap: the root is 1, the
+children of i are 2i and 2i + 1.
 """
 
 from __future__ import annotations

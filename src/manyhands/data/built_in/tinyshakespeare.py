@@ -1,8 +1,8 @@
 """Tiny Shakespeare: 1,115,394 characters of his plays, 65 different ones; the usual text for character models.
 
 Public domain; collected by A. Karpathy. It is not part of the package: ``input.txt`` is looked up in the folders of
-`search_path` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the checksum
-below.
+`search_path` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the
+checksum below.
 """
 
 from __future__ import annotations

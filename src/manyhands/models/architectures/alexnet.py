@@ -107,7 +107,7 @@ def _initialise_(model: nn.Module) -> None:
 
 
 def _pixels(side: int, stride: int) -> int:
-    """Return the side length after ``features`` (a convolution and three pools); 0 or less if the image is too small."""
+    """Return the side length after ``features`` (a convolution and three pools); below 1 for too small an image."""
     side = (side + 4 - 11) // stride + 1
     for _ in range(3):
         side = (side - 3) // 2 + 1

@@ -23,7 +23,7 @@ ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh, "si
 def perceptron(
     inputs: tuple[int, ...], classes: int, *, hidden: int | tuple[int, ...] = 50, activation: str = "relu"
 ) -> nn.Sequential:
-    """Build a multi-layer perceptron, ``(n, *inputs) → (n, classes)``; 795h + 10 parameters on MNIST with h hidden neurons.
+    """Build a multi-layer perceptron, ``(n, *inputs) → (n, classes)``; 795h + 10 parameters on MNIST (h hidden).
 
     ``hidden`` is the size of the hidden layer, or several for as many layers, ``hidden=(512, 512)``. Returns a plain
     `nn.Sequential`, which can be split between any two layers.

@@ -2,8 +2,8 @@
 
     y = w · columns        ∂w = ∂y · columnsᵀ        ∂x = the columns of wᵀ · ∂y, added to where they came from
 
-It supports every convolution and is plain torch; BLAS multiplies. The columns are R·S / σ² times as large as the inputs,
-and the workspace also holds a padded copy of the inputs and a reordered copy of the outputs.
+It supports every convolution and is plain torch; BLAS multiplies. The columns are R·S / σ² times as large as the
+inputs, and the workspace also holds a padded copy of the inputs and a reordered copy of the outputs.
 """
 
 from __future__ import annotations

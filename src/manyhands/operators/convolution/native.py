@@ -139,7 +139,7 @@ def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:
         return 1, min(threads, panels)
 
     def longest_job(jobs: tuple[int, int]) -> float:
-        """Estimate the longest job, in products. Each part moves the weights again, and each slice its groups' sources."""
+        """Estimate the longest job in products. Each part rereads the weights, each slice its groups' sources."""
         parts, slices = jobs
         tile = pixels.cut(ceil_div(pixels.size, parts))
         pixel_fraction = ceil_div(pixels.pieces(tile), parts) * tile.size / pixels.size

@@ -50,7 +50,7 @@ class Box(NamedTuple):
         return self.images * self.height * self.width
 
     def cut(self, max_pixels: int) -> Box:
-        """Return the size of nearly equal tiles of at most ``max_pixels``: whole images if they fit, else whole rows."""
+        """Return the size of near-equal tiles of at most ``max_pixels``: whole images if they fit, else rows."""
         width = _even(self.width, max_pixels)
         height = _even(self.height, max_pixels // self.width)
         return Box(_even(self.images, max_pixels // (self.height * self.width)), height, width)

@@ -46,7 +46,7 @@ def _depthwise_panels_gain(problem: Problem) -> bool:
 
 
 def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
-    """Predict whether implicit GEMM beats torch: it forms the same products, so only where torch mostly reorders data."""
+    """Predict whether implicit GEMM beats torch: with equal products, it wins where torch mostly reorders data."""
     if not _fills_panels(problem.outputs) or _inside(problem) < 0.8 or problem.channels_last:
         return False
     if problem.inputs <= 4:  # a first layer; the gradient of its inputs would leave most lanes empty

@@ -2,8 +2,8 @@
 
     y[tile] = w · columns(x[tile and its halo])
 
-The columns of a tile stay in the last-level cache between being written and multiplied, and the workspace is a few megabytes
-whatever the batch. The halo, R − σ rows that adjacent tiles share, is copied twice.
+The columns of a tile stay in the last-level cache between being written and multiplied, and the workspace is a few
+megabytes whatever the batch. The halo, R − σ rows that adjacent tiles share, is copied twice.
 """
 
 from __future__ import annotations

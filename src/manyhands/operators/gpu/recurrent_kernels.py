@@ -135,7 +135,7 @@ def _load_weights(weights, units, G: tl.constexpr, H: tl.constexpr):
 
 @triton.jit
 def _column(vector, units, H: tl.constexpr):
-    """Return a column with zero padding: an infinite state makes the padding NaN, which zero weights would not cancel."""
+    """Return a column with zero padding: an infinite state makes it NaN, which zero weights would not cancel."""
     return tl.where(units < H, vector, 0.0)[:, None]
 
 

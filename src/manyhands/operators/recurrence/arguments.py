@@ -53,7 +53,7 @@ class Arguments:
 
     @classmethod
     def of(cls, module: nn.RNNBase, sequence: Any, hx: Any = None) -> Arguments | None:
-        """Collect the arguments of a call; None if `stack_of` rejects it, or if states or parameters have wrong shapes."""
+        """Collect a call's arguments; None if its sequence is unsupported, or a shape is wrong."""
         stack = stack_of(module, sequence)
         if stack is None:
             return None

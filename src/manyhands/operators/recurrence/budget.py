@@ -52,7 +52,7 @@ class Method:
 
 @dataclass(frozen=True)
 class Plan:
-    """The memory and recomputation of a call and its backward pass. A *cell* is one step of one layer in one direction."""
+    """The memory and recomputation of a call with backward. A *cell* is one step of one layer in one direction."""
 
     method: Method
     schedule: Schedule
@@ -176,5 +176,5 @@ def fit(stack: Stack, methods: Sequence[Method], itemsize: int, memory_B: int | 
 
 
 def _duration(plan: Plan) -> float:
-    """Estimate the time in single-threaded native forward passes. Backward counts as two; torch is three times slower."""
+    """Estimate the time in native forward passes on one thread; backward counts as two, torch is 3× slower."""
     return (3 + plan.recomputation) * (3 if plan.method.algorithm == TORCH else 1 / plan.method.threads)

@@ -6,8 +6,8 @@ and m *slots* for hidden states, from which other steps are computed again. The 
     C(t, m) = t                                           if t ≤ k
     C(t, m) = min over y of  y + C(t − y, m − 1) + C(y, m)    otherwise, and ∞ if m < 0
 
-(run y steps, store the state, finish the right part, then the left). C is convex in t, so the dynamic program tabulates only
-its corners: k·N(m, r) steps can be done with none computed more than r times, where
+(run y steps, store the state, finish the right part, then the left). C is convex in t, so the dynamic program tabulates
+only its corners: k·N(m, r) steps can be done with none computed more than r times, where
 
     N(m, r) = N(m − 1, r) + N(m, r − 1),   N(−1, r) = 1,   N(m, 0) = 0,   C(t, m) = Σ_r max(0, t − k·N(m, r)).
 

@@ -1,8 +1,8 @@
 """Blocks of steps by torch's elementary operators, so that a budget holds on any device and in any precision.
 
-Torch's own recurrent kernels (oneDNN, cuDNN) do not report beforehand what they will allocate. Here every operator writes
-into the tape or the scratch. The cost is some ten calls from Python for each step and layer, forward and backward: on
-a GPU, expect that to be much slower than cuDNN. The formulas are those of `reference`.
+Torch's own recurrent kernels (oneDNN, cuDNN) do not report beforehand what they will allocate. Here every operator
+writes into the tape or the scratch. The cost is some ten calls from Python for each step and layer, forward and
+backward: on a GPU, expect that to be much slower than cuDNN. The formulas are those of `reference`.
 """
 
 from __future__ import annotations

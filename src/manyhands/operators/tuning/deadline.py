@@ -3,8 +3,8 @@
     maximize batch / median time    subject to    95th percentile of the time ≤ deadline,  loss of accuracy ≤ allowed
 
 Batch sizes double until one is late; then the gap to it is halved twice. At each size the layers' algorithms are chosen
-by `selection`, and the whole model is timed with them. Layers lose precision where that is faster; while the accuracy is
-too low, the one that harms it most alone gets its precision back. The best setting must then pass a longer
+by `selection`, and the whole model is timed with them. Layers lose precision where that is faster; while the accuracy
+is too low, the one that harms it most alone gets its precision back. The best setting must then pass a longer
 measurement, or the next best is taken.
 
 The idea is that of Song et al. 2017, who trade accuracy by leaving out outputs of convolutions; here it is by 8 bits.
