@@ -372,7 +372,7 @@ def test_all_problems_are_listed_at_once():
     facts = {"elementwise": False, "optimizer_problem": ALSO}
     result = problems(plan, facts)
     wanted = (
-        "slice_update with an opt|mesh(data=2, expert=2) cuts|needs 4 ranks|micro_batches|"
+        "slice_update with an opt|mesh(data=2, expert=2) partitions|needs 4 ranks|micro_batches|"
         "threads=|timeout_s|buffers|precision|allocator|compress|tensor=|pipeline|recompute|shard|simulated|cuda|opt"
     )
     for asked in wanted.split("|"):

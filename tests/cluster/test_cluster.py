@@ -168,7 +168,7 @@ def test_preset_matches_its_file():
         assert clusters.load(name).__doc__ == load(name).about
     with pytest.raises(UnknownName, match=r"no cluster named 'dgx_a1000'\. Did you mean 'dgx_a100'"):
         load("dgx_a1000")
-    with pytest.raises(BadInput, match=r"no cluster in manyhands\.cluster\.ready named 'none'"):
+    with pytest.raises(BadInput, match=r"no cluster in manyhands\.cluster\.presets named 'none'"):
         load("manyhands.cluster.presets:none")
 
 

@@ -166,7 +166,8 @@ def student_t(freedom: int, probability: float = 0.975) -> float:
         inner = math.sin(θ) * float(factors @ math.cos(θ) ** powers)
         return 2 / math.pi * (θ + inner) if odd else inner
 
-    low, high = 0.0, math.pi / 2
+    low = 0.0
+    high = math.pi / 2
     for _ in range(60):  # a double has 53 bits
         middle = (low + high) / 2
         low, high = (middle, high) if central(middle) < 2 * probability - 1 else (low, middle)

@@ -137,7 +137,8 @@ def _cluster(table: Mapping[str, Any], location: Location) -> Cluster:
 def _part(kind: type[Any], entry: Any, location: Location) -> Any:
     """Read a `Device`, a `Node` or a `Link`."""
     defaults = {f.name: f.default for f in dataclasses.fields(kind)}
-    table, rules = location.table(entry, defaults), plausible(kind)
+    table = location.table(entry, defaults)
+    rules = plausible(kind)
     values: dict[str, Any] = {}
     for name, default in defaults.items():
         if name not in table:
@@ -163,7 +164,9 @@ def _figure(entry: Any, rule: Plausible, location: Location) -> Figure:
     for key in ("value", "unit", "source"):
         if key not in entry:
             location.refuse(f"its {key} is missing; e.g. {example}.")
-    value, unit, source = entry["value"], entry["unit"], entry["source"]
+    value = entry["value"]
+    unit = entry["unit"]
+    source = entry["source"]
     if type(value) not in (int, float):
         (location / "value").refuse(f"{value!r} is not a number; write {rule.about} as e.g. {rule.example}.")
     if not isinstance(source, str) or not source.strip():

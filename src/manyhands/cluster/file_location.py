@@ -44,7 +44,8 @@ class Location:
 
     def _file_and_line(self) -> str:
         """Format the file name and line. A missing entry gets the line of the innermost enclosing table."""
-        lines, keys = _lines(self.text), self.keys
+        lines = _lines(self.text)
+        keys = self.keys
         while keys and keys not in lines:
             keys = keys[:-1]
         return f"cluster file {self.name}, line {lines.get(keys, 1)}"
@@ -68,7 +69,8 @@ def _lines(text: str) -> dict[tuple[str, ...], int]:
             lines[*rows, str(count)] = number
             count += 1
         elif header := _HEADER.match(line):
-            table, rows = _path(header.group(1)), None
+            table = _path(header.group(1))
+            rows = None
             lines.setdefault(table, number)
         elif entry := _ENTRY.match(line):
             keys = _path(entry.group(1))

@@ -128,7 +128,9 @@ def _curve(transport: str, operation: str, ranks: str, entry: Any, location: Loc
     for name in _CURVE[:4]:
         if name not in entry:
             location.refuse(f'{name} is missing; a curve is {{ unit = "s", sizes_B = …, times = …, spread = … }}.')
-    unit, sizes, spread = entry["unit"], entry["sizes_B"], _numbers(entry["spread"], "spread", location)
+    unit = entry["unit"]
+    sizes = entry["sizes_B"]
+    spread = _numbers(entry["spread"], "spread", location)
     times = [_seconds(t, unit, location) for t in _numbers(entry["times"], "times", location)]
     for size in _numbers(sizes, "sizes_B", location):
         if error := _SIZE.complaint(size, "B"):
@@ -165,7 +167,9 @@ def _curve(transport: str, operation: str, ranks: str, entry: Any, location: Loc
 def _operators(table: Any, location: Location) -> list[OperatorTime]:
     if not location.table(table, ("unit", "columns", "rows")):
         return []
-    columns, rows, unit = table.get("columns"), table.get("rows"), table.get("unit")
+    columns = table.get("columns")
+    rows = table.get("rows")
+    unit = table.get("unit")
     if not isinstance(columns, list) or sorted(map(str, columns)) != sorted(_COLUMNS):
         (location / "columns").refuse(f"the columns must be {', '.join(_COLUMNS)}.")
     if not isinstance(rows, list):

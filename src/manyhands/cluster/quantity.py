@@ -107,7 +107,8 @@ def quantity(what: str, value: object, example: str) -> float:
     if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < math.inf:
         return float(value)
     if isinstance(value, str) and (match := re.fullmatch(r"(\d+\.?\d*|\.\d+)\s*(\D*)", value.strip())):
-        number, written = float(match[1]), match[2].casefold().replace("μ", "u")
+        number = float(match[1])
+        written = match[2].casefold().replace("μ", "u")
         for unit, factor in units.items():
             if math.isfinite(number * factor) and (written == unit.lower() or not (number or written)):
                 return number * factor

@@ -85,7 +85,8 @@ def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
     if isinstance(spec, str):
         _reject_path(spec)
         parsed = parse_call(spec, kind="data")
-        factory, options = _factory(parsed.name), dict(parsed.kwargs)
+        factory = _factory(parsed.name)
+        options = dict(parsed.kwargs)
         if not callable(factory) or _is_dataset(factory):
             return factory, parsed.name
         if isinstance(options.get("folder"), str):  # a path in text: mnist(folder='data')
@@ -153,7 +154,8 @@ def _as_splits(source: Any, name: str) -> Splits:
         train = as_dataset(source[0], name)
         test = None if source[1] is None else as_test(source[1], name)
     else:
-        train, test = as_dataset(source, name), None
+        train = as_dataset(source, name)
+        test = None
     is_unsized = isinstance(train, Stream) and len(train) == UNKNOWN
     sizes = ("a stream" if is_unsized else f"{len(train):,}") + (f" + {len(test):,}" if test is not None else "")
     return Splits(train, test, _shape(train), _classes(source, train, test), name, f"{name}: {sizes} samples")

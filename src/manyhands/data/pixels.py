@@ -60,7 +60,8 @@ def read(
     """Read grayscale images in ten classes; ``files`` are the training images and labels, then the test ones."""
     paths = find_files(place, files) or ()
     images, labels, test_images, test_labels = (file.elements(path) for file, path in zip(files, paths, strict=True))
-    test_images, test_labels = test_images[::test_every], test_labels[::test_every]
+    test_images = test_images[::test_every]
+    test_labels = test_labels[::test_every]
     train = count_under_limit(name, limit, len(images))
     return Splits(
         _pixels(images[:train], labels[:train], scale),

@@ -41,7 +41,8 @@ def build(
     model: Any
     if isinstance(spec, str):
         parsed = parse_call(spec, kind="model")
-        name, model = parsed.name, models.load(parsed.name)
+        name = parsed.name
+        model = models.load(parsed.name)
         if callable(model) and not isinstance(model, nn.Module):
             model = call("model", name, model, parsed.args, parsed.kwargs, offered=offered)
     elif callable(spec):

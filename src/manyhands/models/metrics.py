@@ -91,10 +91,12 @@ def f1(batch: Read) -> Any:
     labeled = batch.truth >= 0
     if batch.classes:
         count = functools.partial(torch.bincount, minlength=batch.outputs.shape[1])
-        guess, truth = batch.guess[labeled], batch.truth[labeled]
+        guess = batch.guess[labeled]
+        truth = batch.truth[labeled]
         return count(guess[guess == truth]), count(guess), count(truth)
     other_dims = [dim for dim in range(batch.truth.dim()) if dim != 1]
-    positive, true = batch.guess.bool() & labeled, batch.truth == 1
+    positive = batch.guess.bool() & labeled
+    true = batch.truth == 1
     return (positive & true).sum(other_dims), positive.sum(other_dims), true.sum(other_dims)
 
 

@@ -173,14 +173,18 @@ class _Passes(torch.autograd.Function):
         else:
             _, *hidden, output = forward_pass(rows, weights, biases, f)
         ctx.save_for_backward(*parameters, rows, *hidden)
-        ctx.form, ctx.f, ctx.depth = form, f, depth
+        ctx.form = form
+        ctx.f = f
+        ctx.depth = depth
         return output
 
     @staticmethod
     def backward(ctx: Any, deltas: Tensor) -> tuple[Tensor | None, ...]:
         """Compute the gradients of the rows, the weights and the biases."""
         saved, depth = ctx.saved_tensors, ctx.depth
-        weights, biases, inputs = saved[:depth], saved[depth : 2 * depth], saved[2 * depth :]
+        weights = saved[:depth]
+        biases = saved[depth : 2 * depth]
+        inputs = saved[2 * depth :]
         if torch.is_grad_enabled():  # a second derivative needs the graph of the hidden layers
             inputs = forward_pass(inputs[0], weights, biases, ctx.f)
         backward = backward_by_samples if ctx.form == SAMPLES else backward_by_matrices

@@ -93,8 +93,10 @@ class RBM(nn.Module):
         super().__init__()
         if visible not in VISIBLE:
             raise UnknownName("kind of visible units", str(visible), VISIBLE)
-        self.features, self.hidden = prod(sample_shape("rbm", inputs)), whole("model rbm: hidden", hidden)
-        self.k, self.visible = whole("model rbm: k", k), visible
+        self.features = prod(sample_shape("rbm", inputs))
+        self.hidden = whole("model rbm: hidden", hidden)
+        self.k = whole("model rbm: k", k)
+        self.visible = visible
         # With the usual spread of 0.01, a machine for small images learns only their mean in its first hundred steps.
         self.weight = nn.Parameter(torch.randn(self.hidden, self.features) * self.features**-0.5)
         self.visible_bias = nn.Parameter(torch.zeros(self.features))

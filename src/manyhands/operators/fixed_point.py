@@ -97,10 +97,13 @@ class Quantised:
     """A weight in 8 bits, and its bias. It never changes, so threads may share it. `Linear` has checked both."""
 
     def __init__(self, weight: Tensor, bias: Tensor | None, threads: int) -> None:
-        self._weight, self._bias, self._stamp = weight, bias, _stamp(weight, bias)
+        self._weight = weight
+        self._bias = bias
+        self._stamp = _stamp(weight, bias)
         self._outputs, self._inputs = weight.shape
         self._memory = weight.new_zeros(workspace_B(0, weight), dtype=torch.int8)
-        sizes, memory = (self._inputs, self._outputs), self._memory.data_ptr()
+        sizes = (self._inputs, self._outputs)
+        memory = self._memory.data_ptr()
         kernel("mh_int8_quantise", "llppi")(*sizes, weight.data_ptr(), memory, threads)
         # ``QuantisedLayer`` in the C++: ctypes is slow for each separate argument.
         self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), address(bias) or 0, memory)
@@ -126,7 +129,8 @@ class Quantised:
         """
         input, samples = input.contiguous(), input.numel() // self._inputs
         *leading, _ = input.shape
-        output, samples_B = input.new_empty((*leading, self._outputs)), samples * (self._inputs + _SAMPLE_B)
+        output = input.new_empty((*leading, self._outputs))
+        samples_B = samples * (self._inputs + _SAMPLE_B)
         workspace = self._memory.new_empty(samples_B) if samples_B > _STACK_B else None
         forward = kernel("mh_int8_forward", "plpppi", "i")
         return output, forward(self._layer, samples, input.data_ptr(), output.data_ptr(), address(workspace), threads)

@@ -97,7 +97,8 @@ class Linear(Operator, nn.Linear):
     def takes(self, algorithm: str, *inputs: Any) -> bool:
         if "parametrizations" in own_children(self):  # they compute the weight whenever it is read
             return False
-        (input,), (weight, bias) = inputs, self._operands()
+        (input,) = inputs
+        weight, bias = self._operands()
         if input is None or not can_compute(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
             return False
         outputs, features = weight.shape
@@ -120,7 +121,8 @@ class Linear(Operator, nn.Linear):
         return 4 * (copied + _workspace_floats(_threads(input, self.weight)))
 
     def by_rule(self, *inputs: Any) -> str:
-        input, weights = inputs[0], self.in_features * self.out_features
+        input = inputs[0]
+        weights = self.in_features * self.out_features
         if weights < _LARGE or min(self.in_features, self.out_features) < _WIDE:
             return TORCH
         if is_watched() or not is_plain(input) or input.numel() // self.in_features not in _FEW:
@@ -155,7 +157,8 @@ class Linear(Operator, nn.Linear):
 
     def _operands(self) -> tuple[Any, Any]:
         """Return weight and bias, a few microseconds faster than ``Module.__getattr__``."""
-        parameters, attributes = own_parameters(self), self.__dict__
+        parameters = own_parameters(self)
+        attributes = self.__dict__
         if "weight" in attributes or "bias" in attributes or len(parameters) != 2:  # pruned, for example
             return self.weight, self.bias
         return parameters["weight"], parameters["bias"]
@@ -181,7 +184,8 @@ class _Blocked(torch.autograd.Function):
         """Compute the outputs. As in torch, a factor is kept only if the other one needs a gradient."""
         needs_input_grad, needs_weight_grad, _ = ctx.needs_input_grad
         ctx.save_for_backward(input if needs_weight_grad else None, weight if needs_input_grad else None)
-        ctx.shapes, ctx.threads = (input.shape, weight.shape), _threads(input, weight)
+        ctx.shapes = (input.shape, weight.shape)
+        ctx.threads = _threads(input, weight)
         return _forward(input, weight, bias)
 
     @staticmethod
@@ -195,11 +199,15 @@ class _Blocked(torch.autograd.Function):
         if torch.is_grad_enabled() or not same_shapes or not can_compute(dy, input, weight):
             dx = None if weight is None else dy @ weight
             return dx, None if input is None else rows.T @ input.reshape(-1, features), db
-        rows, dx, dw = rows.contiguous(), None, None
+        rows = rows.contiguous()
+        dx = None
+        dw = None
         if weight is not None:
-            weight, dx = weight.contiguous(), dy.new_empty(input_shape)
+            weight = weight.contiguous()
+            dx = dy.new_empty(input_shape)
         if input is not None:
-            input, dw = input.contiguous(), dy.new_empty((outputs, features))
+            input = input.contiguous()
+            dw = dy.new_empty((outputs, features))
         workspace = dy.new_empty(_workspace_floats(ctx.threads))
         pointers = map(address, (input, weight, rows, dx, dw, workspace))
         kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)

@@ -70,7 +70,8 @@ def leave_core(core: int) -> None:
 
 def wait(address: int, expected: int, seconds: float) -> None:
     """Sleep while the 32-bit word at ``address`` equals ``expected``, for at most ``seconds``."""
-    word, value = ctypes.c_void_p(address), ctypes.c_uint32(expected & 0xFFFFFFFF)
+    word = ctypes.c_void_p(address)
+    value = ctypes.c_uint32(expected & 0xFFFFFFFF)
     _syscall(_SYS_FUTEX, word, _WAIT, value, ctypes.byref(timespec(seconds)), None, 0)
 
 

@@ -82,7 +82,8 @@ def peak_B() -> int:
         return high_water_B
     if sys.platform == "win32":
         # PROCESS_MEMORY_COUNTERS on 64 bits: two 32-bit fields, PeakWorkingSetSize and seven other sizes.
-        counters, this_process = (ctypes.c_uint64 * 9)(), ctypes.c_void_p(-1)
+        counters = (ctypes.c_uint64 * 9)()
+        this_process = ctypes.c_void_p(-1)
         ctypes.WinDLL("psapi").GetProcessMemoryInfo(this_process, counters, ctypes.sizeof(counters))
         return int(counters[1])
     else:

@@ -39,7 +39,8 @@ def shorten_for_multiprocessing() -> None:
     current = os.path.dirname(config.get("tempdir") or "") or tempfile.gettempdir()
     if sys.platform == "win32" or _is_short(current):  # Windows uses named pipes
         return
-    usual, tempfile.tempdir = tempfile.tempdir, place()
+    usual = tempfile.tempdir
+    tempfile.tempdir = place()
     try:
         config.pop("tempdir", None)
         util.get_temp_dir()

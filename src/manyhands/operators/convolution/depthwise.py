@@ -54,7 +54,8 @@ class Depthwise(Native):
             inputs = misses(cache, problem.input_size, (3 / problem.y.stride, row_floats))
             return inputs + problem.output_size + problem.weight_size
         box = self.blocks(problem, Pass.FORWARD, problem.output_pixels).box
-        boxes, panels = problem.output_pixels.pieces(box), self.panels(problem, Pass.FORWARD)
+        boxes = problem.output_pixels.pieces(box)
+        panels = self.panels(problem, Pass.FORWARD)
         copies = (problem.window(box).size + box.size + problem.taps) * lanes()
         return (
             used_inputs(problem)

@@ -53,9 +53,11 @@ class Direct(Native):
 
     def traffic(self, problem: Problem, cache: int) -> float:
         box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
-        boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
+        boxes = problem.output_pixels.pieces(box)
+        panels = ceil_div(problem.outputs, lanes())
         window = min(problem.window(box).size, box.size * problem.taps) * problem.inputs
-        sums, depth = box.size * lanes(), min(depth, problem.inputs)
+        sums = box.size * lanes()
+        depth = min(depth, problem.inputs)
         tap_floats = (box.size + 2 * lanes()) * depth + sums
         panel_floats = window + problem.patch * lanes() + 2 * sums
         box_floats = problem.groups * (window + box.size * problem.outputs) + problem.weight_size + sums

@@ -54,7 +54,8 @@ class Fft(Algorithm):
         else:
             images = _spectra(input, canvas, at_input)
         for first in range(0, problem.outputs, CHANNELS):
-            w, y = weight[:, first : first + CHANNELS], output[:, :, first : first + CHANNELS]
+            w = weight[:, first : first + CHANNELS]
+            y = output[:, :, first : first + CHANNELS]
             if which is Pass.FORWARD:
                 _restore_(y, images @ _spectra(w, canvas, at_weight).conj_physical_().mT, canvas, at_output)
             elif which is Pass.WEIGHT_GRADIENT:
@@ -101,7 +102,8 @@ def _matrices(problem: Problem) -> int:
 
 def _sizes(problem: Problem) -> tuple[int, int, int]:
     """Count the floats in the spectra of the inputs, and of the filters and outputs that exist at a time."""
-    numbers, outputs = 2 * _matrices(problem), min(CHANNELS, problem.outputs)
+    numbers = 2 * _matrices(problem)
+    outputs = min(CHANNELS, problem.outputs)
     return (
         numbers * problem.batch * problem.inputs,
         numbers * outputs * problem.inputs,

@@ -90,7 +90,9 @@ def _overlap(axis: Axis, first: int, outputs: int) -> tuple[slice, slice]:
 def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, left: int, workspace: Tensor) -> None:
     """Compute one box; ``tensors`` holds its images and its outputs, which begin at (top, left)."""
     input, weight, output, bias = tensors
-    y, x, groups = problem.y, problem.x, problem.groups
+    y = problem.y
+    x = problem.x
+    groups = problem.groups
     input, output = input.transpose(0, 1), output.transpose(0, 1)
     box = Box(*output.shape[1:])
     sizes = _sizes(problem, box)
@@ -98,7 +100,8 @@ def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, lef
     window = window.view(-1, *problem.window(box)).zero_()
     columns, products = columns.view(groups, -1, box.size), products.view(groups, -1, box.size)
     (rows, window_rows), (places, window_places) = _overlap(y, top, box.height), _overlap(x, left, box.width)
-    input, inside = input[..., rows, places], window[..., window_rows, window_places]
+    input = input[..., rows, places]
+    inside = window[..., window_rows, window_places]
 
     patches = window.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
     patches = patches[..., :: y.dilation, :: x.dilation].permute(0, 4, 5, 1, 2, 3)

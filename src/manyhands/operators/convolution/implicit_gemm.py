@@ -56,9 +56,12 @@ class ImplicitGemm(Native):
 
     def traffic(self, problem: Problem, cache: int) -> float:
         box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
-        boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
+        boxes = problem.output_pixels.pieces(box)
+        panels = ceil_div(problem.outputs, lanes())
         window = (box if problem.taps == 1 else problem.window(box)).size * problem.inputs
-        weights, sums, chunks = problem.patch * lanes(), box.size * lanes(), ceil_div(problem.patch, depth)
+        weights = problem.patch * lanes()
+        sums = box.size * lanes()
+        chunks = ceil_div(problem.patch, depth)
         chunk_floats = (window + weights) / chunks + sums
         panel_floats = window + 2 * (weights + sums)
         box_floats = window + problem.groups * (window + box.size * problem.outputs) + problem.weight_size

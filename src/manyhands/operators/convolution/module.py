@@ -45,7 +45,9 @@ class Conv2d(Operator, nn.Conv2d):
 
     def forward(self, input: Tensor) -> Tensor:
         # This decides as `algorithm_for` does, but reads the parameters and examines the call only once.
-        weight, bias, name = self.weight, self.bias, self.algorithm
+        weight = self.weight
+        bias = self.bias
+        name = self.algorithm
         call = None if name == TORCH else self._examine(input, weight, bias)
         if call is not None and name == AUTO:
             name = likely_fastest(call.problem, input.requires_grad)
@@ -78,7 +80,8 @@ class Conv2d(Operator, nn.Conv2d):
                 f"The workspace of {algorithm!r} in {self}: it is known only for an algorithm that takes the call. "
                 f"Those that take it: {supported}."
             )
-        input, weight = inputs[0], self.weight
+        input = inputs[0]
+        weight = self.weight
         call = self._examine(input, weight, self.bias)
         assert call is not None
         problem = call.problem
@@ -99,7 +102,8 @@ class Conv2d(Operator, nn.Conv2d):
                 f"Traffic for a cache of {cache_B} bytes: a cache holds at least the three numbers of one product. "
                 "Give its size in bytes, e.g. 524288."
             )
-        problem, cache = self.problem(*inputs), cache_B // FLOAT_B
+        problem = self.problem(*inputs)
+        cache = cache_B // FLOAT_B
         if problem is None:
             return None
         own_B = FLOAT_B * named(algorithm).traffic(problem, cache) if self.takes(algorithm, *inputs) else None

@@ -124,7 +124,8 @@ def _plan(algorithm: Native, problem: Problem, which: Pass) -> _Plan:
         *_compute_dense_strides(problem.groups * problem.outputs, problem.output_pixels, problem.channels_last),
     )
     fields = encode_plan(problem, which, Schedule(blocks, lanes(), False, parts, slices), strides)
-    numbers, function = (ctypes.c_int64 * len(fields))(*fields), algorithm.function(problem)
+    numbers = (ctypes.c_int64 * len(fields))(*fields)
+    function = algorithm.function(problem)
     workspace_B = kernels.kernel(function, "ppppppp", "l")(numbers, None, None, None, None, None, None)
     return _Plan(function, numbers, workspace_B, parts - 1 if which is Pass.WEIGHT_GRADIENT else 0)
 

@@ -177,7 +177,9 @@ def _plan_implicit(problem: Problem, job: _Share, *, by_taps: bool) -> Choice:
 
 def _plan_winograd(problem: Problem, job: _Share, tile: int, *, scatters: bool) -> Choice:
     width = _vector_width()
-    y, x, pixels = problem.y, problem.x, job.pixels
+    y = problem.y
+    x = problem.x
+    pixels = job.pixels
     kind = "_row" if y.kernel == 1 else "_strided" if x.stride > 1 else ""
     tile_height = 1 if y.kernel == 1 else tile
     points = ((tile_height - 1) * y.stride + y.kernel) * ((tile - 1) * x.stride + x.kernel)

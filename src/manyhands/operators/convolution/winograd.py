@@ -42,7 +42,9 @@ def reference(problem: Problem, input: Tensor, weight: Tensor, *, tile: int) -> 
     def evaluation(size: int) -> Tensor:
         return input.new_tensor([*([p**i for i in range(size)] for p in POINTS[n]), [0] * (size - 1) + [1]])
 
-    a, g, b = evaluation(tile), evaluation(y.kernel), evaluation(n).inverse()
+    a = evaluation(tile)
+    g = evaluation(y.kernel)
+    b = evaluation(n).inverse()
     padded = functional.pad(input, (x.padding, x.padding + tile - 1, y.padding, y.padding + tile - 1))
     tiles = torch.unflatten(padded.unfold(2, n, tile).unfold(3, n, tile), 1, groups)
     sums = torch.einsum("ngcijuv,gkcuv->ngkijuv", b.T @ tiles @ b, g @ torch.unflatten(weight, 0, groups) @ g.T)
@@ -73,10 +75,15 @@ class Winograd(Native):
 
     def traffic(self, problem: Problem, cache: int) -> float:
         box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
-        boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
-        points, depth = (self.tile + problem.y.kernel - 1) ** 2, min(depth, problem.inputs)
-        channel_floats, chunks = points * box.size // self.tile**2, ceil_div(problem.inputs, depth)
-        sources, sums, filters = channel_floats * problem.inputs, channel_floats * lanes(), points * depth * lanes()
+        boxes = problem.output_pixels.pieces(box)
+        panels = ceil_div(problem.outputs, lanes())
+        points = (self.tile + problem.y.kernel - 1) ** 2
+        depth = min(depth, problem.inputs)
+        channel_floats = points * box.size // self.tile**2
+        chunks = ceil_div(problem.inputs, depth)
+        sources = channel_floats * problem.inputs
+        sums = channel_floats * lanes()
+        filters = points * depth * lanes()
         chunk_floats = channel_floats * depth + sums + filters
         panel_floats = sources + sums + filters + (problem.patch + box.size) * lanes()
         box_floats = panel_floats + (problem.input_size + problem.output_size) / boxes + problem.weight_size

@@ -123,7 +123,9 @@ def reference(
     b_hh: Tensor | None,
 ) -> tuple[Tensor, Tensor, Tensor | None]:
     """Compute `layer` in plain torch, operation by operation. Unlike cuDNN, this has second derivatives."""
-    h, c, outputs = h0, c0, []
+    h = h0
+    c = c0
+    outputs = []
     for a in linear(x, w_ih, b_ih).unbind():
         b = linear(h, w_hh, b_hh)
         if mode == "LSTM":
@@ -150,8 +152,10 @@ def _check(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
             f"A recurrent layer got x as {list(x.shape)} and h0 as {list(h0.shape)}. "
             "It needs [steps, batch, inputs] with at least one step, and [batch, hidden]."
         )
-    (_, batch, inputs), hidden = x.shape, h0.shape[1]
-    rows, state = GATES[mode] * hidden, [batch, hidden]
+    _, batch, inputs = x.shape
+    hidden = h0.shape[1]
+    rows = GATES[mode] * hidden
+    state = [batch, hidden]
     shapes = (state, state if mode == "LSTM" else None, [rows, inputs], [rows, hidden], [rows], [rows])
     for name, tensor, expected in zip(("h0", "c0", "w_ih", "w_hh", "b_ih", "b_hh"), (h0, *others), shapes, strict=True):
         actual = None if tensor is None else list(tensor.shape)
@@ -168,10 +172,13 @@ class _Layer(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, mode: str, keep: bool, *inputs: Any) -> tuple[Tensor, Tensor, Tensor | None]:
         x, h0, c0, w_ih, w_hh, b_ih, b_hh = inputs
-        steps, (batch, hidden) = len(x), h0.shape
-        hs, cs = _history(h0, steps), None if c0 is None else _history(c0, steps)
+        steps = len(x)
+        batch, hidden = h0.shape
+        hs = _history(h0, steps)
+        cs = None if c0 is None else _history(c0, steps)
         kept = x.new_empty(steps, batch, 4 * hidden) if keep and GATES[mode] > 1 else None
-        ctx.mode, ctx.launch = mode, choose(mode, batch, hidden)
+        ctx.mode = mode
+        ctx.launch = choose(mode, batch, hidden)
         with _launching_on(x.device):
             _run_forward(ctx.launch, linear(x.flatten(0, 1), w_ih, b_ih).contiguous(), w_hh, b_hh, hs, cs, kept)
         ctx.save_for_backward(*inputs, hs, cs, kept)
@@ -210,7 +217,9 @@ def _run_forward(
     steps, batch, hidden = hs[1:].shape
     bias = hs.new_zeros(len(w_hh)) if b_hh is None else _dense(b_hh)
     if launch.form == "stepwise":
-        cell, weights, from_h = _kernels().forward_step[launch.grid], _dense(w_hh.T), hs.new_empty(batch, len(w_hh))
+        cell = _kernels().forward_step[launch.grid]
+        weights = _dense(w_hh.T)
+        from_h = hs.new_empty(batch, len(w_hh))
         for step in range(steps):
             torch.addmm(bias, hs[step], weights, out=from_h)
             cell(from_x, from_h, hs, cs, kept, step, batch, **launch.options)

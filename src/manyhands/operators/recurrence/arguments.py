@@ -29,11 +29,13 @@ def stack_of(module: nn.RNNBase, sequence: Any) -> Stack | None:
         offsets = (0, *accumulate(sizes))
         if x.shape[:-1] != offsets[-1:] or sizes[-1] < 1 or sizes != sorted(sizes, reverse=True):
             return None
-        steps, batch = len(sizes), sizes[0]
+        steps = len(sizes)
+        batch = sizes[0]
         if sequence.sorted_indices is not None and sequence.sorted_indices.shape != (batch,):
             return None
     elif x.dim() == 2:
-        steps, batch = len(x), 1
+        steps = len(x)
+        batch = 1
     else:
         steps, batch = x.shape[1::-1] if module.batch_first else x.shape[:2]
     dropout = module.dropout if module.training and module.num_layers > 1 else 0.0
@@ -82,9 +84,11 @@ class Arguments:
         """Return the sequence with time first, any initial states in the order of its samples, and the weights."""
         x, states = self.sequence, self.states
         if isinstance(x, PackedSequence):
-            states, x = _permuted(states, x.sorted_indices), x.data
+            states = _permuted(states, x.sorted_indices)
+            x = x.data
         elif x.dim() == 2:
-            x, states = x.unsqueeze(1), [state.unsqueeze(1) for state in states]
+            x = x.unsqueeze(1)
+            states = [state.unsqueeze(1) for state in states]
         elif self.batch_first:
             x = x.transpose(0, 1)
         return x, states, self.weights
@@ -94,9 +98,11 @@ class Arguments:
         x = self.sequence
         output: Tensor | PackedSequence
         if isinstance(x, PackedSequence):
-            output, states = x._replace(data=y), _permuted(states, x.unsorted_indices)
+            output = x._replace(data=y)
+            states = _permuted(states, x.unsorted_indices)
         elif x.dim() == 2:
-            output, states = y.squeeze(1), tuple(state.squeeze(1) for state in states)
+            output = y.squeeze(1)
+            states = tuple(state.squeeze(1) for state in states)
         else:
             output = y.transpose(0, 1) if self.batch_first else y
         return output, states if len(states) == 2 else states[0]

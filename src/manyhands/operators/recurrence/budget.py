@@ -103,7 +103,8 @@ class Footprint:
 
     def peak_B(self, tape_steps: int, *, recomputes: bool) -> int:
         """Return the peak memory without the slots for states; it is linear in ``tape_steps``."""
-        rows, directions = tape_steps * self.stack.batch, self.stack.directions
+        rows = tape_steps * self.stack.batch
+        directions = self.stack.directions
         tapes = directions * sum(sweep.tape_size(rows) for sweep in self._sweeps)
         passes = [(True, False), (recomputes, True)]
         scratch = max(s.scratch_size(rows, forward=f, backward=b) for s in self._sweeps for f, b in passes)

@@ -62,7 +62,8 @@ def divide(stack: Stack, algorithm: str, threads: int) -> Division:
     by_units = min(threads, stack.hidden // LEAST_UNITS, stack.batch * sums * stack.hidden // STEP_WORK)
     # By units, threads exchange every step's rows; by samples, each reads all weights. The smaller traffic wins.
     if by_units > by_samples or (by_units == by_samples and stack.batch // by_samples * UNITS_A_ROW < stack.hidden):
-        threads, parts = by_units, 1
+        threads = by_units
+        parts = 1
     else:
         threads = parts = by_samples
     return Division(threads, parts, False, max(1, min(chunk_rows * parts // stack.batch, stack.steps)))
@@ -125,7 +126,9 @@ class Fused(Sweep):
         call.tape_rows = operands.rows
         call.x = _sequence(operands.x)
         call.parameters = self._table(weights)
-        call.scratch, call.tape, call.masks = address(scratch), address(operands.tape), address(operands.masks)
+        call.scratch = address(scratch)
+        call.tape = address(operands.tape)
+        call.masks = address(operands.masks)
         if self.stack.packed:
             call.offsets = _array(self.stack.packed)
         if backward:

@@ -38,7 +38,8 @@ def reference(
     """Compute the output and the final states. ``masks`` multiply the rows between layers."""
     sizes = [stop - start for start, stop in pairwise(stack.offsets)]
     initial = initial or stack.zeros(x)
-    rows, finals = x.flatten(0, -2), []
+    rows = x.flatten(0, -2)
+    finals = []
     for layer in range(stack.layers):
         if layer and masks is not None:
             rows = rows * masks[layer - 1]
@@ -46,7 +47,8 @@ def reference(
         for direction, order in enumerate((1, -1)[: stack.directions]):
             index = layer * stack.directions + direction
             w_ih, w_hh, *biases = weights[index * stack.per_layer : (index + 1) * stack.per_layer]
-            state, outputs = [part[index] for part in initial], []
+            state = [part[index] for part in initial]
+            outputs = []
             for a in torch.split(linear(rows, w_ih, *biases[:1]), sizes)[::order]:
                 active = [part[: len(a)] for part in state]
                 active = cell(stack.mode, a, linear(active[0], w_hh, *biases[1:]), active)

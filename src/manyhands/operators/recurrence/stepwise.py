@@ -137,7 +137,8 @@ class Stepwise(Sweep):
         return sequence[packed[steps.start] : packed[steps.stop]] if packed else sequence[steps.start : steps.stop]
 
     def _input(self, layer: int, steps: range, rows: int) -> Tensor:
-        copy, masks = self._scratch[0][:rows, : self.stack.width(layer)], self._operands.masks
+        copy = self._scratch[0][:rows, : self.stack.width(layer)]
+        masks = self._operands.masks
         if layer:
             below = self._tape[layer - 1][1][:rows]
             return below if masks is None else torch.mul(below, masks[layer - 1, :rows], out=copy)
@@ -169,7 +170,8 @@ def _advance(mode: str, sums: Tensor, state: Sequence[Tensor]) -> None:
 
 def _retreat(mode: str, gates: Tensor, before: Tensor, dsums: Tensor, dstate: Sequence[Tensor]) -> None:
     """Write ``dsums``, and take ``dstate`` a step back but for the part through U. ``before`` is c if there is one."""
-    sigmoid, tanh = torch.ops.aten.sigmoid_backward.grad_input, torch.ops.aten.tanh_backward.grad_input
+    sigmoid = torch.ops.aten.sigmoid_backward.grad_input
+    tanh = torch.ops.aten.tanh_backward.grad_input
     dh = dstate[0]
     if mode == "GRU":
         (r, z, n, u), (dr, dz, dn, du) = gates.chunk(4, 1), dsums.chunk(4, 1)
@@ -180,7 +182,9 @@ def _retreat(mode: str, gates: Tensor, before: Tensor, dsums: Tensor, dstate: Se
         dh.mul_(z)
         return
     if mode == "LSTM":
-        (i, f, g, o), (di, df, dg, do), dc = gates.chunk(4, 1), dsums.chunk(4, 1), dstate[1]
+        i, f, g, o = gates.chunk(4, 1)
+        di, df, dg, do = dsums.chunk(4, 1)
+        dc = dstate[1]
         squashed = torch.mul(f, before, out=do).addcmul_(i, g).tanh_()
         dc.addcmul_(tanh(dh, squashed, grad_input=di), o)
         sigmoid(squashed.mul_(dh), o, grad_input=do)

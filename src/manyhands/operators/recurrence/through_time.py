@@ -38,7 +38,8 @@ def through_time(
     usage: Usage | None = None,
 ) -> Sequence[Tensor]:
     """Run the layers over a sequence and return the output and the final states; a budget supplies ``schedule``."""
-    groups, finals = stack.groups(), []
+    groups = stack.groups()
+    finals = []
     count = len(weights) // len(groups)
     for index, group in enumerate(groups):
         if index and stack.dropout:
@@ -189,7 +190,9 @@ class _Direction:
             target.copy_(source)
 
     def _draw(self, masks: Tensor, steps: range) -> None:
-        survival, offsets, seed = 1 - self.stack.dropout, self.stack.offsets, self.run.seed
+        survival = 1 - self.stack.dropout
+        offsets = self.stack.offsets
+        seed = self.run.seed
         if survival == 0 or masks.is_meta:
             masks.zero_()
             return
@@ -224,8 +227,11 @@ class _ThroughTime(torch.autograd.Function):
     @staticmethod
     @uncompiled
     def backward(ctx: Any, *doutputs: Tensor | None) -> tuple[Tensor | None, ...]:
-        run, saved, wanted = ctx.run, ctx.saved_tensors, ctx.needs_input_grad[1:]
-        inputs, kept = saved[:-3], _Kept(*(x if x is None else x.contiguous() for x in saved[-3:]))
+        run = ctx.run
+        saved = ctx.saved_tensors
+        wanted = ctx.needs_input_grad[1:]
+        inputs = saved[:-3]
+        kept = _Kept(*(x if x is None else x.contiguous() for x in saved[-3:]))
         if run.recomputes:  # through .data, or autograd would take that for a user's change of a saved tensor
             kept = _Kept(*(x if x is None else x.data for x in kept))
         doutputs = tuple(x if x is None or is_plain(x) else x.to_dense().resolve_neg() for x in doutputs)

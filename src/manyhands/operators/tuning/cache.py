@@ -30,7 +30,8 @@ History = dict[str, dict[str, Cost]]
 @functools.cache
 def versions() -> str:
     """Return the versions of torch and manyhands, and a hash of the native library."""
-    native, build = library.load(), "no native library"
+    native = library.load()
+    build = "no native library"
     if native is not None:
         build = f"{library.name()} {hashlib.sha256(Path(native._name).read_bytes()).hexdigest()[:8]}"
     return f"torch {torch.__version__}, manyhands {VERSION} ({build})"

@@ -163,7 +163,8 @@ def search_sizes(is_in_time: Callable[[int], bool], max_size: int) -> None:
     while is_in_time(size):
         if size == max_size:
             return
-        good, size = size, min(2 * size, max_size)
+        good = size
+        size = min(2 * size, max_size)
     while size - good > max(1, good // 4):
         middle = (good + size) // 2
         good, size = (middle, size) if is_in_time(middle) else (good, middle)
@@ -204,7 +205,8 @@ class _Trials:
         return self.timed(batch_size, tuning, deadline_s, RUNS)
 
     def timed(self, batch_size: int, tuning: Tuning, deadline_s: float, runs: int) -> Setting:
-        model, inputs = self._with(tuning.algorithms), self._batch(batch_size)
+        model = self._with(tuning.algorithms)
+        inputs = self._batch(batch_size)
         model(*inputs)  # the first call rounds the weights
         times: list[float] = []
         for run in range(1, runs + 1):
@@ -247,7 +249,8 @@ class _Trials:
 def _check_one_sample(measurements: Measurements) -> None:
     """Reject inputs whose first dim is time: one row of them is one step of several samples."""
     for name, (call, *later) in measurements.calls.items():
-        x, layer = call.inputs[0], call.operator
+        x = call.inputs[0]
+        layer = call.operator
         is_time_first = isinstance(layer, nn.RNNBase) and not layer.batch_first and isinstance(x, Tensor)
         if is_time_first and not later and x.dim() == 3 and len(x) == 1 < x.shape[1]:
             raise BadInput(

@@ -32,7 +32,8 @@ def choose(layers: Sequence[Mapping[str, Cost]], limit_B: float = math.inf) -> l
     fastest = [min(layer, key=layer.__getitem__) for layer in layers]
     if sum(layer[name].workspace_B for layer, name in zip(layers, fastest, strict=True)) <= limit_B:
         return fastest
-    totals, survivors = np.zeros((1, 2)), []
+    totals = np.zeros((1, 2))
+    survivors = []
     for layer in layers:
         totals = (totals[:, None] + np.array(list(layer.values()))).reshape(-1, 2)
         order = np.lexsort(totals.T)  # by workspace, then by time
@@ -40,7 +41,8 @@ def choose(layers: Sequence[Mapping[str, Cost]], limit_B: float = math.inf) -> l
         best_before = np.minimum.accumulate(np.concatenate(([math.inf], seconds[:-1])))
         survivors.append(order[(seconds < best_before) & (workspace_B <= limit_B)])
         totals = totals[survivors[-1]]
-    index, names = len(totals) - 1, []
+    index = len(totals) - 1
+    names = []
     for layer, indices in zip(reversed(layers), reversed(survivors), strict=True):
         index, algorithm = divmod(int(indices[index]), len(layer))
         names.append(list(layer)[algorithm])
