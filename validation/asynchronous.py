@@ -38,7 +38,6 @@ from manyhands.launch.worker_group import team
 from manyhands.literature.formulas import oyama
 from manyhands.prediction import calibration, step_time
 from manyhands.prediction.context import Given
-from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.simulation.spans import Spans
 from validation import interleaved, page, scores
 
@@ -236,7 +235,7 @@ def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, S
     for turn, (profile,) in enumerate(found.profiles):
         ends, spans = found.ends[:, turn], Spans()
         steps = interleaved.FIRST + ends.shape[1]
-        step_time.predicted(given, plan, profile=StepProfile(**vars(profile)), steps=steps, spans=spans)
+        step_time.predicted(given, plan, profile=profile, steps=steps, spans=spans)
         said = [each[interleaved.FIRST :] for each in arrivals_of(spans, plan.workers)]
         gather_s = GATHERS * (said[0][-1] - said[0][0]) / (len(said[0]) - 1)
         each = (of_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), said))

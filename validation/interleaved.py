@@ -32,9 +32,10 @@ from manyhands.prediction.calibration.collectives import Meter
 from manyhands.prediction.calibration.retries import Try
 from manyhands.prediction.operator_tables.host_slowdown import Gauge, then
 from manyhands.prediction.profiles import server_timing
-from manyhands.prediction.profiles.cache import Profile, operation
+from manyhands.prediction.profiles.cache import operation
 from manyhands.prediction.profiles.exchange_timing import patterns_for
 from manyhands.prediction.profiles.measure import measure, slowest
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.profiles.step_profile import Steps, join_records, steps_on_mirror
 from manyhands.prediction.step_time.compute_time import fetch_s
 from manyhands.simulation.sized.folded import NotAlike
@@ -62,7 +63,7 @@ class Turns(NamedTuple):
     #: When those of each worker ended (worker × turn × step), by one clock.
     ends: NDArray[np.float64]
     #: By turn, at the task's batch and at others.
-    profiles: list[list[Profile]]
+    profiles: list[list[StepProfile]]
     #: By turn, how many times as long as at its calibration the machine took, and seconds to fetch a batch.
     slower: list[float]
     fetches: list[float]

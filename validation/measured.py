@@ -48,7 +48,6 @@ from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.worker_group import team
 from manyhands.prediction import calibration, step_time
 from manyhands.prediction.context import Given
-from manyhands.prediction.profiles.cache import Profile
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.step_time.compute_time import computing, correct_for_now
 from manyhands.training.partitioning import rehearsed
@@ -182,7 +181,7 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
             continue
         try:
             if way == "measured":
-                profiles = [StepProfile(**vars(turn[0])) for turn in found]
+                profiles = [turn[0] for turn in found]
             elif way == "grid":
                 profiles = [grid(turn) for turn in found]
             else:
@@ -202,11 +201,11 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 row.error = statistics.median(guess.error for guess in guesses)
 
 
-def grid(found: Sequence[Profile]) -> StepProfile:
+def grid(found: Sequence[StepProfile]) -> StepProfile:
     """By the two at other batches alone, a straight line between them; the rest as at the nearer one."""
     _, near, far = found
     points = tuple((p.samples, p.compute_s) for p in (near, far))
-    return dataclasses.replace(StepProfile(**vars(near)), points=points, source="grid")
+    return dataclasses.replace(near, points=points, source="grid")
 
 
 def baselines(every: Sequence[Row]) -> None:

@@ -4,7 +4,7 @@
     ├── BadInput                     the user's request cannot work; found before any work (exit 2)
     │   ├── UnknownName              no such strategy, model, option …; offers the nearest one
     │   ├── InvalidPlan              all problems of a plan at once
-    │   └── DamagedFile              a data file or checkpoint fails its checksum or is cut short
+    │   └── DamagedFile              a data file or checkpoint fails its checksum or is truncated
     ├── WorkerFailed                 a worker raised; has its rank, step and traceback (exit 1)
     │   └── FactoryFailed            the user's factory of a model, data, loss, optimizer or schedule raised
     ├── NonFiniteLoss                a loss is NaN or infinite; all workers stopped; names the last good state (exit 1)
@@ -15,7 +15,7 @@
     │   ├── DamagedPayload           a compressed vector does not fit its target; nothing was written
     │   ├── Vetoed                   a rank gave a weight that is not finite, which cancels the exchange on all ranks
     │   ├── DeadlineExceeded         a wait took longer than its deadline; names who waits for whom
-    │   ├── OutOfStep                the workers of an own loop make different calls; names who does what
+    │   ├── OutOfStep                workers in a user's loop make different calls; names who does what
     │   └── Deadlock                 no rank can continue (in a simulation this is found at once)
     ├── NotAlike                     internal: ranks differ in what they exchange, so they are simulated one by one
     └── NoNumbers                    internal: a simulation of sizes needs a value of a tensor
@@ -101,7 +101,7 @@ class BadInput(ManyhandsError):
 
 
 class UnknownName(BadInput):
-    """A name that no catalogue has; the message suggests the nearest choice and lists all."""
+    """A name that no registry has; the message suggests the nearest choice and lists all."""
 
     def __init__(self, kind: str, name: str, choices: Iterable[str], *, also: str = "") -> None:
         self.kind, self.name, self.choices = kind, name, tuple(choices)
@@ -156,7 +156,7 @@ class FactoryFailed(WorkerFailed):
 class NonFiniteLoss(ManyhandsError):
     """The loss (or ``what``) became NaN or infinite, and every worker stopped.
 
-    Workers in ``lockstep`` stop in the same step, others when they next meet; ``rank`` is then the worker whose loss it
+    Workers in ``lockstep`` stop in the same step, others at their next sync; ``rank`` is then the worker whose loss it
     was.
 
     kept      the newest good checkpoint
@@ -241,7 +241,7 @@ class DeadlineExceeded(CommunicationError):
 
 
 class OutOfStep(CommunicationError):
-    """The workers of an own loop make different calls where all have to make the same."""
+    """The workers in a user's loop make different calls where all have to make the same."""
 
 
 class Deadlock(CommunicationError):

@@ -57,7 +57,7 @@ SAID = {
     (*SMALL, "--model", "cn"): "Did you mean 'cnn'?",
     (*SMALL, "--model", "perceptron(hiden=3)"): "Did you mean 'hidden'?",
     (*SMALL, "--model", "perceptron(hidden=-3)"): "hidden=-3",
-    (*SMALL, "--model", "perceptron(hidden=__import__('os'))"): "must be a whole number",
+    (*SMALL, "--model", "perceptron(hidden=__import__('os'))"): "must be an integer",
     (*SMALL, "--model", "perceptron(hidden="): "cannot be read",
     (*SMALL, "--model", "no_such_module:build"): "there is no module 'no_such_module'",
     ("train", "--data", "mnits"): "Did you mean 'mnist'?",

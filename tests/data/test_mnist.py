@@ -59,11 +59,11 @@ def test_the_pinned_sums_are_those_of_the_files_with_the_published_md5():
 
 
 @needs_mnist
-def test_auto_takes_mnist_when_it_is_at_hand():
+def test_auto_loads_mnist_when_available():
     assert load("auto(limit=100)", folder=REAL).name == "mnist"
 
 
-def test_auto_takes_the_digits_otherwise_and_says_so(network: Unreachable):
+def test_auto_falls_back_to_digits_and_reports_it(network: Unreachable):
     splits = load("auto")
     assert splits.name == "digits"
     assert "because MNIST was not found" in splits.source
@@ -94,7 +94,7 @@ COPIES: dict[str, tuple[str, Callable[[str], str]]] = {
 
 
 @pytest.mark.parametrize("copy", COPIES)
-def test_files_are_found_as_people_have_them(stand_ins: dict[IdxFile, bytes], copy: str, tmp_path: Path):
+def test_common_file_names_and_layouts_are_found(stand_ins: dict[IdxFile, bytes], copy: str, tmp_path: Path):
     folder, renamed = COPIES[copy]
     for packed in (False, True):
         if packed and "unpacked" in copy:
@@ -121,7 +121,7 @@ def fashion(stand_ins: dict[IdxFile, bytes], monkeypatch: pytest.MonkeyPatch) ->
     return made
 
 
-def test_fashion_mnist_is_told_from_mnist_and_loads(fashion: dict[IdxFile, bytes], tmp_path: Path):
+def test_fashion_mnist_is_distinguished_from_mnist_and_loads(fashion: dict[IdxFile, bytes], tmp_path: Path):
     write(tmp_path / "FashionMNIST/raw", fashion)
     with pytest.raises(BadInput, match="holds Fashion-MNIST") as e:
         load("mnist", folder=tmp_path / "FashionMNIST/raw")
@@ -132,7 +132,7 @@ def test_fashion_mnist_is_told_from_mnist_and_loads(fashion: dict[IdxFile, bytes
     assert splits.train[0][1] == 9
 
 
-def test_files_of_mnist_are_no_fashion_mnist(
+def test_mnist_files_are_not_accepted_as_fashion_mnist(
     stand_ins: dict[IdxFile, bytes], fashion: dict[IdxFile, bytes], tmp_path: Path
 ):
     write(tmp_path, stand_ins)
@@ -196,7 +196,7 @@ DAMAGES: dict[str, Callable[[bytes], bytes]] = {
 
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("name", ["mnist", "auto"])
-def test_a_damaged_file_is_named_with_both_sums_and_the_cure(
+def test_damaged_file_error_has_both_checksums_and_a_fix(
     stand_ins: dict[IdxFile, bytes], tmp_path: Path, damage: str, name: str
 ):
     write(tmp_path, stand_ins)
@@ -212,7 +212,7 @@ def test_a_damaged_file_is_named_with_both_sums_and_the_cure(
     assert "Delete the file" in said
 
 
-def test_a_bomb_is_unpacked_no_further_than_one_byte_too_many(monkeypatch: pytest.MonkeyPatch):
+def test_gzip_bomb_is_unpacked_to_one_byte_past_the_limit(monkeypatch: pytest.MonkeyPatch):
     file, content = small("x", (50,), 0)
     produced: list[int] = []
     real = zlib.decompressobj
@@ -241,7 +241,7 @@ def test_offline_download_is_not_retried_and_the_error_gives_advice(network: Unr
     assert len(network.asked) == len(module.MIRRORS), "one try a mirror, not one a file"
 
 
-def test_a_folder_that_does_not_exist_is_refused(tmp_path: Path):
+def test_a_folder_that_does_not_exist_is_rejected(tmp_path: Path):
     with pytest.raises(BadInput, match="does not exist"):
         load("mnist", folder=tmp_path / "nowhere")
 
@@ -289,9 +289,7 @@ def test_only_https_is_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize("normalize", [False, True])
-def test_a_batch_is_made_of_the_same_numbers_as_all_samples(
-    stand_ins: dict[IdxFile, bytes], normalize: bool, tmp_path: Path
-):
+def test_batch_conversion_equals_full_conversion(stand_ins: dict[IdxFile, bytes], normalize: bool, tmp_path: Path):
     write(tmp_path, stand_ins)
     train = load(f"mnist(normalize={normalize})", folder=tmp_path).train
     assert isinstance(train, Arrays)

@@ -84,7 +84,7 @@ def test_a_file_that_is_opened_at_the_first_item_is_opened_for_each_thread(path:
         each.items.file.close()
 
 
-def test_a_data_set_that_can_be_handed_over_opens_again_in_its_copies(path: Path):
+def test_picklable_data_set_reopens_in_its_copies(path: Path):
     items = Reopening(path)
     copied = fresh(Subset(items, [1, 2]))
     assert copied.dataset.file is not items.file
@@ -93,7 +93,7 @@ def test_a_data_set_that_can_be_handed_over_opens_again_in_its_copies(path: Path
         each.file.close()
 
 
-def test_what_is_open_is_found_wherever_it_is_kept(records: Records):
+def test_open_resources_are_found_in_nested_attributes(records: Records):
     database = sqlite3.connect(":memory:")
     held: dict[str, Any] = {"of a part": ConcatDataset([Subset(records, [0]), Subset(records, [1])])}
     for name, value in {"in a list": [records.file], "in a dict": {"a": records.file}, "a database": database}.items():
@@ -103,7 +103,7 @@ def test_what_is_open_is_found_wherever_it_is_kept(records: Records):
     database.close()
 
 
-def test_what_has_nothing_open_is_read_by_all_at_once(path: Path):
+def test_data_set_without_open_resources_needs_no_lock(path: Path):
     plain = Records(path, at_once=False)
     plain.more = [threading.Lock(), torch.zeros(3), np.zeros(3), lambda: None]  # type: ignore[attr-defined]
     assert open_thing(plain) is None

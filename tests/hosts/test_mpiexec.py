@@ -32,7 +32,7 @@ def open_mpi(monkeypatch):
     needs("mpi")
     if not (folder := os.environ.get("MANYHANDS_TEST_OPEN_MPI")):
         pytest.skip("needs an Open MPI in MANYHANDS_TEST_OPEN_MPI")
-    monkeypatch.setattr(launcher, "mpiexec_path", lambda: f"{folder}/bin/mpiexec")
+    monkeypatch.setattr(launcher, "find_mpiexec", lambda: f"{folder}/bin/mpiexec")
     return Path(folder)
 
 
@@ -40,7 +40,7 @@ def stand_in(monkeypatch, folder, version):
     program = folder / "mpiexec"
     program.write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo "{version}" && exit\necho "no slots" >&2; exit 7\n')
     program.chmod(0o700)
-    monkeypatch.setattr(launcher, "mpiexec_path", lambda: str(program))
+    monkeypatch.setattr(launcher, "find_mpiexec", lambda: str(program))
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_open_mpi_starts_more_workers_than_slots_unbound_and_without_listeners(o
 def test_the_mpiexec_of_one_mpi_with_the_library_of_another_is_refused(open_mpi, monkeypatch, tmp_path):
     if not (mpich := Path(sys.executable).with_name("mpiexec")).exists():
         pytest.skip("needs the mpich wheel")
-    monkeypatch.setattr(launcher, "mpiexec_path", lambda: str(mpich))
+    monkeypatch.setattr(launcher, "find_mpiexec", lambda: str(mpich))
     monkeypatch.setenv("MPI4PY_LIBMPI", str(open_mpi / "lib/libmpi.so.40"))
     monkeypatch.setenv("OMPI_MCA_btl_sm_backing_directory", str(tmp_path))  # files stay without Open MPI's own launcher
     with pytest.raises(BadInput, match="another MPI"), team("mpi", 2):

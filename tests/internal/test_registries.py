@@ -50,7 +50,7 @@ def load(package: str, attribute: str, name: str):
 
 
 @pytest.mark.parametrize("package", [p for p in CATALOGUES if p in PACKAGES])
-def test_each_package_keeps_its_catalogue_under_the_agreed_name(package):
+def test_each_package_exports_its_registry(package):
     assert CATALOGUES[package] in catalogues_of(package)
 
 
@@ -87,7 +87,7 @@ def test_every_class_with_a_name_is_listed(base, title):
     assert [f"{c.__module__}:{c.__name__}" for c in named if c not in listed] == []
 
 
-def test_strategies_of_partition_and_only_they_update_within_the_cut():
+def test_only_partitioning_strategies_update_within_a_step():
     every = Catalogue("strategy", {**strategies, **cut_strategies})
     within = [name for name in every if every.load(name)().updates_within]
     assert within == list(cut_strategies)
@@ -98,7 +98,7 @@ def _subclasses(cls: type) -> list[type]:
 
 
 @pytest.mark.parametrize("package", ["manyhands", *PACKAGES])
-def test_all_names_what_can_be_imported(package):
+def test_every_name_in_all_is_importable(package):
     module = importlib.import_module(package)
     names = getattr(module, "__all__", [])
     assert len(set(names)) == len(names)
@@ -106,7 +106,7 @@ def test_all_names_what_can_be_imported(package):
         assert getattr(module, name) is not None
 
 
-def test_every_package_and_module_says_what_it_is():
+def test_every_package_and_module_has_a_docstring():
     for name in ("manyhands", *MODULES):
         spec = importlib.util.find_spec(name)  # not imported, since integrations need their extras
         assert ast.get_docstring(ast.parse(spec.loader.get_source(name))), name
@@ -123,12 +123,12 @@ def test_import_manyhands_does_not_import_torch():
     assert not imports_torch("manyhands")
 
 
-def test_the_tables_of_contents_do_not_import_torch():
+def test_registries_do_not_import_torch():
     """So that ``manyhands --help`` and ``manyhands list`` answer at once."""
     assert not imports_torch(*(p for p in CATALOGUES if p in PACKAGES))
 
 
-def test_the_verbs_and_the_version_are_found_by_whoever_looks():
+def test_api_functions_and_version_are_discoverable():
     names = {"train", "simulate", "predict", "search", "__version__"}
     assert names <= set(dir(manyhands))
     assert names <= set(manyhands.__all__)

@@ -71,7 +71,7 @@ def test_every_model_maps_samples_to_classes(name: str, inputs: tuple[int, ...],
 
 
 @pytest.mark.parametrize("name", models)
-def test_every_model_says_where_it_was_published_and_pickles(name: str):
+def test_every_model_cites_its_source_and_pickles(name: str):
     assert isinstance(models.load(name).paper, Reference)
     splits = None if name in DENSE else load(models.load(name).data)
     model = build(name, **MNIST if splits is None else {"inputs": splits.inputs, "classes": splits.classes})
@@ -129,13 +129,13 @@ def test_what_the_user_gives_is_not_overwritten():
         (7, "is a int"),
     ],
 )
-def test_a_model_that_cannot_work_is_refused_in_words(spec: object, said: str):
+def test_invalid_model_is_rejected(spec: object, said: str):
     with pytest.raises(BadInput) as e:
         build(spec, **MNIST)  # type: ignore[arg-type]
     assert said in str(e.value)
 
 
-def test_a_size_the_data_cannot_tell_is_asked_for():
+def test_size_unknown_to_the_data_must_be_given():
     with pytest.raises(BadInput, match=r"Write cnn\(classes=…\)"):
         build("cnn", inputs=(1, 28, 28), classes=None)
 
@@ -162,7 +162,7 @@ def test_every_loss_has_its_name_and_paper():
         assert isinstance(loss.paper, Reference)
 
 
-def test_complex_parameters_are_refused_by_name():
+def test_complex_parameters_are_rejected_by_name():
     model = nn.Linear(2, 2, dtype=torch.complex64)
     with pytest.raises(BadInput, match=r"weight, complex64.*view_as_complex"):
         factory.settle(model, lambda: (None, None), name="mine")

@@ -270,7 +270,7 @@ def same(a, b):
     ],
     ids=["vectors", "images"],
 )
-def test_batches_that_are_normalised_may_grow(first, size):
+def test_batches_that_are_normalized_may_grow(first, size):
     """They go through as one group, whose memory is made when it is needed."""
     torch.manual_seed(5)
     model = nn.Sequential(*first, nn.ReLU(), nn.Flatten(), nn.Linear(size, 4))
@@ -354,7 +354,7 @@ def test_a_parameter_of_several_layers_gets_the_sum():
         assert same([g.double() for g in problem.gradients()], expected)
 
 
-def test_a_label_outside_the_classes_is_told_and_changes_nothing():
+def test_out_of_range_label_is_reported_and_changes_nothing():
     for loss in (CROSS_ENTROPY, SQUARED_ERROR):
         for label in (-100, -1, 4):
             problem = images()
@@ -407,7 +407,7 @@ HIDING = {
 
 
 @pytest.mark.parametrize("modules", HIDING.values(), ids=HIDING)
-def test_what_is_not_a_number_makes_the_loss_none_and_is_gone_in_the_next_step(modules):
+def test_nan_makes_the_loss_none_and_is_gone_in_the_next_step(modules):
     """Wherever it is among the inputs; ReLU, pooling and saturation would hide it if they compared carelessly."""
     torch.manual_seed(1)
     size = nn.Sequential(*modules, nn.Flatten())(torch.zeros(1, 2, 7, 6)).shape[1]

@@ -12,8 +12,7 @@ import manyhands as mh
 from manyhands._internal import timing
 from manyhands._internal.torch_compat import call_override
 from manyhands.engines.chain.lowering import lower
-from manyhands.engines.chain.single_operators import use_operators
-from manyhands.engines.patches.operators import _OperatorCall
+from manyhands.engines.patches.operators import _OperatorCall, native_operators
 from manyhands.engines.tape import support
 from manyhands.errors import BadInput
 from manyhands.operators import linear
@@ -189,9 +188,8 @@ def test_right_outputs_with_wrong_gradients_do_not_agree(monkeypatch):
 
 def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
     monkeypatch.setattr(LayerCall, "agrees", lambda call, algorithm: False)
-    use_operators(model := RowReader())
-    model(images())
-    assert model.cells.algorithm == "torch"
+    with native_operators(model := RowReader()):
+        assert count_native_nodes(model(images())) == 0
 
 
 def test_operator_requested_in_a_user_loop_stays_after_it(monkeypatch):

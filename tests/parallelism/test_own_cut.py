@@ -41,14 +41,14 @@ def plan(mesh="tensor=2", transport="threads", cut="OneLayer(layer=output)"):
 
 
 @pytest.mark.parametrize("cut", ["OneLayer(layer=output)", "one_layer"])
-def test_it_trains_as_one_worker_does(cut):
+def test_custom_cut_trains_like_one_worker(cut):
     alone = mh.train(TASK, mh.Plan(workers=1), progress=False)
-    found = mh.train(TASK, plan("data=2,tensor=2", cut=cut), progress=False)
+    result = mh.train(TASK, plan("data=2,tensor=2", cut=cut), progress=False)
     for name, value in alone.model.state_dict().items():
-        torch.testing.assert_close(found.model.state_dict()[name], value, rtol=1e-4, atol=1e-5)  # float32
+        torch.testing.assert_close(result.model.state_dict()[name], value, rtol=1e-4, atol=1e-5)  # float32
 
 
-def test_what_it_holds_and_sends_is_told_before_it_runs():
+def test_outline_matches_parameters_and_traffic():
     first, second = api.outlined(TASK, plan()).parts
     assert first.holds["output.weight"].numel + second.holds["output.weight"].numel == 10 * 12
     assert first.holds["hidden1.weight"] is None
@@ -56,7 +56,7 @@ def test_what_it_holds_and_sends_is_told_before_it_runs():
     assert run.summary.sent_B_per_step == first.sent_B + first.cut_B > 0
 
 
-def test_its_step_can_be_predicted(monkeypatch):
+def test_custom_cut_step_can_be_predicted(monkeypatch):
     monkeypatch.setattr(trial_run, "MOST_STEPS", 8)  # the last batch of an epoch is smaller and sends less
     first, _ = api.outlined(TASK, plan()).parts
     prediction = mh.predict(TASK, plan(transport="shared"))
@@ -64,7 +64,7 @@ def test_its_step_can_be_predicted(monkeypatch):
     assert (prediction.summary.steps, prediction.summary.sent_B_per_step) == (4, first.sent_B + first.cut_B)
 
 
-def test_its_modelled_step_pays_for_the_exchanges_on_each_cluster():
+def test_modeled_step_includes_exchanges_on_each_cluster():
     task = replace(TASK, data=(torch.randn(48, 64), torch.arange(48) % 10))  # all batches are full
     first, _ = api.outlined(task, plan()).parts
     slow, fast = (
@@ -78,6 +78,6 @@ def test_its_modelled_step_pays_for_the_exchanges_on_each_cluster():
     assert slow.step_s.median - fast.step_s.median == pytest.approx(3.0)
 
 
-def test_a_wrong_option_is_refused_with_the_right_ones():
+def test_unknown_option_error_lists_the_valid_ones():
     with pytest.raises(mh.errors.UnknownName, match="layer"):
         api.outlined(TASK, plan(cut="OneLayer(layr=output)"))

@@ -136,7 +136,7 @@ def test_outline_matches_measured_traffic():
 @pytest.mark.parametrize(
     ("strategy", "mesh", "plan_options", "message"),
     [
-        ("pipedream(in_flight=0)", "pipeline=2", {}, "in_flight=0: it must be a whole number of at least 1"),
+        ("pipedream(in_flight=0)", "pipeline=2", {}, "in_flight=0: it must be an integer of at least 1"),
         ("pipedream(in_flight=3)", "pipeline=2", {}, "Use in_flight=2 at most"),
         ("pipedream(in_flight=2)", "pipeline=1", {}, "Use in_flight=1 at most"),
         ("pipedream(vertical_sync=2)", "pipeline=2", {}, "it is True or False"),

@@ -17,16 +17,15 @@ from manyhands.errors import BadInput
 from manyhands.launch.worker_group import team
 from manyhands.models import losses
 from manyhands.optim import optimizers
-from manyhands.prediction import step_time
 from manyhands.prediction.analytic.operations import count
 from manyhands.prediction.operator_tables import collection, host_slowdown, measure, optimizer_step, overhead, price
 from manyhands.prediction.operator_tables.collection import Observed, observe, observed, table_of
 from manyhands.prediction.operator_tables.interpolation import inverse_distance, nonnegative
 from manyhands.prediction.operator_tables.nearest import Table, key, options_text
 from manyhands.prediction.operator_tables.networks import NETWORKS, OPTIMIZERS, Network, cells
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.step_time import compute_time
 from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.faults.stragglers import Delays
 
 LOSS = losses.build("cross_entropy")
 SMALL = Network("perceptron(hidden=8)", (16,), 4, (5,))
@@ -302,8 +301,8 @@ def test_fetching_is_of_whole_batches_on_the_plans_threads(monkeypatch):
 
 
 def test_only_computing_is_slower_on_a_slower_machine_and_fetching_is_as_measured():
-    cost = StepCost(2.0, 0.5, 10, 100)
-    found = step_time.correct_for_now(step_time.Computed(cost, Delays((), 1, 0), "operators"), 3.0, 0.25).cost
+    calculated = StepProfile(compute_s=2.0, update_s=0.5, rest_s=0.0, samples=10, elements=100, source="operators")
+    found = compute_time.correct_for_now(calculated, 3.0, 0.25)
     assert (found.compute_s, found.update_s, found.rest_s) == (6.0, 1.5, 0.25)
 
 

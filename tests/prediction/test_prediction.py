@@ -32,8 +32,8 @@ from manyhands.prediction.context import Given
 from manyhands.prediction.profiles import cache
 from manyhands.prediction.profiles import pipeline_stage as alone
 from manyhands.prediction.profiles import step_profile as profiles
-from manyhands.prediction.profiles.cache import Profile
 from manyhands.prediction.profiles.pipeline_stage import END, LoneHandover, feed
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.step_time import compute_time
 from manyhands.replica.data_replica import DataReplica
 from manyhands.simulation.costs.compute import StepCost
@@ -190,7 +190,7 @@ def test_a_profile_is_kept_and_read_again(tmp_path, monkeypatch):
     cache.store(given, plan, found)
     cache.PROFILES.clear_memory()
     again = cache.load(given, plan)
-    assert isinstance(again, Profile)
+    assert isinstance(again, StepProfile)
     assert np.array_equal(again.factors, found.factors)
     assert dataclasses.replace(again, factors=0) == dataclasses.replace(found, factors=0)
     assert again.exchanges[0][0].ranks == (0, 1)
@@ -287,7 +287,7 @@ def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
         plan=SimpleNamespace(device="cpu", strategy=strategy_from("synchronous")),
         schedule=None,
         splits=SimpleNamespace(train=rows),
-        fetchers=0,
+        setup=SimpleNamespace(fetchers=0),
         sampler=SimpleNamespace(batches=lambda **_: itertools.repeat(share)),
         replica=SimpleNamespace(compute_s=0.0, update_s=0.0, updated=0, checked_passes=0),
     )
@@ -508,7 +508,7 @@ def made(factors, *, exchanges=(), **more):
     """A profile of 1 ms of computing, no rest and 0.1 ms of updating, stretched by ``factors`` (steps × ranks)."""
     common = {"compute_s": 1e-3, "update_s": 1e-4, "rest_s": 0.0, "samples": 50.0, "elements": 1.0}
     factors = np.array(factors, dtype=float)
-    return Profile(
+    return StepProfile(
         **common | more, steps=len(factors), factors=factors, spread=0.0, exchanges=tuple(exchanges), when=0.0
     )
 
@@ -595,14 +595,14 @@ def test_stages_that_are_cut_themselves_exchange_in_their_actions(monkeypatch):
     assert steps[1] - steps[0] == pytest.approx(0.25 * 3e-3 * (4 + 2 - 1))
 
 
-def test_exchanges_inside_a_model_get_the_price_that_was_measured_just_now():
+def test_exchanges_inside_a_model_get_the_price_that_was_measured_just_now(monkeypatch):
     exchange = Operation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
     here = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,))
-    given = made([[1, 1]], cut_exchanges=((exchange, 3.0),))
-    plan = mh.Plan(workers=2, transport="shared", strategy=mh.Synchronous())
-    found = compute_time.add_cut_cost(compute_time.as_measured(plan, given), Prices(HERE, 2, "shared", [here]))
-    assert found.cut_s == pytest.approx(6e-4)
-    assert found.cost.compute_s == pytest.approx(1.6e-3)
+    given = made([[1, 1]], cut_exchanges=((exchange, 3.0),), curves=(here,), update_s=0.0)
+    monkeypatch.setattr(compute_time, "profile", lambda *_, **__: given)
+    found = mh.predict(TASK, mh.Plan(mesh="tensor=2", transport="shared", threads=1), HERE, memory=False)
+    assert found.summary.step_parts_s.communicate == pytest.approx(6e-4)
+    assert found.step_s == pytest.approx(1.6e-3)
 
 
 def test_what_a_servers_optimizer_takes_is_priced_with_each_push():

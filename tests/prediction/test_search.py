@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.cli import searching
+from manyhands.cli.documents.search import build_document
 from manyhands.cluster import load
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.interfaces import Measurement, Spread, StepParts
@@ -18,6 +18,7 @@ from manyhands.prediction.search import costs, race, ranker, ranking, space
 from manyhands.prediction.search.findings import Findings
 from manyhands.prediction.search.ranking import Point, Ranked, Refused
 from manyhands.prediction.step_time import Prediction
+from manyhands.reports.terminal import render_text
 from manyhands.simulation.scaling.sweep import KNEE, Sweep, compute_gain
 
 EPOCH = 1000
@@ -321,13 +322,16 @@ def test_what_was_measured_replaces_what_was_modelled_everywhere():
     assert found.worth.knee.workers == found.worth.fastest.workers == 2
     first = found.as_dict()["ranked"][0]
     assert first["epoch_s"] == first["measured_epoch_s"] == first["prediction"]["wall_s"] == 0.6
-    assert "3 runs (the model said +83%)" in "\n".join(searching.lines(mh.Task(), found))
+    assert "3 runs (the model said +83%)" in "\n".join(render_text(build_document(mh.Task(), found)).splitlines())
 
 
 def test_a_model_that_nothing_has_confirmed_does_not_beat_a_run():
     found = after_runs({1: 0.1, 2: 1.0}, {2: 1.0})
     assert (found.choice.plan.workers, found.speed_up) == (2, None)
-    assert searching.lines(mh.Task(), found)[2] == "Take 2 workers; no plan with one worker was run."
+    assert (
+        render_text(build_document(mh.Task(), found)).splitlines()[2]
+        == "Take 2 workers; no plan with one worker was run."
+    )
 
 
 @pytest.mark.parametrize(
@@ -341,7 +345,7 @@ def test_a_model_that_nothing_has_confirmed_does_not_beat_a_run():
 )
 def test_more_workers_are_advised_only_if_they_are_clearly_faster(with_two_s, error, advice):
     found = after_runs({1: 1.0, 2: 0.5}, {1: 1.0, 2: with_two_s}, error)
-    assert searching.lines(mh.Task(), found)[2].startswith(advice)
+    assert render_text(build_document(mh.Task(), found)).splitlines()[2].startswith(advice)
     assert (found.choice.plan.workers == 1) == advice.startswith("Stay")
 
 
@@ -429,7 +433,7 @@ def test_a_ranking_is_plain_values():
 def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_workers():
     plans = [*some("synchronous", "ssp"), Plan(workers=2, mesh="data=3", threads=1)]
     found = search(plans, Fake(lambda p: 1.0 / p.workers, error=0.4), price_per_worker_hour=3.6)
-    text = "\n".join(searching.lines(mh.Task(), found))
+    text = "\n".join(render_text(build_document(mh.Task(), found)).splitlines())
     for said in (
         "7 plans, 4 ranked, 2 listed separately, 1 refused",
         "1.  synchronous(update='sharded'), 4 workers × 1 thread  250 ms ± 40%",
@@ -445,7 +449,7 @@ def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_worke
         assert said in text
     alone = search([], Fake(lambda _: 1.0))
     assert "Take 4 workers: 4.00 times as fast as one." in text
-    assert "no plan can be ranked" in "\n".join(searching.lines(mh.Task(), alone))
+    assert "no plan can be ranked" in "\n".join(render_text(build_document(mh.Task(), alone)).splitlines())
 
 
 # -- for real ----------------------------------------------------------------------------------------------------------

@@ -17,8 +17,9 @@ from manyhands import cli
 from manyhands._internal.host import cpus
 from manyhands.api import resolved
 from manyhands.api.common import search_stages, trial_run
-from manyhands.cli import options, searching
-from manyhands.cli.request import requested
+from manyhands.cli import options
+from manyhands.cli.arguments.request import requested
+from manyhands.cli.documents.search import options_text
 from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
 from manyhands.launch.interruption import Terminated
 from manyhands.operators.bindings import library
@@ -159,7 +160,7 @@ def test_the_advised_options_ask_for_the_plan(steps):
     found = mh.search(TASK, workers=[2], compressors=["none", "top_k"], strategies=["synchronous"], plan=EAGER)
     assert len(found.ranked + found.apart) >= 6
     for entry in found.ranked + found.apart:
-        _, asked, _ = requested(options.parse(["train", *shlex.split(searching.options_text(entry.plan))]))
+        _, asked, _ = requested(options.parse(["train", *shlex.split(options_text(entry.plan))]))
         decided = resolved(TASK, asked).plan
         assert decided.strategy == entry.plan.strategy
         assert (decided.mesh, decided.micro_batches) == (entry.plan.mesh, entry.plan.micro_batches)
@@ -176,7 +177,7 @@ def test_the_advised_options_ask_for_the_plan(steps):
 )
 def test_the_advised_options_keep_what_train_would_decide_otherwise(given):
     plan = resolved(TASK, mh.Plan(workers=2, engine="eager", **given)).plan
-    _, asked, _ = requested(options.parse(["train", *shlex.split(searching.options_text(plan))]))
+    _, asked, _ = requested(options.parse(["train", *shlex.split(options_text(plan))]))
     assert resolved(TASK, asked).plan == plan
 
 
@@ -184,7 +185,7 @@ def test_the_advised_options_keep_what_train_would_decide_otherwise(given):
 def test_the_advised_options_name_the_cpu_only_beside_a_gpu(monkeypatch, gpus, device):
     plan = resolved(TASK, mh.Plan(workers=1, threads=1, engine="eager", device="cpu")).plan
     monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
-    assert searching.options_text(plan) == f"--workers 1 --threads 1 --engine eager{device}"
+    assert options_text(plan) == f"--workers 1 --threads 1 --engine eager{device}"
 
 
 def test_the_samples_to_a_target_lie_between_two_evaluations():

@@ -12,12 +12,13 @@ import manyhands as mh
 from manyhands import api
 from manyhands._internal.host import cpus
 from manyhands.api.common import resolve_plan, trial_run
-from manyhands.cli import summary
+from manyhands.cli.documents.run_summary import build_predict_document
 from manyhands.interfaces import Spread
 from manyhands.launch import environment
 from manyhands.operators.bindings import library
 from manyhands.prediction import calibration
 from manyhands.prediction.step_time.extrapolation import ShortRun, error_of
+from manyhands.reports.terminal import render_text
 from manyhands.training import short_run
 from manyhands.training.logging.step_timer import Cost
 from validation import trials, unseen
@@ -66,7 +67,7 @@ def test_runs_that_disagree_give_a_range_and_say_so(monkeypatch):
     guess = mh.predict(TASK, ALONE, memory=False)
     assert guess.range_s[0] < 1 < 2 < guess.range_s[1]
     assert "too busy" in guess.notes[0]
-    assert " to " in summary.predicted(TASK, guess)[1]
+    assert " to " in render_text(build_predict_document(TASK, guess)).splitlines()[1]
 
 
 @pytest.mark.parametrize("runs", [2, 3, 5])

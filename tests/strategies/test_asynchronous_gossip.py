@@ -35,7 +35,7 @@ def test_a_pair_conserves_its_sum_but_for_the_update(own, other, delta):
     assert float(x + y) == pytest.approx(own + other + delta, abs=1e-14)
 
 
-def test_partners_are_drawn_alike_on_every_run_and_from_all_neighbours_equally_often():
+def test_partners_are_reproducible_and_uniform_over_neighbors():
     drawn = [partner((1, 4, 7), 2, exchange, seed=0) for exchange in range(3000)]
     assert drawn == [partner((1, 4, 7), 2, exchange, seed=0) for exchange in range(3000)]
     assert drawn != [partner((1, 4, 7), 2, exchange, seed=1) for exchange in range(3000)]
@@ -60,7 +60,7 @@ def in_turns(comm, text, rounds, lr=0.05):
 
 
 @pytest.mark.parametrize(("text", "on"), halved(TEXTS, ON))
-def test_workers_that_take_turns_are_the_naive_loop(text, on):
+def test_serialized_workers_equal_the_reference_loop(text, on):
     results = run_ranks(in_turns, 4, on=on, args=(text, 5))
     strategy = strategy_from(text)
     graph = strategy.rounds(4)[0]
@@ -114,7 +114,7 @@ def disagreement(results, which):
 
 
 @pytest.mark.parametrize(("text", "size", "on"), halved(TEXTS[:2], [2, 5], ON))
-def test_without_gradients_no_exchange_is_lost_and_disagreement_shrinks_however_they_race(text, size, on):
+def test_racing_exchanges_conserve_the_sum_and_converge(text, size, on):
     results = run_ranks(racing, size, on=on, args=(text, 100, 0.0))
     mean = torch.stack([r["start"] for r in results]).mean(0)
     for r in results:
@@ -124,14 +124,14 @@ def test_without_gradients_no_exchange_is_lost_and_disagreement_shrinks_however_
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_without_gradients_workers_that_take_turns_tend_to_the_mean(text):
+def test_serialized_exchanges_converge_to_the_mean(text):
     results = run_ranks(in_turns, 4, on="threads", args=(text, 60, 0.0))
     assert disagreement(results, "end") <= 1e-6 * disagreement(results, "start")
 
 
 @pytest.mark.parametrize("on", ON)
 @pytest.mark.parametrize("text", TEXTS)
-def test_an_exchange_costs_two_vectors_and_what_is_saved_is_what_neighbours_left(text, on):
+def test_exchange_sends_two_vectors_and_the_shared_row_is_saved(text, on):
     every = 2 if "every=2" in text else 1
     for r in run_ranks(racing, 4, on=on, args=(text, 20, 0.05)):
         assert r["sent_B"] == 20 // every * 2 * 8 * r["numel"]
@@ -151,17 +151,17 @@ def setting(workers, *, shared):
     )
 
 
-def test_without_common_memory_it_is_refused_with_what_would_work():
+def test_transport_without_shared_memory_is_rejected():
     (found,) = AsynchronousGossip().problems(setting(2, shared=False))
     assert "gossip(graph='matching')" in found.cure
     assert not AsynchronousGossip().problems(setting(1, shared=False))
     assert not AsynchronousGossip().problems(setting(2, shared=True))
 
 
-def test_one_way_graphs_and_bad_options_are_refused():
+def test_directed_graphs_and_bad_options_are_rejected():
     with pytest.raises(ValueError, match="complete, ring, torus or random_regular"):
         AsynchronousGossip(graph="one_peer")
-    with pytest.raises(ValueError, match="whole number of at least 1"):
+    with pytest.raises(ValueError, match="integer of at least 1"):
         AsynchronousGossip(every=0)
     (found,) = AsynchronousGossip("random_regular", degree=3).problems(setting(5, shared=True))
     assert "must be an even number" in found.rule

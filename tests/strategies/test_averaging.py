@@ -863,7 +863,7 @@ def test_divergence_error_gives_a_hint_and_the_last_good_state(tmp_path, strateg
 # -- bad input ---------------------------------------------------------------------------------------------------------
 
 BAD = {
-    "local(every=0)": "every=0: it must be a whole number of at least 1",
+    "local(every=0)": "every=0: it must be an integer of at least 1",
     "local(every=1.5)": "every=1.5",
     "local(every=True)": "every=True",
     "local(state='keep')": "local, average or reset",

@@ -93,7 +93,7 @@ def test_a_model_of_two_dtypes_has_two_vectors():
 )
 def test_a_mean_of_few_entries_updates_as_the_whole_vector_does(options, tmp_path, monkeypatch):
     def parameters(few: int) -> list[torch.Tensor]:
-        monkeypatch.setattr(one_shot, "FEW", few)
+        monkeypatch.setattr(one_shot, "MIN_SPARSITY_FACTOR", few)
         task = mh.Task(model="perceptron(hidden=50)", data="digits", steps=8, batch_size=50, **options)
         plan = mh.Plan(workers=2, transport="threads", threads=1, compress="top_k(ratio=0.001)")
         result = mh.train(task, plan, out=tmp_path / str(few), progress=False)
@@ -208,7 +208,7 @@ class Mine(compressors.load("two_bit")):
 
 
 @pytest.mark.parametrize("mesh", ["data=2,tensor=2", "data=2,pipeline=2"])
-def test_pieces_of_a_model_that_is_cut_are_compressed_among_their_holders(mesh):
+def test_partitioned_buffers_are_compressed_within_their_group(mesh):
     task = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.1)", steps=4, batch_size=30)
 
     def train(compress: str | None) -> mh.Result:

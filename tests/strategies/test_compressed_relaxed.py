@@ -33,7 +33,7 @@ CLOSE = 1e-12
 
 
 @pytest.mark.parametrize(("text", "on"), halved([*MEAN, *ALONE, *VARIABLE], ["simulated", "shared"]))
-def test_what_is_sent_is_what_is_declared(text, on):
+def test_sent_bytes_equal_declared_bytes(text, on):
     assert_joined(text, on, 3, UNEVEN)
 
 
@@ -51,7 +51,7 @@ def test_results_on_shared_memory_are_those_in_virtual_time_bit_for_bit(text):
 
 
 @pytest.mark.parametrize("text", [t for t in MEAN if "elastic" not in t])
-def test_after_a_meeting_all_hold_the_same_bits(text):
+def test_replicas_are_identical_after_a_sync(text):
     results = run(text, "simulated", 3, UNEVEN)
     for step in (2, 4):
         assert all(torch.equal(r["parameters"][step], results[0]["parameters"][step]) for r in results)
@@ -291,7 +291,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("strategy", "compress"), REFUSED)
-def test_what_cannot_work_is_refused_when_the_plan_is_made(strategy, compress):
+def test_unsupported_combination_is_rejected_by_the_plan(strategy, compress):
     with pytest.raises(InvalidPlan) as e:
         resolve(Plan(strategy=strategy, compress=compress, workers=4), Facts(cores=4, batch_size=16, stateless=True))
     (found,) = e.value.problems
@@ -303,7 +303,7 @@ def test_what_cannot_work_is_refused_when_the_plan_is_made(strategy, compress):
 @pytest.mark.parametrize(
     "text", ["local(switch=3, compress=int8)", "gossip(gamma=0.5)", "gossip(gamma=2, compress=int8)"]
 )
-def test_options_that_contradict_each_other_say_so(text):
+def test_contradictory_options_are_rejected(text):
     with pytest.raises(BadInput, match=r"switch=|gamma="):
         strategy_from(text)
 
@@ -328,14 +328,14 @@ def test_a_plans_compress_is_an_option_of_its_strategy(strategy):
 
 
 @pytest.mark.parametrize("text", VARIABLE)
-def test_a_bound_says_that_it_is_one(text):
+def test_variable_payload_is_declared_as_an_upper_bound(text):
     assert strategy_from(text).sends_at_most
     assert_declared(text, run(text, "simulated", 3, UNEVEN))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["local(every=2)", "diloco(inner=2)"])
-def test_pieces_of_a_model_that_is_cut_are_compressed_among_their_counterparts(strategy):
+def test_partitioned_buffers_are_compressed_across_replicas(strategy):
     task = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.1)", steps=4, batch_size=30)
 
     def train(compress: str) -> mh.Result:

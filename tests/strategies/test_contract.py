@@ -187,7 +187,7 @@ def across(name: str, on: str):
 
 @pytest.mark.parametrize(("name", "on"), [across(name, on) for name in ACROSS for on in TRANSPORTS])
 @pytest.mark.parametrize("text", [t for t in CHOSEN if t not in LOCKSTEP])
-def test_relaxed_workers_send_what_they_declare_and_are_exact_where_they_say_so(text, name, on):
+def test_relaxed_strategies_keep_declared_traffic_and_exactness(text, name, on):
     assert_joined(text, on, 3, TOGETHER[name])
 
 
@@ -429,7 +429,7 @@ def test_nan_on_one_worker_stops_all_at_that_step_with_the_parameters_untouched(
     ("text", "on", "step", "size", "rank"),
     halved([t for t in CHOSEN if not strategy_from(t).lockstep], POISONED, [(1, 0), (3, 0), (3, 2)]),
 )
-def test_nan_on_one_worker_stops_the_others_where_they_meet_and_nobody_adopts_it(text, on, step, rank, size):
+def test_nan_stops_all_at_the_next_sync_without_spreading(text, on, step, rank, size):
     for result in run(text, on, size, problem(optimizer="momentum", poison=(rank, step))):
         raised, message = result["raised"]
         assert raised == step
@@ -466,7 +466,7 @@ def test_slices_from_own_shares_are_the_naive_loop_over_p_models(on, batches, op
 
 @pytest.mark.parametrize("on", TRANSPORTS)
 @pytest.mark.parametrize("text", CHOSEN)
-def test_an_optimizer_of_whole_tensors_works_or_is_refused_when_the_plan_is_made(text, on):
+def test_whole_tensor_optimizer_works_or_is_rejected_by_the_plan(text, on):
     spec = problem(optimizer="lbfgs", batches=(8, 8))
     # LBFGS divides by products of differences, which magnifies rounding.
     assert_joined(text, on, 3, spec, tolerance=1e-9)

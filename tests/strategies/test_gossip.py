@@ -215,13 +215,13 @@ def test_without_gradients_all_tend_to_the_mean_and_the_mean_is_conserved(text, 
 
 
 @pytest.mark.parametrize("size", [2, 4, 8])
-def test_one_peer_agrees_exactly_after_log2_p_exchanges(size):
+def test_one_peer_reaches_exact_consensus_after_log2_p_exchanges(size):
     results = run_ranks(standing, size, on="simulated", args=("gossip(graph='one_peer')", int(math.log2(size))))
     z = torch.stack([r["seen"] for r in results])
     assert (z[:, -1] - z[:, 0].mean(0)).abs().max() <= 1e-14
 
 
-def test_where_ranks_hear_from_different_numbers_weights_move_and_x_alone_would_not_agree():
+def test_push_sum_weights_correct_for_unequal_in_degrees():
     results = run_ranks(standing, 5, on="simulated", args=("push_sum(graph='random_directed')", 60))
     w = torch.tensor([r["weights"][-1] for r in results])
     assert (w - 1).abs().max() > 0.1
@@ -301,7 +301,7 @@ def poisoned(comm, text, when, steps):
         ("push_sum(graph='directed_ring')", 5),
     ],
 )
-def test_news_of_a_worker_that_stands_still_travel_with_the_messages_and_all_stop_at_once(text, told, on):
+def test_halt_spreads_with_the_messages_and_all_stop_together(text, told, on):
     assert run_ranks(poisoned, 5, on=on, args=(text, 2, 20)) == [[told, 2, 1, True]] * 5
 
 
@@ -325,7 +325,7 @@ def poisoned_where_one_knows_of_a_loss(comm, text, knows):
     ("text", "size"), [("gossip", 3), ("push_sum(graph='exponential')", 3), ("gossip(graph='complete')", 5)]
 )
 @pytest.mark.parametrize(("knows", "told"), [(1, 8), (2, 2)])
-def test_whether_news_wait_for_the_meeting_is_decided_by_what_was_exchanged(text, size, knows, told):
+def test_deferring_a_stop_depends_only_on_exchanged_headers(text, size, knows, told):
     """A launcher's word that falls while they exchange is known to some and not to others, who decide alike.
 
     Promised where all are neighbours; in wider graphs the file's head names the gap that is left.
@@ -352,7 +352,7 @@ def setting(workers):
         (PushSum("random_directed", degree=4), 3, "2 others"),
     ],
 )
-def test_a_graph_that_there_is_not_is_refused_when_the_plan_is_made(strategy, workers, rule):
+def test_impossible_graph_is_rejected_by_the_plan(strategy, workers, rule):
     (found,) = strategy.problems(setting(workers))
     assert rule in found.rule
     assert str(strategy) in found.asked
@@ -363,17 +363,17 @@ def test_a_graph_that_there_is_not_is_refused_when_the_plan_is_made(strategy, wo
 @pytest.mark.parametrize(
     ("options", "rule"),
     [
-        ({"every": 0}, "a whole number of at least 1"),
-        ({"every": 1.5}, "a whole number of at least 1"),
-        ({"every": True}, "a whole number of at least 1"),
-        ({"seed": -1}, "a whole number of at least 0"),
-        ({"degree": 0, "graph": "random_regular"}, "a whole number of at least 1"),
+        ({"every": 0}, "an integer of at least 1"),
+        ({"every": 1.5}, "an integer of at least 1"),
+        ({"every": True}, "an integer of at least 1"),
+        ({"seed": -1}, "an integer of at least 0"),
+        ({"degree": 0, "graph": "random_regular"}, "an integer of at least 1"),
         ({"degree": 2, "graph": "ring"}, "whose degree is fixed"),
         ({"graph": "star"}, "it must be ring, torus, exponential, complete, random_regular, one_peer or matching"),
         ({"graph": "random_directed"}, "it must be ring"),
     ],
 )
-def test_an_option_outside_its_range_is_refused_with_the_range(options, rule):
+def test_out_of_range_option_is_rejected_with_the_range(options, rule):
     with pytest.raises(ValueError, match=rule):
         Gossip(**options)
 

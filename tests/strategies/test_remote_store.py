@@ -83,7 +83,7 @@ def test_parameters_that_no_loss_depends_on_stay_as_they_are_and_the_others_lear
     ("text", "servers"),
     [("asynchronous", 1), ("asynchronous(servers=2)", 2), ("downpour(fetch=2, push=3, server='sgd(lr=0.1)')", 1)],
 )
-def test_servers_move_by_the_sum_of_what_was_pushed_and_nothing_is_lost_or_applied_twice(on, text, servers):
+def test_servers_apply_every_push_exactly_once(on, text, servers):
     results = ranks(push_and_add, 2, text, problem(), 25, on=on, servers=servers)
     assert (results[0]["moved"] + 0.1 * sum(r["pushed"] for r in results)).abs().max() < 1e-12
     for r in results:
@@ -106,7 +106,7 @@ def test_staleness_is_counted_and_divides_the_rate_as_on_shared_memory():
 @pytest.mark.parametrize(
     "text", ["asynchronous(servers=2)", "downpour(fetch=2, push=3, servers=2)", "ssp(servers=2, staleness=0)"]
 )
-def test_payload_counted_is_payload_declared_and_what_carries_it_is_service(on, text):
+def test_payload_is_as_declared_and_framing_counts_as_service(on, text):
     for result in ranks(jobs.train, 2, text, problem(optimizer="momentum"), on=on, servers=2):
         declared = [sum(of_piece[0] for of_piece in step) for step in zip(*result["traffic"], strict=True)]
         if "ssp" in text:  # the first read is what all begin with
@@ -377,7 +377,7 @@ def test_under_a_launcher_the_last_ranks_serve_unless_servers_are_memory(launche
     assert resolve(mh.Plan(strategy="synchronous"), facts(5, launcher)).plan.workers == 5
 
 
-def test_a_launcher_that_started_other_ranks_than_workers_and_servers_is_refused_with_the_number_that_works():
+def test_wrong_launcher_size_is_rejected_with_the_right_number():
     with pytest.raises(InvalidPlan, match=r"workers=4 under torchrun, which started 5: .* last 2, .* start 6 ranks"):
         resolve(mh.Plan(strategy="downpour(servers=2)", workers=4), facts(5))
     with pytest.raises(InvalidPlan, match=r"which started 2 ranks: .* Start 3 ranks or more"):

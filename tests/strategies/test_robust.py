@@ -118,7 +118,7 @@ ARBITRARY = st.one_of(st.floats(-10, 10), st.sampled_from([0.0, 1e9, -1e30, 1e15
 @pytest.mark.parametrize("text", [t for t in RULES if aggregation_from(t).bears(9)])
 @FEW_EACH
 @given(st.data())
-def test_arbitrary_vectors_within_what_a_rule_bears_cannot_carry_it_away(text: str, data: st.DataObject):
+def test_tolerated_faults_cannot_move_the_result_far(text: str, data: st.DataObject):
     x = data.draw(matrices(max(3, aggregation_from(text).fewest)))
     rule, n = aggregation_from(text), len(x)
     f = rule.bears(n)
@@ -178,7 +178,7 @@ def test_of_equal_scores_the_lower_ranks_win():
     assert Krum(f=0).combine([three])[0].item() == 2.0  # 2 and 1 are each other's nearest
 
 
-def test_beside_one_huge_vector_the_others_are_told_apart():
+def test_one_huge_vector_does_not_hide_small_distances():
     x = torch.tensor([[1e30], [1.0], [1.1], [1.2], [5.0]])
     assert Krum(f=1).combine([x])[0].item() == pytest.approx(1.1)
 
@@ -193,13 +193,13 @@ def test_beside_one_huge_vector_the_others_are_told_apart():
         ("multi_krum(f=1, m=7)", 8, 1),
     ],
 )
-def test_a_rule_says_what_it_needs_and_bears(text, fewest, bears):
+def test_rule_declares_its_minimum_and_tolerance(text, fewest, bears):
     assert (aggregation_from(text).fewest, aggregation_from(text).bears(9)) == (fewest, bears)
     assert [Median().bears(n) for n in range(6)] == [0, 0, 0, 1, 1, 2]
 
 
 @pytest.mark.parametrize("text", [t for t in RULES if aggregation_from(t).bears(9)])
-def test_with_known_faults_left_out_a_rule_stays_possible_and_bears_the_rest(text):
+def test_rule_tolerates_the_rest_after_dropping_known_faults(text):
     rule = aggregation_from(text)
     for n, failed in itertools.product(range(rule.fewest, 12), range(3)):
         if failed <= rule.bears(n):
@@ -244,16 +244,16 @@ def test_the_default_is_the_mean_and_is_not_written():
     [
         ("krumm", "Did you mean 'krum'"),
         ("krum(g=1)", "Did you mean 'f'|option of aggregation krum"),
-        ("krum(f=-1)", "whole number of at least 0"),
-        ("trimmed_mean(f=0.1)", "whole number of at least 0"),
-        ("trimmed_mean(f=True)", "whole number of at least 0"),
-        ("multi_krum(m=0)", "whole number of at least 1"),
+        ("krum(f=-1)", "integer of at least 0"),
+        ("trimmed_mean(f=0.1)", "integer of at least 0"),
+        ("trimmed_mean(f=True)", "integer of at least 0"),
+        ("multi_krum(m=0)", "integer of at least 1"),
         ("krum(", "cannot be read"),
         (7, "is a int"),
         ("torch.nn:Linear", "subclass of manyhands' Aggregation"),
     ],
 )
-def test_a_rule_that_cannot_be_is_refused_in_words(said, answer):
+def test_invalid_rule_is_rejected_with_a_reason(said, answer):
     with pytest.raises((BadInput, UnknownName), match=answer):
         Synchronous(aggregate=said)
 
@@ -266,7 +266,7 @@ def setting(workers: int) -> Setting:
     ("said", "enough"),
     [("median", 1), ("trimmed_mean", 3), ("krum", 5), ("krum(f=2)", 7), ("multi_krum(m=8)", 9)],
 )
-def test_too_few_workers_are_refused_when_the_plan_is_made(said, enough):
+def test_too_few_workers_are_rejected_by_the_plan(said, enough):
     strategy = Synchronous(aggregate=said)
     assert strategy.problems(setting(enough)) == []
     for workers in range(1, enough):
@@ -276,7 +276,7 @@ def test_too_few_workers_are_refused_when_the_plan_is_made(said, enough):
         assert f"workers={enough}" in found.cure
 
 
-def test_a_sharded_update_under_a_rule_is_refused_and_auto_is_replicated():
+def test_robust_rule_requires_a_replicated_update():
     (found,) = Synchronous(update="sharded", aggregate="median").problems(setting(3))
     assert "lie" in found.rule
     assert Synchronous(aggregate="median").resolve(setting(3)).update == "replicated"
@@ -284,7 +284,7 @@ def test_a_sharded_update_under_a_rule_is_refused_and_auto_is_replicated():
     assert Synchronous().resolve(setting(3)).update == "sharded"
 
 
-def test_a_rule_compares_whole_vectors_so_no_mesh_may_cut_them():
+def test_robust_rule_rejects_a_partitioned_model():
     with pytest.raises(Exception, match="compares workers' whole vectors"):
         run_ranks(start_cut, 4, on="simulated")
 
@@ -427,9 +427,7 @@ def test_the_public_harness_accepts_a_rule():
         ),
     ],
 )
-def test_a_worker_without_finite_loss_or_gradient_is_left_out_and_the_rest_goes_on_as_if_it_were_not_there(
-    rule, what, on
-):
+def test_nonfinite_worker_is_excluded_and_the_others_continue(rule, what, on):
     results = run_ranks(with_faults, 5, on=on, args=(text_of(rule), [3], what))
     assert all(torch.equal(r["parameters"], results[0]["parameters"]) for r in results)
     rest = aggregation_from(rule).without(1)
@@ -442,7 +440,7 @@ def test_a_worker_without_finite_loss_or_gradient_is_left_out_and_the_rest_goes_
 
 @pytest.mark.parametrize("what", ["loss", "gradient"])
 @pytest.mark.parametrize(("rule", "faulty"), [("median", [0, 2, 4]), ("krum(f=1)", [1, 2]), ("trimmed_mean(f=0)", [4])])
-def test_more_of_them_than_the_rule_bears_stop_all_at_that_step_with_the_parameters_untouched(rule, faulty, what):
+def test_too_many_nonfinite_workers_stop_all_without_an_update(rule, faulty, what):
     for result in run_ranks(with_faults, 5, on="shared", args=(text_of(rule), faulty, what)):
         assert result["raised"] == 0
         assert torch.equal(result["parameters"], result["start"])
@@ -476,7 +474,7 @@ def with_faults(comm, text, faulty, what):
     return {"parameters": parameters, "start": start, "losses": losses, "counted": counted, "raised": raised}
 
 
-def test_who_is_left_out_and_which_steps_are_is_said_once(caplog):
+def test_excluded_workers_and_skipped_steps_are_logged_once(caplog):
     with caplog.at_level(logging.WARNING, logger="manyhands"):
         run_ranks(with_faults, 5, on="threads", args=(text_of("krum"), [3], "loss"))
         run_ranks(jobs.train, 3, on="threads", args=(text_of("trimmed_mean"), SPECS["few samples"]))

@@ -88,7 +88,7 @@ def test_a_rule_has_the_votes_alone_and_sums_over_no_samples_are_averaged_in(rul
 
 
 @pytest.mark.parametrize(("broken", "outcome"), [(1, Outcome.APPLIED), (2, Outcome.SPOILT)])
-def test_vectors_that_are_not_finite_are_left_out_as_far_as_the_rule_bears_them(broken, outcome):
+def test_nonfinite_vectors_are_excluded_up_to_the_tolerance(broken, outcome):
     x, under_way = vectors(5, 3), made(5, 5, "krum(f=1)")
     x[:broken, 1] = torch.inf
     for row in x:
@@ -159,7 +159,7 @@ def rounds(comm: Communicator, backups: int, steps: int, seed: int) -> dict:
         *(pytest.param("mpi", backups, marks=pytest.mark.slow) for backups in (0, 1, 2)),
     ],
 )
-def test_a_round_is_the_mean_of_the_first_n_distinct_workers_and_late_gradients_are_dropped(on, backups):
+def test_round_averages_the_first_n_workers_and_drops_late_ones(on, backups):
     results = ranks(rounds, 4, backups, 15, 3, on=on)
     at: dict[int, torch.Tensor] = {}
     for number, parameters in (pair for r in results for pair in r["seen"]):
@@ -261,7 +261,7 @@ def absent(member, servers: int) -> None:
         pytest.param("threads", 2, marks=pytest.mark.slow),
     ],
 )
-def test_waiting_in_vain_for_a_round_says_for_whom_and_in_which_step(on, late):
+def test_round_timeout_names_the_late_worker_and_the_step(on, late):
     """Over gloo two workers and a server, elsewhere three workers, of which the second has come."""
     IS_OVER.clear()
     with team(on, 3, threads=1, timeout_s=1.0, allocator="plain") as crew, pytest.raises(DeadlineExceeded) as e:
@@ -293,7 +293,7 @@ def absent_over_mpi(comm: Communicator, folder: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_waiting_in_vain_for_a_round_over_mpi_says_for_whom_and_in_which_step(tmp_path):
+def test_round_timeout_over_mpi_names_the_late_worker_and_the_step(tmp_path):
     first, second, third = run_ranks(absent_over_mpi, 3, on="mpi", args=(str(tmp_path),), timeout_s=40)
     for (said,) in (first, second):
         assert "end of the round) at step 1 for rank 2;" in said
@@ -316,7 +316,7 @@ def absent_beside_one_aside(member, servers: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("on", ["shared", "gloo"])
-def test_a_worker_that_is_done_is_not_said_to_be_late(on):
+def test_finished_worker_is_not_reported_as_late(on):
     servers = int(on == "gloo")
     crew = team(on, 3 + servers, threads=1, timeout_s=1.0, allocator="plain")
     with crew, pytest.raises(DeadlineExceeded) as e:
@@ -324,7 +324,7 @@ def test_a_worker_that_is_done_is_not_said_to_be_late(on):
     assert "end of the round) for rank 2;" in str(e.value)
 
 
-def test_a_resume_takes_up_what_the_server_of_rounds_held(tmp_path):
+def test_resume_restores_the_round_servers_state(tmp_path):
     said = {"model": f"{factories.HERE}:model", "data": f"{factories.HERE}:data", "batch_size": 8}
     plan = mh.Plan(strategy="backup_workers(backups=0)", workers=2, threads=1, transport="gloo", timeout_s=20)
     task = mh.Task(**said, optimizer="adam(lr=0.01)", steps=12)
@@ -346,7 +346,7 @@ def text_of(rule: str, backups: int = 0) -> str:
 @pytest.mark.parametrize("on", ["shared", "gloo", IN_WINDOWS])
 @pytest.mark.parametrize("name", ["uneven", "sum and l2, fewer samples"])
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean(f=1)", "multi_krum(f=0, m=2)"])
-def test_without_backups_a_rule_is_what_synchronous_makes_of_it(rule, name, on):
+def test_rule_without_backups_equals_synchronous(rule, name, on):
     spec = TOGETHER[name]
     mine = ranks(jobs.train, 3, text_of(rule), spec, on=on)
     theirs = run_ranks(jobs.train, 3, on="simulated", args=(f"synchronous(aggregate={rule})", spec))
@@ -372,7 +372,7 @@ def test_a_rule_and_a_backup_bear_a_liar_and_somebody_slow(on):
 
 @pytest.mark.parametrize("on", ["threads", "gloo", IN_WINDOWS])
 @pytest.mark.parametrize("what", ["loss", "gradient"])
-def test_more_that_are_not_finite_than_a_rule_bears_stop_all_and_nothing_is_applied(what, on):
+def test_too_many_nonfinite_vectors_stop_all_without_an_update(what, on):
     for said in ranks(spoilt, 5, what, on=on):
         assert said["step"] == 2
         assert what in said["words"]
@@ -396,7 +396,7 @@ def spoilt(comm: Communicator, what: str) -> dict:
     return {}
 
 
-def test_who_is_left_out_and_that_a_round_had_too_few_is_said_once(caplog):
+def test_excluded_workers_and_short_rounds_are_logged_once(caplog):
     with caplog.at_level(logging.WARNING, logger="manyhands"):
         ranks(jobs.train, 3, text_of("trimmed_mean"), problem(batches=(8, 2, 8, 2)), on="threads")
         ranks(jobs.train, 3, text_of("median"), problem(poison=(1, 1)), on="threads")

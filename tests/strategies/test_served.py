@@ -33,7 +33,7 @@ SHARING_PER_COMMIT = [pytest.param(on, marks=[pytest.mark.slow] if on == "thread
 
 
 @given(numel=st.integers(0, 5000), servers=st.integers(1, 9))
-def test_shards_tile_a_piece_and_are_balanced(numel, servers):
+def test_shards_tile_a_flat_buffer_and_are_balanced(numel, servers):
     cuts = shards.bounds(numel, servers)
     assert [x for lo, hi in cuts for x in range(lo, hi)] == list(range(numel))
     assert len(cuts) <= servers
@@ -48,7 +48,7 @@ def test_shards_tile_a_piece_and_are_balanced(numel, servers):
 @pytest.mark.parametrize(
     "text", ["asynchronous", "asynchronous(servers=3)", "downpour(fetch=2, push=3, server='sgd(lr=0.1)')"]
 )
-def test_servers_move_by_the_sum_of_what_was_pushed_and_nothing_is_lost_or_applied_twice(on, text):
+def test_servers_apply_every_push_exactly_once(on, text):
     results = run_ranks(push_and_add, 3, on=on, args=(text, problem(), 25))
     total = sum(r["pushed"] for r in results)
     assert (results[0]["moved"] + 0.1 * total).abs().max() < 1e-12
@@ -186,9 +186,7 @@ def test_a_worker_whose_share_is_empty_does_not_stop_the_others(bound, on):
 
 
 @given(workers=st.integers(1, 5), bound=st.integers(0, 4), cached=st.booleans(), order=st.lists(st.integers(0, 4)))
-def test_by_the_reading_rule_no_interleaving_reads_staler_than_the_bound_and_somebody_can_always_go_on(
-    workers, bound, cached, order
-):
+def test_ssp_read_rule_bounds_staleness_and_never_deadlocks(workers, bound, cached, order):
     clocks, seen, held = [0] * workers, [0] * workers, [[0] * workers for _ in range(workers)]
     for turn in order:
         waiting = [
@@ -324,7 +322,7 @@ def test_nobody_writes_during_the_first_pass_in_which_hogwild_checks_its_engine(
     assert not any(run_ranks(changes_during_the_first_pass, 2, on="threads", args=(lock,)))
 
 
-def test_a_hogwild_that_cannot_share_memory_is_refused_with_what_would_work():
+def test_hogwild_without_shared_memory_is_rejected():
     setting = Setting(workers=2, transport="gloo", shares_memory=False, elementwise=True, stateless=True)
     (refused,) = strategy_from("hogwild").problems(setting)
     assert "hogwild" in refused.asked
@@ -345,7 +343,7 @@ def test_a_hogwild_that_cannot_share_memory_is_refused_with_what_would_work():
         ("hogwild(lock='two')", "none, one, coordinate or round_robin"),
     ],
 )
-def test_what_is_out_of_range_is_refused_with_the_range(text, said):
+def test_out_of_range_option_is_rejected_with_the_range(text, said):
     with pytest.raises(BadInput, match=said):
         strategy_from(text)
 
@@ -357,9 +355,7 @@ def test_what_is_out_of_range_is_refused_with_the_range(text, said):
     ("transport", "decided"), [("shared", "servers=3"), ("threads", "servers=3"), ("gloo", "servers=1")]
 )
 @pytest.mark.parametrize("text", ["asynchronous", "ssp(staleness=1)", "downpour(fetch=2, push=2)"])
-def test_there_is_a_shard_a_worker_where_servers_are_memory_and_one_server_where_they_are_ranks(
-    text, transport, decided
-):
+def test_default_is_one_shard_per_worker_or_one_server_rank(text, transport, decided):
     strategy = strategy_from(text)
     assert str(strategy) == text
     shares = transport in SHARING
@@ -372,6 +368,6 @@ def test_there_is_a_shard_a_worker_where_servers_are_memory_and_one_server_where
     assert strategy_from(f"{strategy.name}(servers=2)").resolve(setting).servers == 2
 
 
-def test_a_plan_says_how_many_servers_it_has():
+def test_plan_reports_its_number_of_servers():
     plan = resolve(Plan(strategy="asynchronous", workers=2, transport="threads"), Facts(cores=2)).plan
     assert plan.as_table()["strategy"] == "asynchronous(servers=2)"

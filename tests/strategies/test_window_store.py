@@ -78,7 +78,7 @@ def stepped(comm: Communicator, text: str, spec: dict, steps: int) -> dict:
         ("downpour(fetch=2, push=3, server='adagrad(lr=0.05)', servers=2)", problem(optimizer="momentum")),
     ],
 )
-def test_workers_that_take_turns_leave_what_they_leave_in_common_memory(text, spec):
+def test_window_store_equals_shared_store_for_serialized_workers(text, spec):
     assert_same(*as_on_threads(stepped, text, spec, 7))
 
 

@@ -7,7 +7,7 @@
 JSON has no tuples, no infinities, and only text as keys; each of those becomes an object with one key that begins with
 "$". A user's dict with such a key, or with a key that is not text, is written as a list of pairs, so nothing is
 ambiguous. Every tensor, a 0-dim one too, goes to the flat dict; numbers stay numbers. Subclasses of dict, list, tuple
-and numbers, and NumPy scalars, are stored as plain values. Anything else is refused with its path; pickle is never
+and numbers, and NumPy scalars, are stored as plain values. Anything else is rejected with its path; pickle is never
 used.
 
 Messages between processes may also hold records: dataclasses and named tuples from a table that the caller passes. They
@@ -82,7 +82,7 @@ def _list_fields(record: Any) -> list[str]:
 def _key(key: Any, path: tuple[str, ...]) -> Any:
     if isinstance(key, bool | str | int) or key is None:
         return key
-    raise BadInput(f"State {'/'.join(path) or 'given'} has the key {key!r}: keys are text, whole numbers or None.")
+    raise BadInput(f"State {'/'.join(path) or 'given'} has the key {key!r}: keys are text, integers or None.")
 
 
 def decode(structure: Any, tensors: Mapping[str, Tensor], records: Mapping[str, type] = _NO_RECORDS) -> Any:

@@ -199,10 +199,7 @@ class Transport(ABC):
 def checked(transport: Any, name: str) -> type[Transport]:
     """Return ``kind`` if it is a transport that can start workers, else raise `BadInput`."""
     if not (isinstance(transport, type) and issubclass(transport, Transport)):
-        raise BadInput(
-            f"transport {name}: it must be a subclass of manyhands.communication.transport.Transport, "
-            f"not {transport!r}."
-        )
+        raise BadInput(f"transport {name}: it must be a subclass of manyhands.extend.Transport, not {transport!r}.")
     if not isinstance(getattr(transport, "start", None), Start):
         raise BadInput(f"transport {name}: it must say how workers are started, for instance start = Start.FORKED.")
     needed = "world" if transport.in_caller() else "join"

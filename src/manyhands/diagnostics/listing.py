@@ -20,8 +20,9 @@ from manyhands.data import datasets
 from manyhands.engines import engines
 from manyhands.errors import UnknownName
 from manyhands.literature.formulas import formulas
-from manyhands.models import loss_functions, metric_functions, models, optimizer_classes, schedule_classes
+from manyhands.models import loss_functions, metric_functions, models
 from manyhands.operators import operators
+from manyhands.optim import optimizer_classes, schedule_classes
 from manyhands.parallelism import cut_strategies, partitions
 from manyhands.parallelism.pipeline import schedules as pipelines
 from manyhands.parallelism.tensor import schemes

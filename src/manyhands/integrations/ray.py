@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 import torch.distributed as dist
@@ -77,7 +77,7 @@ def run(
         ranks = _start(needs, workers, size, wait_s, closing)
         try:
             places = _answers([rank.place.remote() for rank in ranks])
-            host = "127.0.0.1" if len({node for node, _, _ in places}) == 1 else places[0][1]
+            host = "127.0.0.1" if len({place.node for place in places}) == 1 else places[0].address
             [port] = _answers([ranks[0].open_store.remote(host)])
             _answers([rank.set_variables.remote(_variables(i, places, host, port)) for i, rank in enumerate(ranks)])
             calls = [rank.run.remote(target, args, options, folder) for rank in ranks]
@@ -114,9 +114,17 @@ def _start(needs: dict[str, float], workers: int, size: int, wait_s: float, clos
     return ranks
 
 
-def _variables(rank: int, places: Sequence[tuple[str, str, list[str]]], host: str, port: int) -> dict[str, str]:
+class _Placement(NamedTuple):
+    """Where Ray has started a rank."""
+
+    node: str
+    address: str
+    gpus: list[str]
+
+
+def _variables(rank: int, places: Sequence[_Placement], host: str, port: int) -> dict[str, str]:
     """What torchrun would tell this rank; ``places`` has every rank's node, address and GPUs."""
-    neighbours = [i for i, place in enumerate(places) if place[0] == places[rank][0]]
+    neighbours = [i for i, place in enumerate(places) if place.node == places[rank].node]
     return {
         "RANK": str(rank),
         "WORLD_SIZE": str(len(places)),
@@ -126,7 +134,7 @@ def _variables(rank: int, places: Sequence[tuple[str, str, list[str]]], host: st
         "MASTER_PORT": str(port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # or rank 0 opens another store, on all addresses
         # NCCL copies directly only between GPUs that a process sees.
-        "CUDA_VISIBLE_DEVICES": ",".join(gpu for i in neighbours for gpu in places[i][2]),
+        "CUDA_VISIBLE_DEVICES": ",".join(gpu for i in neighbours for gpu in places[i].gpus),
     }
 
 
@@ -170,7 +178,8 @@ class _Rank:
     def place(self) -> tuple[str, Any]:
         """This rank's node, address and GPUs."""
         context = ray.get_runtime_context()
-        return "result", (context.get_node_id(), ray.util.get_node_ip_address(), list(map(str, ray.get_gpu_ids())))
+        gpus = list(map(str, ray.get_gpu_ids()))
+        return "result", _Placement(context.get_node_id(), ray.util.get_node_ip_address(), gpus)
 
     def open_store(self, host: str) -> tuple[str, int]:
         """Open the store at which the ranks meet, on this address alone; answer with its port."""

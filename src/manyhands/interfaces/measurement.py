@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from manyhands._internal.records import JsonRecord
+
 
 @dataclass(frozen=True)
 class Spread:
@@ -38,7 +40,7 @@ class StepParts:
 
 
 @dataclass(frozen=True)
-class Measurement:
+class Measurement(JsonRecord):
     """What ``summary.json`` holds: the measured or predicted result of one plan on one task."""
 
     strategy: str

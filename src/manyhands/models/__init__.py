@@ -64,7 +64,7 @@ __all__ = [
 
 
 def returns_loss(spec: object) -> bool:
-    """Whether a model, given as text, class or module, is known to return its own loss."""
+    """Return whether a model, given as text, class or module, is known to return its own loss."""
     if isinstance(spec, str):
         return any(spec.partition("(")[0].strip() in (name, models[name]) for name in RETURN_LOSS)
     return getattr(spec.func if isinstance(spec, partial) else spec, "returns_loss", False) is True

@@ -1,11 +1,10 @@
-"""Parallelism inside an operator (survey §IV): modules that stand in for torch's, each with several algorithms.
+"""Parallelism inside an operator (survey §IV): drop-in replacements for torch's modules, each with several algorithms.
 
     mh.operators.replace(model)                              # algorithms by rule
     mh.operators.replace(model, inputs, workspace="64MB")    # by measurement
 
-`drop_ins` is the table of contents: a new operator is one file and one line there. `tuning` measures and chooses
-algorithms; `library`, `kernels`, `chain` and `updates` call the native library. Importing this package does not import
-torch.
+`drop_ins` is the registry: a new operator is one file and one line there. `tuning` measures and chooses
+algorithms; `bindings` calls the native library. Importing this package does not import torch.
 """
 
 from typing import TYPE_CHECKING

@@ -42,21 +42,24 @@ class Operator(nn.Module, ABC):
 
     @abstractmethod
     def takes(self, algorithm: str, *inputs: Any) -> bool:
-        """Whether one of its own algorithms can compute this call. False for wrong inputs: torch reports them."""
+        """Return whether one of its own algorithms can compute this call. False for wrong inputs: torch reports them."""
 
     @abstractmethod
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
-        """The most memory that an algorithm needs for a call that it takes, beside operands, results and gradients.
+        """Return the most memory that an algorithm needs for a call that it takes, beside operands, results and
+        gradients.
 
         It includes backward if gradients are enabled.
         """
 
     @abstractmethod
     def by_rule(self, *inputs: Any) -> str:
-        """The exact algorithm that is likely to be fastest, by sizes alone; `TORCH` unless the gain is clear."""
+        """Return the exact algorithm that is likely to be fastest, by sizes alone; `TORCH` unless the gain is clear."""
 
     def traffic_B(self, algorithm: str, cache_B: int, *inputs: Any) -> tuple[float, float | None] | None:
-        """Bytes between a cache and memory in forward: the lower bound, and the algorithm's. None where unknown."""
+        """Return the bytes moved between cache and memory in forward, as (lower bound, this algorithm); None if
+        unknown.
+        """
         return None
 
     @classmethod
@@ -71,12 +74,12 @@ class Operator(nn.Module, ABC):
         self.algorithm = algorithm
 
     def algorithm_for(self, *inputs: Any) -> str:
-        """The algorithm that computes this call. ``forward`` begins with it."""
+        """Return the algorithm that computes this call. ``forward`` begins with it."""
         algorithm = self.by_rule(*inputs) if self.algorithm == AUTO else self.algorithm
         return algorithm if algorithm == TORCH or self.takes(algorithm, *inputs) else TORCH
 
     def workspaces(self, *inputs: Any) -> Mapping[str, int]:
-        """Its own algorithms that take this call, each with its workspace."""
+        """Return the workspace of each of its own algorithms that supports this call."""
         return {name: self.workspace_B(name, *inputs) for name in self.algorithms if self.takes(name, *inputs)}
 
     def __prepare_scriptable__(self) -> None:

@@ -1,4 +1,4 @@
-"""Choose the engine of a plan (``auto`` stays if there is a choice), and refuse one that cannot work with it.
+"""Choose the engine of a plan (``auto`` stays if there is a choice), and reject one that cannot work with it.
 
 Whether an engine can compute the user's model is decided by the engine itself once the model is built
 (`prediction.auto.engine_choice`).

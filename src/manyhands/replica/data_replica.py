@@ -38,9 +38,7 @@ from manyhands.replica import views
 from manyhands.replica.buckets import Announcer, runs
 from manyhands.replica.flex16 import Flex16
 from manyhands.replica.parameter_usage import ParameterUsage
-from manyhands.replica.passes import LastPass as LastPass
 from manyhands.replica.passes import ModelWithLoss
-from manyhands.replica.passes import arguments as arguments
 from manyhands.replica.sparse_tables import take_gradient
 from manyhands.replica.verified_step import CheckedStep
 

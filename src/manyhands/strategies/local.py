@@ -85,7 +85,7 @@ class Local(Compressing):
         check_choice("state", self.state, ("local", "average", "reset"))
         for name, value in (("warmup", self.warmup), ("switch", self.switch)):
             if not is_whole(value, 0):
-                raise ValueError(f"{name}={value}: it must be a whole number of steps at the beginning, 0 for none")
+                raise ValueError(f"{name}={value}: it must be an integer number of steps at the beginning, 0 for none")
         if self.warmup and self.switch:
             raise ValueError(
                 f"warmup={self.warmup} and switch={self.switch}: both set how the first steps are exchanged; give one"

@@ -78,7 +78,7 @@ class StaleSynchronous(OnShards):
         super().__post_init__()
         if not is_whole(self.staleness, 0):
             raise ValueError(
-                f"staleness={self.staleness!r}: it must be a whole number of at least 0 (lock-step), the "
+                f"staleness={self.staleness!r}: it must be an integer of at least 0 (lockstep), the "
                 "steps that workers may be apart"
             )
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.files import atomic_path
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.reports.csv import Value, as_csv
 from manyhands.studies.store import Row
@@ -28,17 +29,14 @@ def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
             f"{path}: rows are exported as CSV or Parquet. Give a file name that ends in {' or '.join(SUFFIXES)}."
         )
     head, body = flat(rows)
-    fresh = path.with_name(f".{path.name}-new")
     try:
-        if path.suffix == ".csv":
-            fresh.write_text(as_csv(head, body), encoding="utf-8", newline="")
-        else:
-            _write_parquet(head, body, fresh)
-        fresh.replace(path)
+        with atomic_path(path) as new_path:
+            if path.suffix == ".csv":
+                new_path.write_text(as_csv(head, body), encoding="utf-8", newline="")
+            else:
+                _write_parquet(head, body, new_path)
     except OSError as e:
         raise ManyhandsError(f"{path} cannot be written ({e.strerror or e}). Name another file.") from e
-    finally:
-        fresh.unlink(missing_ok=True)
     return path
 
 

@@ -24,6 +24,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 from manyhands._internal.files import parse_json, replacing
 from manyhands._internal.host.folder_lock import FolderLock
+from manyhands._internal.records import JsonRecord
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.interfaces import Measurement, Spread, StepParts
 from manyhands.studies.grid import Cell, Measure, Study
@@ -40,7 +41,7 @@ Status = Literal["done", "refused", "failed"]
 
 
 @dataclass(frozen=True)
-class Row:
+class Row(JsonRecord):
     """The result of one run: its measurement, or the reason why there is none."""
 
     study: str
@@ -74,10 +75,6 @@ class Row:
     measurement: Measurement | None = field(default=None)
     contention: float | None = None  # 1 on free cores, 2 on shared ones, see machine_noise; None in older rows
     higher_is_better: dict[str, bool] = field(default_factory=dict)  # for each of the task's metrics, in its order
-
-    def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
-        return dataclasses.asdict(self)
 
 
 def _measurement_columns() -> dict[str, tuple[tuple[str, ...], Any]]:

@@ -6,7 +6,6 @@ It depends on no particular strategy, transport or partitioning, only on `Worker
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 import time
 from contextlib import AbstractContextManager
@@ -31,7 +30,7 @@ from manyhands.training.logging.step_timer import Cost
 from manyhands.training.logging.trace_recorder import Recorder
 from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip, suspects
 from manyhands.training.results import HALTED, PAUSED, Handover, JoinRejected, RunOutcome
-from manyhands.training.run import Membership, Options, Run, replicas
+from manyhands.training.run import Membership, Run, replicas
 from manyhands.training.sampling.auto_shares import Step, balanced
 from manyhands.training.sampling.batches import Fed, fed
 from manyhands.training.sampling.sampler import Share
@@ -364,10 +363,3 @@ def _has_nonfinite_parameters(run: Run) -> bool:
     with run.comm.counting("consensus"):
         run.comm.all_reduce(bad).wait()
     return bool(bad.item())
-
-
-def work(member: Member, options: dict[str, Any], tables: None) -> None:
-    """Call `run_job` with a pair of task and plan in ``member.live``."""
-    from manyhands.training.job import TrainRequest, run_job
-
-    run_job(dataclasses.replace(member, live=TrainRequest(*member.live)), Options(**options))

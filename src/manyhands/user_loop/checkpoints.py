@@ -29,8 +29,8 @@ from manyhands.training.checkpoints.schema import (
     is_from_user_loop,
 )
 from manyhands.training.json_collectives import first_decides
-from manyhands.user_loop.coordination.collective_check import Event
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.messages import Event
 
 
 def save(

@@ -319,7 +319,7 @@ class LoopWorker:
         """Continue from the newest checkpoint in ``folder``, on any number of workers; return its values. Collective.
 
         The next pass over a loader begins where the saved one stood. With ``missing_ok``, a folder without a checkpoint
-        changes nothing.
+        changes nothing. Of a checkpoint of `mh.train`, only the weights are loaded, and no values are returned.
         """
         self._check_open("load")
         self._prepared.unprepared.release_models()

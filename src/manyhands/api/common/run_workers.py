@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch import nn
@@ -23,7 +23,6 @@ from manyhands.launch.interruption import NONE, PATIENCE_S, Halt, agreed, haltin
 from manyhands.launch.worker_group import Team, team
 from manyhands.launch.worker_process import Member
 from manyhands.plan import Decided, server_ranks
-from manyhands.task import Task
 from manyhands.training.job import TRAIN_JOB, RequestTables, TrainRequest, run_job
 from manyhands.training.json_collectives import first_decides
 from manyhands.training.logging.trace import check_writable
@@ -45,11 +44,6 @@ class Supervisor(Protocol):
 
     def hear(self, workers: Team, value: object) -> None:
         """Act on what worker 0 reports."""
-
-
-def launched_here(task: Task, plan: Decided, options: dict[str, Any], model: nn.Module) -> dict[str, Any]:
-    """Call `launch_run` with options and outcome as dicts."""
-    return vars(launch_run(TrainRequest(task, plan), Options(**options), model))
 
 
 def launch_run(

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from torch import nn
 
 from manyhands._internal.host import cpus
-from manyhands.api.common.run_workers import launched_here
+from manyhands.api.common.run_workers import launch_run
 from manyhands.communication import transport_named
 from manyhands.data.loaders import random_state
 from manyhands.data.loading import opened_anew
@@ -23,7 +23,9 @@ from manyhands.prediction.context import Given
 from manyhands.prediction.step_time.extrapolation import ShortRun
 from manyhands.prediction.step_time.step import SIDE_BY_SIDE
 from manyhands.task import Task
+from manyhands.training.job import TrainRequest
 from manyhands.training.logging.quiet import without_warnings
+from manyhands.training.results import RunOutcome
 from manyhands.training.run import Options
 from manyhands.training.sampling.to_gpu import is_plain
 from manyhands.training.short_run import MOST_STEPS
@@ -62,8 +64,9 @@ def short_run(given: Given, plan: Decided, seconds: float) -> ShortRun:
     # Workers are quiet by themselves, but threads could each restore the level that another has set.
     with without_warnings(), _left_untrained(given, plan) as task:
         # No model takes the result.
-        outcome = launched_here(task, plan, dataclasses.asdict(options), nn.Identity())
-    return ShortRun(Measurement.from_dict(outcome["summary"]), outcome["mean_step_s"])
+        outcome = launch_run(TrainRequest(task, plan), options, nn.Identity())
+    assert isinstance(outcome, RunOutcome)
+    return ShortRun(Measurement.from_dict(outcome.summary), outcome.mean_step_s)
 
 
 @contextlib.contextmanager

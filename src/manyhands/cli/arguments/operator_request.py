@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from manyhands import models
+from manyhands._internal import timing
 from manyhands._internal.host import process_memory
 from manyhands._internal.limits import MAX_THREADS
 from manyhands._internal.number_checks import whole
@@ -24,7 +25,6 @@ from manyhands.models import losses
 from manyhands.models.factory import settle
 from manyhands.operators.tuning.deadline import Inference, check_request, meet_deadline
 from manyhands.operators.tuning.selection import Tuning, limit_of, tune
-from manyhands.simulation import timing
 from manyhands.task import Task
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.evaluation.evaluator import evaluate

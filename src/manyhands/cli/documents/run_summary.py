@@ -233,10 +233,3 @@ def _shares(batch: int, workers: int, shares: str) -> str:
         return "shares by speed" if shares == "auto" else f"shares of {shares.replace(',', ':')}"
     whole, rest = divmod(batch, workers)
     return f"{whole} or {whole + 1} each" if rest else f"{whole} each"
-
-
-def predicted(task: Task, result: Prediction) -> list[str]:
-    """Return the lines of `build_predict_document`."""
-    from manyhands.reports.terminal import render_text
-
-    return render_text(build_predict_document(task, result)).splitlines()

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 
 from manyhands._internal.grouping import group_by
-from manyhands.prediction.search.ranking import KNEE
 from manyhands.reports.document import (
     Chart,
     Document,
@@ -20,6 +19,7 @@ from manyhands.reports.formatting import counted, number, percent, seconds
 from manyhands.reports.html import PageFrame, render_page
 from manyhands.reports.table import Table
 from manyhands.simulation.scaling import Curve, Scaling, Size
+from manyhands.simulation.scaling.sweep import KNEE
 
 
 def build_document(scaling: Scaling) -> Document:

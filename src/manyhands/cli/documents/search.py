@@ -14,11 +14,12 @@ from manyhands.communication.transports import default as default_transport
 from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.prediction.search import ranking
-from manyhands.prediction.search.ranking import KNEE, SHOWN, Ranked, Ranking, Refused, bound, grouped
+from manyhands.prediction.search.ranking import SHOWN, Ranked, Ranking, Refused, bound, grouped
 from manyhands.reports.document import Document, Element, Section
 from manyhands.reports.formatting import counted, seconds
 from manyhands.reports.formatting import in_bytes as size
 from manyhands.reports.table import Table
+from manyhands.simulation.scaling.sweep import KNEE
 from manyhands.task import Task, described
 
 if TYPE_CHECKING:
@@ -236,10 +237,3 @@ def _worker_counts(result: Ranking) -> list[Element]:
     cost = "price" if priced else "worker-seconds"
     text.append(f"fastest: {fastest}; lowest {cost} per epoch: {cheapest}")
     return ["", Section(f"How many workers are worth it, with {result.choice.plan.strategy}:", text)]
-
-
-def lines(task: Task, result: Ranking) -> list[str]:
-    """Return the lines of `build_document`."""
-    from manyhands.reports.terminal import render_text
-
-    return render_text(build_document(task, result)).splitlines()

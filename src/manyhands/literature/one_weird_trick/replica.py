@@ -13,7 +13,8 @@ from manyhands.interfaces import Batch, Piece, rows_of
 from manyhands.literature.one_weird_trick.network import AXIS, SplitNetwork
 from manyhands.literature.one_weird_trick.passes import passes
 from manyhands.replica.backward import backward
-from manyhands.replica.data_replica import DataReplica, LastPass
+from manyhands.replica.data_replica import DataReplica
+from manyhands.replica.passes import LastPass
 
 
 class SplitNetworkReplica(DataReplica):
@@ -22,6 +23,8 @@ class SplitNetworkReplica(DataReplica):
     The dense layers' flat buffers are on this rank alone, with the gradient of all workers' images. The strategy
     averages the convolutions' gradients, so all workers must take part in every step. Each returns the global loss.
     """
+
+    supports_collected_gradients = False
 
     def __init__(self, *arguments: Any, network: SplitNetwork, **options: Any) -> None:
         assert network.rows is not None

@@ -38,7 +38,7 @@ Model = TypeVar("Model", bound=nn.Module)
 
 
 class Recurrent(Operator, nn.RNNBase):
-    """What the three share. ``memory`` limits backpropagation: a call without gradients keeps nothing anyway."""
+    """Base of `LSTM`, `GRU` and `RNN`. ``memory`` limits backpropagation; a call without gradients stores nothing."""
 
     paper = Reference(
         "Appleyard, Kočiský & Blunsom",
@@ -61,15 +61,15 @@ class Recurrent(Operator, nn.RNNBase):
             recurrent(self, memory=memory)
 
     def forward(self, input: Any, hx: Any = None) -> Any:
-        """As torch's."""
+        """Run the layers, with the same arguments and results as torch's module."""
         if self.memory_B is not None:
             return self._within_budget(input, hx)
         return super().forward(input, hx) if torch.compiler.is_compiling() else self._keeping_all(input, hx)
 
     def plan(self, *inputs: Any) -> Plan:
-        """The recomputation and peak memory that this call and its backward will have. Nothing is computed.
+        """Return the recomputation and peak memory that this call and its backward will have. Nothing is computed.
 
-        Without a budget, the figures are for keeping everything; torch's own kernels may then take more.
+        Without a budget, the values are for keeping everything; torch's own kernels may then take more.
         """
         arguments = self._for_budget(*inputs)
         if arguments is None:
@@ -151,7 +151,7 @@ class Recurrent(Operator, nn.RNNBase):
             )
         arguments = self._for_budget(sequence, hx)
         if arguments is None:
-            result = super().forward(sequence, hx)  # torch reports wrong arguments; `plan` refuses the others
+            result = super().forward(sequence, hx)  # torch reports wrong arguments; `plan` rejects the others
             if result[0].data.numel() == 0:
                 return result
         elif not (needs_gradients(arguments.tensors) or drops):
@@ -165,7 +165,7 @@ class Recurrent(Operator, nn.RNNBase):
         )
 
     def _for_budget(self, *inputs: Any) -> Arguments | None:
-        """The arguments if a sweep can take them. Under autocast, it computes in the dtype of the parameters."""
+        """Return the arguments if a sweep can take them. Under autocast, it computes in the dtype of the parameters."""
         arguments = Arguments.of(self, *inputs)
         if arguments is None:
             return None
@@ -213,7 +213,7 @@ def recurrent(model: Model, memory: str | float | None) -> Model:
                 raise BadInput(f"{asked}, but {name or 'it'} has a proj_size. A budget needs proj_size=0.")
             if not isinstance(module, Recurrent) and type(module) not in operators:
                 raise BadInput(
-                    f"{asked}, but {name or 'it'} is a {type(module).__name__}, whose own behaviour would be lost. "
+                    f"{asked}, but {name or 'it'} is a {type(module).__name__}, whose own behavior would be lost. "
                     "Derive that class from the LSTM, GRU or RNN of manyhands.operators."
                 )
     gates = [GATES[m.mode] * m.hidden_size * m.num_layers * (1 + m.bidirectional) for m in modules.values()]
@@ -247,7 +247,7 @@ def _by_triton(stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequ
 
 
 def _triton_B(stack: Stack) -> int:
-    """An estimate from above: each layer's gates, states, output, mask and input, and two more such sets in work."""
+    """Bound the workspace: each layer's gates, states, output, mask and input, and two more such sets in use."""
     row = (GATES[stack.mode] + 5) * stack.hidden + max(stack.inputs, stack.width(1))
     sets = 2 + (stack.layers * stack.directions if torch.is_grad_enabled() else 0)
     return 4 * (sets * (stack.steps + 1) * stack.batch * row + GATES[stack.mode] * stack.hidden**2)

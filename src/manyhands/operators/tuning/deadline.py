@@ -25,6 +25,7 @@ from torch import Tensor, nn
 
 from manyhands._internal import timing
 from manyhands._internal.number_checks import is_positive
+from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.cluster.quantity import quantity
@@ -44,7 +45,7 @@ CONFIRMING_S = 5.0
 
 
 @dataclass(frozen=True)
-class Setting:
+class Setting(JsonRecord):
     """A batch size with its algorithms, and what was measured with them."""
 
     batch_size: int
@@ -65,7 +66,7 @@ class Setting:
 
 
 @dataclass(frozen=True)
-class Inference:
+class Inference(JsonRecord):
     """The best setting within a deadline. If none is, ``best`` is the nearest, and ``missing`` says what it lacks."""
 
     deadline_s: float

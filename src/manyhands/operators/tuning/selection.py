@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.host.processor import cache_B
+from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import is_compiled_wrapper, is_profiling, tree_leaves
 from manyhands.cluster.quantity import quantity
@@ -53,7 +54,7 @@ class TunedLayer:
 
 
 @dataclass(frozen=True)
-class Tuning:
+class Tuning(JsonRecord):
     """The algorithms chosen for a model's layers. Its times cover these layers only."""
 
     layers: Sequence[TunedLayer]

@@ -26,7 +26,8 @@ from manyhands.interfaces import Batch, Ready
 from manyhands.parallelism.pipeline.evaluation import Answering, pass_through
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
-from manyhands.replica.data_replica import DataReplica, LastPass
+from manyhands.replica.data_replica import DataReplica
+from manyhands.replica.passes import LastPass
 
 
 def keep_stages(model: nn.Module, stages: dict[int, nn.Module], every: Sequence[nn.Module] = ()) -> None:
@@ -62,6 +63,7 @@ def _tensors_of(modules: Iterable[nn.Module]) -> set[int]:
 class PipelineReplica(DataReplica):
     """`DataReplica` of the parameters of this rank's ``stages``; its batches pass through all ranks of the axis."""
 
+    supports_collected_gradients = False
     pipeline: Pipeline
 
     def __init__(

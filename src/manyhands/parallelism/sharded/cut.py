@@ -21,7 +21,7 @@ from manyhands.parallelism.common.single_rank import LoneRank
 from manyhands.parallelism.cut import Cut, Division, Held, Workload
 from manyhands.parallelism.sharded.replica import ShardedReplica
 from manyhands.parallelism.sharded.units import units_of
-from manyhands.replica.data_replica import arguments
+from manyhands.replica.passes import arguments
 
 #: Results of `ShardCut.units_B` by model, since finding its units takes a forward pass.
 _UNITS_B: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, int]]] = weakref.WeakKeyDictionary()

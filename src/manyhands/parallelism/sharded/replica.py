@@ -28,7 +28,8 @@ from manyhands.parallelism.common.inspection import parameter_names
 from manyhands.parallelism.sharded.units import exchanged_B, units_of
 from manyhands.parallelism.sharded.vector import Vector
 from manyhands.replica.backward import backward
-from manyhands.replica.data_replica import DataReplica, LastPass, arguments
+from manyhands.replica.data_replica import DataReplica
+from manyhands.replica.passes import LastPass, arguments
 from manyhands.replica.updates.slice_update import Span
 
 
@@ -54,6 +55,7 @@ class ShardedReplica(DataReplica):
     """
 
     parameters_stay = False
+    supports_collected_gradients = False
 
     def __init__(
         self,

@@ -50,7 +50,7 @@ from manyhands.prediction.analytic.operator_work import (
     storage,
     tensors_in,
 )
-from manyhands.replica.data_replica import arguments
+from manyhands.replica.passes import arguments
 
 Phase = Literal["forward", "backward", "update"]
 Shape = tuple[int, ...]

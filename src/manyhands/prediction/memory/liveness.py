@@ -28,7 +28,7 @@ from manyhands._internal.torch_compat import FakeTensorMode, TorchDispatchMode, 
 from manyhands.prediction.analytic.operations import copy_state, total_loss
 from manyhands.prediction.analytic.operator_work import tensors_in
 from manyhands.prediction.memory.temporaries import hidden_B
-from manyhands.replica.data_replica import arguments
+from manyhands.replica.passes import arguments
 
 Event = tuple[Hashable, int]
 Blocks = tuple[Event, ...]

@@ -36,7 +36,7 @@ from manyhands.plan import Decided
 from manyhands.prediction.profiles.measure import measure
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task
-from manyhands.training.loop import work
+from manyhands.training.job import TrainRequest, run_job
 from manyhands.training.run import Options
 from manyhands.training.summary import versions
 
@@ -145,7 +145,7 @@ def idle(member: Member) -> dict[str, Any]:
         device=transport_named(member.comm.transport).devices[0],
         threads=1,
     )
-    work(dataclasses.replace(member, live=(task, plan)), dataclasses.asdict(Options(progress=False)), None)
+    run_job(dataclasses.replace(member, live=TrainRequest(task, plan)), Options(progress=False))
     previous_B = idle_B = _settled_B()
     kernels_B = {}
     for kind, step in _STEPS.items():

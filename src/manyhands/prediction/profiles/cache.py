@@ -1,4 +1,4 @@
-"""A measured profile, and its cache: kept for a day in the user's cache folder, under a key of all that it depends on.
+"""Caches measured profiles for a day in the user's cache folder, under a key of all that it depends on.
 
 A profile is independent of the cluster: it lists the exchanges, and each prediction computes their cost. The profile of
 a task with live objects is kept only as long as this process lives.
@@ -11,12 +11,10 @@ import itertools
 import json
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from manyhands._internal.cache import Cache
 from manyhands.cluster.measured import Curve
@@ -27,6 +25,7 @@ from manyhands.plan.partitioning import cut_of
 from manyhands.prediction.calibration.cache import machine
 from manyhands.prediction.context import Given
 from manyhands.prediction.profiles.fingerprints import fingerprint_data, fingerprint_model
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.task import Task
 from manyhands.training.summary import versions
 
@@ -40,46 +39,12 @@ _PARTS = ("model", "data", "loss", "optimizer", "schedule")
 _NOT_IN_A_STEP = ("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics")
 
 
-@dataclass(frozen=True)
-class Profile:
-    """How long a step takes without its exchanges, for each of ``ranks`` workers side by side."""
-
-    compute_s: float
-    update_s: float
-    rest_s: float
-    samples: float  # in the largest share of a batch
-    elements: float  # updated by the optimizer in a step
-    steps: int
-    #: A step's computing over its median; (steps × ranks).
-    factors: NDArray[np.float64]
-    #: Relative difference between the medians of the first and the second half of the steps.
-    spread: float
-    #: Operations of an average step and how often each occurs, including those inside the model (``cut``).
-    exchanges: tuple[tuple[Operation, float], ...]
-    when: float
-    #: In a pipeline: (kind, stage, seconds) of its actions without exchanges, see `lone_stage`, and (boundary, bytes)
-    #: that a micro-batch hands over.
-    actions: tuple[tuple[str, int, float], ...] = ()
-    hops: tuple[tuple[int, int], ...] = ()
-    #: Measured on a plain synchronous step, since the plan's own step has more than collectives.
-    plain: bool = False
-    #: Prices of the plan's transport, with knots at the sizes of its exchanges.
-    curves: tuple[Curve, ...] = ()
-    #: Operations inside the model, and how often each occurs in a step, averaged over ranks: pipeline stages differ.
-    cut_exchanges: tuple[tuple[Operation, float], ...] = ()
-
-    @property
-    def sent_here_B(self) -> int:
-        """In a pipeline: bytes that rank 0 hands over for a micro-batch."""
-        return next((n for boundary, n in self.hops if boundary == 0), 0)
-
-
-def load(given: Given, plan: Decided) -> Profile | None:
+def load(given: Given, plan: Decided) -> StepProfile | None:
     """Return the profile of ``plan`` from the last day, or None."""
     return PROFILES.load(_key(given, plan))
 
 
-def store(given: Given, plan: Decided, profile: Profile) -> None:
+def store(given: Given, plan: Decided, profile: StepProfile) -> None:
     """Store ``profile``; that of a task with live objects or a user's code only in this process."""
     PROFILES.store(_key(given, plan), profile, on_disk=_lasting(given.task, plan))
 
@@ -135,17 +100,18 @@ def _lasting(task: Task, plan: Decided) -> bool:
     return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
 
 
-def _encode(profile: Profile) -> dict[str, Any]:
+def _encode(profile: StepProfile) -> dict[str, Any]:
     return dataclasses.asdict(profile) | {"factors": profile.factors.tolist()}
 
 
-def _decode(table: Any) -> Profile:
+def _decode(table: Any) -> StepProfile:
     fields: dict[str, Any] = {"factors": np.array(table["factors"])}
     for name in ("exchanges", "cut_exchanges"):
         fields[name] = tuple((operation(values), float(times)) for values, times in table[name])
-    fields |= {name: tuple(map(tuple, table[name])) for name in ("actions", "hops")}
+    fields |= {name: tuple(map(tuple, table[name])) for name in ("actions", "hops", "points")}
+    fields["notes"] = tuple(table["notes"])
     fields["curves"] = tuple(_curve(curve) for curve in table["curves"])
-    return Profile(**table | fields)
+    return StepProfile(**table | fields)
 
 
 def _curve(table: dict[str, Any]) -> Curve:

@@ -43,10 +43,11 @@ from manyhands.plan.partitioning import cut_of
 from manyhands.prediction.context import Given
 from manyhands.prediction.profiles import cache
 from manyhands.prediction.profiles import server_timing as visits
-from manyhands.prediction.profiles.cache import Profile, operation
+from manyhands.prediction.profiles.cache import operation
 from manyhands.prediction.profiles.exchange_timing import curves_here
 from manyhands.prediction.profiles.measure import measure
 from manyhands.prediction.profiles.pipeline_stage import LoneHandover, feed
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.profiles.server_timing import Visits
 from manyhands.replica.precision import matrix_products_in
 from manyhands.simulation.mirror import MirrorCommunicator
@@ -75,7 +76,7 @@ BUILDING_S = 60.0
 Step = Callable[[Share, Any, Any, float], None]
 
 
-def profile(given: Given, plan: Decided, **options: Any) -> Profile:
+def profile(given: Given, plan: Decided, **options: Any) -> StepProfile:
     """`profiles` at the task's own batch size."""
     return profiles(given, plan, [given.task.batch_size], **options)[given.task.batch_size]
 
@@ -87,7 +88,7 @@ def profiles(
     *,
     fresh: bool = False,
     asked: Callable[[], Sequence[Operation]] = tuple,
-) -> dict[int, Profile]:
+) -> dict[int, StepProfile]:
     """The profile of ``plan`` at each global batch: from the cache if it is less than a day old, or measured now.
 
     One team of workers measures all batches, since starting it is most of the cost.
@@ -300,7 +301,7 @@ def _measure(
     data_dir: str | None,
     batches: Sequence[int],
     asked: Callable[[], Sequence[Operation]] | None = None,
-) -> list[Profile]:
+) -> list[StepProfile]:
     """One profile for each of ``batches``. The exchanges do not depend on the batch, so they are measured once."""
     with _crew(task, plan) as crew:
         by_rank = measure(crew, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
@@ -334,7 +335,7 @@ def exchanges_here(plan: Decided) -> bool:
     return not alone and kind.measurable and kind.missing() is None
 
 
-def operations_of(measured: Profile) -> list[Operation]:
+def operations_of(measured: StepProfile) -> list[Operation]:
     """The operations that a step asks of the transport, with the hand-overs of a pipeline."""
     hops = [Operation("send", size_B, 2, (0, 1), 0, 1, False, "cut") for _, size_B in measured.hops]
     return [*(exchange for exchange, _ in measured.exchanges), *hops]
@@ -349,7 +350,7 @@ def _crew(task: Task, plan: Decided) -> Team:
     return team(transport, co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live)  # type: ignore[arg-type]
 
 
-def join_records(records: Sequence[dict[str, Any]]) -> Profile:
+def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:
     """Combines the records of all ranks into one profile, over the steps that all ranks have done."""
     steps = min(len(record["rows"]) for record in records)
     rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)
@@ -362,7 +363,7 @@ def join_records(records: Sequence[dict[str, Any]]) -> Profile:
     computing = rows[:, :, 0] + rows[:, :, 2]
     median_s = float(np.median(computing))
     half_medians_s = [float(np.median(part)) for part in (computing[: steps // 2], computing[steps // 2 :])]
-    return Profile(
+    return StepProfile(
         compute_s=float(medians[0]),
         update_s=float(medians[1]),
         rest_s=float(medians[2]),

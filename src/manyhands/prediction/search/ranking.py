@@ -19,7 +19,6 @@ from typing import Any, Literal
 from manyhands.interfaces import StepParts
 from manyhands.plan import Decided, Plan
 from manyhands.prediction.step_time import Prediction
-from manyhands.simulation.scaling.sweep import KNEE as KNEE
 from manyhands.simulation.scaling.sweep import Sweep, compute_gain
 
 #: How many plans are printed.

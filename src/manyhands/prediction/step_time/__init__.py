@@ -6,8 +6,6 @@ extrapolation   a prediction from short real runs, which needs no profile
 """
 
 from manyhands.prediction.profiles.profile import SOURCES, Source
-from manyhands.prediction.step_time.compute_time import Computed as Computed
-from manyhands.prediction.step_time.compute_time import correct_for_now as correct_for_now
 from manyhands.prediction.step_time.step import ERRORS, Prediction, memory_of, predicted, with_memory
 from manyhands.prediction.step_time.step_cost import requested_operations
 

@@ -12,10 +12,10 @@ import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from types import SimpleNamespace
 
 import torch
 
+from manyhands._internal import timing
 from manyhands.cluster import Cluster
 from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports.common.events import Operation
@@ -32,12 +32,8 @@ from manyhands.prediction.analytic import data_sheet, operations
 from manyhands.prediction.auto.engine_choice import find_chain_gain
 from manyhands.prediction.context import Given
 from manyhands.prediction.operator_tables import optimizer_step
-from manyhands.prediction.profiles.cache import Profile
 from manyhands.prediction.profiles.profile import Source, StepProfile
 from manyhands.prediction.profiles.step_profile import profile
-from manyhands.simulation import timing
-from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.costs.exchange import Prices
 
 #: Seconds that fetching of samples is measured.
 FETCH_S = 0.02
@@ -63,7 +59,7 @@ def computing(
     if compute == "measured":
         measured = profile(given, plan, fresh=fresh, asked=asked)
         notes = () if given.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
-        return replace(StepProfile(**vars(measured)), notes=notes)
+        return replace(measured, notes=notes)
     if cut_of(plan).divides:
         raise BadInput(
             f"compute={compute} with {plan.mesh}, shard={plan.shard}: parts of a model can only be measured, on a "
@@ -153,16 +149,3 @@ def _nearest_rows(cluster: Cluster, plan: Decided) -> tuple[Sequence[OperatorTim
     wanted = (plan.threads, min(plan.workers, cluster.devices_per_node))
     measured = {(row.threads, row.co_runners) for row in table}
     return table, *min(measured, key=lambda at: (abs(at[0] - wanted[0]), abs(at[1] - wanted[1])))
-
-
-def Computed(cost: StepCost, delays: object, source: Source) -> StepProfile:  # noqa: D103
-    return StepProfile(cost.compute_s, cost.update_s, cost.rest_s, cost.samples, cost.elements, source=source)
-
-
-def as_measured(plan: Decided, measured: Profile) -> StepProfile:  # noqa: D103
-    return StepProfile(**vars(measured))
-
-
-def add_cut_cost(measured: StepProfile, prices: Prices) -> SimpleNamespace:  # noqa: D103
-    cut_s = prices.sum_s(measured.cut_exchanges)
-    return SimpleNamespace(cut_s=cut_s, cost=replace(measured.cost, compute_s=measured.compute_s + cut_s))

@@ -10,7 +10,7 @@ from manyhands._internal.number_checks import is_whole
 def check_whole(name: str, value: object, least: int, meaning: str) -> None:
     """Raise unless ``value`` is an integer of at least ``least``; ``meaning`` describes the option in the message."""
     if not is_whole(value, least):
-        raise ValueError(f"{name}={value!r}: it must be a whole number of at least {least}, {meaning}")
+        raise ValueError(f"{name}={value!r}: it must be an integer of at least {least}, {meaning}")
 
 
 def check_choice(name: str, value: object, choices: Sequence[str]) -> None:

@@ -27,6 +27,7 @@ from typing import Any
 from manyhands import api
 from manyhands._internal.grouping import by_key, group_by
 from manyhands._internal.host import cpus
+from manyhands._internal.host.cpus import load_average
 from manyhands.communication.transports import ALONE
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.smoke_job import SUM_RANKS
@@ -37,7 +38,6 @@ from manyhands.simulation.costs.compute import StepCost
 from manyhands.studies.grid import Cell, Study
 from manyhands.studies.runner import gradient_noise, simulated_cells
 from manyhands.studies.runner.budget import Budget
-from manyhands.studies.runner.machine_noise import load_average
 from manyhands.studies.runner.resolved_cells import Planned, decide, names
 from manyhands.studies.runner.rounds import Rounds, order
 from manyhands.training.sampling.sampler import steps_per_epoch

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from manyhands import api
 from manyhands import data as data_sets
+from manyhands._internal import timing
 from manyhands._internal.grouping import all_but, group_by, varying_keys
 from manyhands._internal.host import cpus
 from manyhands._internal.limits import MAX_WORKERS
@@ -31,7 +32,7 @@ from manyhands.plan import Plan
 from manyhands.plan.engines import EAGER
 from manyhands.reports.document import Chart, Point, Series
 from manyhands.reports.formatting import in_ms
-from manyhands.simulation import timing, with_gradients
+from manyhands.simulation import with_gradients
 from manyhands.simulation.costs.compute import StepCost
 from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.studies.analysis.cell_summary import Line, summarize

@@ -15,7 +15,7 @@ from manyhands.data import Dataset
 from manyhands.models.accuracy import Answers, Uses, share_of, way_of
 from manyhands.models.loss_counts import counter, loss_among, weight_of
 from manyhands.models.loss_terms import Terms
-from manyhands.replica.data_replica import arguments
+from manyhands.replica.passes import arguments
 from manyhands.training.evaluation.metric_sums import Figures
 from manyhands.training.sampling.sampler import evaluation_shares
 

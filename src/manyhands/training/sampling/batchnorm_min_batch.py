@@ -13,7 +13,7 @@ from manyhands.data.loaders.data_loader import Loaded
 from manyhands.data.stream import Stream
 from manyhands.errors import BadInput
 from manyhands.models.factory import copied
-from manyhands.replica.data_replica import arguments
+from manyhands.replica.passes import arguments
 from manyhands.task import Task
 from manyhands.training.partitioning import workload
 

@@ -23,11 +23,11 @@ from manyhands.errors import BadInput, OutOfStep
 from manyhands.user_loop.coordination.messages import (
     MESSAGE_TYPES,
     EmptyMessage,
+    Event,
     MessageT,
     decode_messages,
     encode_message,
 )
-from manyhands.user_loop.coordination.messages import Event as Event
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,7 @@ from torch.utils.data import (
 
 from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
 from manyhands.data.loaders import random_state
-from manyhands.data.loaders.order import BLOCK
+from manyhands.data.loaders.order import BLOCK, draw_base_seed
 from manyhands.data.loaders.processes import Begin
 from manyhands.training.sampling.sampler import worker_seed
 from manyhands.user_loop.loading.batch_order import BatchOrder, CommonDraws
@@ -151,7 +151,7 @@ class BatchReader:
             return
         if not run.order.get("has_base_seed"):  # the state is from before iter(loader)
             with common:
-                torch.empty((), dtype=torch.int64).random_(generator=self._loader.generator)
+                draw_base_seed(self._loader.generator)
         yield from common.of(sampler, _iter_block_sizes(sampler))
 
     def _divide_indices(self, batches: Iterator[Any], run: ReadingPass, requested: deque[Share]) -> Iterator[Any]:
