@@ -1,4 +1,4 @@
-"""A test that takes the argument ``gpus`` runs in a `Machine`: on stand-ins, and on real GPUs if there are any.
+"""A test that takes the argument ``gpus`` runs in a `Machine`: on fakes, and on real GPUs if there are any.
 
 There, ``gpus`` is "stand-in" or "real"; its other arguments arrive as JSON, paths as text.
 """

@@ -1,4 +1,4 @@
-"""A stand-in for CUDA: tensors say that they are on ``cuda:i`` and are computed on the CPU.
+"""A fake for CUDA: tensors report that they are on ``cuda:i`` and are computed on the CPU.
 
 Every storage has a device. Python is told it (``x.device``), every operator is checked against it by the rules of
 torch's TensorIterator, and results inherit it. Values and autograd are real, so whole runs work. Streams, autograd's
@@ -36,7 +36,7 @@ _WAIT = {
 }  # fmt: skip
 
 
-class Places:
+class StorageDevices:
     """Where storages lie; those that are not in here on the CPU."""
 
     def __init__(self) -> None:
@@ -66,10 +66,10 @@ class Places:
 
 
 class Gpus:
-    """The state of the stand-in in one process."""
+    """The state of the fake in one process."""
 
     def __init__(self) -> None:
-        self.places = Places()
+        self.places = StorageDevices()
         self.inside = threading.local()
         self.visible = ["GPU-0", "GPU-1"]  # UUIDs, as CUDA_VISIBLE_DEVICES would select them
         self.current = 0
@@ -79,13 +79,13 @@ class Gpus:
         self.seeds: list[int] = []
 
     def wait(self, what: str) -> None:
-        self.waits[what, _where()] += 1
+        self.waits[what, _find_caller()] += 1
 
 
 GPUS = Gpus()
 
 
-def _where() -> str:
+def _find_caller() -> str:
     """The innermost line that is neither torch's nor ours."""
     frame = sys._getframe(1)
     while frame is not None:
@@ -204,21 +204,23 @@ class _OperatorRules(TorchDispatchMode):
             if _is_without_values(args, kwargs):
                 return func(*args, **kwargs)
             name, places = func._schema.name, GPUS.places
-            given = [(argument, x) for argument, value in _bound(func._schema, args, kwargs) for x in _tensors(value)]
-            place = self._place(name, given)
+            operands = [
+                (argument, x) for argument, value in _bound(func._schema, args, kwargs) for x in _tensors(value)
+            ]
+            place = self._place(name, operands)
             result = func(*args, **kwargs)
-            known = {x.untyped_storage()._cdata for _, x in given if x.layout is torch.strided}
+            known = {x.untyped_storage()._cdata for _, x in operands if x.layout is torch.strided}
             for x in _tensors(result):
                 if x.layout is not torch.strided or x.untyped_storage()._cdata not in known:
                     places[x] = place
             return result
 
-    def _place(self, name: str, given: list[tuple[Any, Tensor]]) -> torch.device:
+    def _place(self, name: str, operands: list[tuple[Any, Tensor]]) -> torch.device:
         """Where the result will lie; raises where CUDA would."""
         places = GPUS.places
-        if not given:
+        if not operands:
             return CPU if getattr(GPUS.inside, "makes", False) else ANYWHERE
-        at = [(argument, x, places[x]) for argument, x in given]
+        at = [(argument, x, places[x]) for argument, x in operands]
         if name in _COPIES:
             kinds = [p for _, _, p in at if p != ANYWHERE]
             if len(set(kinds)) > 1:
@@ -260,7 +262,7 @@ def _tensors(value: Any) -> list[Tensor]:
 def _mixed(name: str, a: torch.device, b: torch.device) -> RuntimeError:
     return RuntimeError(
         f"Expected all tensors to be on the same device, but found at least two devices, {a} and {b}! ({name}, at "
-        f"{_where()})"
+        f"{_find_caller()})"
     )
 
 

@@ -1,4 +1,4 @@
-"""A stand-in for CUDA graphs and for the count of GPU memory, on top of `stand_in_cuda`. As in CUDA:
+"""A fake for CUDA graphs and for the count of GPU memory, on top of `fake_cuda`. As in CUDA:
 
 - A capture records operators with the memory that they use. It has no effect: what it wrote is put back, and its
   results are NaN until the first replay.
@@ -84,7 +84,7 @@ class _Recorder(TorchDispatchMode):
             return [call for call in self.operators if not call[-1] or GPUS.places[call[-1][0]] != CPU]
 
 
-def _refuse(what):
+def _reject(what):
     raise RuntimeError(f"CUDA error: operation not permitted when stream is capturing ({what})")
 
 
@@ -97,7 +97,7 @@ def _one_hot(labels, num_classes):
 def graph(cuda_graph, pool=None, stream=None, capture_error_mode="global"):
     with (
         torch.random.fork_rng(devices=[]),
-        mock.patch.object(GPUS, "wait", _refuse),
+        mock.patch.object(GPUS, "wait", _reject),
         mock.patch.object(F, "one_hot", _one_hot),
         mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=True),
         _Recorder() as recorder,
@@ -108,7 +108,7 @@ def graph(cuda_graph, pool=None, stream=None, capture_error_mode="global"):
 
 
 def _allocated_B(device="cuda"):
-    """The bytes on a GPU now, which stand in for their peak."""
+    """The bytes on a GPU now, which are reported as the peak."""
     gpu = _device(device)
     references = [reference for reference, place in GPUS.places._of.values() if place == gpu]
     storages = (torch.UntypedStorage._new_with_weak_ptr(reference.cdata) for reference in references)
@@ -116,7 +116,7 @@ def _allocated_B(device="cuda"):
 
 
 def install():
-    """Call it after `stand_in_cuda.install`; what that has replaced stays."""
+    """Call it after `fake_cuda.install`; what that has replaced stays."""
     properties = torch.cuda.get_device_properties
     torch.cuda.get_device_properties = lambda gpu: SimpleNamespace(**{"total_memory": MEMORY_B} | vars(properties(gpu)))
     stand_ins = {

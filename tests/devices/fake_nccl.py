@@ -1,4 +1,4 @@
-"""A stand-in for torch's NCCL backend: gloo moves the bytes, under the rules of ProcessGroupNCCL.cpp.
+"""A fake for torch's NCCL backend: gloo moves the bytes, under the rules of ProcessGroupNCCL.cpp.
 
 - Tensors are dense, contiguous and on the current GPU.
 - Collectives and grouped messages share one stream; single messages have one for each pair of ranks. A stream does one
@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 #: How the backends of this process have ended: "shutdown" or "abort".
 ENDINGS = []
-#: The deadline of the stand-in itself, beyond those of the tests.
+#: The deadline of the fake itself, beyond those of the tests.
 LIMIT = timedelta(seconds=40)
 
 

@@ -1,4 +1,4 @@
-"""Importing this module installs the stand-ins for good. Only `machine`'s process and its fork server do."""
+"""Importing this module installs the fakes for good. Only `machine`'s process and its fork server do."""
 
 import torch._dynamo
 

@@ -1,7 +1,7 @@
-"""A process with two GPUs, real ones or stand-ins, in which the bodies of tests run.
+"""A process with two GPUs, real ones or fakes, in which the bodies of tests run.
 
-The stand-ins change torch for good, so pytest's own process never installs them. The workers that a test starts are
-forked as usual, from a server that has the stand-ins too.
+The fakes change torch for good, so pytest's own process never installs them. The workers that a test starts are
+forked as usual, from a server that has the fakes too.
 """
 
 import contextlib

@@ -6,7 +6,7 @@ from torch import nn
 
 import manyhands as mh
 
-#: For tests that look into the stand-ins, or change them.
+#: For tests that look into the fakes, or change them.
 stand_in_only = pytest.mark.parametrize("gpus", ["stand-in"], indirect=True)
 
 
@@ -50,6 +50,6 @@ def resumed(folder, **options):
 
 
 def assert_same_model(result, expected, gpus):
-    """Stand-ins differ from the CPU only in the order of sums; real GPUs also convolve in TF32."""
+    """Fakes differ from the CPU only in the order of sums; real GPUs also convolve in TF32."""
     tolerance = 1e-5 if gpus == "stand-in" else 5e-3
     torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict(), atol=tolerance, rtol=0)

@@ -30,6 +30,6 @@ def test_there_is_a_worker_for_each_gpu_unless_the_plan_needs_cores(options, cou
     assert (plan.workers, plan.device, plan.transport) == expected
 
 
-def test_ampnet_is_refused_on_gpus():
+def test_ampnet_is_rejected_on_gpus():
     with pytest.raises(InvalidPlan, match=r"ampnet on cuda.*device=cpu"):
         resolve(Plan("ampnet", "pipeline=2", device="cuda", transport="gloo"), Facts(cores=2, gpus=2))

@@ -19,7 +19,7 @@ from tests.devices.runs import assert_same_model, cases, layers, normed, resumed
 GPUS_NEEDED = 1
 
 
-class Then(nn.Module):
+class LinearThenFunction(nn.Module):
     """A linear layer, and then ``function(self, outputs)``."""
 
     def __init__(self, function):
@@ -56,7 +56,7 @@ def stacked_rows():
 
 
 def drawing(generator):
-    model = Then(lambda m, y: y * m.generator.random())
+    model = LinearThenFunction(lambda m, y: y * m.generator.random())
     model.generator = generator
     return model
 
@@ -87,8 +87,8 @@ CAPTURED = {
     "class weights": {"loss": nn.CrossEntropyLoss(weight=torch.arange(1.0, 11))},
     "sum": {"loss": "squared_error(l2=0.1)", "optimizer": "sgd(lr=0.001)"},
     "user's loss": {"loss": lambda outputs, y: F.cross_entropy(outputs, y) + outputs.square().mean()},
-    "unused parameters": {"model": lambda: Then(lambda _, y: y), "optimizer": "adamw(weight_decay=1.0)"},
-    "noise": {"model": lambda: Then(lambda m, y: m.spare(y) + torch.randn(10, device=y.device))},
+    "unused parameters": {"model": lambda: LinearThenFunction(lambda _, y: y), "optimizer": "adamw(weight_decay=1.0)"},
+    "noise": {"model": lambda: LinearThenFunction(lambda m, y: m.spare(y) + torch.randn(10, device=y.device))},
     "index on the GPU": {"loss": lambda outputs, y: pick_labels(outputs, y, y.device)},
     "lstm and attention": {"model": Rows},
     **{name: {"precision": name} for name in ("bfloat16", "float16", "tf32")},
@@ -128,10 +128,10 @@ def hooked():
 
 
 def then(function):
-    return {"model": lambda: Then(function)}
+    return {"model": lambda: LinearThenFunction(function)}
 
 
-REFUSED = {
+UNCAPTURABLE = {
     r"host \(bool": then(lambda _, y: y if y.sum() > 0 else -y),
     "by a mask": then(lambda _, y: y + y[y > 0].sum()),
     "draws random": then(lambda _, y: y * random.random()),
@@ -158,10 +158,10 @@ REFUSED = {
 }
 
 
-@cases(REFUSED, quick={r"host \(bool", "draws random", "attribute calls"})
-def test_what_a_graph_cannot_repeat_is_refused_before_the_run(gpus, case):
+@cases(UNCAPTURABLE, quick={r"host \(bool", "draws random", "attribute calls"})
+def test_uncapturable_models_are_rejected_before_the_run(gpus, case):
     with pytest.raises(BadInput, match=f"engine=graph with model .*{case}.*Use engine=auto or eager"):
-        train(engine="graph", **REFUSED[case])
+        train(engine="graph", **UNCAPTURABLE[case])
 
 
 @pytest.mark.slow
@@ -205,7 +205,7 @@ def test_the_number_of_graphs_is_bounded(gpus):
 
 @pytest.mark.slow
 def test_a_replaced_buffer_a_changed_setting_and_another_mode_are_noticed(gpus):
-    model = Then(lambda m, y: y + m.shift + m.training + m.calls)
+    model = LinearThenFunction(lambda m, y: y + m.shift + m.training + m.calls)
     forward, x = graphed(model), X.cuda()
     changes = lambda: setattr(model, "shift", model.shift + 1), lambda: setattr(model, "calls", 5)
     for change in (model.train, *changes, model.eval):
@@ -214,7 +214,7 @@ def test_a_replaced_buffer_a_changed_setting_and_another_mode_are_noticed(gpus):
             assert forward({"x": x}, None).item() == pytest.approx(model(x).sum().item())
 
 
-def test_a_capture_does_nothing_and_a_replay_uses_the_same_memory(gpus):
+def test_capture_computes_nothing_and_replay_reuses_memory(gpus):
     x, captured = torch.zeros(2, device="cuda"), torch.cuda.CUDAGraph()
     with torch.cuda.graph(captured):
         y = 2 * x.add_(1)
@@ -225,7 +225,7 @@ def test_a_capture_does_nothing_and_a_replay_uses_the_same_memory(gpus):
 
 
 @stand_in_only
-def test_a_capture_refuses_reads(gpus):
+def test_capture_rejects_host_reads(gpus):
     x = torch.ones(1, device="cuda")
     for read in (x.item, x.tolist, x.cpu, x.nonzero):
         with pytest.raises(RuntimeError, match="capturing"), torch.cuda.graph(torch.cuda.CUDAGraph()):
@@ -233,7 +233,7 @@ def test_a_capture_refuses_reads(gpus):
 
 
 @stand_in_only
-def test_compiled_says_what_a_gpu_lacks(gpus):
+def test_compiled_reports_what_a_gpu_lacks(gpus):
     with (
         mock.patch("torch.cuda.get_device_capability", return_value=(6, 1)),
         pytest.raises(BadInput, match=r"has 6\.1"),
@@ -245,6 +245,6 @@ def test_compiled_says_what_a_gpu_lacks(gpus):
 
 @pytest.mark.slow
 def test_compiled_learns_what_eager_learns(gpus):
-    """Under the stand-in torch compiles nothing, so there this shows only that the compiled module trains."""
+    """Under the fake torch compiles nothing, so there this shows only that the compiled module trains."""
     with mock.patch.object(compiled, "gpu_problem", str if gpus == "stand-in" else compiled.gpu_problem):
         assert_same_model(train(engine="compiled", model=normed), train(model=normed), gpus)

@@ -25,7 +25,7 @@ def test_a_summary_has_the_memory_of_the_gpu_if_one_was_used(gpus):
 
 
 @pytest.mark.slow
-def test_a_summary_without_it_is_kept(gpus, tmp_path):
+def test_summary_without_gpu_memory_is_kept(gpus, tmp_path):
     train(tmp_path)
     file = Path(tmp_path, "summary.json")
     old = json.loads(file.read_text())
@@ -36,7 +36,7 @@ def test_a_summary_without_it_is_kept(gpus, tmp_path):
 
 
 @pytest.mark.slow
-def test_predict_says_how_much_is_needed_and_whether_it_fits(gpus):
+def test_predict_reports_gpu_memory_and_whether_it_fits(gpus):
     task, plan = task_of(**WIDE), mh.Plan(workers=1)
     prediction = mh.predict(task, plan)
     text = render_text(build_predict_document(task, prediction))

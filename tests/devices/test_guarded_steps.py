@@ -1,4 +1,4 @@
-"""Steps that the GPU judges by itself end as those that the CPU judges; float16 and TF32."""
+"""Steps that are checked for non-finite values on the GPU end as they do on the CPU; float16 and TF32."""
 
 import copy
 import itertools
@@ -148,7 +148,7 @@ def test_float16_stops_if_no_scale_helps(gpus):
 
 
 @pytest.mark.slow
-def test_float16_refuses_parameters_in_half_precision(gpus):
+def test_float16_rejects_parameters_in_half_precision(gpus):
     x, y = samples()
     with pytest.raises(BadInput, match="parameters in float32"):
         train(precision="float16", model=layers().half(), data=(x.half(), y))
@@ -157,7 +157,7 @@ def test_float16_refuses_parameters_in_half_precision(gpus):
 @pytest.mark.parametrize(
     "plan", [{"strategy": "local"}, {"shard": 1}, {"shard": 3}, {"mesh": "tensor=2"}, {"device": "cpu"}]
 )
-def test_float16_is_refused_where_nothing_scales_the_loss(plan):
+def test_float16_is_rejected_without_loss_scaling(plan):
     with pytest.raises(InvalidPlan, match="precision='float16'"):
         resolve(mh.Plan(workers=2, precision="float16", **plan), Facts(cores=2, gpus=2))
 

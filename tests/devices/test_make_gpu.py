@@ -1,4 +1,4 @@
-"""`make gpu`: its parts on the stand-ins, where the figures mean nothing, and what runs them."""
+"""`make gpu`: its parts on the fakes, where the timings mean nothing, and what runs them."""
 
 import importlib
 import re
@@ -68,7 +68,7 @@ def test_the_command_runs_all_parts_with_deadlines_below_ten_minutes(driver, mon
     assert "some GPU" in (tmp_path / "results.md").read_text()
 
 
-def test_without_a_device_it_says_so_and_writes_nothing(driver, monkeypatch, tmp_path, capsys):
+def test_missing_device_is_reported_and_nothing_is_written(driver, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     assert command(f"--out={tmp_path}/results") == 0
     assert re.fullmatch(r"No CUDA device.*\n", capsys.readouterr().out)

@@ -126,7 +126,7 @@ def test_devices_cannot_be_mixed(gpus):
             mixing()
 
 
-def test_the_stand_ins_stay_out_of_this_process():
+def test_fakes_are_not_installed_in_the_pytest_process():
     assert torch.cuda.is_available.__module__ == "torch.cuda"
     assert torch.distributed.is_nccl_available.__module__.startswith("torch.")
     assert torch._C._len_torch_dispatch_stack() == 0

@@ -25,7 +25,7 @@ def on_ranks(job, *arguments, transport="gloo", size=2):
 
 
 def as_launched(member, folder, local_ranks=(0, 1)):
-    """Make this worker a rank of torchrun's. Ranks meet through a file, so nothing listens on the address."""
+    """Make this worker a rank of torchrun's. Ranks connect through a file, so nothing listens on the address."""
     rank = member.comm.rank
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(local_ranks[rank]), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
@@ -42,7 +42,7 @@ def exchange(member):
     return received
 
 
-def test_both_may_send_first_receive_by_tag_and_exchange_nothing(gpus):
+def test_simultaneous_tagged_and_empty_messages_are_delivered(gpus):
     assert on_ranks(exchange, transport="nccl") == [[12, 11], [2, 1]]
 
 
@@ -63,7 +63,7 @@ def wait_in_vain(member, folder, sums_before):
 
 @stand_in_only
 @pytest.mark.parametrize("sums_before", [0, 1])
-def test_a_deadline_is_told_and_only_a_failure_aborts(gpus, sums_before, tmp_path):
+def test_timeout_is_reported_and_only_a_failure_aborts(gpus, sums_before, tmp_path):
     assert on_ranks(wait_in_vain, tmp_path, sums_before) == [["abort"], ["shutdown"]]
 
 
@@ -86,7 +86,7 @@ def test_model_and_transport_take_the_same_gpu(gpus, transport, local_ranks, vis
 
 
 @stand_in_only
-def test_two_ranks_on_one_gpu_are_refused(gpus, tmp_path):
+def test_two_ranks_on_one_gpu_are_rejected(gpus, tmp_path):
     with pytest.raises(BadInput, match="ranks 0 and 1 on the same GPU"):
         on_ranks(train_launched, tmp_path, "nccl", (0, 1), ("a", "a"))
 
@@ -130,7 +130,7 @@ def own_loop(member, folder, strategy):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["synchronous", "local(every=2)"])
-def test_an_own_loop_keeps_replicas_equal(gpus, strategy, tmp_path):
+def test_user_loop_keeps_replicas_equal(gpus, strategy, tmp_path):
     devices, weights = zip(*on_ranks(own_loop, tmp_path, strategy), strict=True)
     assert devices == ("cuda:0", "cuda:1")
     assert weights[0] == weights[1]
@@ -148,5 +148,5 @@ def prepare_on_cpu(member, folder):
 
 
 @stand_in_only
-def test_join_copies_the_gpu_generator_and_a_model_on_the_cpu_is_told_where_to_go(gpus, tmp_path):
+def test_join_copies_gpu_rng_and_names_the_device_for_a_cpu_model(gpus, tmp_path):
     assert on_ranks(prepare_on_cpu, tmp_path) == [True, True]

@@ -1,4 +1,4 @@
-"""Every strategy and cut on two GPUs, with workers that `train` starts."""
+"""Every strategy and partitioning on two GPUs, with workers that `train` starts."""
 
 from unittest.mock import patch
 

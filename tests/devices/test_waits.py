@@ -86,7 +86,7 @@ def test_data_that_does_not_fit_trains_the_same(gpus, tmp_path):
 
 
 @pytest.mark.parametrize("ahead", [False, True])
-def test_batches_are_fetched_one_ahead_and_an_error_comes_in_its_turn(gpus, ahead):
+def test_batches_are_prefetched_and_errors_are_raised_in_order(gpus, ahead):
     fetched = []
 
     def batches():

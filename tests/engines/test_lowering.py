@@ -1,4 +1,4 @@
-"""A model is read off one forward pass: which layers it has, if its forward is torch's or ours."""
+"""Lowering finds a model's layers from one forward pass, if its forward is torch's or ours."""
 
 import pytest
 import torch
@@ -45,19 +45,19 @@ class Mnist(nn.Module):
 
 def test_a_traced_forward_in_functional_style_is_a_chain():
     model = Mnist()
-    found = lower(fx.symbolic_trace(model), IMAGES)
-    assert [layer.kind for layer in found.layers] == [
+    lowered = lower(fx.symbolic_trace(model), IMAGES)
+    assert [layer.kind for layer in lowered.layers] == [
         *("convolution", "convolution", "dropout", "flatten", "linear", "dropout", "linear")
     ]
-    assert found.logarithms
-    assert found.shape == (1, 28, 28)
-    assert found.layers[1].weight is model.conv2.weight
-    conv = found.layers[1]
+    assert lowered.logarithms
+    assert lowered.shape == (1, 28, 28)
+    assert lowered.layers[1].weight is model.conv2.weight
+    conv = lowered.layers[1]
     assert (conv.out_channels, conv.kernel_size, conv.stride, conv.padding) == (64, (3, 3), (1, 1), (0, 0))
     assert (conv.pool_size, conv.has_relu) == (2, True), "ReLU and pooling belong to the convolution"
 
 
-def test_containers_and_loops_leave_no_trace():
+def test_containers_and_loops_add_no_layers():
     class Loop(nn.Module):
         def __init__(self):
             super().__init__()
@@ -73,7 +73,7 @@ def test_containers_and_loops_leave_no_trace():
     assert kinds(nested) == ["linear", "sigmoid"]
 
 
-def test_shapes_may_be_asked_for():
+def test_forward_may_query_shapes():
     class Reshaped(nn.Module):
         def __init__(self):
             super().__init__()
@@ -96,7 +96,7 @@ def test_our_own_networks_are_chains():
     assert kinds(ours("logistic")) == ["linear"]
 
 
-def test_reading_draws_nothing_and_leaves_buffers_as_they_were():
+def test_lowering_preserves_rng_and_buffers():
     model = nn.Sequential(nn.Dropout(), nn.BatchNorm1d(12), nn.Linear(12, 3))
     generator = torch.get_rng_state()
     assert kinds(model, VECTORS) == ["dropout", "batch_normalisation", "linear"]
@@ -134,7 +134,7 @@ def test_a_traced_forward_with_more_than_a_chain_of_layers_is_rejected(rule, rea
         lower(fx.symbolic_trace(Around()), VECTORS)
 
 
-def test_reading_leaves_the_batch_as_it_was():
+def test_lowering_preserves_the_batch():
     inputs = torch.linspace(-1, 1, 24).view(2, 12)
     before = inputs.clone()
     assert kinds(nn.Sequential(nn.ReLU(inplace=True), nn.Linear(12, 3)), inputs) == ["relu", "linear"]
@@ -170,7 +170,7 @@ def sequential(*modules, inputs=IMAGES):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_the_library_lacks_is_named(module, reason):
+def test_unsupported_layers_are_named(module, reason):
     with pytest.raises(Unfit, match=reason):
         lower(sequential(module), IMAGES)
 

@@ -63,7 +63,7 @@ class Run:
         end_native(self.model)
 
 
-def both(make, **options):
+def compare_with_eager(make, **options):
     """The same steps by torch and by the native engine, which computes them all; near-ties are improbable."""
     eager, native = Run(make, "eager", **options), Run(make, "native", **options)
     assert all(native.agreed)
@@ -94,8 +94,8 @@ def named(loss):
 
 
 @pytest.mark.parametrize("micro_batches", [1, 3, 50])
-def test_steps_are_torchs_up_to_rounding(micro_batches):
-    both(mlp, micro_batches=micro_batches)
+def test_steps_match_torch_up_to_rounding(micro_batches):
+    compare_with_eager(mlp, micro_batches=micro_batches)
 
 
 @pytest.mark.parametrize(
@@ -107,21 +107,21 @@ def test_steps_are_torchs_up_to_rounding(micro_batches):
     ids=named,
 )
 @pytest.mark.parametrize("micro_batches", [1, 3])
-def test_losses_of_classes(loss, micro_batches):
-    both(mlp, loss=loss, micro_batches=micro_batches, lr=0.01)
+def test_classification_losses_match_torch(loss, micro_batches):
+    compare_with_eager(mlp, loss=loss, micro_batches=micro_batches, lr=0.01)
 
 
 @pytest.mark.parametrize("loss", [SquaredError(), F.mse_loss, nn.MSELoss(), nn.MSELoss(reduction="sum")], ids=named)
-def test_losses_of_numbers(loss):
+def test_regression_losses_match_torch(loss):
     numbers = [Batch(one.inputs, one.inputs[:, :CLASSES].sin(), one.count) for one in BATCHES]
-    both(mlp, loss=loss, batches=numbers, lr=0.01)
+    compare_with_eager(mlp, loss=loss, batches=numbers, lr=0.01)
 
 
 @pytest.mark.parametrize("layout", [torch.channels_last, torch.contiguous_format])
 @pytest.mark.parametrize("micro_batches", [1, 2])
 def test_dropout_draws_what_torch_would(layout, micro_batches):
     batches = [batch(samples, (4, 4, 4), seed) for seed, samples in enumerate((9, 9, 1, 5))]
-    both(partial(convolutions, layout), batches=batches, micro_batches=micro_batches)
+    compare_with_eager(partial(convolutions, layout), batches=batches, micro_batches=micro_batches)
 
 
 def test_dropout_draws_the_same_where_torch_takes_over():
@@ -129,27 +129,27 @@ def test_dropout_draws_the_same_where_torch_takes_over():
     ignored = batch(seed=5)
     ignored.target[8] = -100
     batches = [*BATCHES[:2], ignored, *BATCHES[2:]]
-    both(partial(mlp, nn.Dropout(0.4)), batches=batches, loss=nn.CrossEntropyLoss())
-    both(partial(mlp, nn.Dropout(0.4)), batches=batches, loss=nn.CrossEntropyLoss(), micro_batches=2)
+    compare_with_eager(partial(mlp, nn.Dropout(0.4)), batches=batches, loss=nn.CrossEntropyLoss())
+    compare_with_eager(partial(mlp, nn.Dropout(0.4)), batches=batches, loss=nn.CrossEntropyLoss(), micro_batches=2)
 
 
 @pytest.mark.parametrize("micro_batches", [1, 2])
 def test_buffers_follow_the_batches_as_torchs_do(micro_batches):
-    eager, native = both(lambda: mlp(nn.BatchNorm1d(32)), micro_batches=micro_batches)
+    eager, native = compare_with_eager(lambda: mlp(nn.BatchNorm1d(32)), micro_batches=micro_batches)
     for mine, theirs in zip(native.model.buffers(), eager.model.buffers(), strict=True):
         assert torch.allclose(mine, theirs, rtol=1e-4, atol=1e-6)
 
 
-def test_pytorchs_example_for_mnist(monkeypatch):
+def test_pytorch_mnist_example_matches_torch(monkeypatch):
     monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda *_: 2.0)  # its large layer would be recorded
     batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((3, 3, 2))]
-    both(lambda: fx.symbolic_trace(Mnist()), loss=F.nll_loss, batches=batches)
+    compare_with_eager(lambda: fx.symbolic_trace(Mnist()), loss=F.nll_loss, batches=batches)
 
 
 @pytest.mark.parametrize("name", ["cnn", "perceptron(hidden=20)", "logistic"])
-def test_our_own_networks(name):
+def test_builtin_networks_match_torch(name):
     batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((17, 17, 4))]
-    both(lambda: factory.build(name, inputs=(1, 28, 28), classes=10), batches=batches)
+    compare_with_eager(lambda: factory.build(name, inputs=(1, 28, 28), classes=10), batches=batches)
 
 
 def test_evaluations_in_between_see_the_same_model():
@@ -160,12 +160,12 @@ def test_evaluations_in_between_see_the_same_model():
         model.train()
 
     seen = []
-    both(mlp, between=evaluate)
+    compare_with_eager(mlp, between=evaluate)
     for eager, native in zip(seen[:4], seen[4:], strict=True):
         assert torch.allclose(eager, native, atol=1e-5)
 
 
-def test_frozen_and_shared_parameters_and_those_beside_the_loss():
+def test_frozen_shared_and_unused_parameters_match_torch():
     def make():
         again, last = nn.Linear(20, 20), nn.Linear(20, CLASSES)
         last.weight.requires_grad_(False)
@@ -173,13 +173,13 @@ def test_frozen_and_shared_parameters_and_those_beside_the_loss():
         model.spare = nn.Parameter(torch.randn(3))
         return model
 
-    eager, native = both(make)
+    eager, native = compare_with_eager(make)
     assert torch.equal(native.model[-1].weight, eager.model[-1].weight)
     assert torch.equal(native.model.spare, eager.model.spare)
-    both(make, micro_batches=2)
+    compare_with_eager(make, micro_batches=2)
 
 
-def test_a_batch_of_another_kind_is_torchs():
+def test_batch_of_another_kind_falls_back_to_torch():
     double = Batch(BATCHES[0].inputs, F.one_hot(BATCHES[0].target, CLASSES).float(), 9)
     run, expected = (Run(mlp, engine, [BATCHES[0], double, BATCHES[1]]) for engine in ("native", "eager"))
     assert all(run.agreed)
@@ -281,7 +281,7 @@ def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
 
 
 @pytest.mark.parametrize(("make", "reason"), REFUSED.values(), ids=REFUSED)
-def test_a_model_that_is_no_chain_is_recorded_and_one_note_says_why(make, reason, caplog):
+def test_non_chain_model_is_recorded_and_the_reason_logged_once(make, reason, caplog):
     assert_no_chain(make, reason, caplog, recorded=make is not CUSTOM_FUNCTION)
 
 
@@ -303,15 +303,15 @@ def test_a_loss_with_options_is_recorded(loss, caplog):
     assert_no_chain(mlp, "has no native version", caplog, loss=loss)
 
 
-def test_batches_that_it_never_takes_are_recorded(caplog):
+def test_batches_that_a_chain_cannot_compute_are_recorded(caplog):
     probabilities = [Batch(b.inputs, F.one_hot(b.target, CLASSES).float(), b.count) for b in BATCHES]
     assert_no_chain(mlp, None, caplog, batches=probabilities)
 
 
-def test_an_ignored_label_is_torchs_and_the_next_batch_is_native_again():
+def test_ignored_label_falls_back_to_torch_for_one_batch():
     ignored = batch(seed=5)
     ignored.target[2] = -100
-    both(mlp, batches=[*BATCHES, ignored, *BATCHES], loss=nn.CrossEntropyLoss())
+    compare_with_eager(mlp, batches=[*BATCHES, ignored, *BATCHES], loss=nn.CrossEntropyLoss())
 
 
 def test_a_convolution_that_is_too_large_is_recorded(caplog):
@@ -323,7 +323,7 @@ def test_a_convolution_that_is_too_large_is_recorded(caplog):
 
 
 @pytest.mark.parametrize("between", [(), (nn.Softmax(1),)], ids=["chain", "recorded"])
-def test_one_sample_is_not_normalised(between):
+def test_single_sample_is_not_batch_normalized(between):
     """As by torch: there is nothing to compare it with."""
     with pytest.raises(ValueError, match="more than 1 value per channel"):
         Run(lambda: mlp(nn.BatchNorm1d(32), *between), "native", [BATCHES[0], batch(1)])
@@ -407,7 +407,7 @@ def residual():
     return Around(lambda m, x: x + torch.tanh(m.body(x)))
 
 
-def test_after_a_recorded_step_no_hook_is_registered_and_no_gradient_is_set_to_zero(monkeypatch):
+def test_recorded_step_registers_no_hook_and_zeroes_no_gradient(monkeypatch):
     def forbid(model):
         monkeypatch.setattr(torch.Tensor, "register_post_accumulate_grad_hook", pytest.fail)
         monkeypatch.setattr("manyhands.replica.data_replica._clear", pytest.fail)
@@ -440,7 +440,7 @@ def test_a_step_that_falls_back_to_torch_leaves_no_stale_gradient(micro_batches,
 
 
 @pytest.mark.parametrize("micro_batches", [1, 3])
-def test_a_recorded_loss_may_count_for_itself(micro_batches, caplog):
+def test_recorded_loss_may_return_its_own_count(micro_batches, caplog):
     def loss(outputs, target):
         return F.cross_entropy(outputs, target, reduction="sum", ignore_index=0), (target != 0).sum()
 

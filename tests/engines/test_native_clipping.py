@@ -35,7 +35,7 @@ def is_native() -> bool:
 
 
 @pytest.mark.parametrize("max_norm", [0.3, 1e6, torch.inf, 0.0])
-def test_norm_is_accurate_and_scaling_is_torchs(max_norm):
+def test_norm_is_accurate_and_scaling_matches_torch(max_norm):
     actual, expected = make_parameters(), make_parameters()
     exact = torch.cat([p.grad.double().flatten() for p in expected[:-1]]).norm().float()
     with native_clipping():
@@ -87,7 +87,7 @@ def test_other_cases_equal_torch(case):
         torch.testing.assert_close(clip(), expected, rtol=0, atol=0)
 
 
-def test_entries_end_in_any_order_and_concern_one_thread():
+def test_contexts_exit_in_any_order_and_affect_one_thread():
     before = dict(vars(clip_grad))
     with contextlib.ExitStack() as first, contextlib.ExitStack() as second, ThreadPoolExecutor(1) as pool:
         first.enter_context(native_clipping())

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing()
 
 
 class Counted(nn.Module):
-    """Says how often a batch came by, in evaluations alone."""
+    """Counts its calls, in evaluations only."""
 
     calls = 0
 
@@ -25,56 +25,56 @@ class Counted(nn.Module):
         return self.layers(x)
 
 
-def answers_of(model, shape):
-    answers = NativeOutputs(model)
-    answers.prepare(lower(model.layers, torch.randn(2, *shape)), shape)
-    return answers.eval()
+def make_evaluator(model, shape):
+    evaluator = NativeOutputs(model)
+    evaluator.prepare(lower(model.layers, torch.randn(2, *shape)), shape)
+    return evaluator.eval()
 
 
-def compared(model, shape, batches):
+def count_model_calls(model, shape, batches):
     """How often the model was called for so many batches, all of which have to be right."""
-    answers = answers_of(model, shape)
+    evaluator = make_evaluator(model, shape)
     before = Counted.calls
     generator = torch.Generator().manual_seed(0)
     inputs = [torch.randn(GROUP + 9, *shape, generator=generator) for _ in range(batches)]
     with torch.no_grad():
-        found = [answers(x) for x in inputs]
+        actual = [evaluator(x) for x in inputs]
         calls = Counted.calls - before
-        for x, y in zip(inputs, found, strict=True):
+        for x, y in zip(inputs, actual, strict=True):
             torch.testing.assert_close(y, model(x), rtol=1e-4, atol=1e-5)
     return calls
 
 
-def test_a_network_with_dropout_answers_as_itself():
+def test_evaluation_with_dropout_matches_the_model():
     model = Counted(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Dropout(), nn.Flatten(), nn.Linear(36, 5))
-    assert compared(model, (1, 8, 8), 3) == 1, "the first batch alone is the model's"
+    assert count_model_calls(model, (1, 8, 8), 3) == 1, "the first batch alone is the model's"
 
 
-def test_logarithms_of_probabilities():
-    assert compared(Counted(nn.Linear(6, 4), nn.LogSoftmax(1)), (6,), 2) == 1
+def test_log_probabilities_match_the_model():
+    assert count_model_calls(Counted(nn.Linear(6, 4), nn.LogSoftmax(1)), (6,), 2) == 1
 
 
-def test_what_normalises_batches_is_torchs():
-    assert compared(Counted(nn.Linear(6, 4), nn.BatchNorm1d(4)), (6,), 3) == 3
+def test_batch_norm_models_are_evaluated_by_torch():
+    assert count_model_calls(Counted(nn.Linear(6, 4), nn.BatchNorm1d(4)), (6,), 3) == 3
 
 
 class Doubling(Counted):
-    """Answers differently from how it learns."""
+    """Computes other outputs in evaluation than in training."""
 
     def forward(self, x):
         return super().forward(x) * (1 if self.training else 2)
 
 
-def test_a_model_that_answers_otherwise_than_it_learns_is_torchs():
-    assert compared(Doubling(nn.Linear(6, 4)), (6,), 3) == 3
+def test_model_that_differs_in_eval_mode_is_evaluated_by_torch():
+    assert count_model_calls(Doubling(nn.Linear(6, 4)), (6,), 3) == 3
 
 
-def test_learning_and_other_batches_are_torchs():
+def test_training_and_unsupported_batches_fall_back_to_torch():
     model = Counted(nn.Linear(6, 4))
-    answers = answers_of(model, (6,))
+    evaluator = make_evaluator(model, (6,))
     x = torch.randn(3, 6)
-    assert answers(x).requires_grad
+    assert evaluator(x).requires_grad
     with torch.no_grad():
-        assert torch.equal(answers(x.expand(2, 3, 6)), model(x.expand(2, 3, 6)))
-        assert answers(x[:0]).shape == (0, 4)
-        assert torch.equal(answers.train()(x), model(x))
+        assert torch.equal(evaluator(x.expand(2, 3, 6)), model(x.expand(2, 3, 6)))
+        assert evaluator(x[:0]).shape == (0, 4)
+        assert torch.equal(evaluator.train()(x), model(x))

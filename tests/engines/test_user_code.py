@@ -19,7 +19,7 @@ from manyhands.engines.native import Native
 from manyhands.engines.patches.operators import native_operators
 from manyhands.models.architectures.cnn import ChannelsLast
 from manyhands.operators.bindings import library
-from tests.engines.test_native import CLASSES, Run, batch, both
+from tests.engines.test_native import CLASSES, Run, batch, compare_with_eager
 from tests.user_loop.running import count_native_nodes
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
@@ -193,7 +193,7 @@ def test_a_subclass_that_only_builds_its_layers_is_a_chain():
         def predict(self, x):
             return self(x).argmax(1)
 
-    both(Network, batches=BATCHES)
+    compare_with_eager(Network, batches=BATCHES)
 
 
 def test_hooks_of_a_loss_are_called():
@@ -264,7 +264,7 @@ def test_a_function_mode_sees_the_layers():
     assert seen.count(F.linear) == 1
 
 
-def test_second_derivatives_of_every_kind_of_layer_are_torchs():
+def test_second_derivatives_of_every_kind_of_layer_match_torch():
     torch.manual_seed(0)
     model = nn.Sequential(
         *(nn.Conv2d(2, 4, (3, 2), (1, 2), (1, 0)), nn.ReLU(), nn.MaxPool2d(2), nn.BatchNorm2d(4), nn.GELU()),

@@ -104,7 +104,7 @@ def test_a_precision_differs_by_its_rounding(precision, tolerance):
         ("local(every=4)", {"stream": True, **BY_NORM}),
     ],
 )
-def test_workers_end_alike_where_one_process_would_differ(plan, options):
+def test_workers_end_identical_where_one_process_would_differ(plan, options):
     assert torch.equal(*(result[0] for result in together("fit", 2, plan, **options)))
 
 
@@ -125,7 +125,7 @@ def test_replaced_loaders_are_freed():
     assert max(together("loaders_alive")) <= 2
 
 
-def test_validation_that_the_user_divides_is_joined():
+def test_user_sharded_validation_is_reduced():
     assert_all_equal(together("divided_validation", 3), alone("divided_validation"))
 
 
@@ -148,7 +148,7 @@ RELAXED = ["local(every=3)", "diloco(inner=3)", "elastic", "gossip", "push_sum",
 
 
 @pytest.mark.parametrize(("plan", "module"), [*((x, "Classifier") for x in RELAXED), (RELAXED[0], "Adversaries")])
-def test_relaxed_strategies_validate_save_and_end_with_the_agreed_weights(plan, module, folder):
+def test_relaxed_strategies_validate_save_and_end_with_synchronized_weights(plan, module, folder):
     results = together("relaxed", 3, plan, folder=folder, module=module)
     saved = results[0][1]
     assert len(saved) == 7
@@ -156,7 +156,7 @@ def test_relaxed_strategies_validate_save_and_end_with_the_agreed_weights(plan, 
     assert_all_equal(results, (saved, saved, saved[-1]), 0)
 
 
-def test_local_ends_with_the_agreed_weights_without_validation(folder):
+def test_local_ends_with_synchronized_weights_without_validation(folder):
     assert torch.equal(*(result[2] for result in together("relaxed", 2, RELAXED[0], folder=folder, watched=False)))
 
 
@@ -179,7 +179,7 @@ def test_a_relaxed_strategy_resumes_from_the_saved_weights(plan, folder):
         (None, {"val_check_interval": "00:00:01:00"}, "number of batches"),
     ],
 )
-def test_what_cannot_work_is_refused_with_a_cure(plan, options, cure):
+def test_unsupported_settings_are_rejected_with_advice(plan, options, cure):
     assert all(cure in message for message in together("refusal", 2, plan, **options))
 
 
@@ -192,7 +192,7 @@ def test_fabric_trains_and_resumes_as_one_process(shard, clip, folder, other_fol
 
 
 @pytest.mark.parametrize("plan", RELAXED)
-def test_fabric_saves_and_loads_the_agreed_weights(plan, folder):
+def test_fabric_saves_and_loads_synchronized_weights(plan, folder):
     trained = together("fabric_loop", 2, plan, folder=folder)
     assert_all_equal([*trained, *together("fabric_loop", 2, plan, folder=folder, epochs=0)], trained[0])
 

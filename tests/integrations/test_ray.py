@@ -220,6 +220,6 @@ def test_a_rank_that_fails_is_named(rank, how, message):
 
 
 @in_driver
-def test_a_strategy_whose_server_was_not_started_is_refused():
+def test_strategy_whose_server_was_not_started_is_rejected():
     with pytest.raises(BadInput, match=r"workers=2 on Ray.*strategy="):
         run(lambda: mh.join("asynchronous"), workers=2)

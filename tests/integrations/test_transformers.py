@@ -69,7 +69,7 @@ def test_synchronous_workers_learn_log_and_predict_as_the_stock_trainer(tmp_path
 
 
 @pytest.mark.parametrize(("plan", "options"), [({}, {"bf16": True}), ({"compress": "int8"}, {})], ids=str)
-def test_with_eight_bits_of_precision_workers_stay_near_the_stock_trainer(tmp_path, plan, options):
+def test_low_precision_workers_stay_near_the_stock_trainer(tmp_path, plan, options):
     expected = stock("train", tmp_path / "stock", dtype="float32", **options)
     results = on_two("train", plan, tmp_path, dtype="float32", **options)
     assert_all_equal([result["log"][-1] for result in results], expected["log"][-1], 2**-7)
@@ -99,7 +99,7 @@ def test_a_checkpoint_of_the_stock_trainer_is_resumed(tmp_path):
 
 
 @pytest.mark.parametrize("strategy", ["local(every=4)", "diloco(inner=2)", "gossip", "elastic", "asynchronous", "ssp"])
-def test_relaxed_strategies_evaluate_and_save_the_agreed_weights(tmp_path, strategy):
+def test_relaxed_strategies_evaluate_and_save_synchronized_weights(tmp_path, strategy):
     first, second = on_two("train", {"strategy": strategy}, tmp_path, optim="sgd", learning_rate=0.1)
     losses = {row["step"]: row["eval_loss"] for row in second["log"] if "eval_loss" in row}
     for step in (3, 6):
@@ -112,7 +112,7 @@ def test_relaxed_strategies_evaluate_and_save_the_agreed_weights(tmp_path, strat
 
 
 @pytest.mark.parametrize("plan", [{}, {"shard": 3}], ids=str)
-def test_an_own_loop_trains_generates_and_saves_as_plain_torch(tmp_path, plan):
+def test_user_loop_trains_generates_and_saves_as_plain_torch(tmp_path, plan):
     results = on_two("own_loop", plan, tmp_path)
     assert_all_equal(results, stock("own_loop", tmp_path / "stock"), TOLERANCE["causal"])
     assert torch.equal(stock("saved", tmp_path)["weights"], results[0]["weights"])
@@ -131,7 +131,7 @@ def test_an_own_loop_trains_generates_and_saves_as_plain_torch(tmp_path, plan):
         ({"shard": 3}, {"times": 2, "max_steps": 1}, "Start the script again"),
     ],
 )
-def test_what_cannot_work_is_refused(tmp_path, plan, options, advice):
+def test_unsupported_settings_are_rejected(tmp_path, plan, options, advice):
     assert all(advice in message for message in on_two("refusal", plan, tmp_path, **options))
 
 
@@ -164,7 +164,7 @@ def test_a_script_changes_only_its_import(tmp_path, monkeypatch, launcher):
     assert_all_equal([ours], theirs, TOLERANCE["causal"])
 
 
-def test_a_script_whose_ranks_accelerate_has_connected_is_refused(tmp_path, monkeypatch):
+def test_ranks_connected_by_accelerate_are_rejected(tmp_path, monkeypatch):
     process = started_by(TORCHRUN, tmp_path, monkeypatch, use_cpu=True)
     assert process.returncode
     assert "Start it with: manyhands run --workers 2" in process.stderr

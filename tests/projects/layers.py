@@ -1,4 +1,4 @@
-"""Models of layers that do more than multiply: they count, normalise, rest, or are shared."""
+"""Models with stateful, normalizing, frozen, unused or shared layers."""
 
 import functools
 import warnings
@@ -29,7 +29,7 @@ def batch_norm():
 
 
 def contrastive(outputs, target):
-    """Each sample is to be found among all of the batch by its other half."""
+    """Return a contrastive loss: each sample has to be matched with its other half within the batch."""
     a, b = (mh.gather(nn.functional.normalize(half, dim=1)) for half in outputs.chunk(2, dim=1))
     return nn.functional.cross_entropy(a @ b.T / 0.5, torch.arange(len(a)))
 
@@ -43,7 +43,7 @@ def whole_batch():
 
 
 class Tuned(nn.Module):
-    """A body that somebody has trained before, and a new head."""
+    """A pretrained body with a new head."""
 
     def __init__(self, *, frozen):
         super().__init__()
@@ -82,7 +82,7 @@ def masked_gradients():
 
 
 class NowAndThen(nn.Module):
-    """Leaves its middle out in every other step."""
+    """Skips its middle layer in every other step."""
 
     def __init__(self):
         super().__init__()
@@ -121,7 +121,7 @@ def old_spectral_norm():
 
 
 class Mixture(nn.Module):
-    """Has parameters that are no layer's."""
+    """Has parameters that belong to no layer."""
 
     def __init__(self):
         super().__init__()
@@ -158,7 +158,7 @@ def moving_average():
 
 
 class Growing(nn.Module):
-    """Has a table of places, which it makes longer when it needs to."""
+    """Has a position table that it extends on demand."""
 
     def __init__(self):
         super().__init__()
@@ -176,7 +176,7 @@ def growing_table():
 
 
 class Remembering(nn.Module):
-    """Keeps what its layers gave, to be looked at; and has been tried before it is trained."""
+    """Stores its activations for inspection, and has been called before training."""
 
     def __init__(self):
         super().__init__()

@@ -1,4 +1,4 @@
-"""Samples that come by a `DataLoader` or one after the other."""
+"""Projects whose samples come from a `DataLoader` or a stream."""
 
 import torch
 from torch import nn
@@ -17,7 +17,7 @@ def weighted_sampler():
 
 
 class Recordings:
-    """Each as long as it is."""
+    """Sequences of varying lengths."""
 
     def __len__(self):
         return len(X)
@@ -32,7 +32,7 @@ def padded(items):
 
 
 class Listener(nn.Module):
-    """Answers alike however many zeros follow a sound: each worker pads to the longest of its part."""
+    """Is invariant to trailing zeros, since each worker pads to the longest sequence of its share."""
 
     def __init__(self):
         super().__init__()
@@ -48,7 +48,7 @@ def own_collate_fn():
 
 
 class Lines(IterableDataset):
-    """What a log has, from its first line to its last."""
+    """Streams the lines of a log in order."""
 
     def __iter__(self):
         yield from zip(X, Y, strict=True)

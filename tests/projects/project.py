@@ -1,4 +1,4 @@
-"""A project as people bring it, and the plain PyTorch loop that says what training it gives."""
+"""A typical user project, and the plain PyTorch loop that defines its expected training result."""
 
 import functools
 import inspect
@@ -61,14 +61,14 @@ class Project:
 
 
 def made(project: Project) -> nn.Module:
-    """The model as it begins."""
+    """Build the model in its initial state."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return project.model()
 
 
 def in_a_loop(project: Project, workers: int) -> nn.Module:
-    """The loop that anybody would write."""
+    """Train with a plain PyTorch loop."""
     model = made(project)
     if "named_parameters" in inspect.signature(project.optimizer).parameters:
         optimizer = project.optimizer(named_parameters=model.named_parameters())
@@ -97,7 +97,7 @@ def in_a_loop(project: Project, workers: int) -> nn.Module:
 
 
 def loss_of(project: Project, model: Callable[..., Any], x: Any, y: Any) -> torch.Tensor:
-    """Of a batch, as a mean."""
+    """Compute the mean loss of a batch."""
     if project.loss is None:
         loss = model(**x)["loss"] if y is None else model(x, y)
         loss = loss[1] if isinstance(loss, tuple) else loss
@@ -109,14 +109,14 @@ def loss_of(project: Project, model: Callable[..., Any], x: Any, y: Any) -> torc
 
 
 def loss_at_the_end(project: Project, model: nn.Module) -> float:
-    """Of all samples, as a model answers when it does not learn."""
+    """Compute the loss over all samples, in evaluation mode."""
     model.eval()
     with torch.no_grad():
         return float(loss_of(project, model, *project.rows(torch.arange(len(project)))))
 
 
 def by_workers(project: Project, plan: mh.Plan, *, live: bool = True) -> mh.Result:
-    """The same by manyhands, with a ``live`` model or with what makes one; tested on what it learns from."""
+    """Train with manyhands, from a ``live`` model or a factory; the training data is also the test data."""
     task = mh.Task(
         model=made(project) if live else project.model,
         data=project.data if project.is_fed else (project.data, project.data),

@@ -78,7 +78,7 @@ def rare_classes():
 
 
 def of_the_measured(outputs, target):
-    """A squared error of the values that there are: ``(total, count)``."""
+    """Return the squared error of the values that are not missing, as ``(total, count)``."""
     there = ~target.isnan()
     return F.mse_loss(outputs[there], target[there], reduction="sum"), there.sum()
 
@@ -113,7 +113,7 @@ def of_both(outputs, target):
 
 
 def by_name(outputs, target):
-    """The same loss, whose parts are told apart."""
+    """Return the same loss as named terms."""
     kind, minutes = (outputs[name] for name in ("kind", "minutes"))
     return {"kind": F.cross_entropy(kind, target["kind"]), "minutes": F.mse_loss(minutes, target["minutes"])}
 

@@ -23,7 +23,7 @@ def texts(n=16, length=7):
 
 
 class Tied(nn.Module):
-    """Predicts each next word by the embedding that it reads words with."""
+    """Predicts the next word, with tied input and output embeddings."""
 
     def __init__(self):
         super().__init__()
@@ -41,7 +41,7 @@ def tied_weights():
 
 
 class Reader(nn.Module):
-    """An LSTM whose last state answers."""
+    """An LSTM that classifies by its last state."""
 
     def __init__(self):
         super().__init__()
@@ -111,7 +111,7 @@ def own_loss_of_words():
 
 
 class Tagger(nn.Module):
-    """Called, and answering, as the models of Hugging Face are."""
+    """Has the call signature and the outputs of a Hugging Face model."""
 
     def __init__(self):
         super().__init__()
@@ -170,7 +170,7 @@ def matrices_decay(params):
 
 
 class Windows:
-    """Pieces of one long text, and the same a word later."""
+    """Windows of one long text, with the same windows shifted by one word as targets."""
 
     def __init__(self, length=8):
         self.text = torch.arange(60).square().remainder(WORDS)

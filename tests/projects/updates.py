@@ -19,7 +19,7 @@ def groups():
 
 
 def biases_stay(named_parameters):
-    """Of biases nothing decays."""
+    """Exclude biases from weight decay."""
     groups = {True: [], False: []}
     for name, p in named_parameters:
         groups[name.endswith("bias")].append((name, p))

@@ -56,12 +56,12 @@ def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
-    """Inside the context, route ``module(…)`` to ``handle(call, …)``, where ``call`` is the module's previous call."""
+    """Route ``module(…)`` to ``handle(call, …)`` inside the context; ``call`` is the module's previous call."""
     return _override_call(module, _CallWrapper(call_override(module) or plain_call(module), handle))
 
 
 def before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
-    """Inside the context, call ``notify()`` before each ``module(…)``."""
+    """Call ``notify()`` before each ``module(…)`` inside the context."""
     return _override_call(module, _CallNotifier(call_override(module) or plain_call(module), notify))
 
 
@@ -106,8 +106,9 @@ class _CallNotifier(_CallWrapper):
 
 @contextlib.contextmanager
 def around_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
-    """Inside the context, route ``owner.name(…)`` to ``handle(method, …)``. It stays a bound method, as schedulers
-    require.
+    """Route ``owner.name(…)`` to ``handle(method, …)`` inside the context.
+
+    The attribute stays a bound method, as schedulers require.
     """
     method = getattr(owner, name)
     active = True

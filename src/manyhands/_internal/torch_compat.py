@@ -43,7 +43,7 @@ swap_tensors = torch._C._swap_tensor_impl
 
 
 def is_zero_tensor(tensor: Tensor) -> bool:
-    """Whether ``tensor`` is one of autograd's zeros without memory."""
+    """Return whether ``tensor`` is one of autograd's zeros without memory."""
     return tensor._is_zerotensor()
 
 
@@ -146,7 +146,7 @@ def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, A
 
 
 def returns_views(overload: Any) -> bool:
-    """Whether every result of an operator shares memory with an operand, and is not written."""
+    """Return whether every result of an operator shares memory with an operand, and is not written."""
     returns = overload._schema.returns
     return bool(returns) and all(r.alias_info is not None and not r.alias_info.is_write for r in returns)
 
@@ -188,7 +188,7 @@ def remove_dispatch_mode(mode: object) -> None:
 
 @contextlib.contextmanager
 def without_modes() -> Iterator[None]:
-    """Inside, torch computes as if no mode, transform, autocast or hook for saved tensors enclosed the caller."""
+    """Disable all enclosing modes, transforms, CPU autocast and hooks for saved tensors inside the context."""
     autograd: Any = torch._C._autograd
     hooks = []
     while top := autograd._top_saved_tensors_default_hooks(True):
@@ -233,7 +233,7 @@ is_jit_tracing = torch._C._is_tracing
 
 
 def is_in_ddp_forward() -> bool:
-    """Whether a `DistributedDataParallel` is calling its module."""
+    """Return whether a `DistributedDataParallel` is calling its module."""
     return nn.parallel.DistributedDataParallel._active_ddp_module is not None
 
 
@@ -243,17 +243,17 @@ def transform_depth() -> int:
 
 
 def is_in_forward_ad() -> bool:
-    """Whether a `torch.autograd.forward_ad.dual_level` is open."""
+    """Return whether a `torch.autograd.forward_ad.dual_level` is open."""
     return forward_ad._current_level >= 0
 
 
 def is_in_backward() -> bool:
-    """Whether this thread is executing a backward pass."""
+    """Return whether this thread is executing a backward pass."""
     return torch._C._current_graph_task_id() != -1
 
 
 def has_saved_tensors_hooks() -> bool:
-    """Whether hooks pack what autograd saves, as they do inside activation checkpointing."""
+    """Return whether hooks pack what autograd saves, as they do inside activation checkpointing."""
     return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
 
 
@@ -284,7 +284,7 @@ DelayedError: Any = torch._C._functions.DelayedError
 
 @functools.cache
 def saves_tensors(node_type: type) -> bool:
-    """Whether autograd nodes of this type hold tensors, which a backward pass frees."""
+    """Return whether autograd nodes of this type hold tensors, which a backward pass frees."""
     return any(name.startswith("_raw_saved_") for name in dir(node_type))
 
 
@@ -436,7 +436,9 @@ def check_input_dim(norm: BatchNormBase, x: Tensor) -> None:
 
 
 def has_packed_projections(attention: nn.MultiheadAttention) -> bool:
-    """Whether queries, keys and values have the same width, so that ``in_proj_weight`` holds all three projections."""
+    """Return whether queries, keys and values have the same width, so that ``in_proj_weight`` holds all three
+    projections.
+    """
     return bool(attention._qkv_same_embed_dim)
 
 
@@ -463,12 +465,12 @@ STEP_UNSCALES = "_step_supports_amp_scaling"
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:
-    """Whether an optimizer has hooks around its step; a wrapper that skips `Optimizer.__init__` has none."""
+    """Return whether an optimizer has hooks around its step; a wrapper that skips `Optimizer.__init__` has none."""
     return any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
 
 
 def has_global_step_hooks() -> bool:
-    """Whether a hook is registered around the steps of all optimizers."""
+    """Return whether a hook is registered around the steps of all optimizers."""
     return bool(_global_optimizer_pre_hooks or _global_optimizer_post_hooks)
 
 
@@ -510,12 +512,12 @@ disable_compiler_lazily = _disable_dynamo
 
 
 def is_compiler_loaded() -> bool:
-    """Whether torch's compiler has been imported, which takes seconds. Until then, nothing is compiled."""
+    """Return whether torch's compiler has been imported, which takes seconds. Until then, nothing is compiled."""
     return "torch._dynamo" in sys.modules
 
 
 def is_compiled_wrapper(module: nn.Module) -> bool:
-    """Whether ``module`` is what `torch.compile` returns for a module."""
+    """Return whether ``module`` is what `torch.compile` returns for a module."""
     return "_orig_mod" in module._modules
 
 
@@ -534,7 +536,7 @@ def find_cpp_compiler() -> str:
 
 @contextlib.contextmanager
 def adding_groups_without_compiler() -> Iterator[None]:
-    """Inside ``with``, adding parameter groups to a new optimizer does not load the compiler; later calls do.
+    """Keep a new optimizer from loading the compiler when it adds parameter groups inside the context.
 
     Loading it takes two seconds in every process. `torch.optim.Optimizer` does so only to exclude its own methods from
     compilation. While it is not loaded, nothing is compiled, and nothing needs to be excluded.
@@ -556,7 +558,7 @@ def adding_groups_without_compiler() -> Iterator[None]:
 
 
 def is_profiling() -> bool:
-    """Whether one of torch's profilers is recording."""
+    """Return whether one of torch's profilers is recording."""
     return bool(torch.autograd._profiler_enabled())  # type: ignore[attr-defined]
 
 

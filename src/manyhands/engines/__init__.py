@@ -1,7 +1,7 @@
-"""How one worker computes its gradients: with plain torch, a native program, `torch.compile`, or CUDA graphs.
+"""Engines compute one worker's gradients: with plain torch, a native program, `torch.compile`, or CUDA graphs.
 
 An engine only computes `replica.gradients`, so every strategy, compressor and transport runs on each of them unchanged.
-`engines` is the table of contents: a new engine is one file and one line here.
+The interface is in `engine`. A new engine is one file and one line in the registry `engines`.
 """
 
 from manyhands._internal.registry import Catalogue

@@ -51,7 +51,7 @@ class Report:
 
     #: Backward passes, with their forward passes, that a program has computed.
     native_steps: int
-    #: Those that torch has computed, by the reason.
+    #: Backward passes that torch has computed, counted by reason.
     torch_steps: dict[str, int]
     #: The number of programs, one for each form of step.
     programs: int
@@ -82,7 +82,7 @@ class Report:
 
 
 class Acceleration:
-    """The effect of `accelerate`. It lasts until `close`, whether or not this object is kept."""
+    """The handle that `accelerate` returns. Its effect lasts until `close`, whether or not this object is kept."""
 
     def __init__(self, *objects: nn.Module | Optimizer) -> None:
         self._stack = contextlib.ExitStack()
@@ -131,7 +131,7 @@ class Acceleration:
             return self._follower.newest.recording.program.profile()
 
     def close(self) -> None:
-        """Leave the models and optimizers to torch again, and free the programs."""
+        """Restore the models and optimizers to plain torch, and free the programs."""
         self._stack.close()
 
     def __enter__(self) -> Self:

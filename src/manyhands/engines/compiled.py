@@ -34,17 +34,17 @@ class Compiled(Engine):
     name: ClassVar[str] = "compiled"
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Why torch cannot compile on this machine, or that the forward pass communicates."""
+        """Return why the model cannot be compiled: its forward pass communicates, or no C++ compiler works."""
         if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
             return "SyncBatchNorm looks at all workers' samples, which is no part of a program for one"
         return compiler_problem()
 
     def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """Also why torch cannot compile for the GPUs."""
+        """Check also that torch can compile for the GPUs."""
         return (gpu_problem() if device == "cuda" else "") or self.refusal(model, loss, inputs)
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """The compiled model, which computes with the parameters and buffers of ``model``."""
+        """Compile the model; the result shares the parameters and buffers of ``model``."""
         return Program(compile_call(model))
 
 
@@ -60,7 +60,7 @@ def compile_call(call: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def gpu_problem() -> str:
-    """Why torch can compile for none of this machine's GPUs; empty if it can, or if there are none."""
+    """Return why torch can compile for none of this machine's GPUs; empty if it can, or if there are none."""
     capabilities = [torch.cuda.get_device_capability(gpu) for gpu in range(torch.cuda.device_count())]
     if capabilities and max(capabilities) < OLDEST_GPU:
         needed, newest = (f"{major}.{minor}" for major, minor in (OLDEST_GPU, max(capabilities)))
@@ -72,7 +72,7 @@ def gpu_problem() -> str:
 
 @functools.cache
 def compiler_problem() -> str:
-    """Why torch cannot compile here; empty if a small program compiles."""
+    """Return why torch cannot compile here; empty if a small program compiles."""
     try:
         compiler = find_cpp_compiler()
     except Exception as e:  # torch raises another class for each thing that may be missing

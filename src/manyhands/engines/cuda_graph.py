@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 #: Full and last batches, each in micro-batches of two sizes, make four; data padded to a few lengths makes more.
 MOST_SHAPES = 8
-#: How many shapes are remembered until they come a second time.
+#: How many shapes are remembered; a shape is captured when it occurs a second time.
 MOST_SEEN = 1024
 #: Passes before a capture, in which cuDNN and cuBLAS set themselves up; as in `torch.cuda.make_graphed_callables`.
 WARM_UP = 3
@@ -54,13 +54,13 @@ class Graph(Engine):
     name: ClassVar[str] = "graph"
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Why one of the modules cannot be captured."""
+        """Return why one of the modules cannot be captured."""
         return model_problem(model)
 
     def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """Also watches a forward pass. It runs where the model lies, so that the launcher occupies no GPU."""
-        home = next(model.parameters()).device
-        loss = copy.deepcopy(loss).to(home) if isinstance(loss, nn.Module) else loss
+        """Check a forward pass as well. It runs on the model's current device, so that the launcher occupies no GPU."""
+        model_device = next(model.parameters()).device
+        loss = copy.deepcopy(loss).to(model_device) if isinstance(loss, nn.Module) else loss
         terms = loss.terms if isinstance(loss, UsersLoss) else Terms()
         terms.keeps = True
 
@@ -69,26 +69,30 @@ class Graph(Engine):
                 return loss(model(inputs), target)
             return own_loss(model(inputs) if target is None else model(inputs, target), target, terms)
 
-        batch = tree_map_only(Tensor, lambda x: x.to(home, copy=True), (inputs, target))
-        with undone(model, home):
+        batch = tree_map_only(Tensor, lambda x: x.to(model_device, copy=True), (inputs, target))
+        with undone(model, model_device):
             forward(*batch)  # a first pass may fill caches; in a run it is not captured either
             if terms.sums:
                 return "the loss has named terms, which Python adds up in every step"
             return model_problem(model) or pass_problem(forward, batch, model, loss)
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """The program for ``model``; graphs are captured as batches come."""
+        """Return the program for ``model``; graphs are captured as batches arrive."""
         return Program(model, wrap=functools.partial(GraphedForward, model, loss))
 
 
 class GraphedForward:
-    """Replaces ``forward``; backward from its result adds to the parameters' ``grad``, and must precede the next call.
+    """A forward pass that replays CUDA graphs.
 
-    Because of that order, all graphs can share their memory.
+    Backward from its result adds to the parameters' ``grad``, and must precede the next call. Because of that order,
+    all
+    graphs can share their memory.
     """
 
     def __init__(self, model: nn.Module, loss: Any, forward: Forward) -> None:
-        self._model, self._loss, self._forward = model, loss, forward
+        self._model = model
+        self._loss = loss
+        self._forward = forward
         self._modules = list(model.modules())
         self._with_buffers: list[nn.Module] = []
         self._addresses: list[int] = []
@@ -100,7 +104,7 @@ class GraphedForward:
         self._warned = False
 
     def __call__(self, inputs: Any, target: Any) -> Any:
-        """The loss's result for this batch."""
+        """Compute the loss of this batch, by a replay where possible."""
         if not torch.is_grad_enabled():
             return self._forward(inputs, target)
         plain = type(inputs) is Tensor and type(target) is Tensor
@@ -152,14 +156,17 @@ class GraphedForward:
 
 
 def _is_static(leaf: Any) -> bool:
-    """Whether a part of a batch can be copied into a graph's inputs, or be part of its key."""
+    """Return whether a part of a batch can be copied into a graph's inputs, or be part of its key."""
     if isinstance(leaf, Tensor):
         return leaf.is_cuda and leaf.layout is torch.strided and not leaf.is_nested
     return leaf is None or isinstance(leaf, int | float | str)
 
 
 class Capture:
-    """The two graphs for batches of one shape. Capturing changes no gradient, buffer or generator. Raises `Unfit`."""
+    """The forward and backward graphs for batches of one shape.
+
+    Capturing changes no gradient, buffer or random generator. Raises `Unfit`.
+    """
 
     def __init__(
         self, forward: Forward, batch: tuple[Any, Any], model: nn.Module, loss: Any, stream: Any, pool: Any
@@ -171,11 +178,11 @@ class Capture:
         # Other threads, such as NCCL's watchdog, may go on using the GPU.
         capturing = functools.partial(torch.cuda.graph, stream=stream, capture_error_mode="thread_local")
         trained = [p for p in model.parameters() if p.requires_grad and p.grad is not None]
-        places = [p.data_ptr() for p in trained]
+        addresses = [p.data_ptr() for p in trained]
         with undone(model, trained[0].device):
             if problem := model_problem(model) or pass_problem(forward, static(), model, loss):
                 raise Unfit(problem)
-            if places != [p.data_ptr() for p in trained]:
+            if addresses != [p.data_ptr() for p in trained]:
                 raise Unfit("its forward pass moves parameters, as flatten_parameters() does")
             gc.collect()  # freeing an earlier run's graphs in the middle of a capture would break it
             for _ in range(WARM_UP):
@@ -208,7 +215,7 @@ class Capture:
 
 
 def _parts(result: Any) -> Sequence[Any]:
-    """A loss's result as ``(mean,)`` or ``(total, count)``."""
+    """Return a loss's result as ``(mean,)`` or ``(total, count)``."""
     return (result,) if isinstance(result, Tensor) else result
 
 

@@ -1,6 +1,6 @@
 """Finds out why a model cannot be captured in a CUDA graph, before CUDA is asked.
 
-A replay repeats kernels and no Python. CUDA itself refuses a pass in which the host waits for the GPU. It does not
+A replay repeats kernels and no Python. CUDA itself rejects a pass in which the host waits for the GPU. It does not
 notice one that draws random numbers on the host or counts its calls; a replay of that would be wrong without an error.
 State outside the attributes of the modules and the loss, such as a global counter, is not seen here either. So this
 engine computes a user's own forward only if a plan names it.
@@ -41,7 +41,7 @@ _SAVES = "it uses activation checkpointing or other hooks on saved tensors, whos
 
 @contextlib.contextmanager
 def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """After ``with``, all random generators and the modules' parameters, buffers and attributes are as before."""
+    """Restore all random generators and the modules' parameters, buffers and attributes on exit."""
     generators = random_state.capture(str(device), own_process=True)
     tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), own_buffers(module))]
     may_edit = any(map(find_user_method, model.modules()))  # a user's forward may clip or mask its weights
@@ -58,7 +58,9 @@ def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
 
 
 def model_problem(model: nn.Module) -> str:
-    """Why one of the modules cannot be captured; empty if nothing shows without a pass."""
+    """Return why one of the modules cannot be captured, as far as is known without a forward pass; else an empty
+    string.
+    """
     for module in model.modules():
         name = type(module).__name__
         if isinstance(module, nn.SyncBatchNorm):
@@ -132,7 +134,8 @@ def _host_generators(attributes: list[dict[str, list[Any]]]) -> str:
 
 
 def _has_reentrant_checkpoint(value: Tensor) -> bool:
-    pending, nodes = [value.grad_fn], set()
+    pending = [value.grad_fn]
+    nodes = set()
     while pending:
         node = pending.pop()
         if node is not None and node not in nodes:
@@ -142,7 +145,7 @@ def _has_reentrant_checkpoint(value: Tensor) -> bool:
 
 
 class _Watch(TorchFunctionMode):
-    """Follows the tensors that lie on the GPU, or would in a run, and notes the first call that involves the host."""
+    """Tracks the tensors that are on the GPU, or would be in a run, and finds the first call that uses the host."""
 
     def __init__(self, on_gpu: list[Any]) -> None:
         super().__init__()
@@ -150,25 +153,28 @@ class _Watch(TorchFunctionMode):
         self._on_gpu = WeakIdKeyDictionary({x: True for x in on_gpu if isinstance(x, Tensor)})
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name, generator = kwargs or {}, getattr(func, "__name__", ""), torch.get_rng_state()
+        kwargs = kwargs or {}
+        name = getattr(func, "__name__", "")
+        generator = torch.get_rng_state()
         with _Reads() as reads:  # type: ignore[no-untyped-call]
             result = func(*args, **kwargs)
-        given, results = _tensors((args, kwargs)), _tensors(result)
-        placed = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
+        operands = _tensors((args, kwargs))
+        results = _tensors(result)
+        has_device_argument = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
         problem = ""
-        if placed or any(map(self._is_on_gpu, (*given, *results))):
+        if has_device_argument or any(map(self._is_on_gpu, (*operands, *results))):
             # Only on the CPU does one_hot read its labels although it is given the number of classes.
             has_classes = name == "one_hot" and kwargs.get("num_classes", args[1] if args[1:] else -1) != -1
-            masks = name == "__getitem__" and any(x.dtype == torch.bool for x in given[1:])
-            uploads = name in ("to", "cuda", "type_as") and given[0].is_cpu and results[0].is_cuda
+            masks = name == "__getitem__" and any(x.dtype == torch.bool for x in operands[1:])
+            uploads = name in ("to", "cuda", "type_as") and operands[0].is_cpu and results[0].is_cuda
             if name in _READS or masks or (reads.found and not has_classes):
                 how = "indexing by a mask" if masks else name.strip("_")
                 problem = f"the forward pass reads a tensor's values on the host ({how}), which a CUDA graph cannot"
-            elif uploads or name == "new_tensor" or (name in ("tensor", "as_tensor") and not given):
+            elif uploads or name == "new_tensor" or (name in ("tensor", "as_tensor") and not operands):
                 problem = f"the forward pass copies values to the GPU ({name}), which a CUDA graph cannot"
             elif name in _INDEXING and self._has_host_index(args[1]):
                 problem = "the forward pass indexes by a list or a tensor on the host, which a CUDA graph cannot"
-            elif name == "copy_" and not all(map(self._is_on_gpu, given)):
+            elif name == "copy_" and not all(map(self._is_on_gpu, operands)):
                 problem = "the forward pass copies values to or from the GPU (copy_), which a CUDA graph cannot"
             for x in results:
                 self._on_gpu[x] = True

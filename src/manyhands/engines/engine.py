@@ -17,7 +17,9 @@ Forward = Callable[[Any, Any], Any]
 
 
 class Remark(str):
-    """A reason from `WholeStep.prepare` that is no warning, because the engine has another way to gain."""
+    """A reason from `WholeStep.prepare` that deserves no warning, because the engine can speed the step up in another
+    way.
+    """
 
 
 class WholeStep(Protocol):
@@ -25,7 +27,7 @@ class WholeStep(Protocol):
 
     #: The `id` of each parameter whose gradient it writes; known after `prepare`.
     written: frozenset[int]
-    #: Whether it draws from torch's generator; known after `prepare`.
+    #: Whether it draws random numbers from torch's generator; known after `prepare`.
     draws: bool
     #: Buffers of the model that it changes; known after `prepare`.
     changes: Sequence[Tensor]
@@ -42,7 +44,7 @@ class WholeStep(Protocol):
 
 @dataclass(frozen=True)
 class Program:
-    """What a started engine gives to a replica to compute with."""
+    """The callables with which a replica computes, as returned by `Engine.start`."""
 
     #: Called with the inputs: the model itself, or a replacement.
     model: Callable[..., Any]
@@ -57,19 +59,19 @@ class Program:
 
 
 class Engine(ABC):
-    """How one worker computes. It can be asked for its `refusal` before anything starts."""
+    """A way to compute one worker's gradients. `refusal` can be called before any worker starts."""
 
     name: ClassVar[str]
 
     @abstractmethod
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Why it cannot compute this model with this loss; empty if it can.
+        """Return why this engine cannot compute this model with this loss, or an empty string.
 
         ``inputs`` are some samples; without them an engine may miss a reason.
         """
 
     def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """`refusal` for an engine that needs the plan's device or the samples' target. ``model`` may lie elsewhere."""
+        """Extend `refusal` with checks that need the plan's device or the target. ``model`` may be elsewhere."""
         return self.refusal(model, loss, inputs)
 
     @abstractmethod

@@ -6,7 +6,7 @@ no Python at all, and skips the gradients that are zero behind ReLU and pooling,
 
 Gradients are those of ``eager`` up to rounding, and the same on every run on one machine. Where two numbers of a
 pooling window are equal but for rounding, a gradient may go to the other one, as between torch's own engines. In steps
-that cannot be recorded, single layers are native (`native_operators`).
+that cannot be recorded, single layers are native (`patches.operators`).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLay
 
 log = logging.getLogger(__name__)
 
-#: The library adds losses in float64, and torch refuses to round a larger number to float32.
+#: The library adds losses in float64, and torch raises rather than round a larger number to float32.
 LARGEST = torch.finfo(torch.float32).max
 
 #: For each started model, what `end_native` undoes.
@@ -66,15 +66,15 @@ class Native(Engine):
             return Program(model)
         end_native(model)
         cleanup = _CLEANUPS[model] = contextlib.ExitStack()
-        evaluated = NativeOutputs(model)
-        step = NativeStep(model, loss, evaluated, cleanup)
+        evaluator = NativeOutputs(model)
+        step = NativeStep(model, loss, evaluator, cleanup)
         if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
             log.warning("engine=native: steps are not recorded, since %s", obstacle)
-            return Program(model, step, evaluated)
+            return Program(model, step, evaluator)
         views = {p: p.grad for p in model.parameters()}
         follower = Follower(GradientHomes(views.get), on_reason=_log_reason)
         cleanup.callback(follower.close)
-        return Program(model, step, evaluated, follower=follower)
+        return Program(model, step, evaluator, follower=follower)
 
 
 def end_native(model: nn.Module) -> None:
@@ -108,18 +108,20 @@ def _log_reason(reason: str) -> None:
 class NativeStep:
     """Forward, loss and backward of ``model`` in one call of the library, for batches on which that is fastest."""
 
-    def __init__(self, model: nn.Module, loss: Any, evaluated: NativeOutputs, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, model: nn.Module, loss: Any, evaluator: NativeOutputs, cleanup: contextlib.ExitStack) -> None:
         self.written: frozenset[int] = frozenset()
         self.draws = False
         self.changes: Sequence[Tensor] = ()
-        self._model, self._loss, self._evaluated = model, loss, evaluated
+        self._model = model
+        self._loss = loss
+        self._evaluator = evaluator
         self._cleanup = cleanup
         self._layers: Sequence[Layer] = ()
         self._chain: Chain | None = None
         self._shape: tuple[int, ...] = ()
-        self._kind: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
+        self._signature: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
         self._outputs = 0
-        self._fewest_samples = 1  # samples in a batch
+        self._min_samples = 1  # samples in a batch
         self._dropouts: list[DropoutLayer] = []
         self._rule: NativeLoss
         self._snapshot = Snapshot(())
@@ -127,21 +129,22 @@ class NativeStep:
         self._has_warned = False
 
     def prepare(self, inputs: Any) -> str:
-        """Read the model's layers; returns why they are no chain, or an empty string."""
+        """Translate the model into a chain of layers; return why that is impossible, or an empty string."""
         try:
             lowered, self._rule = lower_step(self._model, self._loss, inputs)
             self._chain = Chain(lowered.layers, lowered.shape)
         except (Unfit, ValueError) as e:
             self._cleanup.enter_context(native_operators(self._model))
             return Remark(f"it is no plain chain of layers: {e}")
-        self._shape, self._outputs = tuple(inputs.shape[1:]), lowered.outputs[0]
+        self._shape = tuple(inputs.shape[1:])
+        self._outputs = lowered.outputs[0]
         self._layers = lowered.layers
         if self._is_faster(GROUP):
-            self._evaluated.prepare(lowered, self._shape)
+            self._evaluator.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if isinstance(layer, DropoutLayer)]
         self.draws = bool(self._dropouts)
         norms = [layer for layer in lowered.layers if isinstance(layer, BatchNormLayer)]
-        self._fewest_samples = 2 if norms else 1
+        self._min_samples = 2 if norms else 1
         self.changes = [buffer for norm in norms for buffer in norm.buffers]
         self._parameters = [p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None]
         self.written = frozenset(id(p) for p in self._parameters if p.grad is not None)
@@ -156,13 +159,14 @@ class NativeStep:
                 log.info("engine=native: this model is no chain while it or its loss differs from the first step")
             self._has_warned = True
             return None
-        form = inputs.shape, target.shape, inputs.dtype, target.dtype
-        if form != self._kind:  # only an epoch's last batch differs from the others
+        signature = inputs.shape, target.shape, inputs.dtype, target.dtype
+        if signature != self._signature:  # only an epoch's last batch differs from the others
             if not self._takes(inputs, target):
                 return None
-            self._kind = form
+            self._signature = signature
         assert self._chain is not None
-        inputs, target, samples = inputs.contiguous(), target.contiguous(), form[0][0]
+        inputs, target = inputs.contiguous(), target.contiguous()
+        samples = signature[0][0]
         weight = self._rule.weight(samples, self._outputs)
         dropout_factors = draw_dropout(self._dropouts, samples) if self._dropouts else ()
         total = self._chain.step(
@@ -170,7 +174,7 @@ class NativeStep:
             target.data_ptr(),
             samples,
             self._rule.kind,
-            form[3] is torch.int64,
+            signature[3] is torch.int64,
             weight * part,
             add,
             addresses(dropout_factors),
@@ -184,7 +188,8 @@ class NativeStep:
         return estimate_chain_gain(self._layers, samples, torch.get_num_threads()) > 1
 
     def _takes(self, inputs: Tensor, target: Tensor) -> bool:
-        samples, shape = len(inputs), tuple(inputs.shape[1:])
+        samples = len(inputs)
+        shape = tuple(inputs.shape[1:])
         fits = shape == self._shape and inputs.dtype is torch.float32 and inputs.is_cpu and target.is_cpu
-        fits = fits and samples >= self._fewest_samples and self._is_faster(samples)
+        fits = fits and samples >= self._min_samples and self._is_faster(samples)
         return self._chain is not None and fits and self._rule.takes(target, samples, self._outputs)

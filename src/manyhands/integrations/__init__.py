@@ -1,6 +1,4 @@
-"""manyhands under trainers and on clusters that people already have. Each module needs the extra of its name.
+"""Integrations with Lightning, Hugging Face's Trainer and Ray.
 
-lightning      strategies for Lightning's Trainer and Fabric
-transformers   Hugging Face's Trainer
-ray            starts workers on a Ray cluster
+Start with `lightning`, `transformers` or `ray`; each needs the package extra of the same name.
 """

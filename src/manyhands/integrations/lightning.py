@@ -2,18 +2,18 @@
 
     trainer = Trainer(strategy=ManyhandsStrategy("local(every=16)"))
 
-The workers divide each training batch, so ``synchronous`` learns what Lightning's single process would. A figure that
-is logged in training is of this worker's samples, unless it has ``sync_dist=True`` or is a torchmetrics object.
+The workers divide each training batch, so ``synchronous`` learns what Lightning's single process would. A metric that
+is logged in training covers this worker's samples, unless it has ``sync_dist=True`` or is a torchmetrics object.
 
-Every worker validates, tests and predicts on all samples, with the weights that the workers agree on. That is no faster
+Every worker validates, tests and predicts on all samples, with the synchronized weights. That is no faster
 than one process, but every metric is exact, however it is computed; ``all_gather`` has a single row there. With a
-`DistributedSampler`, or ``use_distributed_sampler=False``, the user divides the data and figures join as under DDP.
+`DistributedSampler`, or ``use_distributed_sampler=False``, the user divides the data and metrics reduce as under DDP.
 
 Where Lightning starts a loader twice (reloaded loaders, a continued ``fit``), it draws one more seed than the workers
 do, so later shuffles differ from those of its single process.
 
-Checkpoints are Lightning's own, with the agreed weights and worker 0's optimizer. The state of a relaxed strategy, its
-servers or a compressor starts anew when one is resumed.
+Checkpoints are Lightning's own, with the synchronized weights and worker 0's optimizer. The state of a relaxed
+strategy, its servers or a compressor starts anew when one is resumed.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         self._divides = True  # the user's use_distributed_sampler
         self._loaders: dict[DividedLoader, list[Share]] = {}  # for training, each with its two newest shares
         self._share: Share | None = None  # of the batch that is trained on
-        self._logged_share: Share | None = None  # the same, while a figure of that batch is logged
+        self._logged_share: Share | None = None  # the same, while a metric of that batch is logged
         self._metrics: list[Metric] = []  # of the module
         self._partial: dict[int, bool] = {}  # by a metric's id: whether it has seen only this worker's samples
 
@@ -79,7 +79,8 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
                 self.worker.start_over()
 
     def _check(self, trainer: Trainer) -> None:
-        plan, several = self.worker.plan, self.worker.size > 1
+        plan = self.worker.plan
+        several = self.worker.size > 1
         if self.worker.coordinator.split:
             raise BadInput(
                 "A Trainer with a plan that splits the model: that needs every pass to be one call of the model, which "
@@ -103,7 +104,8 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
 
     def setup(self, trainer: Trainer) -> None:
         trainer.callbacks = [_GoesFirst(), *(x for x in trainer.callbacks if not isinstance(x, _GoesFirst))]
-        self._metrics, self._partial = [x for x in self.model.modules() if isinstance(x, Metric)], {}
+        self._metrics = [x for x in self.model.modules() if isinstance(x, Metric)]
+        self._partial = {}
         self._hooks.enter_context(self._joining_metrics(lambda x: self._partial.get(id(x), self._samples_differ())))
         self._hooks.enter_context(around_method(trainer.fit_loop.epoch_loop._results, "update_metrics", self._log))
         super().setup(trainer)
@@ -122,7 +124,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
                     f"configure_optimizers() has returned a {type(optimizer).__name__}: workers can only share a "
                     "torch.optim.Optimizer. Derive it from that class."
                 )
-            if optimizer.param_groups:  # Lightning's stand-in for no optimizer has none
+            if optimizer.param_groups:  # Lightning's mock optimizer has none
                 state = optimizer.state_dict()
                 self.worker.prepare(optimizer)
                 if state["state"] and self.worker.coordinator.learners[-1].replica.sliced:
@@ -163,7 +165,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
             dataloader = passes_of(dataloader).loader
         if not (self._trainer.training and self._divides):
             return dataloader
-        divided = self._divide(dataloader, "say Trainer(use_distributed_sampler=False)")
+        divided = self._divide(dataloader, "pass Trainer(use_distributed_sampler=False)")
         if divided is not dataloader:
             self._loaders[divided] = []
         return divided
@@ -174,7 +176,9 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         return super().batch_to_device(batch, device, dataloader_idx)
 
     def _share_of_batch(self) -> Share | None:
-        """The share of the batch that Lightning has taken up; of a loader without a length it reads one ahead."""
+        """Return this worker's share of the current batch. Lightning prefetches one batch from a loader without a
+        length.
+        """
         ahead = bool(getattr(self._trainer.fit_loop._data_fetcher, "batches", ()))
         for loader, newest in self._loaders.items():
             newest[:] = [*newest, *passes_of(loader).shares][-2:]
@@ -204,10 +208,12 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
     def block_backward_sync(self) -> contextlib.AbstractContextManager[None]:
         return self.worker.accumulate()
 
-    # -- figures ---------------------------------------------------------------------------------------------------
+    # -- metrics ---------------------------------------------------------------------------------------------------
 
     def _samples_differ(self) -> bool:
-        """Whether the workers have different samples in the current stage, so that their figures have to be joined."""
+        """Return whether the workers have different samples in the current stage, so that their metrics must be
+        reduced.
+        """
         trainer = self._trainer
         if self._is_alone() or self.worker.plan.strategy.whole_batch:
             return False
@@ -223,7 +229,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
 
     @contextlib.contextmanager
     def _noting_metrics(self) -> Iterator[None]:
-        """Remember the stage of the metrics that are updated inside; a hook of another stage may compute them."""
+        """Record for each metric updated inside whether it is partial; a hook of another stage may compute it."""
         counts = [metric.update_count for metric in self._metrics]
         yield
         for metric, count in zip(self._metrics, counts, strict=True):
@@ -242,12 +248,13 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         return total / samples
 
     def _log(self, update: Callable[..., None], key: str, value: Any, batch_size: int) -> None:
-        """Record a figure of training; with ``sync_dist=True`` each worker counts by its own samples."""
+        """Log a training metric; with ``sync_dist=True`` each worker is weighted by its number of samples."""
         results = self._trainer.fit_loop.epoch_loop._results
         meta = results[key].meta
         share = self._share if results.batch is not None and meta.sync.should and isinstance(value, Tensor) else None
         if share is not None and not share.own:
-            value, batch_size = torch.zeros_like(value) if meta.is_sum_reduction else value, 0
+            value = torch.zeros_like(value) if meta.is_sum_reduction else value
+            batch_size = 0
         self._logged_share = share
         try:
             update(key, value, batch_size)
@@ -256,7 +263,10 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
 
 
 class _GoesFirst(Callback):
-    """Acts before the user's hooks, which a strategy cannot. Lightning does not read a loader to its end."""
+    """Synchronizes the workers before the user's hooks run, which a strategy cannot do.
+
+    It is needed because Lightning does not read a loader to its end.
+    """
 
     def on_validation_start(self, trainer: Trainer, module: LightningModule) -> None:
         if isinstance(trainer.strategy, ManyhandsStrategy):  # a script may hand its callbacks to another trainer
@@ -271,7 +281,7 @@ class _GoesFirst(Callback):
 
 @contextlib.contextmanager
 def _unchanged(metrics: list[Metric]) -> Iterator[None]:
-    """Afterwards the metrics have the states that they had before."""
+    """Restore the states of ``metrics`` on exit."""
     states = [tree_map_only(Tensor, torch.clone, metric.metric_state) for metric in metrics]
     yield
     for metric, state in zip(metrics, states, strict=True):

@@ -3,7 +3,7 @@
     fabric = Fabric(strategy=ManyhandsFabricStrategy("local(every=16)"))
     fabric.launch()
 
-``fabric.setup`` and ``setup_dataloaders`` are `LoopWorker.prepare`, so all that holds for an own loop holds here.
+``fabric.setup`` and ``setup_dataloaders`` are `LoopWorker.prepare`, so all that holds for a user's loop holds here.
 ``fabric.all_reduce``, ``all_gather`` and torchmetrics work as under DDP: they also count the samples that fill up a
 batch with fewer samples than workers. ``fabric.strategy.worker.mean`` and ``gather`` count each sample once.
 """
@@ -71,7 +71,8 @@ class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
 
     def load_module_state_dict(self, module: nn.Module, state_dict: dict[str, Any], strict: bool = True) -> None:
         """Load weights, and let a strategy that keeps a copy of them start from these."""
-        coordinator, parameters = self.worker.coordinator, set(module.parameters())
+        coordinator = self.worker.coordinator
+        parameters = set(module.parameters())
         learners = [x for x in coordinator.learners if not parameters.isdisjoint(x.gradients.parameters)]
         if self.worker.plan.strategy.joins_gradients or not learners:
             module.load_state_dict(state_dict, strict=strict)

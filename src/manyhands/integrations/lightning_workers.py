@@ -63,7 +63,7 @@ def _reject_our_strategies(initialize: Callable[..., None], package: str) -> Cal
 
 
 class _Ranks(LightningEnvironment):
-    """Tells Lightning who this worker is, given the host of each worker."""
+    """Provides Lightning with this worker's ranks, given the host of each worker."""
 
     creates_processes_externally = True
 
@@ -71,7 +71,8 @@ class _Ranks(LightningEnvironment):
         super().__init__()
         self.set_global_rank(rank)
         self.set_world_size(len(hosts))
-        self._local, self._node = hosts[:rank].count(hosts[rank]), list(dict.fromkeys(hosts)).index(hosts[rank])
+        self._local = hosts[:rank].count(hosts[rank])
+        self._node = list(dict.fromkeys(hosts)).index(hosts[rank])
 
     def local_rank(self) -> int:
         return self._local
@@ -84,7 +85,7 @@ class _Ranks(LightningEnvironment):
 
 
 class OnWorkers:
-    """The first base of a strategy whose second is one of Lightning's two ``ParallelStrategy`` classes."""
+    """A mixin that runs a Lightning strategy on manyhands workers. It precedes ``ParallelStrategy`` among the bases."""
 
     distributed_sampler_kwargs = None  # each batch is divided instead
     parallel_devices: list[torch.device]
@@ -110,8 +111,10 @@ class OnWorkers:
         return self.worker.device
 
     def _configure_launcher(self) -> None:
-        """Lightning has chosen devices and would start processes for them, but the workers run already."""
-        kind, count, own = self.parallel_devices[0].type, len(self.parallel_devices), self.root_device.type
+        """Check the devices that Lightning has chosen, and start no processes: the workers are running already."""
+        kind = self.parallel_devices[0].type
+        count = len(self.parallel_devices)
+        own = self.root_device.type
         if kind != own:
             raise BadInput(
                 f"Lightning has chosen accelerator={kind!r}, but the workers compute on {own}: both have to be the "
@@ -127,11 +130,11 @@ class OnWorkers:
     # -- collectives -----------------------------------------------------------------------------------------------
 
     def _is_alone(self) -> bool:
-        """Whether there is nobody to meet."""
+        """Return whether there is no other worker to synchronize with."""
         return self.worker.size == 1
 
     def _of_all(self, value: Any) -> list[Any]:
-        """Every worker's ``value``, in rank order. Collective."""
+        """Return every worker's ``value``, in rank order. Collective."""
         if self._is_alone():
             return [value]
         if self.worker.closed:
@@ -192,7 +195,9 @@ class OnWorkers:
 
     @contextlib.contextmanager
     def _joining_metrics(self, is_partial: Callable[[Metric], bool]) -> Iterator[None]:
-        """Inside, torchmetrics joins the workers' states; by itself it knows only torch.distributed."""
+        """Make torchmetrics reduce the workers' states inside the context; by itself it supports only
+        torch.distributed.
+        """
         plain = Metric.sync
 
         def sync(
@@ -210,24 +215,26 @@ class OnWorkers:
 
     # -- loaders and optimizers ------------------------------------------------------------------------------------
 
-    def _divide(self, loader: Any, otherwise: str) -> Any:
-        """The prepared loader; ``otherwise`` tells the user how to keep a loader from being prepared."""
+    def _divide(self, loader: Any, alternative: str) -> Any:
+        """Prepare ``loader``. ``alternative`` is an error message's advice on how to leave a loader unprepared."""
         if hasattr(loader, "state_dict"):
             if self.worker.size == 1:
                 return loader
             raise BadInput(
                 f"{type(loader).__name__} has a state_dict(), which would not follow its divided batches. Use a plain "
-                f"DataLoader, or divide the data yourself and {otherwise}."
+                f"DataLoader, or divide the data yourself and {alternative}."
             )
-        # A stream has to be seeded alike on all workers; other loaders get their seeds apart when they are prepared.
+        # A stream has to be seeded identically on all workers; other loaders get separate seeds when prepared.
         _auto_add_worker_init_fn(loader, 0)
-        begin = getattr(loader, "worker_init_fn", None)
-        if isinstance(begin, functools.partial) and begin.func is pl_worker_init_function:
+        init_fn = getattr(loader, "worker_init_fn", None)
+        if isinstance(init_fn, functools.partial) and init_fn.func is pl_worker_init_function:
             loader.worker_init_fn = functools.partial(pl_worker_init_function, rank=0)
         return self.worker.prepare(loader)
 
     def _notice_new_groups(self) -> None:
-        """Lightning's wrappers of an optimizer add parameter groups without calling the prepared optimizer."""
+        """Register parameter groups that Lightning's optimizer wrappers have added without calling the prepared
+        optimizer.
+        """
         for learner in self.worker.coordinator.learners:
             groups = learner.optimizer.param_groups
             if self._group_counts.get(learner.optimizer) != len(groups):

@@ -35,7 +35,7 @@ from manyhands.plan import strategy_from
 from manyhands.user_loop import join
 from manyhands.user_loop.run import script
 
-#: How long the cause is waited for after a rank has lost a peer.
+#: How long to wait for the failure that caused it, after a rank has reported a lost peer.
 PATIENCE_S = 10.0
 
 
@@ -96,13 +96,14 @@ def _start(needs: dict[str, float], workers: int, size: int, wait_s: float, clos
     closing.callback(ray.util.remove_placement_group, group)
     if not group.wait(wait_s):
 
-        def listed(amounts: Mapping[str, float]) -> str:
+        def format_resources(amounts: Mapping[str, float]) -> str:
             return " and ".join(f"{amounts.get(name, 0):g} {name}" for name in needs)
 
         servers = f" and servers={size - workers}" if size > workers else ""
         raise BadInput(
-            f"workers={workers}{servers} with {listed(needs)} each: Ray found no room in {wait_s:g} s. The cluster has "
-            f"{listed(ray.cluster_resources())}, of which {listed(ray.available_resources())} are free, and a rank has "
+            f"workers={workers}{servers} with {format_resources(needs)} each: Ray found no room in {wait_s:g} s. "
+            f"The cluster has {format_resources(ray.cluster_resources())}, of which "
+            f"{format_resources(ray.available_resources())} are free, and a rank has "
             "to fit on one node. Ask for less, add nodes, or wait longer with wait_s."
         )
     custom = {name: amount for name, amount in needs.items() if name not in ("CPU", "GPU")}
@@ -123,24 +124,26 @@ class _Placement(NamedTuple):
 
 
 def _variables(rank: int, places: Sequence[_Placement], host: str, port: int) -> dict[str, str]:
-    """What torchrun would tell this rank; ``places`` has every rank's node, address and GPUs."""
-    neighbours = [i for i, place in enumerate(places) if place.node == places[rank].node]
+    """Return the environment variables that torchrun would set for this rank; ``places`` has every rank's placement."""
+    local_ranks = [i for i, place in enumerate(places) if place.node == places[rank].node]
     return {
         "RANK": str(rank),
         "WORLD_SIZE": str(len(places)),
-        "LOCAL_RANK": str(neighbours.index(rank)),
-        "LOCAL_WORLD_SIZE": str(len(neighbours)),
+        "LOCAL_RANK": str(local_ranks.index(rank)),
+        "LOCAL_WORLD_SIZE": str(len(local_ranks)),
         "MASTER_ADDR": host,
         "MASTER_PORT": str(port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # or rank 0 opens another store, on all addresses
         # NCCL copies directly only between GPUs that a process sees.
-        "CUDA_VISIBLE_DEVICES": ",".join(gpu for i in neighbours for gpu in places[i].gpus),
+        "CUDA_VISIBLE_DEVICES": ",".join(gpu for i in local_ranks for gpu in places[i].gpus),
     }
 
 
 def _answers(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda rank: False) -> list[Any]:
     """Wait for one call of each rank, and return their results; raise the first cause if any fails."""
-    pending, results, failures = list(calls), dict[int, Any](), list[FailureReport]()
+    pending = list(calls)
+    results: dict[int, Any] = {}
+    failures: list[FailureReport] = []
     deadline = float("inf")
     while pending and time.monotonic() < deadline and all(report.peer_lost for report in failures):
         ready, pending = ray.wait(pending, timeout=1.0)
@@ -176,13 +179,13 @@ class _Rank:
     _store: TCPStore | None = None
 
     def place(self) -> tuple[str, Any]:
-        """This rank's node, address and GPUs."""
+        """Return this rank's node, address and GPUs."""
         context = ray.get_runtime_context()
         gpus = list(map(str, ray.get_gpu_ids()))
         return "result", _Placement(context.get_node_id(), ray.util.get_node_ip_address(), gpus)
 
     def open_store(self, host: str) -> tuple[str, int]:
-        """Open the store at which the ranks meet, on this address alone; answer with its port."""
+        """Open the rendezvous store on this address only, and return its port."""
         listener = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
         port = listener.getsockname()[1]
         self._store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
@@ -197,7 +200,7 @@ class _Rank:
         return "result", None
 
     def run(self, target: Any, args: Sequence[Any], options: dict[str, Any], folder: str | None) -> Sequence[Any]:
-        """Run the function or script, in the caller's folder if this node has it; answer with its result or failure."""
+        """Run the function or script, in the caller's folder if this node has it; return its result or failure."""
         variables = os.environ
         if folder is not None and os.path.isdir(folder):
             os.chdir(folder)
@@ -223,7 +226,7 @@ class _Rank:
             gc.collect()  # closes the files that a script has left open
 
     def is_missed(self) -> bool:
-        """Whether another rank has joined more often than this one."""
+        """Return whether another rank has joined more often than this one."""
         assert self._store is not None
         joins = [arrivals(self._store, rank) for rank in range(self._size)]
         return joins[self._rank] < max(joins)

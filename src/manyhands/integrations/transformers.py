@@ -74,7 +74,7 @@ class Trainer(transformers.Trainer):
         return joined() or self._worker
 
     def train(self, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **options: Any) -> Any:
-        """Train as the stock Trainer does; afterwards the model has the weights that all workers agree on."""
+        """Train as the stock Trainer does; afterwards the model has the synchronized weights."""
         worker = self._worker = _unused_worker()
         replicas = 1 if worker.plan.strategy.whole_batch else worker.coordinator.replicas.size
         if trial is not None and worker.size > 1:
@@ -119,20 +119,21 @@ class Trainer(transformers.Trainer):
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: torch.device) -> Any:
-        """This worker's parts of the batches of one update, and the number of labels in the whole batches.
+        """Return this worker's shares of the batches of one update, and the number of labels in the whole batches.
 
-        Workers that do not meet in every step estimate that number from their own parts.
+        Workers that do not synchronize in every step estimate that number from their own parts.
         """
-        shares, loaders = self._shares, self.worker.coordinator.loaders
+        shares = self._shares
+        loaders = self.worker.coordinator.loaders
         shares.clear()
 
-        def noting_shares() -> Iterator[Any]:
+        def iter_and_record_shares() -> Iterator[Any]:
             for batch in epoch_iterator:
                 assert loaders.current is not None
                 shares.append(loaders.current)
                 yield batch
 
-        batches, labels = super().get_batch_samples(noting_shares(), num_batches, device)
+        batches, labels = super().get_batch_samples(iter_and_record_shares(), num_batches, device)
         if labels is None:
             return batches, None
         own = [batch for batch, share in zip(batches, shares, strict=True) if share.own]
@@ -144,12 +145,13 @@ class Trainer(transformers.Trainer):
         return batches, torch.tensor(count, device=device)
 
     def _step_on_share(self, step: Callable[..., Tensor], model: nn.Module, inputs: Any, labels: Any = None) -> Any:
-        """Run ``training_step``. Return the batch's loss, or this worker's term of it if workers do not meet.
+        """Run ``training_step``. Return the batch's loss, or this worker's term of it if gradients are not averaged.
 
         A model that takes the number N of labels divides its sum by it, so the workers' losses add up to the batch's. A
         model that ignores N is weighted by its own mean.
         """
-        worker, coordinator = self.worker, self.worker.coordinator
+        worker = self.worker
+        coordinator = worker.coordinator
         share = coordinator.loaders.training = self._shares.popleft()
         self._filler = not share.own
         fraction = (share.hi - share.lo) / share.total
@@ -164,11 +166,11 @@ class Trainer(transformers.Trainer):
             return coordinator.whole_loss(loss)
         return torch.zeros_like(loss) if self._filler else loss if coordinator.has_summed else loss * fraction
 
-    # -- figures ---------------------------------------------------------------------------------------------------
+    # -- metrics ---------------------------------------------------------------------------------------------------
 
-    def _sum(self, value: float, doing: str) -> float:
-        """The sum over the workers that divide a batch. Collective."""
-        values: list[float] = from_all(self.worker, value, doing)
+    def _sum(self, value: float, activity: str) -> float:
+        """Return the sum over the workers that divide a batch. Collective."""
+        values: list[float] = from_all(self.worker, value, activity)
         if self.worker.plan.strategy.whole_batch:
             return values[0]
         return sum(values) * self.worker.coordinator.replicas.size / len(values)  # ranks of a replica have one value
@@ -189,7 +191,7 @@ class Trainer(transformers.Trainer):
         self.state.num_input_tokens_seen = before
 
     def floating_point_ops(self, inputs: Any) -> Any:
-        """The stock estimate for this worker's samples, and for its part of the model if that is split."""
+        """Return the stock estimate for this worker's samples, and for its part of the model if that is split."""
         return 0 if self._filler else super().floating_point_ops(inputs)
 
     def store_flos(self) -> None:
@@ -210,7 +212,7 @@ class Trainer(transformers.Trainer):
         return super()._finalize_training(*args, **kwargs)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate the weights that the workers agree on; every worker gets the whole result. Collective."""
+        """Evaluate the synchronized weights; every worker gets the whole result. Collective."""
         if self.worker.closed:
             return super().evaluation_loop(dataloader, *args, **kwargs)
         with divided_evaluation(self, dataloader, self.worker) as batches:
@@ -224,7 +226,7 @@ class Trainer(transformers.Trainer):
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        """Let worker 0 write the weights that the workers agree on."""
+        """Let worker 0 write the synchronized weights."""
         if not self.worker.closed:
             self.worker.agree()
         super().save_model(output_dir, _internal_call)
@@ -242,13 +244,14 @@ class Trainer(transformers.Trainer):
         self.worker.save(Path(output_dir, STATE))
 
     def _save_scaler(self, output_dir: str) -> None:
-        """It is saved with the optimizer."""
+        """Do nothing: the scaler is saved with the optimizer."""
 
     def _save_rng_state(self, output_dir: str) -> None:
-        """It is saved with the optimizer."""
+        """Do nothing: the random state is saved with the optimizer."""
 
     def _load_optimizer_and_scheduler(self, checkpoint: str) -> None:
-        worker, strategy = self.worker, self.worker.plan.strategy
+        worker = self.worker
+        strategy = worker.plan.strategy
         if Path(checkpoint, STATE).is_dir():
             worker.prepare(self.lr_scheduler, self.accelerator.scaler)
             worker.load(Path(checkpoint, STATE))
@@ -265,16 +268,17 @@ class Trainer(transformers.Trainer):
             super()._load_rng_state(checkpoint)
             self.worker.coordinator.random.separate(self.state.global_step)
 
-    def _run_epoch(self, **at: Any) -> None:
-        if at["resume_from_checkpoint"] is not None and at["epoch"] == at["epochs_trained"]:
-            # The Trainer's place counts: it stops before a loader has ended, and may be told to skip nothing.
-            passes, done = passes_of(at["train_dataloader"]), at["steps_trained_in_current_epoch"]
-            place = {"epoch": at["epoch"] if done else at["epoch"] - 1, "position": done, "ended": not done}
+    def _run_epoch(self, **kwargs: Any) -> None:
+        if kwargs["resume_from_checkpoint"] is not None and kwargs["epoch"] == kwargs["epochs_trained"]:
+            # The Trainer's position is used: it stops before a loader has ended, and may be set to skip nothing.
+            passes = passes_of(kwargs["train_dataloader"])
+            done = kwargs["steps_trained_in_current_epoch"]
+            place = {"epoch": kwargs["epoch"] if done else kwargs["epoch"] - 1, "position": done, "ended": not done}
             passes.load_state_dict(passes.state_dict() | place)
-        super()._run_epoch(**at)
+        super()._run_epoch(**kwargs)
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        """The same loader, which skips those batches by itself."""
+        """Return the same loader, which skips the completed batches by itself."""
         return dataloader
 
 
@@ -287,9 +291,9 @@ def _problems(args: Any) -> Iterator[Problem]:
     if not all(hasattr(transformers.Trainer, name) for name in hooks):  # or the workers would train apart, unnoticed
         rule = "its Trainer lacks methods that manyhands overrides."
         yield Problem(f"transformers {transformers.__version__}", rule, "Install transformers 5.27.")
-    for name, (rule, cure) in _REFUSED.items():
+    for name, (rule, remedy) in _REFUSED.items():
         if getattr(args, name, None):
-            yield Problem(f"TrainingArguments with {name}", rule, cure)
+            yield Problem(f"TrainingArguments with {name}", rule, remedy)
     if (optim := getattr(args.optim, "value", args.optim)).endswith(("lomo", "layerwise")):
         yield Problem(f"optim={optim}", "it updates before gradients are exchanged.", "Use e.g. optim=adamw_torch.")
     if args.world_size > 1:
@@ -305,7 +309,7 @@ def _tell_rank_and_device(args: Any, worker: LoopWorker) -> None:
     if worker.size > 1 and args.device.type != worker.device.type:
         raise BadInput(
             f"TrainingArguments has chosen {args.device.type}, but the workers compute on {worker.device.type}. To "
-            "train on the CPU, say both use_cpu=True and --device cpu; on GPUs, start one worker for each."
+            "train on the CPU, set both use_cpu=True and --device cpu; on GPUs, start one worker for each."
         )
     if args.device.type == worker.device.type == "cuda":  # TrainingArguments takes all GPUs, beginning with the first
         vars(args).update(_setup_devices=worker.device, _n_gpu=1)
@@ -322,7 +326,7 @@ def _open_worker() -> LoopWorker:
 
 
 def _unused_worker() -> LoopWorker:
-    """A worker without an optimizer: a strategy's state and a checkpoint belong to a single training."""
+    """Return a worker without an optimizer: a strategy's state and a checkpoint belong to a single training."""
     worker = _open_worker()
     coordinator = worker.coordinator
     if not coordinator.learners:

@@ -21,23 +21,24 @@ from manyhands.user_loop.loading.batch_order import CommonDraws
 from manyhands.user_loop.worker import LoopWorker
 
 
-def from_all(worker: LoopWorker, value: Any, doing: str) -> list[Any]:
-    """Every worker's ``value``; raises unless all are ``doing`` the same. Collective."""
+def from_all(worker: LoopWorker, value: Any, activity: str) -> list[Any]:
+    """Return every worker's ``value``; raise `OutOfStep` unless all report the same ``activity``. Collective."""
     comm = worker.coordinator.comm
     worker.barrier()
-    doings, values = zip(*from_first(comm, gather(comm, [doing, value])), strict=True)
-    for rank, other in enumerate(doings):
-        if other != doings[0]:
+    activities, values = zip(*from_first(comm, gather(comm, [activity, value])), strict=True)
+    for rank, other in enumerate(activities):
+        if other != activities[0]:
             raise OutOfStep(
-                f"At step {worker.step}, the Trainer of worker 0 {doings[0]}, but that of worker {rank} {other}. All "
-                "workers have to log, evaluate, save and stop together. Let a callback decide with mh.join().any(…)."
+                f"At step {worker.step}, the Trainer of worker 0 {activities[0]}, but that of worker {rank} {other}. "
+                "All workers have to log, evaluate, save and stop together. "
+                "Let a callback decide with mh.join().any(…)."
             )
     return list(values)
 
 
 @contextlib.contextmanager
 def divided_evaluation(trainer: Any, loader: Any, worker: LoopWorker) -> Iterator[Any]:
-    """Give the model the agreed weights; yield what the trainer's evaluation loop reads for ``loader``. Collective."""
+    """Synchronize the weights, and yield what the trainer's evaluation loop reads for ``loader``. Collective."""
     states = from_all(worker, random_state.capture("cpu", own_process=True), "begins an evaluation")
     worker.agree()
     if worker.size == 1:
@@ -49,11 +50,14 @@ def divided_evaluation(trainer: Any, loader: Any, worker: LoopWorker) -> Iterato
 
 
 class _Rounds:
-    """Stands for an evaluation loader, and reads ahead by one batch for each worker."""
+    """Wraps an evaluation loader, and prefetches one batch for each worker."""
 
     def __init__(self, trainer: Any, loader: Any, worker: LoopWorker, draws: CommonDraws) -> None:
-        self._loader, self._worker, self._draws = loader, worker, draws
-        self._step, self._preprocess = trainer.prediction_step, trainer.preprocess_logits_for_metrics
+        self._loader = loader
+        self._worker = worker
+        self._draws = draws
+        self._step = trainer.prediction_step
+        self._preprocess = trainer.preprocess_logits_for_metrics
         self._batches: list[Any] = []  # of this round
         self._results: list[Any] = []  # that the loop has not had yet
 
@@ -68,7 +72,7 @@ class _Rounds:
         for batch in self._draws.of(self._loader, 1):
             self._batches.append(batch)
             if getattr(self._loader, "end_of_dataloader", False):
-                # While this flag of its loader is set, accelerate cuts results to the length of the last batch.
+                # While this flag of its loader is set, accelerate truncates results to the length of the last batch.
                 with replaced(self._loader, "end_of_dataloader", False):
                     yield from self._batches[:-1]
                 yield batch
@@ -79,7 +83,7 @@ class _Rounds:
         yield from self._batches
 
     def predict(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Stands for ``prediction_step``; its first call in a round computes the whole round. Collective."""
+        """Replace ``prediction_step``; the first call in a round computes the whole round. Collective."""
         worker = self._worker
 
         def compute(batch: Any) -> Any:

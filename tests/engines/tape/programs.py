@@ -71,11 +71,11 @@ def assert_lowered(function, *tensors, by_torch=(), tolerance=1e-5, threads=(1, 
         recorded = Recorded(function, tensors, threads=count, channels_last=channels_last)
         assert set(recorded.program.count_torch_calls()) == set(by_torch)
         torch.manual_seed(0)
-        found = recorded(*tensors)
+        actual = recorded(*tensors)
         torch.manual_seed(0)
         doubles = [copy_of(x, torch.float64) for x in tensors]
         expected = differentiate(function, doubles, [seed.double() for seed in recorded.seeds])
-        for index, (ours, exact) in enumerate(zip(found, expected, strict=True)):
+        for index, (ours, exact) in enumerate(zip(actual, expected, strict=True)):
             exact = exact.detach().double()
             scale = float(exact.nan_to_num(0, 0, 0).abs().max()) if exact.numel() else 0
             torch.testing.assert_close(

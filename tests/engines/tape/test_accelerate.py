@@ -382,7 +382,7 @@ def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
     assert 3 < len(logs) < 12
 
 
-def test_the_programs_that_were_not_used_for_longest_make_room(monkeypatch):
+def test_least_recently_used_programs_are_evicted(monkeypatch):
     def compute(model, x, y, step, kept):
         return F.cross_entropy(model(x).clamp(max=1 + step // 4), y)
 
@@ -525,7 +525,7 @@ def test_a_saved_recurrent_layer_names_only_torchs_classes():
         assert torch.equal(torch.load(io.BytesIO(file.getvalue())).bias_hh_l0, model.bias_hh_l0)
 
 
-def test_episodes_of_ever_other_lengths_are_soon_left_alone(monkeypatch):
+def test_episodes_of_varying_lengths_soon_stop_being_logged(monkeypatch):
     def compute(model, x, y, step, kept):
         return sum(model[0](x).tanh().mean() for _ in range(1 + step))
 
@@ -546,7 +546,7 @@ def test_other_threads_are_left_alone():
     assert assert_as_torch(compute).native_steps == STEPS
 
 
-def test_the_report_names_what_stays_torchs():
+def test_report_names_what_torch_computes():
     def compute(model, x, y, step, kept):
         loss = F.cross_entropy(model(x).logcumsumexp(1).detach() + model[4].bias, y)
         return lists_tensors(model, x, y, step, kept) if step == LATE else loss
@@ -557,7 +557,7 @@ def test_the_report_names_what_stays_torchs():
 
 
 @pytest.mark.parametrize("objects", [(), ([nn.Identity()],), (nn.Identity(), "adam")])
-def test_only_models_and_optimizers_are_taken(objects):
+def test_only_models_and_optimizers_are_accepted(objects):
     with pytest.raises(BadInput, match=r"mh.accelerate\(model, optimizer\)"):
         mh.accelerate(*objects)
 

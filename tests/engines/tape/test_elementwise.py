@@ -180,7 +180,7 @@ def test_operands_of_other_dtypes_are_converted():
         (lambda x: x.float().add_(x), torch.float64, "add_"),
     ],
 )
-def test_other_dtypes_and_overloads_stay_torchs(function, dtype, name):
+def test_other_dtypes_and_overloads_stay_in_torch(function, dtype, name):
     assert_lowered(function, torch.arange(8, dtype=dtype), by_torch=[name])
 
 

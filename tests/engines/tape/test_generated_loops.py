@@ -189,10 +189,10 @@ def check_loop(body, rows, accumulates):
     expected = Loop(body, rows, accumulates).run()
     loop = Loop(body, rows, accumulates)
     with mh.accelerate(loop.model, loop.optimizer) as acceleration:
-        found = loop.run()
+        actual = loop.run()
     # Nine steps of float32; a missed or stale operation changes results by far more.
-    torch.testing.assert_close(found, expected, rtol=2e-4, atol=2e-5, check_stride=True)
-    assert [x is not None and x.requires_grad for x in found] == [x is not None and x.requires_grad for x in expected]
+    torch.testing.assert_close(actual, expected, rtol=2e-4, atol=2e-5, check_stride=True)
+    assert [x is not None and x.requires_grad for x in actual] == [x is not None and x.requires_grad for x in expected]
     reasons = acceleration.report().torch_steps
     assert not [reason for reason in reasons if "differs from torch" in reason or "recording it fails" in reason]
     return acceleration.report()

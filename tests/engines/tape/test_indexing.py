@@ -35,7 +35,7 @@ LOOKUPS = {
 
 @pytest.mark.parametrize("dtype", [torch.int64, torch.int32])
 @pytest.mark.parametrize("name", LOOKUPS)
-def test_lookup_and_its_gradient_are_torchs(name, dtype):
+def test_lookup_and_its_gradient_match_torch(name, dtype):
     torch.manual_seed(0)
     index = torch.randint(6, (4, 5), dtype=torch.int64 if name.startswith(("gather", "scatter")) else dtype)
     assert_lowered(LOOKUPS[name], torch.randn(6, 7, 19, requires_grad=True), index, threads=[1])
@@ -56,7 +56,7 @@ def test_tables_of_other_types_are_read(dtype):
     assert_lowered(lambda x, i: (x[i], x[i, i]), torch.arange(12).view(4, 3).to(dtype), torch.tensor([2, 0, 2]))
 
 
-def test_assignment_to_a_slice_and_scaled_addition_are_torchs():
+def test_assignment_to_a_slice_and_scaled_addition_match_torch():
     def compute(x, index, values):
         y = x.clone()
         y[:, index] = values
@@ -68,7 +68,7 @@ def test_assignment_to_a_slice_and_scaled_addition_are_torchs():
 
 @settings(max_examples=40, derandomize=True, deadline=None)
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=4), st.data())
-def test_any_strides_and_indexed_dims_are_torchs(shape, data):
+def test_any_strides_and_indexed_dims_match_torch(shape, data):
     torch.manual_seed(0)
     x = torch.randn(shape).permute(data.draw(st.permutations(range(len(shape))))).requires_grad_()
     dims = data.draw(st.lists(st.integers(0, x.dim() - 1), min_size=1, max_size=3, unique=True))

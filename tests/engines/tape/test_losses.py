@@ -12,7 +12,7 @@ pytestmark = needs_library
 @pytest.mark.parametrize("reduction", ["none", "mean", "sum"])
 @pytest.mark.parametrize("has_weights", [False, True])
 @pytest.mark.parametrize("shape", [(5,), (1, 5), (2500, 7), (3, 5, 4), (2, 5, 41, 43)])
-def test_loss_and_total_weight_are_torchs(shape, has_weights, reduction):
+def test_loss_and_total_weight_match_torch(shape, has_weights, reduction):
     torch.manual_seed(0)
     x = torch.randn(shape[::-1]).permute(*reversed(range(len(shape)))).requires_grad_()
     target = torch.randint(5, (*shape[:1], *shape[2:], 2))[..., 0] if len(shape) > 1 else torch.tensor(3)

@@ -28,7 +28,7 @@ def normalize(x, weight, bias, mean, variance, training=True):
 @pytest.mark.parametrize("training", [True, False])
 @pytest.mark.parametrize("is_channels_last", [True, False])
 @pytest.mark.parametrize("shape", [(7, 5), (3, 32, 9), (5, 37, 11, 9), (4, 1, 3, 3), (2, 3, 2, 3, 4)])
-def test_batch_norm_is_torchs(shape, is_channels_last, training):
+def test_batch_norm_matches_torch(shape, is_channels_last, training):
     assert_lowered(lambda *tensors: normalize(*tensors, training), *draw(*shape, is_channels_last=is_channels_last))
 
 
@@ -81,7 +81,7 @@ LOOK_ALIKES = {
 
 
 @pytest.mark.parametrize("name", [*ACTIVATIONS, *LOOK_ALIKES])
-def test_gradient_through_an_activation_is_torchs(name):
+def test_gradient_through_an_activation_matches_torch(name):
     activate = {**ACTIVATIONS, **LOOK_ALIKES}[name]
     tensors = draw(900, 21)
     assert_lowered(lambda *tensors: activate(normalize(*tensors)), *tensors)
@@ -108,6 +108,6 @@ def test_gradient_is_computed_in_place_between_two_layers():
 @pytest.mark.parametrize("is_affine", [True, False])
 @pytest.mark.parametrize("is_channels_last", [True, False])
 @pytest.mark.parametrize(("shape", "groups"), [((3, 12), 2), ((2, 6, 5), 6), ((1, 4, 3, 2), 1), ((4, 40, 11, 13), 8)])
-def test_group_norm_is_torchs(shape, groups, is_channels_last, is_affine):
+def test_group_norm_matches_torch(shape, groups, is_channels_last, is_affine):
     tensors = draw(*shape, is_channels_last=is_channels_last)[: 3 if is_affine else 1]
     assert_lowered(lambda x, *affine: F.group_norm(x, groups, *affine), *tensors)

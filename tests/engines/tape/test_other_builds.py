@@ -80,7 +80,7 @@ def test_kernels_are_right_on_aarch64(cache):
     assert_kernel_tests_pass([EMULATOR, "-L", root, driver], "neon" if library.name() == "neon" else "avx2")
 
 
-def test_kernels_stay_within_their_buffers_and_have_no_undefined_behaviour(cache):
+def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache):
     compiler = build.compiler()
     if compiler is None or not (find_file(compiler, "libasan.so") and find_file(compiler, "libubsan.so")):
         pytest.skip("there is no C++ compiler with AddressSanitizer and UBSan")

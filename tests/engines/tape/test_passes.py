@@ -97,8 +97,8 @@ def check_random_program(seed):
     recorded = Recorded(lambda *xs: run_random_operators(seed, *xs), inputs, threads=rng.choice([1, 2, 5]))
     assert not recorded.program.count_torch_calls()
     expected = run_random_operators(seed, *(copy_of(x, torch.float64) for x in inputs))
-    for found, exact in zip(recorded(*inputs), expected, strict=False):
-        assert torch.equal(found.double(), exact.double())
+    for actual, exact in zip(recorded(*inputs), expected, strict=False):
+        assert torch.equal(actual.double(), exact.double())
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)

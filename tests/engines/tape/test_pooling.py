@@ -45,14 +45,14 @@ def draw(*shape, layout=torch.channels_last):
 
 
 @pytest.mark.parametrize("name", OPERATORS)
-def test_operator_and_its_gradient_are_torchs(name):
+def test_operator_and_its_gradient_match_torch(name):
     assert_lowered(OPERATORS[name], draw(3, 117, 7, 9), threads=[4])
     assert_lowered(OPERATORS[name], draw(2, 8, 7, 9, layout=torch.contiguous_format), threads=[1])
 
 
 @settings(max_examples=30, derandomize=True, deadline=None)
 @given(st.data())
-def test_any_window_is_torchs(data):
+def test_any_window_matches_torch(data):
     def pair(low, high):
         return data.draw(st.tuples(st.integers(low, high), st.integers(low, high)))
 
@@ -82,6 +82,6 @@ def test_pooled_relu_needs_no_pass_of_its_own():
     assert "widen_winners" not in [kernel.name for kernel in kernels]
 
 
-def test_scale_that_is_not_the_ratio_of_the_sizes_stays_torchs():
+def test_scale_that_is_not_the_ratio_of_the_sizes_stays_in_torch():
     names = ["upsample_nearest2d", "upsample_nearest2d_backward"]
     assert_lowered(lambda x: F.interpolate(x, scale_factor=1.5), draw(1, 2, 5, 5), by_torch=names)

@@ -88,7 +88,7 @@ def test_dropout_keeps_one_byte_for_each_element():
     assert recorded.program.arena_B < 5.1 * x.numel()  # the mask, and the result that becomes the gradient
 
 
-def test_other_draws_stay_torchs(monkeypatch):
+def test_other_draws_stay_in_torch(monkeypatch):
     assert_lowered(lambda x: x.clone().bernoulli_(x), torch.ones(9), by_torch=["bernoulli_"])
     assert_lowered(torch.bernoulli, torch.ones(9), by_torch=["bernoulli"])
     assert_lowered(

@@ -28,7 +28,7 @@ def assert_layer_lowered(layer, shape, select=lambda result: result, has_state=F
     "options", [{}, {"bias": False}, {"num_layers": 2, "bidirectional": True, "batch_first": True}], ids=str
 )
 @pytest.mark.parametrize("has_state", [False, True])
-def test_lstm_is_torchs(options, has_state):
+def test_lstm_matches_torch(options, has_state):
     assert_layer_lowered(nn.LSTM(5, 19, **options), (4, 3, 5), has_state=has_state, threads=[1])
 
 

@@ -125,7 +125,7 @@ def test_binary_cross_entropy_fails_for_what_is_no_probability(value):
             recorded(*arguments)
 
 
-def test_reductions_to_other_dtypes_stay_torchs():
+def test_reductions_to_other_dtypes_stay_in_torch():
     assert_lowered(lambda x: x.sum(), torch.arange(5) + 2**40, by_torch=["sum"], tolerance=0)
     assert_lowered(lambda x: x.mean(dtype=torch.float64), draw(5).detach(), by_torch=["mean"])
     assert_lowered(lambda x: x.sum(0), torch.empty(0, 3), by_torch=["sum"])

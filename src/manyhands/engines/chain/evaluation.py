@@ -13,7 +13,7 @@ from manyhands.engines.chain.snapshot import Snapshot
 from manyhands.operators.bindings.chain import Chain
 from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLayer
 
-#: Greatest difference that rounding may make, as a part of the norm of a batch's outputs.
+#: Greatest difference that rounding may make, as a fraction of the norm of a batch's outputs.
 ALIKE = 1e-3
 #: Samples that go through the layers together; all their activations are in memory at once.
 GROUP = 64
@@ -22,8 +22,8 @@ GROUP = 64
 class NativeOutputs(nn.Module):
     """Replaces ``model`` in evaluations.
 
-    The first outputs are the model's own, and the chain is used only if it agrees with them and the model is
-    unchanged. Torch evaluates models with batch normalisation, because that uses other statistics in evaluations than
+    The first batch returns the model's own outputs, and the chain is used only if it matches them and the model is
+    unchanged. Torch evaluates models with batch normalization, because that uses other statistics in evaluations than
     in training.
     """
 
@@ -39,7 +39,9 @@ class NativeOutputs(nn.Module):
 
     def prepare(self, lowered: Lowered, shape: tuple[int, ...]) -> None:
         """Use the chain ``lowered`` for samples of ``shape``; both are known after the first training batch."""
-        self._shape, self._outputs, self._logarithms = shape, lowered.outputs, lowered.logarithms
+        self._shape = shape
+        self._outputs = lowered.outputs
+        self._logarithms = lowered.logarithms
         layers = [layer for layer in lowered.layers if not isinstance(layer, DropoutLayer)]
         if layers and not any(isinstance(layer, BatchNormLayer) for layer in layers):
             self._chain = Chain(layers, lowered.shape, gradients={})
@@ -69,5 +71,5 @@ class NativeOutputs(nn.Module):
         return F.log_softmax(outputs, 1) if self._logarithms else outputs
 
 
-def _near(outputs: Tensor, own: Tensor) -> bool:
-    return float((own - outputs).norm()) <= ALIKE * float(own.norm())
+def _near(outputs: Tensor, expected: Tensor) -> bool:
+    return float((expected - outputs).norm()) <= ALIKE * float(expected.norm())

@@ -28,7 +28,7 @@ from manyhands.operators.bindings.chain_layers import (
 )
 from manyhands.operators.bindings.kernels import can_compute
 
-#: Greatest difference that near-ties and rounding may make, as a part of the norm of a run's outputs or gradients.
+#: Largest difference from near-ties and rounding, as a fraction of the norm of a chain's outputs or gradients.
 ALIKE = 0.05
 
 
@@ -60,12 +60,13 @@ class Run:
         return outputs.log_softmax(1) if self.lowered.logarithms else outputs
 
     def release(self, program: _Program) -> None:
-        """Make a chain available again; each is in use from its forward to its backward."""
+        """Return a chain instance to the pool; each is in use from its forward pass to its backward pass."""
         self._free.append(program)
 
     def agrees(self, sequence: nn.Module, x: Tensor) -> bool:
         """Return whether outputs and gradients equal those of torch."""
-        generator, results = torch.get_rng_state(), []
+        generator = torch.get_rng_state()
+        results = []
         for compute in (sequence, self):
             torch.set_rng_state(generator)
             inputs = x.clone().requires_grad_()
@@ -73,7 +74,7 @@ class Run:
                 y = compute(inputs.clone())  # the first module may overwrite its inputs, which a leaf forbids
                 leaves = [inputs, *(p for p in self.parameters if p.requires_grad)]
                 results.append([y.detach(), *torch.autograd.grad(y.square().sum(), leaves)])
-        # The gradient of a bias before a normalisation is nothing but rounding.
+        # The gradient of a bias before a normalization is nothing but rounding.
         rounding = 1e-6 + 1e-5 * max(float(a.norm()) for a in results[0])
         return all(float((a - b).norm()) <= ALIKE * float(a.norm()) + rounding for a, b in zip(*results, strict=True))
 

@@ -30,11 +30,11 @@ class NativeLoss:
     factor: float = 1.0
 
     def weight(self, samples: int, outputs: int) -> float:
-        """The factor by which the library's sum is multiplied."""
+        """Return the factor by which the library's sum is multiplied."""
         return self.factor / (samples * (outputs if self.per_output else 1)) if self.mean else self.factor
 
     def takes(self, target: Tensor, samples: int, outputs: int) -> bool:
-        """Whether the library reads this target in the same way as torch."""
+        """Return whether the library reads this target in the same way as torch."""
         if target.dtype is torch.int64:
             return self.classes and target.shape == (samples,)
         numbers = target.dtype is torch.float32 and self.kind == SQUARED_ERROR
@@ -42,7 +42,7 @@ class NativeLoss:
 
 
 def native_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
-    """The native form of ``loss``; raises `Unfit`. ``logarithms``: outputs are log probabilities."""
+    """Translate ``loss`` into its native form, or raise `Unfit`. ``logarithms``: the outputs are log probabilities."""
     kind = type(loss)
     if kind is CrossEntropy and loss == CrossEntropy():
         return NativeLoss(CROSS_ENTROPY, classes=True)
@@ -68,7 +68,7 @@ def list_loss_modules(loss: Any) -> list[nn.Module]:
 
 
 def _plain(loss: Any) -> bool:
-    """Whether the loss has no weights and no smoothing.
+    """Return whether the loss has no weights and no smoothing.
 
     Ignored labels lie outside the classes; torch computes batches that have some.
     """

@@ -1,4 +1,4 @@
-"""Translates a model into a chain of native layers by watching its forward pass, or says why it cannot.
+"""Translates a model into a chain of native layers by tracing its forward pass, or reports why it cannot.
 
 A chain replaces the model's Python, and one pass cannot show what a user's code does in the next. So only modules whose
 forward is torch's or ours are translated. They compute a sample once while every torch function that they call is
@@ -102,8 +102,9 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
 
 @contextlib.contextmanager
 def restoring(model: nn.Module) -> Iterator[None]:
-    """After ``with``, torch's generator and the model's buffers are as before."""
-    generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in model.buffers()]
+    """Restore torch's random generator and the model's buffers on exit."""
+    generator = torch.get_rng_state()
+    buffers = [(b, b.clone()) for b in model.buffers()]
     try:
         yield
     finally:
@@ -113,7 +114,7 @@ def restoring(model: nn.Module) -> Iterator[None]:
 
 
 class _Record(TorchFunctionMode):
-    """Follows the activations from one function call to the next."""
+    """Records the layers of a forward pass by following the activations from one torch call to the next."""
 
     def __init__(self, inputs: Tensor) -> None:
         super().__init__()
@@ -167,21 +168,21 @@ _QUESTIONS = {
     ),
 }
 
-# -- layers joined -----------------------------------------------------------------------------------------------------
+# -- layer fusion ------------------------------------------------------------------------------------------------------
 
 
 def _fuse(layers: list[Layer]) -> list[Layer]:
     """Merge ReLU, and pooling in windows of 2×2, into the layer before; either order gives the same numbers."""
-    joined = layers[:1]
+    fused = layers[:1]
     for layer in layers[1:]:
-        last = joined[-1]
+        last = fused[-1]
         if layer.kind == "relu" and isinstance(last, LinearLayer | ConvolutionLayer) and not last.has_relu:
-            joined[-1] = dataclasses.replace(last, has_relu=True)
+            fused[-1] = dataclasses.replace(last, has_relu=True)
         elif isinstance(last, ConvolutionLayer) and last.pool_size == 1 and _is_max_pool_2x2(layer):
-            joined[-1] = dataclasses.replace(last, pool_size=2)
+            fused[-1] = dataclasses.replace(last, pool_size=2)
         else:
-            joined.append(layer)
-    return joined
+            fused.append(layer)
+    return fused
 
 
 def _is_max_pool_2x2(layer: Layer) -> bool:
@@ -191,7 +192,7 @@ def _is_max_pool_2x2(layer: Layer) -> bool:
 
 
 def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
-    """Add its module's count of batches to a batch normalisation; no torch function receives that count."""
+    """Add its module's count of batches to a batch normalization; no torch function receives that count."""
     if not isinstance(layer, BatchNormLayer) or layer.statistics is None:
         return layer
     for module in model.modules():
@@ -235,7 +236,7 @@ def changes_layout_alone(module: nn.Module) -> bool:
 
 
 def has_hooks(module: nn.Module) -> bool:
-    """Whether hooks are registered on ``module``."""
+    """Return whether hooks are registered on ``module``."""
     return any(hooks(module) for hooks in (forward_hooks, forward_pre_hooks, backward_hooks, backward_pre_hooks))
 
 

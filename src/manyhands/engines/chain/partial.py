@@ -1,7 +1,7 @@
-"""Computes an `nn.Sequential` of which only some modules are native: each run of these is one operator.
+"""Computes an `nn.Sequential` of which only some modules are native: consecutive ones form a segment, one operator.
 
-Torch computes the other modules and the loss. These may be the user's and change anything, so each run checks that its
-modules are unchanged before it computes.
+Torch computes the other modules and the loss. These may be the user's and change anything, so each segment checks that
+its modules are unchanged before it computes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manyhands.operators.common.user_code import find_user_method
 
 
 class Parts:
-    """Calls the modules of ``model`` in order, each native run as one; until `prepare`, calls the model itself.
+    """Calls the modules of ``model`` in order, each native segment at once; until `prepare`, calls the model itself.
 
     ``splits_backward``: see `Run`.
     """
@@ -33,11 +33,11 @@ class Parts:
         self._splits_backward = splits_backward
         self._parts: Sequence[Callable[[Any], Any]] = ()
         self._containers = Snapshot(())
-        #: The modules in native runs.
+        #: The modules in native segments.
         self.covered: set[nn.Module] = set()
 
     def __call__(self, *inputs: Any) -> Any:
-        """The model's outputs."""
+        """Compute the model's outputs."""
         if not self._parts or len(inputs) > 1 or not self._model.training:
             return self._model(*inputs)
         (x,) = inputs
@@ -48,7 +48,7 @@ class Parts:
         return x
 
     def prepare(self, inputs: Any) -> int:
-        """Find the native runs with some samples; returns how many modules they cover."""
+        """Find the native segments with sample ``inputs``; return how many modules they cover."""
         if not _is_plain_sequence(self._model) or not isinstance(inputs, Tensor):
             return 0
         parts: list[Callable[[Any], Any]] = []
@@ -102,7 +102,9 @@ def _is_native(module: nn.Module, x: Any) -> bool:
 
 
 def _run(modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool) -> Callable[[Tensor], Tensor] | None:
-    """Consecutive modules as one operator; None if none of them learns or it does not agree with them on ``x``."""
+    """Build one operator from consecutive modules; None if none is trainable or the results on ``x`` differ from
+    torch's.
+    """
     if not any(p.requires_grad for module in modules for p in module.parameters()):
         return None
     sequence = nn.Sequential(*modules)

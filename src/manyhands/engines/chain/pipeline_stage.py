@@ -60,7 +60,7 @@ class NativeStage(nn.Module):
 
 
 def end_native_stages(model: nn.Module) -> None:
-    """Leave the single layers of all stages of ``model`` to torch again."""
+    """Undo the native operators of single layers in all stages of ``model``."""
     layers = set(model.modules())
     for stage in list(_CLEANUPS):
         if not layers.isdisjoint(stage.modules()):

@@ -23,7 +23,7 @@ THREAD_EXPONENT = 0.8
 #: A chain's factors. It skips the zeros behind ReLU and pooling, but its products are not blocked for the cache.
 SMALL_LINEAR, POOLED_CONVOLUTION, OTHER_PRODUCT = 0.65, 0.5, 1.15
 MAX_SMALL_LINEAR_WEIGHTS, MAX_POOLED_WEIGHTS = 2**18 - 1, 2**14
-#: A chain draws masks with torch's own loop, and normalizes whole batches outside the cache.
+#: A chain draws masks with torch's serial kernel, and normalizes whole batches outside the cache.
 SLOW_LAYERS = {"dropout": 9.0, "batch_normalisation": 3.0}
 
 

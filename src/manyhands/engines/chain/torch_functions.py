@@ -193,7 +193,7 @@ def _flatten(input: Tensor, *shape: Any, **options: Any) -> Layer:
 
 
 def _same(input: Tensor, *args: Any, **options: Any) -> None:
-    """Handles functions that only change the layout in memory: they are no layer."""
+    """Return no layer, for a function that only changes the memory layout."""
 
 
 HANDLERS: dict[Any, Callable[..., Layer | None]] = {

@@ -27,7 +27,7 @@ MAX_LAYOUTS = 4
 
 @contextlib.contextmanager
 def native_clipping() -> Iterator[None]:
-    """Inside, this thread clips natively where possible. Entries may end in any order.
+    """Clip this thread's gradients natively inside the context, where possible. Contexts may exit in any order.
 
     Enter it before other wrappers of torch's two functions: one that is already wrapped stays as it is.
     """
@@ -43,7 +43,7 @@ def native_clipping() -> Iterator[None]:
 
 
 class _Patch:
-    """The replacement of torch's two functions, which all entries of a process share."""
+    """The replacement of torch's two clipping functions, shared by all `native_clipping` contexts of a process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,7 +1,7 @@
 """Runs the step of the user's own optimizer as one native call over all parameters.
 
 The optimizer keeps its state, in torch's form, and each step reads the groups, gradients and state anew. So the user
-may change any of them at any time. Results are those of torch's default step on the CPU (`operators.bindings.updates`), except
+may change any of them at any time. Results are those of torch's default step on the CPU (`bindings.updates`), except
 that square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest of Adam's update.
 Whatever is not recognized exactly goes to torch's step.
 """
@@ -91,7 +91,10 @@ RULES: Mapping[type, Rule] = {
 
 @contextlib.contextmanager
 def native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
-    """Inside, ``optimizer.step()`` is one native call where possible. Enter it before other wrappers of ``step``."""
+    """Make ``optimizer.step()`` one native call inside the context, where possible.
+
+    Enter it before other wrappers of ``step``.
+    """
     update = NativeUpdate(optimizer)
     with contextlib.ExitStack() as stack:
         if not update.reason and _is_torch_method(optimizer, "zero_grad"):
@@ -101,7 +104,7 @@ def native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
 
 
 class _Unsupported(Exception):
-    """This step is torch's, for the reason given."""
+    """Raised when torch has to compute this optimizer step; the message gives the reason."""
 
 
 class _GroupLayout(NamedTuple):
@@ -125,7 +128,7 @@ class NativeUpdate:
         self._call: _Call | None = None
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True) -> None:
-        """Do what ``method``, torch's ``zero_grad``, does."""
+        """Reset the gradients as ``method``, torch's ``zero_grad``, would."""
         if is_profiling():
             return method(set_to_none)
         for group in self._optimizer.param_groups:
@@ -137,7 +140,7 @@ class NativeUpdate:
         return None
 
     def step(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Do what ``method``, torch's ``step``, does."""
+        """Update the parameters as ``method``, torch's ``step``, would, including its hooks."""
         optimizer = self._optimizer
         if self._rule is not None and type(optimizer).step is not self._class_step:
             self._class_step = type(optimizer).step
@@ -236,7 +239,8 @@ class NativeUpdate:
 
     def _update_with_new_state(self, options: bytes) -> None:
         """Create the state of parameters that have none, as torch does, and update."""
-        optimizer, rule = self._optimizer, self._require_rule()
+        optimizer = self._optimizer
+        rule = self._require_rule()
         if torch.get_default_dtype() == torch.float64:
             raise _Unsupported("the default dtype is float64")
         new = {}
@@ -325,7 +329,7 @@ def _find_obstacle(optimizer: Optimizer) -> str:
 
 
 def _is_torch_method(optimizer: Optimizer, name: str) -> bool:
-    """Whether nothing but a scheduler has wrapped or replaced this method."""
+    """Return whether nothing but a scheduler has wrapped or replaced this method."""
     function = getattr(type(optimizer), name)
     if name in vars(optimizer):
         wrapper = vars(optimizer)[name]
@@ -337,7 +341,7 @@ def _is_torch_method(optimizer: Optimizer, name: str) -> bool:
 
 
 def _is_torch_function(function: Any) -> bool:
-    """Whether ``function`` and all that it wraps are defined in torch."""
+    """Return whether ``function`` and all that it wraps are defined in torch."""
     folder = Path(torch.__file__).parent
     while inspect.isfunction(function) and Path(function.__code__.co_filename).is_relative_to(folder):
         if not hasattr(function, "__wrapped__"):

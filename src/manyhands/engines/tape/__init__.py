@@ -1,6 +1,6 @@
 """Records a training step of any model once, and replays it as a native program while the user's Python still runs.
 
-In the order in which a step meets them:
+The modules, in the order in which a step passes through them:
 
     follower    the function mode between a model's call and ``backward()``
     store       keeps the programs, and decides which steps are worth recording

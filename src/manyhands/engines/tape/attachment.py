@@ -17,7 +17,7 @@ from manyhands.engines.tape.follower import Follower
 
 @contextlib.contextmanager
 def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
-    """Inside, a call of any module of ``model`` with parameters begins a step: a library may call only its parts."""
+    """Begin a step at each call of a module of ``model`` that has parameters; a library may call only submodules."""
     with contextlib.ExitStack() as stack:
         for module in model.modules():
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
@@ -28,7 +28,7 @@ def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
 
 
 def is_compiled_in_place(module: nn.Module) -> bool:
-    """Whether `nn.Module.compile` was called on ``module``."""
+    """Return whether `nn.Module.compile` was called on ``module``."""
     override = call_override(module)
     return override is not None and not type(override).__module__.startswith("manyhands.")
 
@@ -41,7 +41,7 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
 
 @contextlib.contextmanager
 def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]:
-    """Inside, an update ends the step. Where a loss begins before the model's call, steps are followed from here."""
+    """End the step at each update. If a loss begins before the model's call, the next step is followed from here."""
     is_zeroed_first = False  # `zero_grad` has come before the forward pass, which makes it the better start
 
     def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

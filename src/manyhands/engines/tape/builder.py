@@ -24,7 +24,7 @@ def require(condition: object) -> None:
 
 
 class Builder:
-    """The instructions so far, of a program for ``threads`` threads."""
+    """Collects the instructions of a program that runs on ``threads`` threads."""
 
     def __init__(self, threads: int) -> None:
         self.threads = threads

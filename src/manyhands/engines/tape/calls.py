@@ -36,7 +36,7 @@ class Effect(Enum):
 
 
 class Form(NamedTuple):
-    """All of a tensor but its values."""
+    """The metadata of a tensor: everything but its values."""
 
     shape: tuple[int, ...]
     stride: tuple[int, ...]
@@ -46,7 +46,7 @@ class Form(NamedTuple):
 
     @staticmethod
     def of(x: Tensor) -> Form:
-        """Return the form of ``x``."""
+        """Return the metadata of ``x``."""
         return Form(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf)
 
     def allocate(self, device: str = "cpu") -> Tensor:
@@ -55,7 +55,7 @@ class Form(NamedTuple):
 
 
 class Slot(NamedTuple):
-    """An argument or a result."""
+    """A numbered argument or result of a recorded call."""
 
     role: Role
     #: The parameter or the constant; of other tensors, their `Form`.
@@ -158,7 +158,7 @@ def iter_results(pattern: int | Nested | None, result: Any) -> Iterator[tuple[in
 
 
 def is_same_constant(x: Any, constant: Any) -> bool:
-    """Whether two arguments are equal and of the same types; ``1``, ``1.0`` and ``True`` differ."""
+    """Return whether two arguments are equal and of the same types; ``1``, ``1.0`` and ``True`` differ."""
     kind = type(constant)
     if type(x) is not kind:
         return False

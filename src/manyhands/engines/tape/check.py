@@ -20,7 +20,7 @@ from manyhands.engines.tape.ir import Buffer, Instruction, TorchCall
 
 #: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
 TIGHT, WIDE = 1e-3, 5e-2
-#: A gradient below this part of the norm of all is rounding, as that of a bias before BatchNorm is.
+#: A gradient below this fraction of the total gradient norm is rounding, as that of a bias before BatchNorm is.
 NEGLIGIBLE_GRADIENT = 1e-5
 #: A value below this may be the difference of two ordinary ones, such as a mean of normalized values.
 NEGLIGIBLE_VALUE = 1e-5
@@ -52,11 +52,11 @@ def find_discontinuous(code: Sequence[Instruction]) -> set[Buffer]:
     return rough
 
 
-def compute_by_torch(transcript: Transcript, given: Mapping[int, Any], factor: float) -> Outcome:
-    """Play a step in plain torch, on the ``given`` inputs and numbers. Nothing but the generator is changed."""
+def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], factor: float) -> Outcome:
+    """Play a step in plain torch, on the tensors and numbers ``step_inputs``. Only the generator is changed."""
     values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is Role.CONSTANT}
     values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(Role.PARAMETER)}
-    for number, x in given.items():
+    for number, x in step_inputs.items():
         is_input = isinstance(x, Tensor)
         values[number] = copy_values_(transcript.slots[number].value.allocate(), x.detach()) if is_input else x
     trained = {
@@ -74,18 +74,18 @@ def compute_by_torch(transcript: Transcript, given: Mapping[int, Any], factor: f
 
 def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *, retain: bool) -> dict[int, Tensor]:
     """Return the gradients of those ``leaves`` on which the loss depends."""
-    found: Sequence[Tensor | None]
+    gradients: Sequence[Tensor | None]
     inputs = tuple(leaves.values())
     if run_engine is None or not inputs:
-        found = torch.autograd.grad(loss, inputs, factor, retain_graph=retain, allow_unused=True)
+        gradients = torch.autograd.grad(loss, inputs, factor, retain_graph=retain, allow_unused=True)
     else:  # the public function imports SymPy to compare shapes, which takes 35 MB
-        found = run_engine((loss,), (factor,), retain, False, inputs, allow_unreachable=True, accumulate_grad=False)
-    return {number: g for number, g in zip(leaves, found, strict=True) if g is not None}
+        gradients = run_engine((loss,), (factor,), retain, False, inputs, allow_unreachable=True, accumulate_grad=False)
+    return {number: g for number, g in zip(leaves, gradients, strict=True) if g is not None}
 
 
 @contextlib.contextmanager
 def hide_gradient_hooks(tensors: Iterable[Tensor]) -> Iterator[None]:
-    """Inside, the hooks from `Tensor.register_hook` are not called."""
+    """Disable the hooks from `Tensor.register_hook` inside the context."""
     tables = [(table, dict(table)) for table in map(gradient_hooks, tensors) if table]
     for table, _ in tables:
         table.clear()
@@ -97,17 +97,17 @@ def hide_gradient_hooks(tensors: Iterable[Tensor]) -> Iterator[None]:
 
 
 def describe_difference(
-    found: Outcome, expected: Outcome, *, rough_values: Collection[int], rough_gradients: Collection[int]
+    actual: Outcome, expected: Outcome, *, rough_values: Collection[int], rough_gradients: Collection[int]
 ) -> str:
-    """Return how ``found`` differs from ``expected`` by more than rounding, or an empty string."""
-    if found.gradients.keys() != expected.gradients.keys():
+    """Return how ``actual`` differs from ``expected`` by more than rounding, or an empty string."""
+    if actual.gradients.keys() != expected.gradients.keys():
         return "it has gradients for other tensors than torch"
-    for number, x in found.values.items():
+    for number, x in actual.values.items():
         tolerance = WIDE if number in rough_values else TIGHT
         if error := _measure_excess(x, expected.values[number], tolerance, NEGLIGIBLE_VALUE * math.sqrt(x.numel())):
             return f"a result differs from torch's by {error:.2g} of its norm"
     total = math.hypot(*(_norm(g) for g in expected.gradients.values()))
-    for number, g in found.gradients.items():
+    for number, g in actual.gradients.items():
         tolerance = WIDE if number in rough_gradients else TIGHT
         if error := _measure_excess(g, expected.gradients[number], tolerance, NEGLIGIBLE_GRADIENT * total):
             return f"a gradient differs from torch's by {error:.2g} of its norm"

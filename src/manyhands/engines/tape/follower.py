@@ -74,7 +74,7 @@ class Follower(TorchFunctionMode):
         self.starts_early = False
         #: The program of the last native step.
         self.newest: Replay | None = None
-        #: Whatever has to live as long as the modules that call `begin`.
+        #: An object that is kept alive as long as the modules that call `begin`.
         self.owner: object = None
         self._run_pass = run_pass
         self._keeps_graph = keeps_graph
@@ -133,7 +133,7 @@ class Follower(TorchFunctionMode):
             self._give_up(reason)
 
     def flush_draws(self) -> None:
-        """Bring the generator to the state that it would have in torch."""
+        """Advance the random generator to the state that it would have in plain torch."""
         step = self._tape or self._log
         if step is not None and step.has_drawn and function_mode_count():
             self.leave_to_torch(FOREIGN_DRAWS)
@@ -220,7 +220,7 @@ class Follower(TorchFunctionMode):
         return None
 
     def _check_log(self, log: Log) -> str:
-        """Reject what only the real graph shows."""
+        """Reject a logged step for reasons that only its real autograd graph shows."""
         if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in log.find_results().values()):
             return interception.CUSTOM_FUNCTION
         if self._keeps_graph and log.differentiates_by_parameters():
@@ -238,7 +238,7 @@ class Follower(TorchFunctionMode):
             self._store.drop(start, replay)
 
     def _give_up(self, reason: str, *, logs: bool = False) -> None:
-        """Leave the tape or the log. With ``logs``, torch's calls are logged, so that this kind of step gets a tape."""
+        """Abandon the tape or log. With ``logs``, log torch's calls, so that this kind of step gets a tape."""
         tape, log, replay, start = self._tape, self._log, self._replay, self._start
         if tape is None and log is None and (start is not None or self._reason):
             return
@@ -331,12 +331,12 @@ class Follower(TorchFunctionMode):
                 self._give_up(log.reason)
 
     def _follow(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return the result of a call, or `MISS` after torch has made up for the calls so far."""
+        """Return the result of a call, or `MISS` after torch has recomputed the calls so far."""
         if func in _GRAD_ACCESS and self._is_outside_gradient(args):
             return func(*args)
         try:
             result = tape.follow(func, args, kwargs)
-        except Exception as error:  # a read has run the program; torch raises the error in its own words
+        except Exception as error:  # a read has run the program; torch raises its own error
             self._give_up(str(error))
             return MISS
         if result is not MISS:
@@ -366,13 +366,13 @@ class Follower(TorchFunctionMode):
         return False
 
     def _is_outside_gradient(self, args: Sequence[Any]) -> bool:
-        """Whether a leaf's ``.grad`` is got or set apart from the step, as by ``zero_grad`` before backward."""
+        """Return whether a leaf's ``.grad`` is got or set apart from the step, as by ``zero_grad`` before backward."""
         x = args[0]
         is_leaf = type(x) is nn.Parameter or (x.is_leaf and not x.is_meta and not self._is_shared_with_step(x))
         return is_leaf and not self._is_part_of_step(args[1:])
 
     def _is_shared_with_step(self, x: Tensor) -> bool:
-        """Whether a real tensor without gradients is a result of the step, or has memory that the program uses."""
+        """Return whether a real tensor without gradients is a result of the step, or shares the program's memory."""
         if self._tape is None:
             return self._log is not None and self._log.is_shared_with_step(x)
         if not has_storage(x):
@@ -418,7 +418,7 @@ def _list_parts(argument: Any) -> Iterable[Any]:
 
 
 def _can_start(func: Any, tensors: Sequence[Tensor]) -> bool:
-    """Whether a call is the first that autograd would record."""
+    """Return whether a call is the first that autograd would record."""
     if not _is_grad_enabled() or not any(map(_requires_grad, tensors)):
         return False
     name = name_of(func)

@@ -57,7 +57,9 @@ def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
 
 
 def _can_join(first: Map, second: Map) -> bool:
-    """Whether both share data and can run tile by tile: what one writes, the other touches in the same way or not."""
+    """Return whether both share data and can run tile by tile: what one writes, the other touches in the same way or
+    not.
+    """
     if not any(x.pattern[0][1] for x in first.accesses & second.accesses):
         return False
     accesses = first.accesses | second.accesses

@@ -62,7 +62,7 @@ class GradientHomes:
 
 
 class Delivery:
-    """Hands the gradients of one program to their tensors; ``gradients`` has their homes by slot."""
+    """Accumulates the gradients of one program into ``.grad``; ``gradients`` has their buffers by slot."""
 
     def __init__(self, homes: GradientHomes, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
         # The last layer's first, as from autograd: buckets are sent in that order.
@@ -81,15 +81,15 @@ class Delivery:
         self._is_fresh = True  # no parameter has a gradient
 
     def has_hooks(self) -> bool:
-        """Whether a parameter has a hook of either kind."""
+        """Return whether a parameter has a hook of either kind."""
         return any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters)))
 
     def is_current(self) -> bool:
-        """Whether the homes still lie where the program writes."""
+        """Return whether the gradient buffers are still at the addresses that the program writes."""
         return list(map(Tensor.data_ptr, self._targets + self._loans)) == self._addresses
 
     def is_borrowed(self) -> bool:
-        """Whether the loop holds an earlier gradient, which the program would overwrite."""
+        """Return whether the loop holds an earlier gradient, which the program would overwrite."""
         if not self._loans or self._homes.copies:
             return False
         # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
@@ -164,9 +164,9 @@ def run_torch_backward(roots: Any, gradients: Any) -> None:
 def _call_gradient_hooks(parameter: Tensor, gradient: Tensor) -> None:
     for hook in list(gradient_hooks(parameter).values()):
         with torch.no_grad():
-            given = gradient.clone()  # the hook may keep it
-            changed = hook(given)
-            gradient.copy_(given if changed is None else changed)
+            hook_input = gradient.clone()  # the hook may keep it
+            changed = hook(hook_input)
+            gradient.copy_(hook_input if changed is None else changed)
 
 
 def _lies_in(grad: Tensor | None, home: Tensor) -> bool:

@@ -40,7 +40,7 @@ class StepFollower(Protocol):
         """End the step without a native backward pass."""
 
     def flush_draws(self) -> None:
-        """Bring the generator to the state that it would have in torch."""
+        """Advance the random generator to the state that it would have in plain torch."""
 
 
 class _State(threading.local):
@@ -58,7 +58,7 @@ _wrappers = contextlib.ExitStack()
 
 
 def install() -> contextlib.ExitStack:
-    """Wrap the calls until the result is closed, and all other results are."""
+    """Wrap torch's calls until the returned handle and all other such handles are closed."""
     token = object()
 
     def uninstall() -> None:

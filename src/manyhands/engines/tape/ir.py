@@ -123,7 +123,7 @@ class View(Expression):
         return torch.empty(0, dtype=self.dtype, device="cpu").set_(self.buffer.storage, offset, self.shape, self.stride)
 
     def is_dense(self, order: Sequence[int] | None = None) -> bool:
-        """Whether the elements follow each other without gaps, with the dims in ``order`` (default: contiguous)."""
+        """Return whether the elements are stored without gaps, with the dims in ``order`` (default: contiguous)."""
         expected = 1
         for dim in reversed(order or range(len(self.shape))):
             if self.shape[dim] > 1 and self.stride[dim] != expected:

@@ -110,7 +110,7 @@ def _find_feature_maps(call: TorchCall) -> list[View]:
 
 
 def _find_neighbours(call: TorchCall, view: View) -> list[tuple[View, int]]:
-    """Return the operands of ``call`` that should lie as ``view`` does, each with its innermost dim."""
+    """Return the operands of ``call`` that should have the layout of ``view``, each with its innermost dim."""
     name = operator_name(call.operator).strip("_")
     innermost = [dim for dim, size in enumerate(view.shape) if size > 1 and view.stride[dim] == 1]
     if len(view.shape) < 3 or not innermost or name.startswith("convolution") or name in BARRIERS:

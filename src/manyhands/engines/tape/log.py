@@ -74,18 +74,18 @@ _CONSTANTS = (
 
 
 def is_plain_input(x: Any) -> bool:
-    """Whether ``x`` is an ordinary dense tensor on the CPU."""
+    """Return whether ``x`` is an ordinary dense tensor on the CPU."""
     is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
     return is_dense and has_storage(x) and not x.is_inference()
 
 
 def is_observed(x: Tensor) -> bool:
-    """Whether ``x`` has a hook for its gradient, or retains that."""
+    """Return whether ``x`` has a hook for its gradient, or retains that."""
     return bool(gradient_hooks(x)) or x.retains_grad
 
 
 def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, bool]:
-    """Return a call's result, and whether its draws were undone, so that it has to be repeated."""
+    """Return a call's result, and whether its random draws were undone, so that it has to be repeated."""
     before = GENERATOR.get_state()
     result = func(*args, **kwargs)
     if torch.equal(before, GENERATOR.get_state()):
@@ -98,7 +98,7 @@ def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Ma
 
 
 class Log(EagerDispatchMode):
-    """One step. As a dispatch mode it sees what each call changes, and operators that no call accounts for.
+    """The torch calls of one step. As a dispatch mode it sees what each call changes, and operators outside any call.
 
     After a `reason` is set, the step cannot be recorded; torch's results are never affected.
     """
@@ -141,18 +141,18 @@ class Log(EagerDispatchMode):
         return self.generator_state is not None
 
     def depends_on_step(self, x: Tensor) -> bool:
-        """Whether the values of ``x`` are computed by the step."""
+        """Return whether the values of ``x`` are computed by the step."""
         number = self._find_slot(x)
         if number is not None and self.transcript.slots[number].role is Role.RESULT:
             return True
         return bool(self._written) and is_plain_input(x) and storage_id(x) in self._written
 
     def is_shared_with_step(self, x: Tensor) -> bool:
-        """Whether ``x`` depends on the step, or shares memory with one of its parameters."""
+        """Return whether ``x`` depends on the step, or shares memory with one of its parameters."""
         return self.depends_on_step(x) or (is_plain_input(x) and storage_id(x) in self._parameter_storages)
 
     def differentiates_by_parameters(self) -> bool:
-        """Whether the step calls `torch.autograd.grad` on parameters."""
+        """Return whether the step calls `torch.autograd.grad` on parameters."""
         calls = [call for call in self.transcript.calls if call.func is torch.autograd.grad]
         slots = self.transcript.slots
         return any(slots[n].role is Role.PARAMETER for call in calls for n in iter_slots(call.arguments))

@@ -179,7 +179,7 @@ class _Encoder:
         return is_contiguous and x.dtype == torch.float32
 
     def _is_repeated(self, x: Access) -> bool:
-        """Whether an operand is an input with one value for a whole tile, or with equal rows."""
+        """Return whether an operand is an input with one value for a whole tile, or with equal rows."""
         row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
         return x not in self._targets and (row_stride if self._tile_rows > 1 else column_stride) == 0
 

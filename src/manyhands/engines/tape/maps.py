@@ -136,12 +136,12 @@ def build_sum(out: View, formula: Operand, over: View, *, factor: float = 1.0, n
 
 
 def can_be_reduced(terms: Access | float | None) -> bool:
-    """Whether a reduction can take this operand, which the kernel has to hold as a whole tile, not as a scalar."""
+    """Return whether a reduction can take this operand, which the kernel must hold as a whole tile, not a scalar."""
     return isinstance(terms, Access) and terms.pattern[0][1] != 0
 
 
 def is_nested(starts: Collection[int]) -> bool:
-    """Whether dims with these starts form one iteration space that the kernel can walk."""
+    """Return whether dims with these starts form one iteration space that the kernel can walk."""
     return len(starts) <= MAX_DIMS and not any(outer % inner for inner, outer in itertools.pairwise(sorted(starts)))
 
 

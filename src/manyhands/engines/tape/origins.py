@@ -30,6 +30,6 @@ class Origins:
         return call if x in (call.args[:1] if name.endswith("_") else call.results) else None
 
     def are_unchanged(self, views: Iterable[View | None], *, after: Instruction) -> bool:
-        """Whether nothing has written to ``views`` after an instruction."""
+        """Return whether nothing has written to ``views`` after an instruction."""
         buffers = buffers_of(views)
         return all(buffers.isdisjoint(later.writes) for later in self.code[self.code.index(after) + 1 :])

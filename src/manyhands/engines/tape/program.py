@@ -117,8 +117,8 @@ def _bind_torch_call(call: TorchCall) -> Runnable:
     needs_contiguous = operator_name(call.operator).startswith(("native_group_norm", "native_layer_norm"))
 
     def run() -> None:
-        given = [x.contiguous() if isinstance(x, torch.Tensor) else x for x in args] if needs_contiguous else args
-        for target, result in zip(targets, flatten(call.operator(*given, **kwargs)), strict=True):
+        operands = [x.contiguous() if isinstance(x, torch.Tensor) else x for x in args] if needs_contiguous else args
+        for target, result in zip(targets, flatten(call.operator(*operands, **kwargs)), strict=True):
             if isinstance(target, torch.Tensor):
                 if target.shape != result.shape:
                     raise Unrecordable(f"the shape of the result of {operator_name(call.operator)} changes")

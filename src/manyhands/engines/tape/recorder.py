@@ -89,7 +89,7 @@ def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, 
 
 
 def has_dynamic_shape(func: Any, args: Sequence[Any]) -> bool:
-    """Whether the shape of an operator's result depends on the values of its arguments."""
+    """Return whether the shape of an operator's result depends on the values of its arguments."""
     if func is torch.ops.aten.index.Tensor:
         return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
     return torch.Tag.dynamic_output_shape in func.tags

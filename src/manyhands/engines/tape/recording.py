@@ -114,7 +114,7 @@ def _play_forward(
 
 
 def _is_alias(transcript: Transcript, number: int) -> bool:
-    """Whether a result is a view of a parameter or an input."""
+    """Return whether a result is a view of a parameter or an input."""
     return transcript.slots[transcript.slots[number].base].role is not Role.RESULT
 
 
@@ -125,7 +125,7 @@ def _check_writes(recorder: Recorder, allowed: set[Buffer]) -> None:
 
 
 def _send_home(builder: Builder, gradient: View, home: View, *, may_move: bool) -> None:
-    """Let the program compute a gradient where it belongs, if it has that form; otherwise copy it there."""
+    """Make the program compute a gradient directly in its buffer if the layouts match; otherwise copy it there."""
     buffer = gradient.buffer
     fits = (
         buffer.size_B == home.size * home.dtype.itemsize and gradient.is_dense(home.order) and home.is_dense(home.order)

@@ -76,7 +76,7 @@ class Replay:
         return recording
 
     def is_current(self) -> bool:
-        """Whether parameters and gradients still lie where the program expects them."""
+        """Return whether parameters and gradients still lie where the program expects them."""
         is_in_place = self.tape.is_current() and self.delivery.is_current()
         return is_in_place and self.recording.program.threads == torch.get_num_threads()
 

@@ -16,7 +16,7 @@ from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.engines.tape.replay import Replay
 from manyhands.engines.tape.tape import Tape
 
-#: So many forms of step are recorded at first sight; further ones when they have come `MIN_SIGHTINGS` times.
+#: How many kinds of step are recorded at first sight; further ones once they have occurred `MIN_SIGHTINGS` times.
 FREE_RECORDINGS = 4
 MIN_SIGHTINGS = 3
 #: That ends sooner if so many programs with the same first call were used only once.
@@ -41,7 +41,7 @@ class Start:
     sightings: int = 0
     #: Grows with each step that was logged or followed in vain, and shrinks with each native one.
     debt: float = 0.0
-    #: So many more steps go straight to torch, for this reason.
+    #: How many further steps go straight to torch, and why.
     skips: int = 0
     reason: str = ""
 
@@ -87,7 +87,7 @@ class ProgramStore:
         return start
 
     def is_worth_logging(self, start: Start) -> bool:
-        """Whether to log a step for which there is no program."""
+        """Return whether to log a step for which there is no program."""
         is_early = self.statistics.recordings < FREE_RECORDINGS and len(self._starts) <= FREE_RECORDINGS
         return is_early or start.sightings >= MIN_SIGHTINGS
 

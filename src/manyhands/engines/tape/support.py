@@ -36,12 +36,12 @@ def run_trial() -> str:
         expected = _train(None)
         follower = Follower()
         try:
-            found = _train(follower)
+            actual = _train(follower)
         finally:
             follower.close()
     if follower.statistics.native_steps != STEPS - 1:
         return ", ".join(follower.statistics.torch_steps) or "a custom function went unseen"
-    is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(found, expected, strict=True))
+    is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(actual, expected, strict=True))
     return "" if is_same else "it learns something else than torch"
 
 

@@ -54,7 +54,7 @@ _requires_grad = operator.attrgetter("requires_grad")
 
 
 class Tape:
-    """A finished ``log``. The logged step becomes a followed one that has come to its backward pass."""
+    """Matches a step's calls against a finished ``log``. The logged step becomes a followed one at backward."""
 
     recording: Recording
 
@@ -138,7 +138,7 @@ class Tape:
         return sum(map(sys.getrefcount, self._get_hidden(self.values)))
 
     def is_current(self) -> bool:
-        """Whether the parameters are as they were recorded, but for their values."""
+        """Return whether the parameters are as they were recorded, but for their values."""
         if list(map(_requires_grad, self._parameters)) != self._requires_grad:
             return False
         if list(map(Tensor.data_ptr, self._parameters)) != self._addresses:  # `share_memory_` moves a storage
@@ -188,11 +188,11 @@ class Tape:
         return new if has_keywords and self._match_all(args, call.arguments, values, new) else None
 
     def _match_all(
-        self, given: Sequence[Any], patterns: Sequence[Any], values: Sequence[Any], new: dict[int, Any]
+        self, arguments: Sequence[Any], patterns: Sequence[Any], values: Sequence[Any], new: dict[int, Any]
     ) -> bool:
-        if len(given) != len(patterns):
+        if len(arguments) != len(patterns):
             return False
-        for x, pattern in zip(given, patterns, strict=False):
+        for x, pattern in zip(arguments, patterns, strict=False):
             if type(pattern) is not int:
                 is_same = type(x) is pattern.kind and self._match_all(x, pattern.items, values, new)
             elif x is (value := values[pattern]):
@@ -258,7 +258,7 @@ class Tape:
         return self._first_state is not None
 
     def can_take_over(self, other: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
-        """Whether this tape has the calls that ``other`` has followed, and then this one."""
+        """Return whether this tape has the calls that ``other`` has followed, and then this one."""
         position, keys = other.position, self.transcript.keys
         if position >= len(keys) or self.transcript.calls[position].func != func:
             return False
@@ -303,7 +303,7 @@ class Tape:
                 self._last_state = GENERATOR.get_state()
 
     def is_generator_changed(self) -> bool:
-        """Whether something else than the program has seeded or drawn since the step's first draw."""
+        """Return whether other code has seeded or used the random generator since the step's first random call."""
         return self._last_state is not None and not torch.equal(self._last_state, GENERATOR.get_state())
 
     def _check_generator(self) -> None:

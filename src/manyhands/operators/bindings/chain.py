@@ -45,7 +45,7 @@ Drawn = ctypes.Array[ctypes.c_void_p] | None
 
 
 def addresses(tensors: Sequence[Tensor]) -> Drawn:
-    """The addresses of some tensors as an array for the library; None if there are none."""
+    """Return the addresses of ``tensors`` as a C array; None if there are none."""
     return (ctypes.c_void_p * len(tensors))(*(x.data_ptr() for x in tensors)) if tensors else None
 
 
@@ -89,7 +89,7 @@ class Chain:
     Gradients are written to the parameters' ``grad``, or to the tensors that ``gradients`` has for them by `id`; a
     parameter without one is frozen. Raises `ValueError` if a convolution is larger than the library's kernels are
     compiled for. Memory beside the parameters: the layers' outputs for a group of 16 samples (128 for vectors or where
-    weights are large, the whole batch where batches are normalised).
+    weights are large, the whole batch where batches are normalized).
     """
 
     def __init__(
@@ -128,9 +128,11 @@ class Chain:
         """Write the outputs of a batch, and keep what `backward` needs; all tensors are contiguous."""
         self._call.forward(self._chain, inputs.data_ptr(), len(inputs), outputs.data_ptr(), drawn)
 
-    def backward(self, inputs: Tensor, gradient: Tensor, of_inputs: Tensor | None) -> None:
-        """From the gradient of the last `forward`'s outputs, write those of the parameters and ``of_inputs``."""
-        input_gradient = None if of_inputs is None else of_inputs.data_ptr()
+    def backward(self, inputs: Tensor, gradient: Tensor, input_grad: Tensor | None) -> None:
+        """Write the gradients of the parameters, and of the inputs to ``input_grad``, from that of the last `forward`'s
+        outputs.
+        """
+        input_gradient = None if input_grad is None else input_grad.data_ptr()
         self._call.backward(self._chain, inputs.data_ptr(), len(inputs), gradient.data_ptr(), input_gradient)
 
 
@@ -144,7 +146,7 @@ class _Functions(NamedTuple):
 
 @functools.cache
 def _functions() -> _Functions:
-    """The library's functions with their argument types, so that a wrong argument raises before the call."""
+    """Return the library's functions with their argument types, so that a wrong argument raises before the call."""
     native = library.load()
     assert native is not None, library.missing()
     address, number = ctypes.c_void_p, ctypes.c_int
@@ -232,7 +234,7 @@ def _encode_options(layer: Layer, table: _TensorTable) -> _Options:
 
 
 def draw_dropout(layers: Sequence[DropoutLayer], samples: int) -> list[Tensor]:
-    """For each dropout layer the factors of its inputs: zero or 1 / (1 − p).
+    """Draw for each dropout layer the factors of its inputs: zero or 1 / (1 − p).
 
     Torch's generator draws them as it does for torch's own layers.
     """

@@ -37,7 +37,7 @@ deferral = _Deferral()
 
 @functools.cache
 def kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
-    """An exported function. Types are letters: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float."""
+    """Return a native function. Types are letters: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float."""
     native = _library()
     assert native is not None
     function = native[name]
@@ -46,19 +46,21 @@ def kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
 
 
 def address(tensor: Tensor | None) -> int | None:
-    """Where a tensor's numbers begin. The caller keeps the tensor alive until the kernel has returned."""
+    """Return a tensor's data pointer. The caller keeps the tensor alive until the kernel has returned."""
     return None if tensor is None else tensor.data_ptr()
 
 
 def can_compute(*tensors: Tensor | None) -> bool:
-    """Whether there is a library, and these are dense float32 tensors on the CPU that nothing of torch's watches."""
+    """Return whether native kernels can run: the library exists, torch neither traces nor autocasts, and ``tensors``
+    are dense float32 CPU tensors.
+    """
     if is_watched() or torch.is_autocast_enabled("cpu") or _library() is None:
         return False
     return all(x is None or (is_plain(x) and x.is_cpu) for x in tensors)
 
 
 def is_plain(x: Any) -> bool:
-    """Whether ``x`` is a dense float32 tensor with numbers of its own."""
+    """Return whether ``x`` is a non-empty, dense float32 tensor with its own storage."""
     return (
         type(x) in (Tensor, nn.Parameter)
         and x.dtype is torch.float32
@@ -71,7 +73,7 @@ def is_plain(x: Any) -> bool:
 
 
 def is_watched() -> bool:
-    """Whether torch traces, compiles, counts or transforms its operators now; it would not see a kernel of ours."""
+    """Return whether torch is tracing, compiling, counting or transforming operators; it would miss a native kernel."""
     return (
         torch.compiler.is_compiling()
         or deferral.is_active

@@ -1,7 +1,7 @@
 """The native library: compiled when the package is built, found here, called through ctypes.
 
 There is one build for each instruction set; the best one that this processor can run is loaded. Without a build torch
-computes everything, and `missing` says why there is none.
+computes everything, and `missing` explains why there is none.
 
 The interface is plain C, so one wheel serves all versions of Python and torch, and its users need no compiler.
 """
@@ -35,17 +35,17 @@ class Search:
 
 
 def load() -> ctypes.CDLL | None:
-    """The library, or None. The first call opens it."""
+    """Return the native library, or None. The first call opens it."""
     return search().library
 
 
 def name() -> str:
-    """The instruction set of the loaded build: avx512, avx2 or neon; empty if there is none."""
+    """Return the instruction set of the loaded build: avx512, avx2 or neon; empty if there is none."""
     return search().name
 
 
 def missing() -> str:
-    """Why there is no library, and what to do about it; empty if there is one."""
+    """Return why there is no native library and how to get one; empty if there is one."""
     result = search()
     return f"{result.reason}; {result.cure}" if result.cure else result.reason
 
@@ -85,7 +85,7 @@ def _search() -> Search:
 
 
 def _able() -> list[str]:
-    """The builds that this processor can run, best first."""
+    """Return the builds that this processor can run, best first."""
     if sys.platform != "linux":
         return []
     if platform.machine() == "aarch64":

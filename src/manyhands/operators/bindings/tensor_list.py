@@ -15,12 +15,14 @@ from manyhands.operators.bindings.updates import SPREAD
 
 
 def is_intercepted() -> bool:
-    """Whether a mode of torch expects to see the operators that a native call would replace."""
+    """Return whether a mode of torch expects to see the operators that a native call would replace."""
     return function_mode_count() > 0 or is_watched()
 
 
 def is_dense(tensor: Any) -> bool:
-    """Whether ``tensor`` is an ordinary float32 CPU tensor whose elements fill one block of memory, in any order."""
+    """Return whether ``tensor`` is an ordinary float32 CPU tensor whose elements fill one block of memory, in any
+    order.
+    """
     if type(tensor) not in (Tensor, nn.Parameter) or tensor.dtype != torch.float32 or not tensor.is_cpu:
         return False
     if tensor.layout != torch.strided or tensor.is_nested or not has_storage(tensor):

@@ -30,7 +30,7 @@ COMPARED = 8191
 
 
 def quickest(apply: Apply, vectors: Sequence[Tensor]) -> Apply:
-    """The fastest function that does what ``apply`` does, for these vectors: θ, g and all vectors of state."""
+    """Return ``apply`` or its native equivalent, whichever is faster for these vectors: θ, g and all state vectors."""
     n = vectors[0].numel()
     if apply not in NATIVE or (n > SPREAD and torch.get_num_threads() >= ENOUGH_THREADS):
         return apply
@@ -99,7 +99,7 @@ _SIGNATURES = {
 
 @functools.cache
 def find_square_root() -> int | None:
-    """The address of MKL's square root in torch's own library; None if torch uses the processor's."""
+    """Return the address of MKL's square root in torch's own library; None if torch uses the processor's."""
     path = Path(torch.__file__).parent / "lib" / "libtorch_cpu.so"
     function = getattr(ctypes.CDLL(str(path)), "vmsSqrt", None) if path.exists() else None
     return None if function is None else ctypes.cast(function, ctypes.c_void_p).value
@@ -108,7 +108,7 @@ def find_square_root() -> int | None:
 @functools.cache
 def _call(name: str) -> Callable[..., None]:
     native = library.load()
-    assert native is not None, "asked for by `is_exact` only"
+    assert native is not None, "only called after `is_exact` has found the library"
     function: Any = getattr(native, name)
     function.argtypes, function.restype = _SIGNATURES[name], None
     return function  # type: ignore[no-any-return]
@@ -127,7 +127,7 @@ NATIVE: Mapping[Apply, tuple[Apply, int, Mapping[str, Any]]] = {
 
 @functools.cache
 def is_exact(apply: Apply) -> bool:
-    """Whether there is a library, and its results equal those of ``apply`` in three updates."""
+    """Return whether there is a library, and its results equal those of ``apply`` in three updates."""
     native_library = library.load()
     if native_library is None or not hasattr(native_library, "mh_update"):
         return False
@@ -135,9 +135,9 @@ def is_exact(apply: Apply) -> bool:
     generator = torch.Generator().manual_seed(0)
     start, *gradients = torch.randn(4, COMPARED, generator=generator, dtype=torch.float32, device="cpu")
     results = []
-    for form in (apply, native):
+    for update in (apply, native):
         vectors = [start.clone(), *(torch.zeros_like(start) for _ in range(slots))]
         for t, g in enumerate(gradients, start=1):
-            form(vectors[0], g, vectors[1:], t, {**_OPTIONS, **options})
+            update(vectors[0], g, vectors[1:], t, {**_OPTIONS, **options})
         results.append(torch.stack(vectors))
     return torch.equal(*results)

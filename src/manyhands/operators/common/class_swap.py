@@ -23,22 +23,26 @@ Model = TypeVar("Model", bound=nn.Module)
 
 @functools.cache
 def _classes() -> dict[type[nn.Module], type[Operator]]:
-    """The operator for each of torch's classes, and for itself."""
-    return {key: ours for ours in map(drop_ins.load, drop_ins) for key in (ours.replaces, ours)}
+    """Return the operator class for each supported torch class, and for each operator class itself."""
+    return {
+        key: operator_class
+        for operator_class in map(drop_ins.load, drop_ins)
+        for key in (operator_class.replaces, operator_class)
+    }
 
 
 def torch_class(module: nn.Module) -> type[nn.Module]:
-    """The class of ``module``; of one of our operators, the class of torch's that it stands for."""
+    """Return the class of ``module``, or for an operator the torch class that it replaces."""
     return module.replaces if isinstance(module, Operator) and type(module) in _classes() else type(module)
 
 
 def computes_as(module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
-    """Whether ``module`` is of exactly this class of torch's, or is our operator for it."""
+    """Return whether ``module`` is exactly of the torch class ``kind``, or is the operator that replaces it."""
     return torch_class(module) is kind
 
 
 def replaceable(model: nn.Module) -> dict[str, nn.Module]:
-    """The modules that are operators or can become one, by name. A subclass or a patched forward computes otherwise."""
+    """Return by name the modules that are operators or can become one. Subclasses and patched layers are left out."""
     check_model(model)
     return {name: m for name, m in model.named_modules() if type(m) in _classes() and not is_patched(m)}
 
@@ -83,16 +87,20 @@ def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
 
 
 def restore(model: Model) -> Model:
-    """Turn the operators of a model into torch's modules again, e.g. for TorchScript or torch's quantisation."""
+    """Turn the operators of a model into torch's modules again, e.g. for TorchScript or torch's quantization."""
     check_model(model)
     for module in model.modules():
-        ours, now = parametrize.type_before_parametrizations(module), type(module)
-        if isinstance(module, Operator) and ours in _classes():
+        operator_class, current_class = parametrize.type_before_parametrizations(module), type(module)
+        if isinstance(module, Operator) and operator_class in _classes():
             for name in [name for name in vars(module) if _is_ours(module, name)]:
                 delattr(module, name)
             # A parametrization derives a class of its own, with a property for each computed tensor.
-            torchs: Any = module.replaces if now is ours else type(now.__name__, (module.replaces,), dict(vars(now)))
-            module.__class__ = torchs
+            restored_class: Any = (
+                module.replaces
+                if current_class is operator_class
+                else type(current_class.__name__, (module.replaces,), dict(vars(current_class)))
+            )
+            module.__class__ = restored_class
     return model
 
 
@@ -102,12 +110,12 @@ def _is_ours(operator: Operator, attribute: str) -> bool:
 
 @contextlib.contextmanager
 def as_torch(model: nn.Module) -> Iterator[None]:
-    """Inside, the operators of ``model`` are torch's modules."""
+    """Turn the operators of ``model`` back into torch's modules inside the context."""
     classes = {module: type(module) for module in model.modules() if torch_class(module) is not type(module)}
     try:
         for module in classes:
             module.__class__ = torch_class(module)
         yield
     finally:
-        for module, ours in classes.items():
-            module.__class__ = ours
+        for module, operator_class in classes.items():
+            module.__class__ = operator_class

@@ -15,8 +15,8 @@ from manyhands._internal.torch_compat import hook_tables, tree_leaves, tree_map_
 from manyhands.operators.common.class_swap import make_operator, replaceable
 from manyhands.operators.operator import TORCH, Operator
 
-#: Greatest difference from torch that counts as rounding, as a part of a result's norm. A wrong kernel is off by far
-#: more; a near-tie in a ReLU moves a gradient by up to 1e-3.
+#: Greatest difference from torch that counts as rounding, as a fraction of a result's norm. A wrong kernel is off by
+#: far more; a near-tie in a ReLU moves a gradient by up to 1e-3.
 ROUNDING = 0.01
 
 
@@ -32,12 +32,12 @@ class LayerCall:
         self._prepared: dict[str, tuple[Operator, list[Tensor]]] = {}
 
     def run(self, algorithm: str, *, backward: bool = True) -> list[Tensor]:
-        """The outputs by ``algorithm``, and in training the gradients of half their squared norm."""
+        """Compute the outputs with ``algorithm``, and in training also the gradients of half their squared norm."""
         if algorithm not in self._prepared:
-            (twin := _twin(self.operator, self.operator.parameters())).use(algorithm)
+            (duplicate := _twin(self.operator, self.operator.parameters())).use(algorithm)
             self._prepared[algorithm] = (
-                twin,
-                [x for x in (*_tensors(self.inputs), *twin.parameters()) if x.requires_grad],
+                duplicate,
+                [x for x in (*_tensors(self.inputs), *duplicate.parameters()) if x.requires_grad],
             )
         operator, leaves = self._prepared[algorithm]
         with torch.set_grad_enabled(self.backward):
@@ -49,12 +49,12 @@ class LayerCall:
         return [*values, *gradients]
 
     def workspaces(self) -> Mapping[str, int]:
-        """The algorithms of ours that take this call, each with its workspace."""
+        """Return the workspace size of each native algorithm that supports this call."""
         with torch.set_grad_enabled(self.backward):
             return self.operator.workspaces(*self.inputs)
 
     def agrees(self, algorithm: str) -> bool:
-        """Whether ``algorithm`` gives torch's outputs and gradients, where those are finite."""
+        """Return whether ``algorithm`` gives torch's outputs and gradients, where those are finite."""
         results = []
         for name in (TORCH, algorithm):
             with torch.random.fork_rng(devices=[]):
@@ -91,12 +91,12 @@ def record(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]
     return calls
 
 
-def working_copy(model: nn.Module, stand_ins: Mapping[int, Any] | None = None) -> nn.Module:
-    """A deep copy of a model that is in use. ``stand_ins`` replace objects, by their `id`."""
+def working_copy(model: nn.Module, replacements: Mapping[int, Any] | None = None) -> nn.Module:
+    """Deep-copy a model that is in use. ``replacements`` maps the `id` of an object to what takes its place."""
     values = tree_leaves([vars(module) for module in model.modules()])
     # Torch cannot copy computed tensors, such as a recurrent state or a pruned weight.
     memo = {id(x): x.detach().clone().requires_grad_() for x in values if isinstance(x, Tensor) and not x.is_leaf}
-    memo |= stand_ins or {}
+    memo |= replacements or {}
     try:
         return copy.deepcopy(model, dict(memo))
     except (TypeError, RuntimeError):  # it holds a lock or an open file: copy only modules and tensors
@@ -104,12 +104,12 @@ def working_copy(model: nn.Module, stand_ins: Mapping[int, Any] | None = None) -
 
 
 def by_position(module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
-    """The arguments of a call of ``module``, all by position."""
+    """Return the arguments of a call of ``module`` as positional arguments."""
     return inspect.signature(type(module).forward).bind(module, *args, **kwargs).args[1:] if kwargs else args
 
 
 def key_of(module: nn.Module, inputs: Sequence[Any]) -> str:
-    """All that the time of a call depends on, but for machine and versions."""
+    """Return a cache key with everything that the time of a call depends on, except the machine and versions."""
     options = {k: v for k, v in vars(module).items() if isinstance(v, int | float | str | tuple) and k[0] != "_"}
     options.pop("algorithm", None)
     backward = _has_backward(module, inputs)
@@ -129,9 +129,9 @@ def _tensors(tree: Any) -> list[Tensor]:
 
 
 def _twin(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
-    """A copy of a layer as an operator without hooks."""
+    """Copy a layer as an operator without hooks."""
     attributes = vars(module)
     dropped = {id(x): type(x)() for x in hook_tables(module)}
-    twin = working_copy(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
-    vars(twin).pop("forward", None)
-    return make_operator(twin)
+    duplicate = working_copy(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
+    vars(duplicate).pop("forward", None)
+    return make_operator(duplicate)

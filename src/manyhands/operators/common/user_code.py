@@ -52,7 +52,7 @@ def find_user_method(module: nn.Module) -> str:
     library_bases = [base for base in kind.__mro__ if base is object or base.__module__.startswith(_LIBRARIES)]
     for base in kind.__mro__:
         for name, value in () if base in library_bases else vars(base).items():
-            # A property, such as that of a parametrization, may stand in the place of a parameter or a setting.
+            # A property, such as that of a parametrization, may replace a parameter or a setting.
             is_descriptor = hasattr(value, "__get__") and not isinstance(
                 value, FunctionType | staticmethod | classmethod
             )

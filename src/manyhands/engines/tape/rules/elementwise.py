@@ -34,12 +34,12 @@ less, less_equal, equal, not_equal, maximum, minimum = map(
 
 
 def where(condition: Operand, a: Operand, b: Operand) -> Formula:
-    """As `torch.where`."""
+    """Return the formula of `torch.where`."""
     return Formula("where", condition, a, b)
 
 
 def sign(x: Operand) -> Formula:
-    """As `torch.sign`, which gives zero for NaN."""
+    """Return the formula of `torch.sign`, which gives zero for NaN."""
     return less(0, x) - less(x, 0)
 
 
@@ -49,7 +49,7 @@ def scale(x: Any, factor: Any) -> Any:
 
 
 def clamp(x: Any, min: Any = None, max: Any = None) -> Any:
-    """As `torch.clamp`."""
+    """Return the formula of `torch.clamp`."""
     if all(isinstance(bound, int | float) and not math.isnan(bound) for bound in (min, max)):
         return Formula("clamp", x, min, max)
     x = x if min is None else maximum(x, min)
@@ -57,7 +57,7 @@ def clamp(x: Any, min: Any = None, max: Any = None) -> Any:
 
 
 def power(x: Any, exponent: Any) -> Any:
-    """As `torch.pow`."""
+    """Return the formula of `torch.pow`."""
     if isinstance(exponent, View) or not isinstance(x, View | Formula):
         return Formula("pow", x, exponent)
     if exponent in (-0.5, -1, -2):
@@ -73,7 +73,7 @@ def power(x: Any, exponent: Any) -> Any:
 
 
 def log_sigmoid(x: Operand) -> Formula:
-    """As `torch.nn.functional.logsigmoid`."""
+    """Return the formula of `torch.nn.functional.logsigmoid`."""
     return minimum(x, 0) - log1p(exp(-absolute(x)))
 
 

@@ -49,15 +49,15 @@ def _broadcast(x: View, shape: Sequence[int]) -> View:
 def _look_up_slices(table: View, indices: Sequence[View | None], *, wraps: bool = False) -> Lookup:
     """Return the lookup of ``table[indices]``, where None is a whole dim."""
     dims = [dim for dim, index in enumerate(indices) if index is not None]
-    given = [index for index in indices if index is not None]
-    require(given and len(indices) <= len(table.shape))
-    ndim = max(len(index.shape) for index in given)
-    common = [max(sizes) for sizes in zip(*((1,) * (ndim - len(i.shape)) + i.shape for i in given), strict=True)]
+    index_views = [index for index in indices if index is not None]
+    require(index_views and len(indices) <= len(table.shape))
+    ndim = max(len(index.shape) for index in index_views)
+    common = [max(sizes) for sizes in zip(*((1,) * (ndim - len(i.shape)) + i.shape for i in index_views), strict=True)]
     others = [dim for dim in range(len(table.shape)) if dim not in dims]
     start = dims[0] if dims[-1] - dims[0] == len(dims) - 1 else 0  # NumPy's rule for the place of the indexed dims
     rest = table.permute(*others).unsqueeze(*range(start, start + ndim))
     shape = (*rest.shape[:start], *common, *rest.shape[start + ndim :])
-    spread = [i.unsqueeze(*range(len(i.shape), len(i.shape) + len(others) - start)) for i in given]
+    spread = [i.unsqueeze(*range(len(i.shape), len(i.shape) + len(others) - start)) for i in index_views]
     return Lookup(table, shape, rest.stride, dims, spread, wraps)
 
 

@@ -29,7 +29,7 @@ MIN_PADDED_CHANNELS = 8
 
 
 class Axis(NamedTuple):
-    """For each place of the result, the places of the source with their weights."""
+    """A resampling along one dim: for each output position, the input positions and their weights."""
 
     taps: list[list[tuple[int, float]]]
     source_size: int
@@ -107,7 +107,7 @@ def _describe_adaptive_pool(dim: int, source: int, size: int, output_size: Any =
 
 
 def _require_exact_scale(source: int, size: int, scales: Sequence[float | None], dim: int) -> None:
-    """Reject a scale that differs from the ratio of the sizes; torch's kernels do not all treat it alike."""
+    """Reject a scale that differs from the ratio of the sizes; torch's kernels do not all treat it identically."""
     scale = scales[dim % len(scales)] if scales else None
     require(scale is None or scale * source == size)
 
@@ -218,7 +218,7 @@ def _max_pool_backward(builder: Builder, results: Sequence[View], gradient: View
 
 
 def _threshold_backward(builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float) -> None:
-    """Mask the gradient of a pooled ReLU before it is unpooled: the winners are the pooled values."""
+    """Mask the gradient of a pooled ReLU before it is unpooled: the selected inputs equal the pooled values."""
     origins = builder.origins
     backward = origins.find(gradient, *(f"{name}_backward" for name in MAX_POOLS))
     forward = backward and origins.find(backward.args[-1], *MAX_POOLS)

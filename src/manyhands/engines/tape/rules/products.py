@@ -25,7 +25,7 @@ MIN_NARROW_DEPTH = 256
 
 
 class Split(enum.IntEnum):
-    """What the threads divide, as in ``program_product.cpp``."""
+    """The dim of a matrix product that is split among threads, as in ``program_product.cpp``."""
 
     ROWS = 0
     COLUMNS = 1
