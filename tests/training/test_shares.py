@@ -227,7 +227,7 @@ def test_what_would_ignore_shares_refuses_them():
     for verb in (partial(mh.simulate, cluster="laptop"), mh.predict, mh.search):
         with pytest.raises(BadInput, match="divide every batch equally"):
             verb(task(), plan=mh.Plan(workers=2, shares="2,1"))
-    with pytest.raises(BadInput, match="shares=auto in an own loop"):
+    with pytest.raises(BadInput, match="shares=auto in a user's loop"):
         decide({"shares": "auto"}, Facts(cores=2))
     with pytest.raises(BadInput, match="shares=auto with a stream"):
         train(task(data=stream), shares="auto")

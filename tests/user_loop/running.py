@@ -19,9 +19,11 @@ from manyhands.user_loop.join import seated
 
 
 class NoWorker:
-    """What is left of a worker when the two lines are taken out of a loop."""
+    """A fake worker that runs a loop as plain PyTorch."""
 
-    rank, size, main = 0, 1, True
+    rank = 0
+    size = 1
+    is_main = main = True
 
     def prepare(self, *objects, example=None):
         return objects if len(objects) > 1 else objects[0]
@@ -37,10 +39,10 @@ class NoWorker:
     def backward(self, loss, *, count=None, reduction=None, retain_graph=None):
         loss.backward(retain_graph=retain_graph)
 
-    def agree(self):
+    def synchronize(self):
         pass
 
-    start_over = agree
+    reset = start_over = agree = synchronize
 
 
 @contextlib.contextmanager

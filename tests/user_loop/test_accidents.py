@@ -82,7 +82,7 @@ def loop_with(place, statement):
 
 
 @pytest.mark.parametrize(("accident", "transport", "strategy"), FORKED + ON_MPI)
-def test_all_stop_and_the_worker_is_named(accident, transport, strategy):
+def test_failure_stops_all_workers_and_names_the_failed_one(accident, transport, strategy):
     place, statement, status, message = ACCIDENTS[accident]
     with pytest.raises(ManyhandsError, match=message) as caught:
         run(loop_with(place, statement), workers=2 if transport == "mpi" else 3, transport=transport, strategy=strategy)
@@ -90,7 +90,7 @@ def test_all_stop_and_the_worker_is_named(accident, transport, strategy):
 
 
 @pytest.mark.parametrize(("transport", "strategy"), [*PLANS, ("mpi", "local(every=4)")])
-def test_workers_with_uneven_data_of_their_own_end_with_the_same_weights(transport, strategy):
+def test_uneven_local_data_ends_with_identical_weights(transport, strategy):
     body = """
         with mh.join() as worker:
             model = train(*worker.prepare(*parts()[:2]), torch.randn(3 + 7 * worker.rank, 6, 4))
@@ -105,7 +105,7 @@ def test_workers_with_uneven_data_of_their_own_end_with_the_same_weights(transpo
     ("launcher", "accident", "strategy"),
     [(torchrun, "exits_3", "synchronous"), (mpirun, "raises", "asynchronous"), (srun, "returns", "local(every=4)")],
 )
-def test_the_worker_is_named_under_a_launcher(launcher, accident, strategy):
+def test_failed_worker_is_named_under_a_launcher(launcher, accident, strategy):
     place, statement, _, message = ACCIDENTS[accident]
     status, _, err = launcher(2, loop_with(place, statement), strategy)
     assert status
@@ -113,7 +113,7 @@ def test_the_worker_is_named_under_a_launcher(launcher, accident, strategy):
     assert "PeerLost" not in err
 
 
-def test_a_waiting_task_of_srun_notices_a_killed_one_and_runs_its_exit_handlers():
+def test_srun_task_detects_a_killed_peer_and_runs_exit_handlers():
     body = f"""
         log = open("log-" + os.environ["SLURM_PROCID"], "w")
         atexit.register(log.write, "handled")
@@ -143,7 +143,7 @@ def test_an_error_that_the_script_catches_is_still_the_cause(handler):
         run(write(body), transport="gloo")
 
 
-def test_a_join_after_a_failure_is_refused():
+def test_a_join_after_a_failure_is_rejected():
     body = """
         try:
             with mh.join():
@@ -155,7 +155,7 @@ def test_a_join_after_a_failure_is_refused():
         run(write(body))
 
 
-def test_a_second_join_by_one_worker_is_named():
+def test_second_join_by_only_one_worker_raises():
     with pytest.raises(OutOfStep, match=r"Worker 0 calls mh.join\(\), but worker 1 has ended"):
         run(write("with mh.join() as worker: pass\nif worker.main: mh.join()"))
 
@@ -245,7 +245,7 @@ def test_a_script_may_handle_sigterm_and_save():
     assert list(Path("saved").rglob("step-*"))
 
 
-def test_a_second_signal_ends_a_script_that_goes_on():
+def test_second_signal_kills_a_script_that_keeps_running():
     handler = "Path('again').touch(); threading.Event().wait()"
     interrupted(signal.SIGINT, handler=handler, again=True)
     assert not Path("saved").exists()

@@ -103,7 +103,7 @@ def test_a_predicted_exchange_grows_with_workers_and_bytes(cores):
     assert all(not r.measured and r.error_s > 1 for r in rows)
 
 
-def test_a_report_counts_exchanges_that_most_steps_do_not_have():
+def test_report_includes_rare_exchanges():
     times = StepTimes()
     for step in range(70):
         times.exchange_s = 16.0 * (step % 16 == 0)
@@ -112,14 +112,14 @@ def test_a_report_counts_exchanges_that_most_steps_do_not_have():
 
 
 @pytest.mark.parametrize("option", ["--seconds 0", "--timeout -1", "--workers 0", "--workers 9999", "missing.py"])
-def test_bad_options_are_refused_before_the_script_runs(option, capsys):
+def test_bad_options_are_rejected_before_the_script_runs(option, capsys):
     assert cli.main(["advise", *option.split(), str(script("1 / 0"))]) == 2
     assert option in capsys.readouterr().err
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lines", ["", TWO_LINES.format(""), TWO_LINES.format("'local(every=4)'")])
-def test_each_row_has_its_share_of_the_batch_and_no_evaluation(lines, capsys):
+def test_rows_time_one_batch_share_and_exclude_evaluation(lines, capsys):
     evaluation = "    list(DataLoader(torch.randn(500, 4), 100, collate_fn=collate))\n"
     script(SETUP + lines + "print('noise')\nassert sys.argv[1:] == ['--workers', '7']" + LOOP + evaluation)
     assert cli.main([*ADVISE, "--json", "--seconds", "40", "train.py", "--workers", "7"]) == 0
@@ -149,7 +149,7 @@ def test_without_a_loader_more_workers_take_more_samples(capsys):
 
 
 @pytest.mark.slow
-def test_a_script_that_fails_only_on_several_workers_loses_that_row():
+def test_failure_on_several_workers_drops_only_that_row():
     advice = procedure.advise(script(SETUP + LOOP + "        x.view(8, 4)"), workers=[2], unprotected=UNPROTECTED)
     assert len(advice.rows) == 1
     assert advice.notes[0].startswith("No row for 2 workers: train.py failed: RuntimeError: shape")
@@ -184,7 +184,7 @@ assert worker.load("runs") == {"best": 3}
 
 
 @pytest.mark.slow
-def test_the_script_reads_what_it_has_written_and_no_real_file_changes():
+def test_script_reads_its_own_writes_and_no_real_file_changes():
     for path in map(Path, ("model.pt", "log.txt", "old/best.pt", "runs/best.pt")):
         path.parent.mkdir(exist_ok=True)
         path.write_text("real")

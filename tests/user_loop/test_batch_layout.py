@@ -128,7 +128,7 @@ def test_a_sum_over_a_pass_without_fillers_is_exact():
     assert on_workers(count_samples, count=10, batch_size=4) == [(10, [])] * 2
 
 
-def test_a_sum_leaves_out_a_worker_that_had_only_fillers_and_says_so():
+def test_sum_excludes_a_worker_with_only_fillers_and_warns():
     (total, (message,)), other = on_workers(count_samples, count=5, batch_size=1)
     assert (total, other) == (5, (5, []))
     assert "leaves out the workers that had only copies" in message

@@ -1,4 +1,4 @@
-"""Every strategy and compressor keeps its promises in an own loop, and does there what it does in the library's."""
+"""Every strategy and compressor keeps its promises in a user's loop, and does there what it does in the library's."""
 
 import functools
 
@@ -63,7 +63,7 @@ def optimizer_for(worker):
 
 
 def both_loops(worker):
-    """The same batches in an own loop, and then by the strategy's worker as `mh.train` drives it."""
+    """The same batches in a user's loop, and then by the strategy's worker as `mh.train` drives it."""
     strategy, comm, optimizer_of = worker.plan.strategy, worker.coordinator.comm, optimizer_for(worker)
     clip = None if strategy.name == "slice_own_batch" else 0.8  # whose norm is of all workers' slices
     model, optimizer, loader = usual(worker, optimizer_of, shuffle=False)
@@ -91,7 +91,7 @@ def both_loops(worker):
 
 
 @pytest.mark.parametrize(("text", "on"), CASES)
-def test_it_learns_and_sends_what_it_does_in_the_librarys_loop(text, on):
+def test_strategy_matches_mh_train_in_weights_and_traffic(text, on):
     strategy, results = strategy_from(text), on_workers(both_loops, size_for(text), text, on=on)
     first = results[0]
     assert_all_equal([r["own"] for r in results], first["library's" if strategy.deterministic else "own"])
@@ -163,7 +163,7 @@ def test_load_warns_once_if_the_checkpoint_has_other_options(tmp_path, caplog):
     ],
     ids=str,
 )
-def test_a_resume_on_other_workers_learns_the_same(before, after, save_at, tmp_path):
+def test_resume_on_another_worker_count_learns_the_same(before, after, save_at, tmp_path):
     whole = on_workers(resumable, *before, folder=str(tmp_path), save_at=save_at, dropout=0.0)[0]
     resumed = on_workers(resumable, *after, folder=str(tmp_path), dropout=0.0)
     assert resumed[0]["steps"] == [5 if save_at == "epoch" else save_at, 15]
@@ -208,6 +208,6 @@ def test_workers_may_skip_batches_break_and_evaluate_alone(text, on):
     ],
     ids=str,
 )
-def test_what_needs_the_loop_is_refused_with_the_verb_that_does_it(plan):
-    with pytest.raises(InvalidPlan, match=r"in an own loop: .+\. Use mh\.train"):
+def test_unsupported_plan_is_rejected_and_points_to_mh_train(plan):
+    with pytest.raises(InvalidPlan, match=r"in a user's loop: .+\. Use mh\.train"):
         mh.join(**plan)

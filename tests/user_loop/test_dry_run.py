@@ -152,7 +152,7 @@ def test_without_landlock_the_script_runs_only_with_consent(project, monkeypatch
     ("name", "is_data"),
     [("model.pt", True), ("data/0", True), ("torch_1_2_0", False), ("sem.mp-abc", False), ("segment.host.0", False)],
 )
-def test_data_in_shared_memory_is_a_gap(tmp_path, monkeypatch, name, is_data):
+def test_files_in_shared_memory_are_reported_as_unprotected(tmp_path, monkeypatch, name, is_data):
     monkeypatch.setattr(landlock, "version", lambda: landlock.COMPLETE_VERSION)
     monkeypatch.setattr(protection.seccomp, "is_available", lambda: True)
     monkeypatch.setattr(protection, "SHARED_MEMORY", str(tmp_path))

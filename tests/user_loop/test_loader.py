@@ -91,7 +91,7 @@ def batches_of(worker, name):
 
 
 @pytest.mark.parametrize("name", LOADERS)
-def test_the_workers_parts_make_the_batches_of_one_process(name):
+def test_worker_shares_add_up_to_the_single_process_batches(name):
     assert on_workers(batches_of, 3, name=name) == [plain(batches_of, name=name)] * 3
 
 
@@ -132,7 +132,7 @@ def test_a_sampler_that_differs_between_workers_is_found():
         on_workers(own_generator)
 
 
-def peeking(worker):
+def peek_into_loader(worker):
     original = LOADERS["generator"]()
     loader = worker.prepare(original)
     assert isinstance(loader, DataLoader)
@@ -142,8 +142,8 @@ def peeking(worker):
     return train_on(worker, loader)
 
 
-def test_it_looks_like_the_original_and_one_worker_may_look_into_it():
-    assert on_workers(peeking) == [plain(peeking)] * 2
+def test_prepared_loader_mimics_the_original_and_allows_peeking():
+    assert on_workers(peek_into_loader) == [plain(peek_into_loader)] * 2
 
 
 def zipped_and_sampled(worker):
@@ -159,13 +159,13 @@ def zipped_and_sampled(worker):
     return torch.stack(orders)
 
 
-def test_loaders_side_by_side_and_samples_of_a_test_set_all_have_other_orders():
+def test_zipped_loaders_and_test_set_samples_get_distinct_orders():
     orders, _ = on_workers(zipped_and_sampled)
     assert len(orders.unique(dim=0)) == 9
     assert (orders.sort().values == NUMBERS).all()
 
 
-def counting_epochs(worker):
+def count_epochs(worker):
     counted = []
     for _ in ("first fold", "second fold"):
         torch.manual_seed(0)  # or each worker would draw other data for the second fold
@@ -180,19 +180,19 @@ def counting_epochs(worker):
 
 
 def test_epochs_are_the_passes_that_the_current_model_has_trained_on():
-    assert on_workers(counting_epochs) == [[1, 2, 1, 2]] * 2
+    assert on_workers(count_epochs) == [[1, 2, 1, 2]] * 2
 
 
-def splitting_late(worker):
+def split_after_prepare(worker):
     usual(worker)
     worker.prepare(DataLoader(random_split(NUMBERS, [20, 3])[0]))
 
 
-def test_a_split_that_differs_between_workers_is_refused():
+def test_a_split_that_differs_between_workers_is_rejected():
     with pytest.raises(BadInput, match=r"(?s)loader, subset: .*Random numbers.*with a seeded generator"):
-        on_workers(splitting_late)
+        on_workers(split_after_prepare)
 
 
-def test_a_batch_whose_first_dim_is_not_the_samples_is_refused():
+def test_a_batch_whose_first_dim_is_not_the_samples_is_rejected():
     with pytest.raises(BadInput, match=r"\[4, 10\] rows"):
         Divider(0, 2).rows((torch.zeros(10, 4), torch.zeros(4)))

@@ -38,7 +38,7 @@ def test_workers_equal_one_process(loop, size, on):
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["eager", "auto"])
 @pytest.mark.parametrize("loop", loops.ORDINARY)
-def test_in_float32_they_equal_it_but_for_rounding(loop, engine):
+def test_float32_workers_equal_one_process_up_to_rounding(loop, engine):
     """Float32 rounds at 2.4e-7 between 2 and 4, where the largest weights lie."""
     assert_all_equal(on_workers(loop, 2, {"engine": engine}, dtype="float32"), plain(loop, "float32"), 1e-6)
 
@@ -58,7 +58,7 @@ def test_workers_that_divide_model_or_update_equal_one_process(loop, plan, on):
 
 
 @pytest.mark.parametrize("loop", [loops.clipped, slow(loops.accumulated)])
-def test_replicas_of_a_cut_model_equal_one_process(loop):
+def test_replicas_of_a_partitioned_model_equal_one_process(loop):
     assert_all_equal(on_workers(loop, 4, {"mesh": "data=2,tensor=2"}), plain(loop))
 
 
@@ -70,7 +70,7 @@ def test_exchanges_that_wait_for_the_step_equal_one_process(loop):
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["local(every=3)", "gossip"])
 @pytest.mark.parametrize("loop", loops.ORDINARY)
-def test_every_loop_runs_on_workers_that_do_not_wait_for_each_other(loop, strategy):
+def test_every_loop_runs_under_asynchronous_strategies(loop, strategy):
     first, second = on_workers(loop, 2, strategy)
     assert first.isfinite().all()
     if loop is not loops.streamed_images:  # which never ends an epoch
@@ -158,7 +158,7 @@ def test_under_autocast_all_workers_skip_the_same_steps_and_learn(half, plan):
     assert loss == pytest.approx(plain(mixed_precision, "float32", half=half)[2], rel=0.1)
 
 
-def look_at_the_objects(worker):
+def inspect_prepared_objects(worker):
     model, loader, calls = network(), DataLoader(samples(), 13), []
     optimizer = torch.optim.Adam(model.parameters())
     optimizer.register_step_post_hook(lambda *_: calls.append("step"))
@@ -189,8 +189,8 @@ def look_at_the_objects(worker):
 
 
 @pytest.mark.parametrize("strategy", ["synchronous", "local"])
-def test_model_and_optimizer_stay_themselves_and_are_left_as_they_were(strategy):
-    on_workers(look_at_the_objects, 2, strategy, dtype="float32")
+def test_prepare_returns_the_same_objects_and_close_restores_them(strategy):
+    on_workers(inspect_prepared_objects, 2, strategy, dtype="float32")
 
 
 def through_state_dicts(worker):
@@ -209,11 +209,11 @@ def through_state_dicts(worker):
 
 
 @pytest.mark.parametrize("plan", SPLIT, ids=str)
-def test_state_dicts_are_whole_where_workers_hold_parts(plan):
+def test_state_dicts_are_complete_under_sharding(plan):
     assert_all_equal(on_workers(through_state_dicts, 2, plan), plain(through_state_dicts))
 
 
-def of_the_catalogue(worker, name):
+def train_registered_model(worker, name):
     model = models.build(name, inputs=(1, 8, 8), classes=4)
     loader = DataLoader(TensorDataset(torch.randn(24, 1, 8, 8), torch.arange(24) % 4), 8, shuffle=True)
     model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), 0.1, 0.9), loader)
@@ -234,8 +234,8 @@ def of_the_catalogue(worker, name):
     ],
 )
 def test_every_tensor_scheme_equals_one_process(scheme, size, name):
-    results = on_workers(of_the_catalogue, size, {"mesh": f"tensor={size}", "tensor": scheme}, name=name)
-    assert_all_equal(results, plain(of_the_catalogue, name=name))
+    results = on_workers(train_registered_model, size, {"mesh": f"tensor={size}", "tensor": scheme}, name=name)
+    assert_all_equal(results, plain(train_registered_model, name=name))
 
 
 def clipping_every_batch(worker):

@@ -218,7 +218,7 @@ def constant_like_the_share(worker):
     return train_each(worker, [lambda out, y, **_: each(out, y).sum() / 9], 18, 50)
 
 
-def test_a_constant_that_equalled_the_share_is_reported_by_the_first_other_batch():
+def test_constant_mistaken_for_a_count_warns_when_batch_size_changes():
     (message,) = on_workers(constant_like_the_share)[0][0][1]
     assert "has a factor 9 that was taken for a count until now, but is a constant" in message
 
@@ -292,7 +292,7 @@ def opaque_sum(worker):
     return train_each(worker, [lambda out, y, **_: 0.1 * Opaque.apply(out.square())], 13, 54)[0]
 
 
-def test_the_reduction_of_join_settles_all_losses():
+def test_reduction_argument_of_join_applies_to_all_losses():
     results = on_workers(opaque_sum, 3, {"reduction": "sum"})
     assert_all_equal([r[0] for r in results], plain(opaque_sum)[0])
     assert results[0][1] == []

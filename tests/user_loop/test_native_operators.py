@@ -265,7 +265,7 @@ def test_wrong_inputs_raise_torchs_errors():
             model.rows(torch.randn(8, 16, 63))
 
 
-def test_an_algorithm_that_disagrees_with_torch_is_reported_once_and_not_used(monkeypatch):
+def test_algorithm_that_differs_from_torch_is_reported_once_and_disabled(monkeypatch):
     monkeypatch.setattr(LayerCall, "agrees", lambda call, algorithm: False)
     layer, x = Network().conv, make_images()
     with native_operators(layer), warnings_logged() as messages:
@@ -301,7 +301,7 @@ def train(worker, native_nodes=0):
 
 
 @pytest.mark.parametrize(("workers", "plan"), [(1, {"threads": 2}), (2, {}), (2, {"strategy": "local(every=1)"})])
-def test_auto_uses_operators_until_the_worker_closes_and_learns_what_one_process_does(workers, plan):
+def test_auto_uses_native_operators_until_close_and_equals_one_process(workers, plan):
     results = on_workers(train, workers, plan, dtype="float32", native_nodes=2)
     assert_all_equal(results, plain(train, "float32"), 1e-5)  # three steps of float32 with Winograd's transforms
 

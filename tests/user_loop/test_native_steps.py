@@ -102,7 +102,7 @@ def test_workers_equal_one_process(name):
     assert name in MIXED or native_steps == (STEPS, STEPS)
 
 
-def test_the_eager_engine_has_torchs_bits():
+def test_eager_engine_equals_torch_bit_for_bit():
     expected, _, _ = plain(train_each, "float32", names=tuple(LOSSES))["mean"]
     (results,) = on_workers(train_each, 1, {"engine": "eager"}, dtype="float32", names=("mean",))
     assert torch.equal(results["mean"][0], expected)
@@ -118,7 +118,7 @@ def test_the_eager_engine_has_torchs_bits():
     ],
     ids=str,
 )
-def test_other_plans_learn_what_they_learn_in_torch(plan):
+def test_other_plans_give_the_same_weights_as_with_torch(plan):
     names = ("ignored labels", "unused layers")
     native, eager = (
         on_workers(train_each, 2, plan | {"engine": e}, dtype="float32", names=names) for e in ("auto", "eager")

@@ -86,7 +86,7 @@ def nlp_example(worker, own_generator):
 
 
 @pytest.mark.parametrize(("size", "own_generator"), SHUFFLES)
-def test_accelerates_nlp_example_has_the_weights_and_predictions_of_one_process(size, own_generator):
+def test_accelerate_nlp_example_equals_one_process(size, own_generator):
     results = on_workers(nlp_example, size, own_generator=own_generator)
     assert_all_equal(results, plain(nlp_example, own_generator=own_generator))
 
@@ -114,7 +114,7 @@ def cv_example(worker, own_generator):
 
 
 @pytest.mark.parametrize(("size", "own_generator"), SHUFFLES)
-def test_accelerates_cv_example_has_the_weights_and_accuracy_of_one_process(size, own_generator):
+def test_accelerate_cv_example_equals_one_process(size, own_generator):
     results = on_workers(cv_example, size, own_generator=own_generator)
     assert_all_equal(results, plain(cv_example, own_generator=own_generator))
 

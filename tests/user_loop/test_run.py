@@ -50,7 +50,7 @@ sys.exit(0)
 
 
 @slow
-def test_argparse_answers_once():
+def test_argparse_output_is_printed_once():
     name = write("import argparse\nargparse.ArgumentParser().parse_args()")
     status, out, err = command(*RUN, "--workers", "2", name, "--help")
     assert (status, out.count("usage: train.py"), err) == (0, 1, "")
@@ -76,7 +76,7 @@ def test_loader_processes_know_the_classes_of_the_script(context):
 
 @slow
 @pytest.mark.parametrize("ending", ["pass", "1 / 0", "sys.exit(3)"])
-def test_open_files_are_complete_and_temporary_ones_gone(ending):
+def test_exit_flushes_open_files_and_removes_temporary_ones(ending):
     Path("sibling.py").write_text("log = open('log', 'w')")
     body = f"""
         import gzip, tempfile
@@ -99,7 +99,7 @@ def test_open_files_are_complete_and_temporary_ones_gone(ending):
 
 @slow
 @pytest.mark.parametrize(("code", "status", "reason"), [(3, 3, "status 3"), ("no data", 1, "failed: no data")])
-def test_the_status_is_the_scripts(code, status, reason):
+def test_exit_status_is_that_of_the_script(code, status, reason):
     with pytest.raises(WorkerFailed, match=reason) as caught:
         run(write(f"sys.exit({code!r})"))
     assert caught.value.exit_code == status
@@ -125,7 +125,7 @@ def test_a_traceback_has_only_the_frames_of_the_script():
         ("train.py", None, "There is no script"),
     ],
 )
-def test_what_python_cannot_run_is_refused_before_workers_start(name, content, message, monkeypatch):
+def test_invalid_script_is_rejected_before_workers_start(name, content, message, monkeypatch):
     monkeypatch.delattr(script, "team_for")
     if content:
         Path(name).write_bytes(content)
@@ -146,7 +146,7 @@ def test_what_python_cannot_run_is_refused_before_workers_start(name, content, m
         ("mh.join(mesh='tensor=4')", "needs 4 ranks; there are 2"),
     ],
 )
-def test_a_script_that_cannot_work_is_told_what_would(body, message):
+def test_unworkable_script_gets_an_error_with_the_fix(body, message):
     with pytest.raises(BadInput, match=message):
         run(write(body), transport="gloo")
 
@@ -223,7 +223,7 @@ def test_under_torchrun_a_server_leaves_the_script_at_join():
 
 
 @slow
-def test_tasks_of_srun_join_by_themselves_and_again():
+def test_srun_tasks_can_join_repeatedly():
     status, _, err = srun(2, joins({}, {"strategy": "local"}))
     assert status == 0, err
     assert_same_weights(trainings=2)
@@ -248,7 +248,7 @@ def as_task(monkeypatch):
         ({"SLURM_STEP_ID": "4294967290"}, None),
     ],
 )
-def test_the_innermost_launcher_counts(as_task, changes, expected):
+def test_innermost_launcher_takes_precedence(as_task, changes, expected):
     as_task(**changes)
     launched = environment.launched()
     assert (launched and (launched.launcher, launched.size)) == expected
@@ -262,14 +262,14 @@ def test_srun_takes_gloo_unless_mpi_is_asked_for(as_task, transport, expected):
 
 
 @pytest.mark.parametrize(("nodes", "host"), [("a,b[1-2]", "a"), ("n[08-11]", "n08"), ("r[2,4]-n[7,9],x", "r2-n7")])
-def test_tasks_meet_on_the_first_node_or_on_loopback(as_task, nodes, host):
+def test_tasks_rendezvous_on_the_first_node_or_on_loopback(as_task, nodes, host):
     as_task(SLURM_STEP_NODELIST=nodes)
     assert slurm.this_task().host == "127.0.0.1"
     as_task(SLURM_STEP_NODELIST=nodes, SLURM_STEP_NUM_NODES="3")
     assert slurm.this_task().host == host
 
 
-def test_neighbouring_jobs_and_steps_have_different_ports(as_task):
+def test_neighboring_jobs_and_steps_have_different_ports(as_task):
     ports = set()
     for n in range(100):
         as_task(SLURM_JOB_ID=str(n // 10), SLURM_STEP_ID=str(n % 10))
@@ -277,7 +277,7 @@ def test_neighbouring_jobs_and_steps_have_different_ports(as_task):
     assert len(ports) == 100
 
 
-def test_a_port_that_is_taken_or_no_number_is_refused(as_task):
+def test_busy_or_non_numeric_port_is_rejected(as_task):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         as_task(MASTER_PORT=str(taken.getsockname()[1]))
         with pytest.raises(BadInput, match="Set MASTER_PORT to a free port"):

@@ -75,7 +75,7 @@ def test_worker_0_reads_a_terminal_and_all_output_shows_everything():
     assert [err.count(text) for text in ("loss of 1", "bar of 1", "logged by all")] == [1, 1, 2]
 
 
-def test_a_held_line_waits_for_one_period_and_is_dropped_if_worker_0_writes_it(capsys):
+def test_held_line_waits_one_period_and_is_dropped_if_duplicated(capsys):
     lines = HeldLines()
     lines.add(1, "12:00:01,5 common")
     lines.add(2, "bad sample 17")

@@ -551,7 +551,7 @@ def late_closure(worker):
         optimizer.step(lambda x=x, y=y: F.cross_entropy(model(x), y).backward())
 
 
-def test_an_optimizer_that_moves_before_its_closure_is_rejected_with_micro_batches():
+def test_update_before_the_closure_is_rejected_with_micro_batches():
     with pytest.raises(BadInput, match="Lookback calls its closure again, or after it has changed weights"):
         on_workers(late_closure, 2, {"micro_batches": 2})
 
@@ -564,7 +564,7 @@ def same_work(worker):
     return messages
 
 
-def test_workers_that_repeat_each_other_are_told():
+def test_duplicated_work_gets_a_warning():
     assert "all workers compute the same loss and gradient" in on_workers(same_work)[0][-1]
 
 
@@ -575,7 +575,7 @@ def by_hand_with_an_optimizer(worker):
     return messages
 
 
-def test_updates_beside_the_prepared_optimizer_are_noticed_under_other_strategies():
+def test_manual_updates_are_detected_under_other_strategies():
     assert "parameters change without a step" in on_workers(by_hand_with_an_optimizer, 2, "local")[0][0]
 
 
@@ -633,7 +633,7 @@ def drawn_numbers(worker, seeds_by_rank):
 
 
 @pytest.mark.parametrize("seeds_by_rank", [False, True])
-def test_workers_draw_alike_only_between_epochs_and_unless_seeded_apart(seeds_by_rank):
+def test_random_numbers_match_only_between_epochs_with_equal_seeds(seeds_by_rank):
     first, second = on_workers(drawn_numbers, seeds_by_rank=seeds_by_rank)
     assert set(first[0]).isdisjoint(second[0])
     assert set(first[1]).isdisjoint(second[1]) if seeds_by_rank else first[1] == second[1]
@@ -646,7 +646,7 @@ def gathers(worker):
     return weights(model)
 
 
-def test_gather_works_with_a_divided_update_and_says_where_it_cannot():
+def test_gather_supports_sharded_updates_and_rejects_other_plans():
     assert_all_equal(on_workers(gathers, 3, {"shard": 1}), plain(gathers))
     with pytest.raises(BadInput, match="whole models together"):
         on_workers(gathers, 2, "local")
@@ -659,9 +659,9 @@ def three_folds(worker):
     return unexpected(messages)
 
 
-def test_a_third_training_points_to_start_over():
+def test_third_training_warns_and_suggests_reset():
     (message,) = on_workers(three_folds)[0]
-    assert "worker.start_over()" in message
+    assert "worker.reset()" in message
 
 
 def compiled_step(worker):

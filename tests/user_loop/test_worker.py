@@ -26,7 +26,7 @@ from tests.user_loop.running import (
 )
 
 
-def figures(worker):
+def reduce_metrics(worker):
     loader, rows = worker.prepare(DataLoader(torch.arange(15.0), 7)), []
     for batch, whole in zip(loader, torch.arange(15.0).split(7), strict=True):
         assert worker.mean(batch.mean()) == pytest.approx(whole.mean())
@@ -44,21 +44,21 @@ def figures(worker):
 
 
 def test_mean_and_gather_count_each_sample_once():
-    on_workers(figures, 3)
+    on_workers(reduce_metrics, 3)
 
 
-def downloading(worker, folder):
+def download_on_main(worker, folder):
     with worker.first():
         was_there = Path(folder, "data").exists()
         Path(folder, "data").touch()
     return was_there
 
 
-def test_worker_0_goes_first(tmp_path):
-    assert on_workers(downloading, 3, folder=str(tmp_path)) == [False, True, True]
+def test_main_first_runs_the_block_on_worker_0_first(tmp_path):
+    assert on_workers(download_on_main, 3, folder=str(tmp_path)) == [False, True, True]
 
 
-def noting(worker):
+def log_metrics(worker):
     with warnings_logged() as messages:
         model, optimizer, loader = usual(worker)
         for x, y in epochs(loader, 2):
@@ -66,8 +66,8 @@ def noting(worker):
     return messages, worker.report().as_dict(), str(worker.report())
 
 
-def test_notes_report_and_the_one_line_about_the_batch(tmp_path):
-    (messages, report, text), (others, *_) = on_workers(noting, 2, {"out": str(tmp_path), "micro_batches": 2})
+def test_metrics_report_and_global_batch_are_logged(tmp_path):
+    (messages, report, text), (others, *_) = on_workers(log_metrics, 2, {"out": str(tmp_path), "micro_batches": 2})
     assert (messages, others) == (["synchronous on 2 workers; a step has 26 samples in all"], [])
     lines = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert [(line["step"], line["who"]) for line in lines] == [(n, 0) for n in (0, 1, 1, 2, 3, 3, 4, 4, 5, 6)]
@@ -100,7 +100,7 @@ def test_a_worker_that_runs_out_of_data_is_named_and_keeps_the_same_weights(on):
     assert "worker 0 calls worker.mean() at step 2 while others still train" in idle
 
 
-def drifting(worker):
+def drift_apart(worker):
     model, optimizer, loader = usual(worker)
     optimizer.param_groups[0]["lr"] *= 1 + worker.rank
     with warnings_logged() as messages:
@@ -112,13 +112,13 @@ def drifting(worker):
 
 
 def test_workers_whose_learning_rates_or_weights_differ_follow_worker_0():
-    results, (messages, _) = zip(*on_workers(drifting), strict=True)
-    assert_all_equal(results, plain(drifting)[0])
+    results, (messages, _) = zip(*on_workers(drift_apart), strict=True)
+    assert_all_equal(results, plain(drift_apart)[0])
     assert "learning rates differ at step 0" in messages
     assert "parameters differ at step 5" in messages
 
 
-def normalised(worker):
+def train_with_batch_norm(worker):
     model, loader = nn.Sequential(nn.BatchNorm1d(8), network()), DataLoader(samples(24), 12)
     model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters()), loader)
     for x, y in epochs(loader, 2):
@@ -128,18 +128,18 @@ def normalised(worker):
 
 @pytest.mark.parametrize("strategy", ["synchronous", "local"])
 def test_running_means_are_of_all_samples_after_an_epoch(strategy):
-    assert_all_equal(on_workers(normalised, 3, strategy), plain(normalised))
+    assert_all_equal(on_workers(train_with_batch_norm, 3, strategy), plain(train_with_batch_norm))
 
 
-def evaluating_alone(worker):
+def evaluate_alone(worker):
     model, _, loader = usual(worker)
     if worker.main:
         model(next(iter(loader))[0])
 
 
-def test_a_split_model_that_one_worker_calls_alone_stops_all():
+def test_calling_a_partitioned_model_on_one_worker_stops_all():
     with pytest.raises(OutOfStep, match="worker 0 calls the model, but worker 1 has ended its script"):
-        on_workers(evaluating_alone, 2, {"shard": 3})
+        on_workers(evaluate_alone, 2, {"shard": 3})
 
 
 def two_backward_passes(worker):
@@ -148,13 +148,13 @@ def two_backward_passes(worker):
         model(x).mean().backward()
 
 
-def loading_too_late(worker):
+def load_too_late(worker):
     model, optimizer, loader = usual(worker)
     model.load_state_dict(network().state_dict())
     one_step(model, optimizer, *next(iter(loader)))
 
 
-def meeting_in_turns(worker):
+def collective_in_main_first(worker):
     with worker.first():
         worker.barrier()
 
@@ -170,18 +170,18 @@ def meeting_in_turns(worker):
         ({}, lambda worker: worker.save("nowhere"), "before worker.prepare"),
         ({}, lambda worker: (usual(worker), worker.load("nowhere")), "no checkpoint in nowhere.*missing_ok"),
         ({}, lambda worker: (worker.close(), worker.mean(1)), "after the worker was closed"),
-        ({}, meeting_in_turns, "inside `with worker.first"),
+        ({}, collective_in_main_first, "inside `with worker.main_first"),
         ({"micro_batches": 2}, two_backward_passes, "two backward passes"),
-        ({"strategy": "asynchronous"}, loading_too_late, "Load weights before worker.prepare"),
+        ({"strategy": "asynchronous"}, load_too_late, "Load weights before worker.prepare"),
         ({"strategy": "asynchronous"}, lambda worker: usual(worker, torch.optim.Rprop), "with this optimizer"),
     ],
 )
-def test_what_cannot_work_is_refused(plan, call, message):
+def test_unsupported_calls_are_rejected(plan, call, message):
     with mh.join(allocator="plain", **plan) as worker, pytest.raises(BadInput, match=message):
         call(worker)
 
 
-def test_a_checkpoint_of_other_objects_is_refused_and_changes_nothing(tmp_path):
+def test_a_checkpoint_of_other_objects_is_rejected_and_changes_nothing(tmp_path):
     with mh.join(allocator="plain") as worker:
         usual(worker)
         worker.save(tmp_path)
@@ -193,7 +193,7 @@ def test_a_checkpoint_of_other_objects_is_refused_and_changes_nothing(tmp_path):
         assert torch.equal(weights(model), before)
 
 
-def test_a_folder_with_a_longer_run_is_refused(tmp_path):
+def test_a_folder_with_a_longer_run_is_rejected(tmp_path):
     (tmp_path / "checkpoints" / "step-00000007").mkdir(parents=True)
     with mh.join(allocator="plain") as worker:
         usual(worker)
@@ -201,7 +201,7 @@ def test_a_folder_with_a_longer_run_is_refused(tmp_path):
             worker.save(tmp_path)
 
 
-def training_the_head(worker, then_all=False):
+def train_head_only(worker, then_all=False):
     model, loader = network(), DataLoader(samples(), 13)
     model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model[2].parameters(), 0.1), loader)
     for x, y in loader:
@@ -210,13 +210,13 @@ def training_the_head(worker, then_all=False):
     return before_the_epoch_ends
 
 
-def test_clipping_parameters_that_are_not_trained_keeps_workers_alike():
-    assert torch.equal(*on_workers(training_the_head))
+def test_clipping_untrained_parameters_keeps_replicas_identical():
+    assert torch.equal(*on_workers(train_head_only))
 
 
 def test_an_optimizer_that_is_not_prepared_is_found():
     with pytest.raises(BadInput, match=r"0\.weight differs between workers: no prepared optimizer"):
-        on_workers(training_the_head, then_all=True)
+        on_workers(train_head_only, then_all=True)
 
 
 def without_local_sockets(worker):
@@ -230,5 +230,5 @@ def without_local_sockets(worker):
     return worker.any(worker.rank), worker.coordinator.comm.counters.messages("control") - before
 
 
-def test_workers_on_several_hosts_meet_through_their_transport():
+def test_workers_on_several_hosts_synchronize_over_their_transport():
     assert on_workers(without_local_sockets, on="gloo") == [(True, 1)] * 2

@@ -29,7 +29,7 @@ class CallSite(NamedTuple):
 
     @property
     def key(self) -> tuple[int, ...]:
-        """Identifies the site while this object lives; hashing code objects is slow."""
+        """A key for the site, valid while this object lives; hashing code objects is slow."""
         return id(self.code), self.offset, id(self.users_code), self.users_offset
 
     def __str__(self) -> str:
@@ -50,7 +50,7 @@ def find_call_site() -> CallSite:
 
 
 def is_called_by_manyhands() -> bool:
-    """Whether the current call into torch comes from an engine or another part of the library."""
+    """Return whether the current call into torch comes from an engine or another part of the library."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _LOOP, *_PASSING_ON)):
         frame = frame.f_back

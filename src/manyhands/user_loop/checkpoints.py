@@ -4,7 +4,7 @@
 `UserLoopState`. Of a checkpoint of `mh.train`, only the weights are loaded.
 
 On as many workers under the same strategy, training continues bit for bit. Otherwise parameters, optimizers, schedulers
-and the loaders' places are kept, and each worker's own state starts anew.
+and the loaders' positions are kept, and each worker's local state is reset.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def _read(folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:
     if missing_ok:
         return None
     raise BadInput(
-        f"There is no checkpoint in {folder}. Name a folder that worker.save() has written, or say "
+        f"There is no checkpoint in {folder}. Name a folder that worker.save() has written, or pass "
         "missing_ok=True to start anew if there is none."
     )
 
@@ -186,7 +186,7 @@ def _contents(kinds: Iterable[str], groups: Sequence[Sized], loaders: Sized, oth
 
 
 def _with_types_of(current: Any, saved: Any) -> Any:
-    """``saved``, with a `Counter` wherever ``current`` has one: `MultiStepLR` needs it, and files hold plain dicts."""
+    """Return ``saved`` with a `Counter` wherever ``current`` has one: `MultiStepLR` needs it, but files hold dicts."""
     if isinstance(current, Counter):
         return Counter(saved)
     if isinstance(current, Mapping) and isinstance(saved, Mapping):
@@ -196,6 +196,6 @@ def _with_types_of(current: Any, saved: Any) -> Any:
     return saved
 
 
-def _check_prepared(coordinator: Coordinator, verb: str) -> None:
+def _check_prepared(coordinator: Coordinator, method: str) -> None:
     if not coordinator.learners:
-        raise BadInput(f"worker.{verb}() before worker.prepare(): prepare the model and its optimizer first.")
+        raise BadInput(f"worker.{method}() before worker.prepare(): prepare the model and its optimizer first.")

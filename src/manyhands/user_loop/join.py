@@ -1,4 +1,4 @@
-"""`join`: a script finds the other workers that were started with it."""
+"""`join`: connect a script to the other workers that were started with it."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ from manyhands.user_loop.worker import LoopWorker
 
 log = logging.getLogger(__name__)
 
-#: After this long, a rank says that it waits for others to join. A launcher does not report one that exits with 0.
+#: After this long, a rank warns that it waits for others to join. A launcher does not report one that exits with 0.
 LATE_S = 20.0
 
 
 @dataclass
 class _Process:
-    """What `join` has to know about this process; a script calls it without arguments, so this is global."""
+    """The state of `join` in this process. It is global because a script calls `join` without arguments."""
 
-    comm: Communicator | None = None  # of the team that has started the script
-    options: Mapping[str, Any] = field(default_factory=dict)  # that the team was given
+    comm: Communicator | None = None  # of the worker group that runs the script
+    options: Mapping[str, Any] = field(default_factory=dict)  # that the worker group was given
     worker: LoopWorker | None = None
     on_join: Callable[[], None] | None = None
     on_failure: Callable[[BaseException], None] | None = None
@@ -64,7 +64,7 @@ def join(
     reduction: str = "auto",
     **options: Any,
 ) -> LoopWorker:
-    """Join the other workers of this script, to train in its own loop.
+    """Join the other workers of this script, to run its training loop in parallel.
 
         worker = mh.join()
         model, optimizer, loader = worker.prepare(model, optimizer, loader)
@@ -79,18 +79,22 @@ def join(
 
     While a worker is open, a call without arguments returns it.
     """
-    asked: dict[str, Any] = options_of(plan) if isinstance(plan, Plan) else {} if plan is None else {"strategy": plan}
+    requested: dict[str, Any] = (
+        options_of(plan) if isinstance(plan, Plan) else {} if plan is None else {"strategy": plan}
+    )
     if (worker := joined()) is not None:
-        if asked or options or out is not None or reduction != "auto":
+        if requested or options or out is not None or reduction != "auto":
             raise BadInput("mh.join() with a plan, but this script has joined already. Call worker.close() first.")
         return worker
     if reduction not in ("auto", "mean", "sum"):
         raise BadInput(f"reduction={reduction!r}: it says how the loss joins samples, and is auto, mean or sum.")
-    asked = {**asked, **options, "out": out, **_process.options}
-    out = asked.pop("out")
+    requested = {**requested, **options, "out": out, **_process.options}
+    out = requested.pop("out")
     _check_others_can_join()
     with contextlib.ExitStack() as closing:
-        decided, facts, comm = _connect(asked, closing) if _process.comm is None else _in_team(asked, _process.comm)
+        decided, facts, comm = (
+            _connect(requested, closing) if _process.comm is None else _in_team(requested, _process.comm)
+        )
         closing.push(lambda _, error, __: None if error is None else _fail(comm, error))
         if _process.on_join is not None:
             _process.on_join()
@@ -118,7 +122,7 @@ def join(
 
 
 def joined() -> LoopWorker | None:
-    """This process's worker, if one is open."""
+    """Return this process's worker, or None if none is open."""
     return None if _process.worker is None or _process.worker.closed else _process.worker
 
 
@@ -130,7 +134,7 @@ def seated(
     on_join: Callable[[], None] | None = None,
     on_failure: Callable[[BaseException], None] | None = None,
 ) -> Iterator[None]:
-    """Inside, `join` joins the ranks of ``comm`` (None: a launcher's) with these options; then the worker is closed.
+    """Make `join` use the ranks of ``comm`` (None: a launcher's) and these options; close the worker on exit.
 
     ``on_join`` is called before `join` waits for the others, and ``on_failure`` with an error that closes the worker.
     """
@@ -144,7 +148,7 @@ def seated(
 
 
 def has_joined() -> bool:
-    """Whether the script has called `join`."""
+    """Return whether the script has called `join`."""
     return _process.worker is not None
 
 
@@ -156,7 +160,7 @@ def _check_others_can_join() -> None:
         )
     if _process.failed:
         raise BadInput(
-            "mh.join() after an error has closed the worker: the others were told to stop. Catch the error inside "
+            "mh.join() after an error has closed the worker: the others were made to stop. Catch the error inside "
             "`with mh.join()`, or start the script again."
         )
     if _process.had_servers:
@@ -166,17 +170,19 @@ def _check_others_can_join() -> None:
         )
 
 
-def _in_team(asked: dict[str, Any], comm: Communicator) -> tuple[Decided, Facts, Communicator]:
-    """The plan for the ranks that `manyhands run` has started."""
+def _in_team(requested: dict[str, Any], comm: Communicator) -> tuple[Decided, Facts, Communicator]:
+    """Resolve the plan for the ranks that `manyhands run` has started."""
     facts = dataclasses.replace(machine_facts(), launched=None, launcher=None, memory_B=None)
     workers = _process.options.get("workers", comm.size)
     for name, started in (("workers", workers), ("transport", comm.transport)):
-        if asked.get(name, started) not in (started, "auto", None):
+        if requested.get(name, started) not in (started, "auto", None):
             raise BadInput(
-                f"mh.join() asks for {name}={asked[name]}, but the script was started with {started}. Leave it out, or "
-                f"start the script with: manyhands run --{name} {asked[name]} SCRIPT"
+                f"mh.join() asks for {name}={requested[name]}, but the script was started with {started}. Leave it "
+                f"out, or start the script with: manyhands run --{name} {requested[name]} SCRIPT"
             )
-    plan = decide({"threads": torch.get_num_threads(), **asked, "workers": workers, "transport": comm.transport}, facts)
+    plan = decide(
+        {"threads": torch.get_num_threads(), **requested, "workers": workers, "transport": comm.transport}, facts
+    )
     if server_ranks(plan) != (comm.servers or comm).size - workers:
         raise BadInput(
             f"{plan.strategy} on {plan.transport} needs ranks as servers, which have to start with the workers. Name "
@@ -186,13 +192,13 @@ def _in_team(asked: dict[str, Any], comm: Communicator) -> tuple[Decided, Facts,
     return plan, facts, comm
 
 
-def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Decided, Facts, Communicator]:
-    """The plan and the communicator of a rank that a launcher has started, or of the only worker."""
+def _connect(requested: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Decided, Facts, Communicator]:
+    """Resolve the plan and create the communicator, for a rank that a launcher has started or for a single worker."""
     facts = machine_facts()
     if (facts.launched or 1) == 1:
         facts = dataclasses.replace(facts, launched=None, launcher=None)
         plan = decide(
-            {"threads": torch.get_num_threads(), **({} if "mesh" in asked else {"workers": 1}), **asked}, facts
+            {"threads": torch.get_num_threads(), **({} if "mesh" in requested else {"workers": 1}), **requested}, facts
         )
         if plan.workers > 1:
             raise BadInput(
@@ -202,7 +208,7 @@ def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Deci
         plan = decide(vars(plan) | {"transport": "auto"}, facts)
         comm: Communicator = SingleCommunicator()
     else:
-        plan = decide(asked, facts)
+        plan = decide(requested, facts)
         message = "manyhands: not all %d ranks have called mh.join() yet; waiting for up to %.0f s (timeout_s)"
         reminder = threading.Timer(LATE_S, log.warning, (message, facts.launched, plan.timeout_s))
         reminder.start()
@@ -213,7 +219,7 @@ def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Deci
             reminder.join()
         closing.callback(comm.close)
         equal = with_equal_threads(plan, comm)
-        plan = plan if asked.get("threads") else equal
+        plan = plan if requested.get("threads") else equal
     if plan.threads != torch.get_num_threads():
         torch.set_num_threads(plan.threads)
     if plan.allocator == "tuned":
@@ -222,7 +228,7 @@ def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Deci
 
 
 def _fail(comm: Communicator, error: BaseException) -> None:
-    """Say why this rank stops, then tell the others: when one of them exits, a launcher kills the rest."""
+    """Report why this rank stops, then notify the others: when one of them exits, a launcher kills the rest."""
     _process.failed = comm.size > 1
     if _process.on_failure is not None:
         _process.on_failure(error)
@@ -234,7 +240,7 @@ def _fail(comm: Communicator, error: BaseException) -> None:
 
 
 def _watch_the_end() -> None:
-    """Leave the launcher's other ranks at exit. A rank that has lost another prints one line, to not bury the cause."""
+    """Close the worker at exit. A rank that has lost a peer prints only one line, so that the cause stands out."""
 
     def show(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
         if not (isinstance(error, PeerLost) and (_process.failed or joined())):
@@ -246,7 +252,7 @@ def _watch_the_end() -> None:
 
 
 def _leave_launcher(error: BaseException | None) -> int | None:
-    """Close the worker when Python ends; return the status of a failure. After an error it waits for nobody."""
+    """Close the worker at exit, without waiting for others after an error; return the exit status of a failure."""
     if (worker := joined()) is not None:
         try:
             worker.__exit__(type(error), error, None)

@@ -1,4 +1,4 @@
-"""Decides the plan of an own loop, and refuses what needs the loop to be the library's."""
+"""Resolve the plan for a user's loop, and reject options that only `mh.train` supports."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ _USE_TRAIN = "Use mh.train (manyhands train), whose loop does this."
 
 
 def options_of(plan: Plan) -> dict[str, Any]:
-    """The options in which ``plan`` differs from the default."""
+    """Return the options in which ``plan`` differs from the default."""
     default = vars(Plan())
     return {name: value for name, value in vars(plan).items() if value != default[name]}
 
 
 def decide(options: Mapping[str, Any], facts: Facts) -> Decided:
-    """The plan with these options, as far as it can be checked without an optimizer; raises `BadInput`."""
+    """Build and resolve a plan, validating all that does not depend on the optimizer. Raises `BadInput`."""
     names = [field.name for field in dataclasses.fields(Plan)]
     for name in options.keys() - names:
         raise UnknownName("option of a plan", name, names)
     plan = Plan(**{"timeout_s": TIMEOUT_S, **options})
     strategy = strategy_from(plan.strategy)
     if strategy.needs_the_loop:
-        raise InvalidPlan([Problem(f"{strategy} in an own loop", strategy.needs_the_loop, _USE_TRAIN)])
+        raise InvalidPlan([Problem(f"{strategy} in a user's loop", strategy.needs_the_loop, _USE_TRAIN)])
     if plan.shard is None and strategy != strategy.with_state_shared(True):
         # Unless it is asked for, the update is not divided: the loop then sees whole gradients and optimizer state.
         plan = dataclasses.replace(plan, strategy=strategy.with_state_shared(False) or strategy)
@@ -44,23 +44,29 @@ def decide(options: Mapping[str, Any], facts: Facts) -> Decided:
 
 
 def _problems(plan: Decided) -> Iterator[Problem]:
-    def refused(option: str, rule: str, cure: str) -> Problem:
-        return Problem(f"{option}={getattr(plan, option)} in an own loop", rule, cure)
+    def make_problem(option: str, rule: str, fix: str) -> Problem:
+        return Problem(f"{option}={getattr(plan, option)} in a user's loop", rule, fix)
 
     cut = cut_of(plan)
     if cut.needs_the_loop:
-        yield Problem(f"{cut} in an own loop", cut.needs_the_loop, _USE_TRAIN)
+        yield Problem(f"{cut} in a user's loop", cut.needs_the_loop, _USE_TRAIN)
     elif cut.divides and not plan.strategy.joins_gradients:
-        yield refused("strategy", "workers that hold parts of a model meet at each of its calls.", _USE_TRAIN)
+        yield make_problem(
+            "strategy", "workers that hold parts of a model synchronize in each of its calls.", _USE_TRAIN
+        )
     if not transport_named(plan.transport).own_process():
-        yield refused("transport", "every worker runs the script in a process of its own.", "Use transport=auto.")
+        yield make_problem("transport", "every worker runs the script in a process of its own.", "Use transport=auto.")
     if plan.precision != "float32":
-        yield refused("precision", "the loop decides how it computes.", "Use `with torch.autocast(…):` in the loop.")
+        yield make_problem(
+            "precision", "the loop decides how it computes.", "Use `with torch.autocast(…):` in the loop."
+        )
     if plan.fetchers != "auto":
-        yield refused("fetchers", "the loop's own loader fetches samples.", "Give the DataLoader num_workers.")
+        yield make_problem("fetchers", "the loop's own loader fetches samples.", "Give the DataLoader num_workers.")
     if plan.shares != EQUAL:
-        yield refused("shares", "the loop's loaders divide every batch equally.", _USE_TRAIN)
+        yield make_problem("shares", "the loop's loaders divide every batch equally.", _USE_TRAIN)
     if plan.compress == "auto":
-        yield refused("compress", "the choice is made before the model exists.", "Name a scheme, e.g. compress=int8.")
+        yield make_problem(
+            "compress", "the choice is made before the model exists.", "Name a scheme, e.g. compress=int8."
+        )
     if plan.engine not in ("auto", "eager", "native", "compiled"):
-        yield refused("engine", "such an engine computes the loss, too.", _USE_TRAIN)
+        yield make_problem("engine", "such an engine computes the loss, too.", _USE_TRAIN)

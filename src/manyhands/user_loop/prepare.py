@@ -39,27 +39,30 @@ from manyhands.user_loop.step.unprepared import UnpreparedOptimizers
 
 log = logging.getLogger(__name__)
 
-#: With so many trainings after the first, as in cross-validation, the user is told how to free the earlier ones.
+#: After this many further trainings, as in cross-validation, a warning explains how to free the earlier ones.
 MAX_TRAININGS = 2
 KEPT_MODELS = (
     "every prepared model stays in memory and is part of each checkpoint. To free the earlier ones, call "
-    "worker.start_over() before preparing the next training"
+    "worker.reset() before preparing the next training"
 )
 
 
 class _PreparedObject(NamedTuple):
-    """An argument of `prepare`, which is kept so that its id stays unique, and what the loop gets for it."""
+    """An argument of `prepare` and the object returned for it. The original is kept so that its id stays unique."""
 
     original: Any
     result: Any
 
 
 class Prepared:
-    """The objects that a worker has prepared; closing ``hooks`` leaves them as they were."""
+    """The objects that a worker has prepared. Closing ``hooks`` restores them."""
 
     def __init__(self, coordinator: Coordinator, facts: Facts, hooks: contextlib.ExitStack) -> None:
-        self._coordinator, self._facts, self._hooks = coordinator, facts, hooks
-        self._plan, self._comm = coordinator.plan, coordinator.comm
+        self._coordinator = coordinator
+        self._facts = facts
+        self._hooks = hooks
+        self._plan = coordinator.plan
+        self._comm = coordinator.comm
         group = coordinator.replicas
         self._divider = Divider(0, 1) if self._plan.strategy.whole_batch else Divider(group.rank, group.size)
         self._results: dict[int, _PreparedObject] = {}  # by the id of the original
@@ -172,7 +175,7 @@ class Prepared:
         self._coordinator.loaders.forget(passes)
 
     def _example(self) -> Any:
-        """The model's arguments in the first batch of the first loader."""
+        """Return the model's arguments from the first batch of the first loader."""
         if not self._coordinator.loaders:
             raise BadInput(
                 "A plan that splits the model calls it once to see its layers, so it needs a batch. Prepare the loader "
@@ -246,7 +249,7 @@ class Prepared:
         ):
             raise BadInput(
                 f"worker.prepare() of {name}, whose parameters another optimizer has, too: {plan.strategy} keeps state "
-                "for each parameter once. To change the optimizer, call worker.start_over() and prepare again."
+                "for each parameter once. To change the optimizer, call worker.reset() and prepare again."
             )
 
     def _forward(

@@ -1,4 +1,4 @@
-"""Where the time of a step goes in the user's loop: `LoopWorker.report`."""
+"""Measure the phases of each step of a user's loop, for `LoopWorker.report`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from manyhands._internal.records import JsonRecord
 from manyhands.interfaces import Spread
 from manyhands.training.logging.step_timer import WARM_UP
 
-#: The report is about this many of the latest steps.
+#: The report covers at most this many of the latest steps.
 KEPT = 10_000
-#: The parts of a step, as reports name them.
+#: The phases of a step, as reports name them.
 PARTS = ("data", "forward and backward", "exchange", "update")
 
 
 def remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
-    """A clause on how to shorten the longest part beside forward and backward, if that is over a third of the step."""
+    """Suggest how to shorten the longest phase besides forward and backward, if it is over a third of the step."""
     remedies = {
         "data": "the step waits for its data, so give the DataLoader more num_workers or prepare samples beforehand",
         "update": "the update takes long, so try the optimizer's fused=True" + " or --shard 1" * (workers > 1),
@@ -33,7 +33,7 @@ def remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
 
 @dataclass(frozen=True)
 class LoopReport(JsonRecord):
-    """What a step has cost one worker: the time from one update to the next, and the means of its parts.
+    """One worker's step time, measured from one update to the next, and the mean time of each phase.
 
     - ``data_s``: waiting for prepared loaders
     - ``compute_s``: forward, backward, and whatever else the loop does
@@ -57,12 +57,12 @@ class LoopReport(JsonRecord):
 
     @property
     def parts_s(self) -> dict[str, float]:
-        """The parts of a step, by their names in the report."""
+        """The seconds of each phase of a step, by its name in the report."""
         return dict(zip(PARTS, (self.data_s, self.compute_s, self.exchange_s, self.update_s), strict=True))
 
     @property
     def advice(self) -> str:
-        """One sentence on what to change."""
+        """One sentence that suggests how to speed up the step."""
         if clause := remedy(self.parts_s, self.workers):
             return f"{clause[0].upper()}{clause[1:]}."
         return "Most of the step is forward and backward, which more workers divide; `manyhands advise` says how well."
@@ -77,7 +77,7 @@ class LoopReport(JsonRecord):
 
 
 class StepTimes:
-    """Adds up the parts of the current step, and keeps those of earlier ones."""
+    """Accumulates the phase times of the current step, and keeps those of earlier steps."""
 
     def __init__(self, kept: int | None = KEPT) -> None:
         self.data_s = self.exchange_s = self.update_s = 0.0
@@ -91,10 +91,11 @@ class StepTimes:
             step_s = now - self._began
             compute_s = max(step_s - self.data_s - self.exchange_s - self.update_s, 0.0)
             self._rows.append((step_s, self.data_s, compute_s, self.exchange_s, self.update_s))
-        self._began, self.data_s, self.exchange_s, self.update_s = now, 0.0, 0.0, 0.0
+        self._began = now
+        self.data_s = self.exchange_s = self.update_s = 0.0
 
     def figures(self) -> dict[str, Any]:
-        """The times of a `LoopReport`."""
+        """Return the timing fields of a `LoopReport`."""
         rows = list(self._rows)
         steps, *parts = zip(*(rows[WARM_UP:] or rows or [(0.0,) * 5]), strict=True)
         # A median would miss rare exchanges, and the waits for a loader whose processes deliver in bursts.

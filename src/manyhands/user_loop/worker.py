@@ -1,4 +1,4 @@
-"""`LoopWorker`: what `mh.join` gives to a script with its own training loop."""
+"""`LoopWorker`: the object that `mh.join` returns to a script with its own training loop."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class LoopWorker:
     """One worker of a script. It closes when the script ends, or at the end of a ``with`` block.
 
     All workers have to call the methods that are marked *collective*, equally often and in the same order. If they do
-    not, all stop with an error that says who called what.
+    not, all stop with an error that names each worker's call.
     """
 
     def __init__(
@@ -67,17 +67,22 @@ class LoopWorker:
         out: Path | None,
         reduction: str,
     ) -> None:
-        #: The plan, with everything decided.
+        #: The plan, with every option resolved.
         self.plan = plan
-        #: This worker's number from 0, and the number of workers.
-        self.rank, self.size = comm.rank, comm.size
+        #: This worker's rank, counted from 0.
+        self.rank = comm.rank
+        #: The number of workers.
+        self.size = comm.size
         #: Whether this is worker 0, which should print, log and write files.
         self.main = comm.rank == 0
         #: Where this worker's model and batches belong.
         self.device = torch.device(device)
         self.closed = False
-        self._comm, self._closing, self._out = comm, closing, out
-        self._facts, self._reduction = facts, reduction
+        self._comm = comm
+        self._closing = closing
+        self._out = out
+        self._facts = facts
+        self._reduction = reduction
         self._log: MetricsLog | None = None
         self._hooks = closing.enter_context(contextlib.ExitStack())
         self._begin()
@@ -142,7 +147,7 @@ class LoopWorker:
         reduction: str | None = None,
         retain_graph: bool | None = None,
     ) -> None:
-        """Call ``loss.backward()`` for a loss of which you say how it combines over workers. Collective.
+        """Call ``loss.backward()``, declaring how the loss combines over workers. Collective.
 
         - ``count``: the loss is a mean of so many values on this worker, such as ``mask.sum()``
         - ``reduction``: it is a ``sum`` over samples, or a ``mean`` over them
@@ -167,7 +172,8 @@ class LoopWorker:
 
     @contextlib.contextmanager
     def accumulate(self, enabled: bool = True) -> Iterator[None]:
-        """Inside, backward passes do not exchange gradients; the next pass outside, clipping by norm or the step does.
+        """Skip the gradient exchange inside the block; the next backward pass, clipping by norm or step outside does
+        it.
 
         This only saves time: a loop that accumulates gradients is right without it.
         """
@@ -177,7 +183,7 @@ class LoopWorker:
         finally:
             self.coordinator.accumulating = before
 
-    # -- meetings --------------------------------------------------------------------------------------------------
+    # -- collectives -----------------------------------------------------------------------------------------------
 
     def barrier(self) -> None:
         """Wait for all workers. Collective."""
@@ -185,7 +191,7 @@ class LoopWorker:
 
     @contextlib.contextmanager
     def first(self) -> Iterator[None]:
-        """Worker 0 runs the block first, for instance to download data; then the others run it. Collective."""
+        """Run the block on worker 0 first, for instance to download data, and then on the others. Collective."""
         if self.coordinator.alone:
             yield
             return
@@ -200,11 +206,11 @@ class LoopWorker:
             self._meet(Event.FIRST)
 
     def any(self, flag: object) -> bool:
-        """Whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
+        """Return whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
         return builtins.any(call.flag for call in self._gather_messages(Event.ANY, AnyMessage(bool(flag))))
 
     def mean(self, x: T) -> T:
-        """The mean of a number or tensor over the workers, without a gradient. Collective.
+        """Average a number or tensor over the workers, without a gradient. Collective.
 
         Within a pass over a prepared loader, each worker counts by its samples of the current batch.
         """
@@ -212,7 +218,7 @@ class LoopWorker:
         return self._reduce(Event.MEAN, x, 1.0 if share is None else float(share.own))
 
     def sum(self, x: T) -> T:
-        """The sum of a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
+        """Sum a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
 
         If a batch has fewer samples than there are workers, some get a copy. A value about such copies alone is left
         out. A count that has added them to other samples cannot be corrected; then this warns, and `gather` is exact.
@@ -280,7 +286,7 @@ class LoopWorker:
         return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
 
     def agree(self) -> None:
-        """Give the model the weights and buffers that all workers agree on, to evaluate or save it. Collective.
+        """Give the model the consensus weights and buffers of all workers, to evaluate or save it. Collective.
 
         The end of a pass over a prepared loader does this by itself. Training continues as it would have without it.
         """
@@ -295,7 +301,7 @@ class LoopWorker:
         self._check_open(event.name.lower())
         return [call for call in self.coordinator.meet(event, message=message) if call is not None]
 
-    # -- files and figures -----------------------------------------------------------------------------------------
+    # -- files and metrics -----------------------------------------------------------------------------------------
 
     def save(self, folder: str | os.PathLike[str], /, *, keep: int | None = 3, **values: Any) -> Path:
         """Write a checkpoint of all that was prepared, the random states and the strategy's state. Collective.
@@ -325,11 +331,12 @@ class LoopWorker:
         self._prepared.unprepared.release_models()
         others = self._prepared.others
         values = checkpoints.load(self.coordinator, others, Path(folder), str(self.device), missing_ok=missing_ok)
-        self._resumed_step, self._sent_before_B = self.step or None, self._sent_B()
+        self._resumed_step = self.step or None
+        self._sent_before_B = self._sent_B()
         return values
 
     def note(self, **values: Any) -> None:
-        """Write worker 0's figures of this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
+        """Log worker 0's metrics for this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
         self._check_open("note")
         if not self.main:
             return
@@ -344,7 +351,7 @@ class LoopWorker:
         self._log.metrics(self.step, plain)
 
     def report(self) -> LoopReport:
-        """Where this worker's steps have spent their time, and what to change: ``print(worker.report())``."""
+        """Return a breakdown of this worker's step time, with advice: ``print(worker.report())``."""
         steps, sent_B = self.step - (self._resumed_step or 0), self._sent_B() - self._sent_before_B
         return LoopReport(
             strategy=str(self.plan.strategy),
@@ -359,10 +366,10 @@ class LoopWorker:
     def _sent_B(self) -> int:
         return sum(self._comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------------------------
 
     def start_over(self) -> None:
-        """Let go of all that was prepared, with the weights that all agree on, to train something else. Collective."""
+        """Synchronize the weights and release all prepared objects, to train something else. Collective."""
         if self._comm.servers is not None:
             raise BadInput(
                 f"A second training under {self.plan.strategy} on {self.plan.transport}: its servers hold the "
@@ -376,7 +383,7 @@ class LoopWorker:
         self._begin()
 
     def forget(self, loader: Any) -> None:
-        """Let go of a loader that `prepare` has returned, and so of its data. Collective."""
+        """Release a loader that `prepare` has returned, and with it its data. Collective."""
         self._meet(Event.PREPARE)
         self._prepared.forget(loader)
 
@@ -385,7 +392,7 @@ class LoopWorker:
         return self._closing.enter_context(context)
 
     def close(self) -> None:
-        """Wait for the other workers, take the weights that all agree on, and leave. Collective; safe to call twice."""
+        """Wait for the other workers, synchronize the weights, and disconnect. Collective; safe to call twice."""
         self.__exit__(None, None, None)
 
     def __enter__(self) -> LoopWorker:
@@ -413,9 +420,9 @@ class LoopWorker:
         self.coordinator.leave(failed=True)
         self._closing.__exit__(type(error), error, error.__traceback__)
 
-    def _check_open(self, verb: str) -> None:
+    def _check_open(self, method: str) -> None:
         if self.closed:
-            raise BadInput(f"worker.{verb}() after the worker was closed. Call mh.join() again.")
+            raise BadInput(f"worker.{method}() after the worker was closed. Call mh.join() again.")
 
 
 def _declared_term(count: float | Tensor | None, reduction: str | None) -> Term | None:

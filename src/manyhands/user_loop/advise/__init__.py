@@ -1,10 +1,4 @@
-"""`manyhands advise`: runs a script as it is for some seconds, and says what more workers would make of it.
+"""`manyhands advise`: time an unchanged script for a few seconds, and estimate its speed-up with more workers.
 
-advising        `advise`: chooses the trials and runs them in turn
-answer          the table's rows, and the sentence on what to change
-prediction      the step of more workers than this machine has cores
-trial           one dry run of the script
-trial_worker    what each worker of that team does
-stopwatch       times the steps of a script, with or without `mh.join`
-two_lines       joins and prepares for a script that does not
+Start with `procedure.py`, which chooses and runs the trials. `result.py` turns their times into advice.
 """

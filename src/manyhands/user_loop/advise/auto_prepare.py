@@ -1,4 +1,4 @@
-"""Does for a script what its two missing lines would: joins, and prepares its models, optimizers and loaders."""
+"""Calls `mh.join` and `worker.prepare` on behalf of a script that does not call them itself."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def added(training_loaders: Collection[str]) -> Iterator[None]:
     new_optimizers: list[weakref.ref[Optimizer]] = []
     divided: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
-    def make_optimizer(initialise: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
-        initialise(optimizer, *args, **kwargs)
+    def make_optimizer(initialize: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
+        initialize(optimizer, *args, **kwargs)
         new_optimizers.append(weakref.ref(optimizer))
 
     def begin_pass(begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
@@ -57,7 +57,7 @@ class _Inner(DataLoader[Any]):
 
 
 def _models_of(optimizers: list[Optimizer]) -> list[nn.Module]:
-    """The outermost modules that have parameters of the optimizers, in the order of these parameters."""
+    """Find the outermost modules that have parameters of the optimizers, in the order of these parameters."""
     parameters = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
     places = {p: k for k, p in enumerate(parameters)}
     modules = [x for x in gc.get_objects() if nn.Module in type(x).__mro__ and PARAMETER_TABLE in vars(x)]

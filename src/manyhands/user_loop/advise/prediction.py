@@ -1,11 +1,11 @@
 """Predicts the step of p workers on a machine like this one with p cores, from c < p workers that each took 1/p.
 
-Data, forward, backward and update stay as measured. The measured exchange E_c is transfers, whose price T is known,
+Data, forward, backward and update stay as measured. The measured exchange E_c is transfers, whose cost T is known,
 and a rest. That rest is constant if it is bookkeeping, and grows about as lg p if it is waiting for the slowest worker:
 
     low = E_c + T_p − T_c,      high = low + (E_c − T_c) (lg p / lg c − 1),      E_p = (low + high) / 2
 
-Approximation: every exchange is priced as an all-reduce, and memory is assumed to keep up with more cores.
+Approximation: every exchange is modeled as an all-reduce, and memory is assumed to keep up with more cores.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from manyhands.user_loop.advise.result import Row
 
 
 def predicted(row: Row, ran_on: int, payload_B: float, machine: Cluster) -> Row:
-    """The row of ``row.workers``, whose shares were measured on only ``ran_on`` workers."""
+    """Predict the row for ``row.workers`` workers, whose batch shares were timed on only ``ran_on`` workers."""
     exchange_s = row.parts_s["exchange"]
-    here_s, _ = _transfer(machine, ran_on, payload_B)
-    there_s, spread_s = _transfer(machine, row.workers, payload_B)
-    waiting_s = max(exchange_s - here_s, 0.0) * (math.log(row.workers, max(ran_on, 2)) - 1) / 2
-    parts_s = {**row.parts_s, "exchange": exchange_s + max(there_s - here_s, 0.0) + waiting_s}
+    measured_s, _ = _transfer(machine, ran_on, payload_B)
+    target_s, spread_s = _transfer(machine, row.workers, payload_B)
+    waiting_s = max(exchange_s - measured_s, 0.0) * (math.log(row.workers, max(ran_on, 2)) - 1) / 2
+    parts_s = {**row.parts_s, "exchange": exchange_s + max(target_s - measured_s, 0.0) + waiting_s}
     error_s = math.hypot(row.error_s, spread_s, waiting_s, UNSURE * row.step_s)
     return dataclasses.replace(row, parts_s=parts_s, error_s=error_s, measured=False)
 
 
 def _transfer(machine: Cluster, workers: int, payload_B: float) -> tuple[float, float]:
-    """The seconds of an all-reduce if the machine had a core for each worker, and their error."""
+    """Estimate the seconds of an all-reduce, and their error, if the machine had a core for each worker."""
     node = dataclasses.replace(machine.node, devices=dataclasses.replace(machine.node.devices, value=workers))
-    prices = Prices(dataclasses.replace(machine, node=node), workers)
-    return prices.all_reduce_s(round(payload_B)), prices.spread_s
+    cost_model = Prices(dataclasses.replace(machine, node=node), workers)
+    return cost_model.all_reduce_s(round(payload_B)), cost_model.spread_s

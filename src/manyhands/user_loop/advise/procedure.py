@@ -1,4 +1,4 @@
-"""`advise`: chooses the trials of a script, runs them in turn, and makes rows and notes of their times."""
+"""`advise`: choose the trials for a script, run them alternately, and turn their times into rows and notes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from manyhands.user_loop.dry_run.launch import check_system
 from manyhands.user_loop.run.script import check_script
 from manyhands.user_loop.step_times import PARTS
 
-#: Trials take turns this often, so that the error includes what differs from one start to the next.
+#: Each trial is run this often, so that the error includes what differs from one start to the next.
 ROUNDS = 2
 #: Predictions are for one machine, and none has more cores.
 MOST_WORKERS = 1024
@@ -50,12 +50,12 @@ def advise(
     first = trials.run(Trial())
     others, notes = _trials_for(first, workers, facts)
     timings: dict[Trial, list[Timing]] = {Trial(): [first]} | {trial: [] for trial in others}
-    turns = list(timings) * ROUNDS
-    for number, trial in enumerate(turns[1:], 2):
+    schedule = list(timings) * ROUNDS
+    for number, trial in enumerate(schedule[1:], 2):
         if trial not in timings:
             continue
         name = f"{trial.shares} workers" if trial.shares > 1 else "one thread" if trial.threads else "one process"
-        progress(f"run {number} of {len(turns)}: {name}")
+        progress(f"run {number} of {len(schedule)}: {name}")
         try:
             timing = trials.run(trial)
             _check_usable(trial, timing)
@@ -76,7 +76,7 @@ def advise(
 
 
 def usual_workers(cores: int) -> list[int]:
-    """The powers of two up to the first beyond the cores, and the number of cores.
+    """Return the powers of two up to the first beyond ``cores``, and ``cores`` itself.
 
     >>> usual_workers(2), usual_workers(6)
     ([1, 2, 4], [1, 2, 4, 6, 8])
@@ -94,7 +94,7 @@ def _check(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
 
 
 def _trials_for(first: Timing, workers: Sequence[int] | None, facts: Facts) -> tuple[list[Trial], list[str]]:
-    """The trials beside that of the script as it is, and notes on those that cannot be made."""
+    """Return the trials to run after that of the unchanged script, and notes on those that are impossible."""
     if first.joined and first.strategy is None:
         return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
     on_cpu = first.device == "cpu"
@@ -113,7 +113,7 @@ def _trials_for(first: Timing, workers: Sequence[int] | None, facts: Facts) -> t
 
 def _check_usable(trial: Trial, timing: Timing) -> None:
     if trial != Trial() and timing.strategy is None:
-        raise BadInput("the script calls no backward(), where advise would prepare it. Add the two lines yourself.")
+        raise BadInput("the script calls no backward(), where advise would prepare it. Call worker.prepare() in it.")
     if trial.shares > trial.workers and timing.split:
         raise BadInput("the plan divides the model or its update, which advise can only measure. Use more cores.")
 
@@ -146,7 +146,7 @@ def _notes_on_times(first: Timing, rows: Sequence[Row], seconds: float) -> Itera
     if first.evaluating > 0.05:
         yield f"Left out: steps with an evaluation, which took {first.evaluating:.0%} of the time."
     if rows[0].steps * rows[0].step_s < seconds / 4:
-        yield f"Only {rows[0].steps} steps were timed in the first row; a longer training gives surer figures."
+        yield f"Only {rows[0].steps} steps were timed in the first row; a longer training gives more reliable times."
     if first.device != "cpu":
         yield "On a GPU, work counts in the part where the script first waits for it."
 

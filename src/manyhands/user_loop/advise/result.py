@@ -1,4 +1,4 @@
-"""What `advise` answers: a row for each number of workers, and one sentence on what to change."""
+"""The result of `advise`: a row for each number of workers, and a one-sentence recommendation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WORTHWHILE = 1.1
 
 @dataclass(frozen=True)
 class Row:
-    """The mean step on some workers, by its parts."""
+    """The mean step time for one number of workers, by phase."""
 
     workers: int
     threads: int
@@ -28,27 +28,27 @@ class Row:
 
     @property
     def step_s(self) -> float:
-        """The whole step."""
+        """The seconds of the whole step."""
         return sum(self.parts_s.values())
 
     def speedup(self, other: Row) -> tuple[float, float]:
-        """Samples a second over those of ``other``, and the error of that."""
+        """Return the throughput relative to ``other``, and the error of that ratio."""
         ratio = self.batches / other.batches * (other.step_s / self.step_s)
         error = math.hypot(self.error_s / self.step_s, other.error_s / other.step_s)
         return ratio, 0.0 if self is other else ratio * error
 
     def beats(self, other: Row) -> bool:
-        """Whether this is clearly faster than ``other``."""
+        """Return whether this row is clearly faster than ``other``."""
         ratio, error = self.speedup(other)
         return ratio - error >= WORTHWHILE
 
 
 @dataclass(frozen=True)
 class Advice:
-    """The first of ``rows`` is the script as it is, in one process."""
+    """The timings of a script, and what to change. The first of ``rows`` is the unchanged script in one process."""
 
     command: tuple[str, ...]
-    joined: bool  # the script has the two lines
+    joined: bool  # the script calls `mh.join` itself
     rows: tuple[Row, ...]
     strategy: str = "synchronous"
     notes: tuple[str, ...] = ()
@@ -65,7 +65,7 @@ class Advice:
 
     @property
     def sentence(self) -> str:
-        """What to change."""
+        """The recommendation, in one sentence."""
         first, best = self.rows[0], self.best
         if best is not first:
             threads = ["--threads", "1"] if best.workers == 1 else []
@@ -85,7 +85,7 @@ class Advice:
         return _with_remedy(f"Stay with one process: {reason}", first, *several[:1])
 
     def as_dict(self) -> dict[str, Any]:
-        """The answer as JSON can hold it."""
+        """Return the advice as a JSON-serializable dict."""
         rows = []
         for row in self.rows:
             speedup, error = row.speedup(self.rows[0])
@@ -94,5 +94,5 @@ class Advice:
 
 
 def _with_remedy(text: str, *rows: Row) -> str:
-    remedies = [cure for row in rows if (cure := remedy(row.parts_s, row.workers))]
+    remedies = [suggestion for row in rows if (suggestion := remedy(row.parts_s, row.workers))]
     return "; ".join([text, *remedies[:1]]) + "."

@@ -40,7 +40,7 @@ FEWEST_STEPS = STRETCHES + 2
 
 @dataclass(frozen=True)
 class Timing:
-    """What worker 0 has seen in one trial."""
+    """Worker 0's measurements in one trial."""
 
     stretches_s: list[list[float]]  # for each stretch, the mean of each of `step_times.PARTS`
     steps: int  # in the stretches
@@ -57,7 +57,7 @@ class Timing:
 
 
 def loader_name(loader: DataLoader[Any]) -> str:
-    """A name for the loader that is the same in every run of the script."""
+    """Return a name for the loader that is the same in every run of the script."""
     length = None
     with contextlib.suppress(TypeError, NotImplementedError):
         length = len(loader.dataset)  # type: ignore[arg-type]
@@ -65,7 +65,7 @@ def loader_name(loader: DataLoader[Any]) -> str:
 
 
 def wrap_method(owner: type, name: str, handle: Callable[..., Any]) -> None:
-    """From now on, the method of all instances is ``handle(method, instance, …)``."""
+    """Permanently replace a method of ``owner`` by ``handle(method, instance, …)``."""
     method = getattr(owner, name)
     setattr(owner, name, lambda *args, **kwargs: handle(method, *args, **kwargs))
 
@@ -76,7 +76,8 @@ class Stopwatch(StepTimes):
     def __init__(self, after_step: Callable[[], None]) -> None:
         super().__init__(kept=None)
         self.steps = 0
-        self._after_step, self._thread = after_step, threading.get_ident()
+        self._after_step = after_step
+        self._thread = threading.get_ident()
         self._loaders_read: list[set[str]] = [set()]  # in each step
         self._checked: set[int] = set()  # steps, counted from 0
         self._loading_s = 0.0
@@ -85,7 +86,7 @@ class Stopwatch(StepTimes):
         self._open_updates = self._input_rows = 0
 
     def install(self) -> None:
-        """Hook into torch and `mh.join`, for good."""
+        """Hook into torch and `mh.join`, permanently."""
         vars(coordinator)["StepTimes"] = lambda: self
         wrap_method(DataLoader, "__iter__", self._begin_pass)
         wrap_method(LoaderIterator, "__next__", self._next_batch)
@@ -113,11 +114,11 @@ class Stopwatch(StepTimes):
 
     @property
     def has_enough_steps(self) -> bool:
-        """Whether each stretch has a step that is no check; True anyway for a script that hardly has others."""
+        """Whether each stretch has a step that the native engine has not verified, or there are many steps anyway."""
         return self.steps - len(self._checked - {0}) >= FEWEST_STEPS or self.steps >= 4 * FEWEST_STEPS
 
     def timing(self) -> Timing:
-        """The steps so far, which are at least `FEWEST_STEPS`."""
+        """Summarize the steps so far, of which there must be at least `FEWEST_STEPS`."""
         steps = list(zip(self._rows, self._loaders_read[1:], strict=False))
         steady = [step for number, step in enumerate(steps, 1) if number not in self._checked]
         steps = steady if len(steady) >= STRETCHES else steps
@@ -165,11 +166,11 @@ class Stopwatch(StepTimes):
         if threading.get_ident() != self._thread:  # the loop does not wait for this call
             return call(owner)
         self._loaders_read[-1].add(name)
-        before_s, began = self._loading_s, time.perf_counter()
+        before_s, start = self._loading_s, time.perf_counter()
         try:
             return call(owner)
         finally:
-            self._loading_s = before_s + time.perf_counter() - began
+            self._loading_s = before_s + time.perf_counter() - start
 
     def _before_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         if _is_prepared() and not self._open_updates:
@@ -183,13 +184,13 @@ class Stopwatch(StepTimes):
         if closure is None:
             return None
 
-        def untimed(*args: Any, **kwargs: Any) -> Any:
-            began = time.perf_counter()
+        def run_closure_untimed(*args: Any, **kwargs: Any) -> Any:
+            start = time.perf_counter()
             loss = closure(*args, **kwargs)
-            self.update_s -= time.perf_counter() - began
+            self.update_s -= time.perf_counter() - start
             return loss
 
-        return replace_closure(args, kwargs, untimed, in_hook=True)
+        return replace_closure(args, kwargs, run_closure_untimed, in_hook=True)
 
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
         outermost, self._open_updates = self._open_updates == 1, max(self._open_updates - 1, 0)

@@ -21,7 +21,7 @@ class Trial:
     shares: int = 1
     threads: int = 0  # 0: as `manyhands run` decides
     device: str = "auto"
-    loaders: tuple[str, ...] | None = None  # to divide, if the two lines are added
+    loaders: tuple[str, ...] | None = None  # to divide, if advise joins and prepares for the script
 
 
 class Trials:
@@ -30,7 +30,10 @@ class Trials:
     def __init__(
         self, command: Sequence[str], facts: Facts, *, seconds: float, timeout_s: float, unprotected: bool = False
     ) -> None:
-        self._command, self._facts, self._seconds, self._timeout_s = list(command), facts, seconds, timeout_s
+        self._command = list(command)
+        self._facts = facts
+        self._seconds = seconds
+        self._timeout_s = timeout_s
         self._unprotected = unprotected
         #: The files that the script has meant to write.
         self.discarded: set[str] = set()
@@ -40,10 +43,10 @@ class Trials:
     def run(self, trial: Trial) -> Timing:
         """Time one trial; raises a `ManyhandsError` if the script fails or makes too few steps."""
         script = self._command[0]
-        news: dict[str, Any] = {"steps": 0}
+        latest: dict[str, Any] = {"steps": 0}
 
         def on_report(_: int, report: dict[str, Any]) -> bool:
-            news.update(report)
+            latest.update(report)
             return "stopped" in report
 
         options = {name: x for name in ("threads", "device") if (x := getattr(trial, name)) != getattr(Trial, name)}
@@ -58,26 +61,26 @@ class Trials:
                     options={**options, "workers": trial.workers},
                     on_report=on_report,
                     deadline_s=deadline_s,
-                    shares_files=loaders is None,  # a script without the two lines expects to be the only writer
+                    shares_files=loaders is None,  # a script that does not join expects to be the only writer
                 )
             except DeadlineExceeded:
-                if "timing" not in news:
-                    steps = _too_few(news["steps"]) if news["steps"] < FEWEST_STEPS else "no further steps."
+                if "timing" not in latest:
+                    steps = _too_few(latest["steps"]) if latest["steps"] < FEWEST_STEPS else "no further steps."
                     raise BadInput(
                         f"{script} was stopped after {deadline_s:g} s with {steps} If it needs longer, raise "
                         f"--timeout.{dry_run.format_output(0)}"
                     ) from None
             except WorkerFailed as e:
-                if not (dry_run.is_denied_write(e) and "timing" in news):
+                if not (dry_run.is_denied_write(e) and "timing" in latest):
                     raise dry_run.explain(e) from None
                 self.refused = True
-            if "timing" not in news:
+            if "timing" not in latest:
                 raise BadInput(
-                    f"{script} ended with {_too_few(news['steps'])} Give it arguments that make it train longer."
+                    f"{script} ended with {_too_few(latest['steps'])} Give it arguments that make it train longer."
                     + dry_run.format_output(0)
                 )
             self.discarded |= dry_run.list_written_files()
-        return Timing(**news["timing"])
+        return Timing(**latest["timing"])
 
 
 def _too_few(steps: int) -> str:

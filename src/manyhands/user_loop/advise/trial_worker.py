@@ -30,7 +30,7 @@ def work(
 
     - ``options``: for `mh.join`
     - ``shares``: batches are divided as for this many workers
-    - ``loaders``: the loaders to divide, if the two lines are to be added
+    - ``loaders``: the loaders to divide, if advise has to join and prepare for the script
     """
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     report = member.report if comm.rank == 0 else lambda _: None

@@ -54,7 +54,7 @@ class Evidence:
 
     @property
     def loss(self) -> str:
-        """The loss, as a message names it."""
+        """The phrase by which messages refer to the loss."""
         line = self.difference.expected["line"]
         return f"the loss (backward at {line})" if line else "the loss"
 
@@ -210,7 +210,7 @@ def _explain_replicas(evidence: Evidence) -> Cause | None:
         "replicas",
         "it is changed outside the optimizer, on one worker only or from each worker's own samples; or its model was "
         "not prepared.",
-        "Prepare every model, and change weights alike on all workers: outside `if worker.main:`, and from "
+        "Prepare every model, and change weights equally on all workers: outside `if worker.is_main:`, and from "
         "worker.mean(…) or worker.gather(…) of what depends on samples.",
     )
 
@@ -221,7 +221,7 @@ def _explain_state(evidence: Evidence) -> Cause | None:
         return Cause(
             "statistics",
             "each worker has collected these statistics from its own samples, and they were not averaged afterwards.",
-            "Call worker.agree() after training, or use nn.SyncBatchNorm.",
+            "Call worker.synchronize() after training, or use nn.SyncBatchNorm.",
         )
     if difference.kind == "buffer":
         return Cause(

@@ -148,7 +148,7 @@ def is_search(update: Update) -> bool:
 
 
 def _is_comparable(update: Update) -> bool:
-    """A search magnifies rounding through its history, which taking the other run's weights does not reset."""
+    """Return False for a line search after its first step: its history magnifies rounding even from equal weights."""
     return not (is_search(update) and update["step"] > 1)
 
 

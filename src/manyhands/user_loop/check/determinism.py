@@ -1,4 +1,4 @@
-"""Removes the differences between one process and several that are intended, in both runs alike.
+"""Disables, in both runs, the intended differences between one process and several workers.
 
 dropout         is off
 BatchNorm       normalizes each sample by itself, which keeps activations at their usual size; running statistics

@@ -7,7 +7,7 @@ depends only on its line and count. The single process then repeats their calls:
     a call for a whole batch                 gets the workers' results, concatenated
     more calls, as in a loop over samples    take the seeds of worker 0's calls, then those of worker 1's, …
 
-No such call advances the shared generators, so torch's samplers, which draw as usual, shuffle alike in both runs. An
+No such call advances the shared generators, so torch's samplers, which draw as usual, shuffle equally in both runs. An
 initializer's seed also depends on the worker's generator, since weights that differ between workers are a fault.
 """
 
@@ -46,7 +46,7 @@ Calls = dict[str, list[Draw]]
 
 
 class Draws:
-    """Notes in ``trace`` where the script draws while it trains; with ``aligns``, also controls what it gets.
+    """Records in ``trace`` where the script draws random numbers in training; with ``aligns``, also sets their values.
 
     ``of_workers`` are the draws to repeat. Without them, this run's own are recorded.
     """

@@ -29,7 +29,7 @@ from manyhands.user_loop.worker import LoopWorker
 
 
 class Job(TypedDict):
-    """The description of one run."""
+    """The settings of one run of `check`, as sent to its workers."""
 
     command: list[str]
     options: dict[str, Any]  # for `mh.join`
@@ -98,7 +98,7 @@ def run_job(member: Member, job: Job) -> None:
 
 
 def _seed(seed: int, rank: int) -> None:
-    """Seed the shared generators alike on all workers. An unseeded generator of NumPy differs by worker, as usual."""
+    """Seed the shared generators equally on all workers. An unseeded generator of NumPy differs by worker, as usual."""
     count = itertools.count()
 
     def create_generator(create: Call, seed_given: Any = None, **kwargs: Any) -> Any:

@@ -43,7 +43,7 @@ _ONE_PROCESS = {**_SYNCHRONOUS, "workers": 1, "engine": "eager", "mesh": None, "
 
 
 class _TooSlow(BadInput):
-    """A run has passed its deadline, which says nothing about the script."""
+    """A run has exceeded its deadline, which is no evidence of a fault in the script."""
 
 
 def check(
@@ -353,7 +353,7 @@ def _describe_failure(error: ManyhandsError) -> Finding:
         fix="Follow that message."
         if is_rejection
         else "A worker gets only a part of each batch, so take sizes from the batch itself, as in len(x). Write files "
-        "under `if worker.main:`, and call worker.barrier() before reading them.",
+        "under `if worker.is_main:`, and call worker.barrier() before reading them.",
     )
 
 
@@ -378,7 +378,7 @@ def _list_neutralized(reference: Trace, workers: Sequence[Trace], *, has_aligned
 
 
 def _list_limits(reference: Trace, workers: Sequence[Trace]) -> Iterator[str]:
-    """Yield what an equal result does not show."""
+    """Yield notes on what the comparison has not covered, although the runs are equal."""
     steps = comparison.count_steps(reference)
     updates = [(x, own) for x, own in comparison.match_updates(reference, workers) if x["optimizer"] != END]
     is_same = all(len(own) > 1 and causes.compare_batches(x, own) == "same" for x, own in updates)

@@ -1,4 +1,4 @@
-"""Makes a script that has the two lines compute what it would without them: `worker.prepare` changes nothing."""
+"""Makes a script run as plain PyTorch for reference: `worker.prepare` returns its arguments unchanged."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ Feature = Literal[
 
 
 class Excerpt(TypedDict):
-    """A tensor at one moment."""
+    """A snapshot of a tensor: a sample of its elements, and a checksum of all."""
 
     values: Tensor
     checksum: int
@@ -67,7 +67,7 @@ class Draw(TypedDict):
 
 
 class Trace(TypedDict):
-    """One worker's run."""
+    """Everything that one worker has recorded in a run."""
 
     updates: list[Update]
     features: dict[Feature, str]  # each with a line or a name, where that helps
@@ -79,7 +79,7 @@ class Trace(TypedDict):
 
 
 def take_excerpt(tensor: Tensor) -> Excerpt:
-    """Copy what is compared of ``tensor``."""
+    """Copy evenly spaced elements of ``tensor``, and compute a checksum of all."""
     flat = tensor.detach().to_dense().cpu().resolve_conj().contiguous().reshape(-1)
     flat = torch.view_as_real(flat).reshape(-1) if flat.is_complex() else flat
     stride = len(flat) // MAX_ELEMENTS + 1

@@ -1,4 +1,4 @@
-"""What `check` answers."""
+"""The result of `manyhands check`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Verdict:
         return self.finding is None
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the verdict as JSON can hold it."""
+        """Return the verdict as a JSON-serializable dict."""
         return {"equal": self.is_equal, **dataclasses.asdict(self)}
 
 

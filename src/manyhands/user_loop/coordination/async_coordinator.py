@@ -1,10 +1,11 @@
-"""Coordinates workers that each update by their own gradient, and exchange as their strategy says.
+"""Coordinates workers that each update with their own gradient, and communicate as their strategy prescribes.
 
-A step has no roll call, which would make workers wait for each other. Each only posts its progress. A worker that
-waits for a meeting reads that, and takes steps without samples until it has caught up; so the strategy never misses it.
+Steps are not announced, since that would make workers wait for each other; each only posts its progress. A worker
+that waits in a collective call reads that, and takes steps without samples until it has caught up. So the strategy
+never lacks a participant.
 
-From the end of an epoch until the next training forward pass, the model holds the parameters that the workers agree on.
-The loop evaluates and saves those, and training continues from each worker's own.
+From the end of an epoch until the next training forward pass, the model holds the consensus parameters. The loop
+evaluates and saves those, and training continues from each worker's local ones.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from manyhands.user_loop.step.learner import Learner
 from manyhands.user_loop.step.replica import Pause
 from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
 
-#: A worker that waits sleeps for this part of the time that it has waited so far, and at most this long.
-NAP, LONGEST_NAP_S = 0.05, 0.02
+#: A waiting worker sleeps for this fraction of the time that it has waited so far, up to `LONGEST_NAP_S`.
+NAP = 0.05
+LONGEST_NAP_S = 0.02
 
 
 class _LocalPass(NamedTuple):
@@ -43,7 +45,7 @@ class _LocalPass(NamedTuple):
 
 @dataclass
 class _Pace:
-    """How far a learner has come."""
+    """The progress of one optimizer on this worker."""
 
     board: Bulletin
     half_steps: int = 0  # beginnings and ends of steps
@@ -53,12 +55,13 @@ class _Pace:
 
 
 class OwnPace(Coordinator):
-    """The coordinator for strategies that do not join gradients."""
+    """The coordinator for strategies in which workers do not combine their gradients in every step."""
 
     def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
         super().__init__(plan, comm, reduction)
         self._paces: dict[Learner, _Pace] = {}
-        self._arrivals, self._meetings = self._channels.enter_context(comm.bulletin()), 0
+        self._arrivals = self._channels.enter_context(comm.bulletin())
+        self._arrival_count = 0
         self._partners = plan.strategy.exchange.partners
 
     def add(self, learner: Learner) -> None:
@@ -69,9 +72,9 @@ class OwnPace(Coordinator):
         if learner.paused is Pause.BETWEEN_STEPS and not self.alone:
             if learner.is_outdated:
                 self.lay_out(learner)
-            began = time.perf_counter()
+            start = time.perf_counter()
             self._begin(learner)
-            self.times.exchange_s += time.perf_counter() - began
+            self.times.exchange_s += time.perf_counter() - start
 
     def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
         weighing = UNWEIGHTED if loss is None else self.losses.weigh_alone(loss, None if share is None else share.own)
@@ -80,30 +83,30 @@ class OwnPace(Coordinator):
         samples, total = (1, None) if share is None else (share.own, share.total)
         self.has_summed = weights.is_sum
         weight = 1.0 if weights.is_sum else weights.values[rank]
-        for pace in self._paces.values():
-            pace.passes.append(_LocalPass(weight, samples, None if weights.is_sum else total))
+        for progress in self._paces.values():
+            progress.passes.append(_LocalPass(weight, samples, None if weights.is_sum else total))
         self._ends_window(weight, sums=weights.is_sum, last=share is not None and share.last)
 
     def _factor(self, weighing: Weighing) -> float:
-        """Return the factor with which the gradient of this worker's share stands for that of the batch."""
+        """Return the factor that scales the gradient of this worker's share to an estimate of the whole batch's."""
         weights, shares = weighing.weights, 1 if self.plan.strategy.whole_batch else self.comm.size
         own = weights.values[self.comm.rank]
         return own * shares if weights.is_sum else weights.scale * bool(own)
 
     def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
-        pace, gradients = self._paces[learner], learner.gradients
+        progress, gradients = self._paces[learner], learner.gradients
         if learner.paused is Pause.BETWEEN_STEPS:  # no forward pass was seen
             self._begin(learner)
         self._use_own(learner)
-        if not pace.passes:  # the loop has set the gradients itself
+        if not progress.passes:  # the loop has set the gradients itself
             share = self.loaders.train_on_current()
-            pace.passes.append(
+            progress.passes.append(
                 _LocalPass(1.0, 1, None) if share is None else _LocalPass(share.own, share.own, share.total)
             )
             weighing = self.losses.weigh_alone(self.local.summarize(local), None if share is None else share.own)
             if weighing.weights.is_sum:
                 gradients.scale(self._factor(weighing))
-        weights, samples, totals = zip(*pace.passes, strict=True)
+        weights, samples, totals = zip(*progress.passes, strict=True)
         gradients.collect()
         return self._exchange(learner, sum(weights), sum(samples), None if None in totals else sum(totals))
 
@@ -130,10 +133,10 @@ class OwnPace(Coordinator):
         self._count_step(learner)
 
     def _advance(self, learner: Learner) -> None:
-        pace = self._paces[learner]
+        progress = self._paces[learner]
         self._use_own(learner)
-        pace.half_steps += 1
-        pace.board.post(pace.half_steps)
+        progress.half_steps += 1
+        progress.board.post(progress.half_steps)
 
     def _idle_end(self, learner: Learner) -> None:
         """End a step without samples; gradients that the loop has accumulated stay for its next step."""
@@ -147,7 +150,7 @@ class OwnPace(Coordinator):
         for parameter, grad in zip(gradients.parameters, accumulated, strict=True):
             parameter.grad = grad
 
-    # -- meetings --------------------------------------------------------------------------------------------------
+    # -- synchronization -------------------------------------------------------------------------------------------
 
     def _before_roll_call(self) -> None:
         comm = self.comm
@@ -160,10 +163,10 @@ class OwnPace(Coordinator):
                 self._note_idle_step()
                 self.learners[0].steps, self.trained = int(steps), True
             return
-        for pace in self._paces.values():
-            pace.board.read()  # so that others see this worker's steps no later than its arrival
-        self._meetings += 1
-        self._arrivals.post(self._meetings)
+        for progress in self._paces.values():
+            progress.board.read()  # so that others see this worker's steps no later than its arrival
+        self._arrival_count += 1
+        self._arrivals.post(self._arrival_count)
         since = time.monotonic()
         while True:
             arrivals = self._arrivals.read()
@@ -171,7 +174,7 @@ class OwnPace(Coordinator):
                 raise PeerLost(comm.rank, arrivals.index(NEVER), comm.step, "a meeting")
             if self._catch_up():
                 since = time.monotonic()
-            if min(arrivals) >= self._meetings:
+            if min(arrivals) >= self._arrival_count:
                 return
             waited_s = time.monotonic() - since
             if waited_s > comm.timeout_s:
@@ -181,7 +184,7 @@ class OwnPace(Coordinator):
 
     def _catch_up(self) -> bool:
         """Take the steps that others are ahead by; return whether there were any."""
-        goals = {learner: max(pace.board.read()) for learner, pace in self._paces.items()}
+        goals = {learner: max(progress.board.read()) for learner, progress in self._paces.items()}
         moved = False
         while behind := [learner for learner, goal in goals.items() if self._paces[learner].half_steps < goal < NEVER]:
             learner, moved = min(behind, key=lambda x: self._paces[x].half_steps), True
@@ -198,41 +201,43 @@ class OwnPace(Coordinator):
                 self._idle_end(learner)
 
     def agree_now(self, *, at_end: bool = False) -> None:
-        self.trained = any(self._roll_call.gather_values(any(pace.shown is None for pace in self._paces.values())))
+        self.trained = any(
+            self._roll_call.gather_values(any(progress.shown is None for progress in self._paces.values()))
+        )
         super().agree_now(at_end=at_end)
 
     def _agree_on_parameters(self) -> None:
-        for learner, pace in self._paces.items():
+        for learner, progress in self._paces.items():
             self._use_own(learner)
             flats = [piece.flat for piece in learner.inner.pieces]
             learner.worker.meet()
             within_step = [flat.clone() for flat in flats if learner.paused is Pause.GRADIENTS]
             consensus = learner.worker.consensus()
             if any(agreed is not flat for agreed, flat in zip(consensus, flats, strict=True)):
-                pace.own = within_step or [flat.clone() for flat in flats]
+                progress.own = within_step or [flat.clone() for flat in flats]
                 for flat, agreed in zip(flats, consensus, strict=True):
                     flat.copy_(agreed)
-            pace.shown = fingerprint(learner)
+            progress.shown = fingerprint(learner)
 
     def use_own_parameters(self) -> None:
         for learner in self.learners:
             self._use_own(learner)
 
     def _use_own(self, learner: Learner) -> None:
-        """Go back to this worker's parameters, unless the loop has loaded or changed those that it was shown."""
-        pace = self._paces[learner]
+        """Restore this worker's local parameters, unless the loop has loaded or changed the consensus ones."""
+        progress = self._paces[learner]
         learner.collect_parameters()
-        if pace.shown is None:
+        if progress.shown is None:
             return
-        if pace.shown == fingerprint(learner):
-            for piece, own in zip(learner.inner.pieces, pace.own, strict=False):
+        if progress.shown == fingerprint(learner):
+            for piece, own in zip(learner.inner.pieces, progress.own, strict=False):
                 piece.flat.copy_(own)
         elif self._partners in (Partners.SERVERS, Partners.ROUND):
             raise BadInput(
                 f"The loop has changed parameters under {self.plan.strategy}: parameter servers hold them, and would "
                 "not learn of it. Load weights before worker.prepare(), or with worker.load()."
             )
-        pace.shown, pace.own = None, []
+        progress.shown, progress.own = None, []
 
     def _lay_out(self, learner: Learner) -> None:
         learner.lay_out()

@@ -1,7 +1,7 @@
-"""Before workers communicate, each says what it is about to do.
+"""Check that collective calls match: before workers communicate, each announces what it is about to do.
 
 A user's loop may take another branch on every worker. Collectives match by order alone, so that would hang or mix up
-data. After a roll call all workers know what the others want: they take part in it, or stop with the same message.
+data. After the announcement all workers know what the others want: they take part in it, or stop with the same message.
 So workers may have different numbers of batches, and worker 0 may evaluate alone.
 
 Payload: `WIDTH` numbers for each worker.
@@ -41,10 +41,11 @@ _NO_MESSAGE = EmptyMessage()
 class RollCall:
     """Gathers one short row of numbers from every worker. Creating it is collective."""
 
-    def __init__(self, comm: Communicator, quicker: GatherRows | None) -> None:
-        self._comm, self._quicker = comm, quicker
+    def __init__(self, comm: Communicator, fast_gather: GatherRows | None) -> None:
+        self._comm = comm
+        self._fast_gather = fast_gather
         self._bounds = [(rank * WIDTH, (rank + 1) * WIDTH) for rank in range(comm.size)]
-        # Two tables in turn: in common memory a worker may write its next row while another still reads.
+        # Two alternating tables: in shared memory a worker may write its next row while another still reads.
         tables = [comm.allocate(comm.size * WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
         self._is_common = comm.is_common(tables[0])
         self._tables = [(table, table.numpy().reshape(comm.size, WIDTH).data) for table in tables]
@@ -57,9 +58,9 @@ class RollCall:
         self._tables.reverse()
         table, numbers = self._tables[0]
         _PACK_ROW[len(row)](numbers, comm.rank * WIDTH * 8, *row)  # several times as fast as numpy
-        if self._quicker is not None:
+        if self._fast_gather is not None:
             own = numbers[comm.rank : comm.rank + 1].tobytes()
-            numbers = np.frombuffer(self._quicker(own)).reshape(comm.size, WIDTH).data
+            numbers = np.frombuffer(self._fast_gather(own)).reshape(comm.size, WIDTH).data
         else:
             purpose, comm.context.purpose = comm.context.purpose, "control"  # `counting` costs as much as the barrier
             try:
@@ -110,8 +111,8 @@ class CallArbiter:
         """
         if self.alone:
             raise BadInput(
-                f"The script {event!s} inside `with worker.first():`, where workers take turns and cannot meet. Move "
-                "that call behind the block."
+                f"The script {event!s} inside `with worker.main_first():`, which workers do not run at the same time. "
+                "Move that call after the block."
             )
         assert type(message) is MESSAGE_TYPES[event]
         self._waits_in = event
@@ -134,24 +135,24 @@ class CallArbiter:
             self.stand_ins[first_event](first_index, calls)
 
     def _before_roll_call(self) -> None:
-        """Do what has to precede each roll call; by default nothing."""
+        """Run before each announcement; does nothing by default."""
 
     def _out_of_step(self, first: Event, rows: list[list[float]]) -> OutOfStep:
         rule = "All workers have to make these calls, equally often and in the same order"
         if first <= Event.FORWARD:
             rule = "Each worker holds a part of the model or its update, so all have to make the same calls"
         return OutOfStep(
-            f"At step {self.comm.step}, {describe_calls(rows)}. {rule}. Move the call out of `if worker.main:`, and "
+            f"At step {self.comm.step}, {describe_calls(rows)}. {rule}. Move the call out of `if worker.is_main:`, and "
             "decide together with `if worker.any(…):`."
         )
 
     def _note_idle_step(self) -> None:
-        """This worker is about to take part in others' training without samples."""
+        """Warn that this worker joins the others' step without samples; raise if it has missed a whole epoch."""
         where = f"worker {self.comm.rank} {self._waits_in!s} at step {self.comm.step}"
         if self._missed_an_epoch and self._waits_in > Event.SHUFFLE:
             raise OutOfStep(
                 f"{where.capitalize()}, but the others train another epoch. All workers have to make that call, and to "
-                "stop together: move it out of `if worker.main:`, and leave a loop by `if worker.any(…): break`."
+                "stop together: move it out of `if worker.is_main:`, and leave a loop by `if worker.any(…): break`."
             )
         self.warn_once("idle", f"{where} while others still train; they go on without samples from it")
 
@@ -162,7 +163,7 @@ class CallArbiter:
             log.warning("%s", message)
 
     def warn_main(self, kind: str, message: str) -> None:
-        """`warn_once` on worker 0, for what all workers find."""
+        """Call `warn_once` on worker 0 only, for a problem that all workers detect."""
         if self.comm.rank == 0:
             self.warn_once(kind, message)
 

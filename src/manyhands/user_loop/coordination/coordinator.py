@@ -1,4 +1,4 @@
-"""What workers do together when the user's loop calls backward or a step, ends an epoch, or asks them to meet.
+"""The collective work behind the loop's backward passes, optimizer steps, epoch ends and synchronization calls.
 
 `CallArbiter` decides which call goes first if the workers' loops differ.
 """
@@ -47,7 +47,7 @@ NO_LOADER = (
 
 
 class Coordinator(CallArbiter, ABC):
-    """One worker's side of everything collective in a loop. Creating it is collective."""
+    """Runs one worker's side of all collective operations of a user's loop. Creating it is collective."""
 
     def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
         super().__init__(comm)
@@ -69,7 +69,7 @@ class Coordinator(CallArbiter, ABC):
         self.has_summed = False
         #: Whether its terms had different weights, so that `whole_loss` is not exact.
         self.has_mixed_terms = False
-        #: Whether there were steps since workers last agreed.
+        #: Whether there were steps since workers last synchronized.
         self.trained = False
         #: The samples of all workers in the first update, if prepared loaders have given them.
         self.global_batch: int | None = None
@@ -107,14 +107,15 @@ class Coordinator(CallArbiter, ABC):
         learner.close()
 
     def before_forward(self, learner: Learner) -> None:
-        """A training forward pass is about to use the learner's parameters."""
+        """Prepare the learner's parameters for a training forward pass."""
         return
 
     def backward(self, call: BackwardCall, run: Backward, given: Term | None = None) -> None:
-        """The loop has called backward; ``given`` is what the user has declared the loss to be."""
+        """Handle the loop's call of backward; ``given`` is the user's declaration of the loss, if any."""
         if self._in_backward:  # `LoopWorker.backward` has called torch's
             return run(1.0)
-        began, several = time.perf_counter(), self.comm.size > 1
+        start = time.perf_counter()
+        is_parallel = self.comm.size > 1
         if not self.learners and self.adopt_models is not None and not self.alone and self.local.are_training():
             self.adopt_models()
         if not self.learners:
@@ -124,7 +125,7 @@ class Coordinator(CallArbiter, ABC):
             if learner.is_outdated:
                 self.lay_out(learner)
 
-        def timed(factor: float) -> None:
+        def run_timed(factor: float) -> None:
             started, self._in_backward = time.perf_counter(), True
             try:
                 self._hooks.run(run, factor)
@@ -133,9 +134,9 @@ class Coordinator(CallArbiter, ABC):
             self.times.exchange_s -= time.perf_counter() - started
 
         loss = None  # with one worker and one batch for each update, its weight is 1 in any case
-        if several or self.plan.micro_batches > 1:
+        if is_parallel or self.plan.micro_batches > 1:
             loss = self.losses.read(self.losses.visit(), call, self.rows(), given)
-            if several and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
+            if is_parallel and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
                 return run(1.0)
         self._count_pass(call)
         share = self.loaders.train_on_current()
@@ -145,11 +146,11 @@ class Coordinator(CallArbiter, ABC):
             self._pass_checks.check_loss(call, loss, share, is_first=self._passes == 1)
             if self._passes > 1 and not self.exchanges_at_once:
                 self.checks.check_without_step(self._passes)
-        self._backward(call, loss, timed, share)
+        self._backward(call, loss, run_timed, share)
         if call.create_graph:
             for learner in self.learners:
                 learner.gradients.attach_graphs()
-        self.times.exchange_s += time.perf_counter() - began
+        self.times.exchange_s += time.perf_counter() - start
         return None
 
     def rows(self) -> tuple[int, ...]:
@@ -185,27 +186,27 @@ class Coordinator(CallArbiter, ABC):
         return False
 
     def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
-        """The loop clips ``gradients``; return tensors whose norm is the one to clip by."""
+        """Return the tensors whose norm the loop should use to clip ``gradients``."""
         return gradients
 
     def begin_update(self, learner: Learner) -> bool:
-        """The optimizer is about to update; return whether it should. `end_update` has to follow in either case."""
+        """Prepare an optimizer step, and return whether it should update. `end_update` has to follow in either case."""
         self.losses.end_step(self._passes)
         self._passes = 0
         self._resume_training()
         if self._window:
             return False
-        began = time.perf_counter()
+        start = time.perf_counter()
         self._slices_before_s = learner.inner.update_s
         updates = self._begin_update(learner, self.local.take())
         if updates:
             learner.gradients.attach_graphs()
         self._update_began_s = time.perf_counter()
-        self.times.exchange_s += self._update_began_s - began
+        self.times.exchange_s += self._update_began_s - start
         return updates
 
     def end_update(self, learner: Learner) -> None:
-        """The optimizer has updated, or was told not to."""
+        """Finish the step after the optimizer has updated or was skipped."""
         if self._window:
             return
         updated, times = time.perf_counter(), self.times
@@ -218,15 +219,15 @@ class Coordinator(CallArbiter, ABC):
             times.end_step()
 
     def count_foreign_update(self, learner: Learner) -> None:
-        """An optimizer that is not prepared has updated the learner's parameters. May be collective."""
+        """Count a step in which an unprepared optimizer has updated the learner's parameters. May be collective."""
         return
 
     def complete_gradients(self, learner: Learner) -> None:
-        """An optimizer is about to read the gradients; exchange them if that is due. May be collective."""
+        """Exchange the gradients if that is still due, before an optimizer reads them. May be collective."""
         return
 
     def whole_loss(self, loss: Any) -> Any:
-        """The loss that belongs to the gradients of the last backward pass, given this worker's. May be collective."""
+        """Return the whole batch's loss for the last backward pass, given this worker's. May be collective."""
         return loss
 
     @abstractmethod
@@ -234,7 +235,7 @@ class Coordinator(CallArbiter, ABC):
 
     @abstractmethod
     def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
-        """``local`` has the losses whose gradients this worker has computed alone since the last pass or update."""
+        """Implement `begin_update`; ``local`` has the losses differentiated locally since the last pass or update."""
 
     @abstractmethod
     def _end_update(self, learner: Learner) -> None: ...
@@ -255,7 +256,8 @@ class Coordinator(CallArbiter, ABC):
 
     def _count_step(self, learner: Learner) -> None:
         learner.steps += 1
-        self.trained, self.comm.step = True, self.learners[0].steps
+        self.trained = True
+        self.comm.step = self.learners[0].steps
         if learner.steps == 1 and not self.loaders.samples and not self.plan.strategy.whole_batch:
             if self.replicas.size > 1:
                 self.warn_main("no loader", NO_LOADER.format(self.replicas.size))
@@ -266,15 +268,15 @@ class Coordinator(CallArbiter, ABC):
                 among = f"{self.comm.size} worker{'s' * (self.comm.size > 1)}"
                 log.warning("%s on %s; a step has %d samples in all", self.plan.strategy.name, among, self.global_batch)
 
-    # -- meetings --------------------------------------------------------------------------------------------------
+    # -- synchronization -------------------------------------------------------------------------------------------
 
     def agree(self) -> None:
-        """Give every worker's models the parameters and buffers that all agree on."""
+        """Give every worker's models the consensus parameters and buffers."""
         self.meet(Event.AGREE)
         self.agree_now()
 
     def end_epoch(self) -> None:
-        """`agree` at the end of a pass that was trained on; until the next, workers draw the same random numbers."""
+        """Synchronize the models after a training epoch; until the next, workers draw the same random numbers."""
         calls = self.meet(Event.EPOCH_END, message=EpochEndMessage(seed=self.random.users_seed()))
         self.agree_now()
         if self.replicas.size > 1 and None not in calls and len({call.seed for call in calls if call}) == 1:
@@ -285,7 +287,7 @@ class Coordinator(CallArbiter, ABC):
             self.random.separate(self.comm.step or 0)
 
     def agree_now(self, *, at_end: bool = False) -> None:
-        """`agree` for workers that have just met; ``at_end`` if the script has ended."""
+        """Synchronize the models right after `meet`; ``at_end`` means that the script has ended."""
         with self.comm.counting("consensus"):
             self.loaders.check_same_order(values_of_all(self.loaders.orders(), self.comm))
         self.checks.check_unprepared()
@@ -306,7 +308,7 @@ class Coordinator(CallArbiter, ABC):
     def _agree_on_parameters(self) -> None: ...
 
     def shuffle(self, index: int) -> None:
-        """Agree on the order of the next pass over loader ``index``."""
+        """Start the next epoch of loader ``index``, in the same order on all workers."""
         self._shuffle(index, self.meet(Event.SHUFFLE, index, EpochStartMessage(self.checks.probe())))
 
     def _shuffle(self, index: int, calls: list[EpochStartMessage | None]) -> None:
@@ -345,7 +347,7 @@ class Coordinator(CallArbiter, ABC):
         passes.order.renew(from_first(self.comm, passes.order.current()), others)
 
     def lay_out(self, learner: Learner) -> None:
-        """The learner's optimizer has other parameters to train than before: start its strategy anew."""
+        """Rebuild the flat buffers and restart the strategy after the trainable parameters have changed."""
         if self.split or learner.replica.sliced or self.comm.servers is not None:
             raise BadInput(
                 "An optimizer got more parameters to train after worker.prepare(), or their dtype, device or shape "
@@ -375,15 +377,15 @@ class Coordinator(CallArbiter, ABC):
         self.agree_now()
 
     def end_open_steps(self) -> None:
-        """End steps that have begun but that the loop has not finished; for workers that have just met."""
+        """End steps that have begun but that the loop has not finished. Call it right after `meet`."""
         return
 
     def use_own_parameters(self) -> None:
-        """Go back from the parameters that workers agree on to this worker's own, where these differ."""
+        """Replace the consensus parameters with this worker's local ones, where they differ."""
         return
 
     def leave(self, *, failed: bool) -> None:
-        """Free what the coordinator holds."""
+        """Release the coordinator's channels, hooks, optimizers and loaders."""
         self._channels.close()
         self._hooks.close()
         for learner in self.learners:

@@ -17,7 +17,7 @@ from manyhands.user_loop.step.learner import Learner
 
 
 class GradientWeights:
-    """The a_p of all workers, as one of them sees them. ``copies`` ranks form one replica, and have the same loss."""
+    """The weight a_p of each worker's gradient. ``copies`` ranks form one replica, and have the same loss."""
 
     def __init__(self, rank: int, size: int, *, copies: int) -> None:
         #: This worker's a_p, up to a factor that is the same on all workers.

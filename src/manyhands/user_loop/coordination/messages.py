@@ -72,7 +72,7 @@ class EmptyMessage(NamedTuple):
 
 
 class BackwardMessage(NamedTuple):
-    """A worker's part in a backward pass."""
+    """What a worker announces before a backward pass."""
 
     samples: float  # NaN if unknown
     exchanges: bool  # it is outside `LoopWorker.accumulate`
@@ -116,7 +116,7 @@ class AnyMessage(NamedTuple):
 
 
 class ReduceMessage(NamedTuple):
-    """What a worker is about to average or sum."""
+    """A description of the value that a worker is about to average or sum."""
 
     numel: float
     evaluation: float  # see `Loaders.identify_evaluation`
@@ -125,7 +125,7 @@ class ReduceMessage(NamedTuple):
 
 
 class GatherMessage(NamedTuple):
-    """What a worker is about to gather."""
+    """A description of the value that a worker is about to gather."""
 
     evaluation: float  # see `Loaders.identify_evaluation`
 

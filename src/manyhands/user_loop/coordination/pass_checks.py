@@ -1,4 +1,4 @@
-"""Warns of backward passes that do not give on several workers what they give in one process."""
+"""Warns of backward passes whose result on several workers differs from that in one process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECOND_ORDER = (
     "backward(create_graph=True) at {}: .grad has the whole batch's gradient, but its derivative covers only this "
     "worker's samples. Average what is computed from it with worker.mean(…)"
 )
-#: Workers without a prepared loader are told that they repeat each other after so many passes with equal losses.
+#: Workers without a prepared loader are warned of duplicated work after this many passes with equal losses.
 EQUAL_PASSES = 3
 SAME_WORK = (
     "all workers compute the same loss and gradient, so further workers add nothing. Give the loader to "
@@ -44,7 +44,7 @@ class PassChecks:
         self._equal_passes = 0
 
     def check_loss(self, call: BackwardCall, loss: Loss, share: Share | None, *, is_first: bool) -> None:
-        """Warn of what this worker can see by itself. ``is_first``: no other pass has run since the last step."""
+        """Warn of problems that are visible locally. ``is_first``: no other pass has run since the last step."""
         site, terms = loss.site, loss.reading.terms
         if call.create_graph:
             self._arbiter.warn_main("create_graph", SECOND_ORDER.format(site.line))

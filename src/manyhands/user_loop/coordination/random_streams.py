@@ -1,4 +1,4 @@
-"""When the workers of a loop draw the same random numbers, and when each draws its own.
+"""Controls when the workers of a user's loop draw the same random numbers, and when each draws its own.
 
 While they train, each needs its own, for dropout and augmentation. Before `LoopWorker.prepare` and between two epochs
 all draw worker 0's, so that ``reset_parameters()``, a random mask or the options of a next trial are those of one
@@ -19,7 +19,7 @@ NO_SEED = -1
 
 
 def draw_alike(comm: Communicator, device: str = "cpu") -> None:
-    """Give all ranks rank 0's random state, so that they split and shuffle data alike. Collective."""
+    """Give all ranks rank 0's random state, so that they split and shuffle data identically. Collective."""
     random_state.restore(from_first(comm, random_state.capture(device, own_process=True)), device, own_process=True)
 
 
@@ -36,7 +36,7 @@ class RandomStreams:
         self._users_seed = NO_SEED
 
     def users_seed(self) -> int:
-        """Return the last seed that the script has set, shortened for a roll call."""
+        """Return the last seed that the script has set, truncated to 32 bits to fit into a message."""
         if (seed := torch.initial_seed()) != self._known_seed:
             self._users_seed = seed % 2**32
             self._known_seed = seed
@@ -55,6 +55,6 @@ class RandomStreams:
         self.adopt(are_alike=True)
 
     def adopt(self, *, are_alike: bool) -> None:
-        """Note that manyhands has set the generators, and not the script."""
+        """Record that the current seed was set by manyhands, and not by the script."""
         self._known_seed = torch.initial_seed()
         self.are_alike = are_alike

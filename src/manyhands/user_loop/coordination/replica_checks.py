@@ -1,6 +1,6 @@
 """Finds tensors that should be identical on all workers but are not, repairs them, and names the cause.
 
-Replicas are compared after updates 1, 2, 4, 8, …, and at the end of each epoch. In between, each roll call carries a
+Replicas are compared after updates 1, 2, 4, 8, …, and at the end of each epoch. In between, each announcement has a
 checksum of a few elements of every parameter, so that a change such as ``reset_parameters()`` is seen at once. After a
 difference they are compared in every update, until they are found equal.
 """
@@ -33,7 +33,7 @@ RANDOM = (
     "From worker.prepare() to the end of an epoch each worker draws other random numbers, so reset_parameters(), "
     "random pruning and noise differ there; so does what is computed from a worker's own samples, such as len(x)"
 )
-ON_SOME = "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.main:`"
+ON_SOME = "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.is_main:`"
 ON_ALL = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOM}"
 BY_GRADIENTS = f"The loop has changed its gradient after backward() in a way that differs between workers. {RANDOM}"
 BY_OPTIMIZER = (
@@ -44,7 +44,7 @@ UNKNOWN = f"It was changed outside the prepared optimizer, on some workers only 
 
 
 def is_check_step(step: int) -> bool:
-    """Whether ``step`` is one of 1, 2, 4, 8, …"""
+    """Return whether ``step`` is one of 1, 2, 4, 8, …"""
     return not step & (step - 1)
 
 
@@ -58,7 +58,7 @@ class _Leaf:
 
 
 class ReplicaChecks:
-    """One worker's side of the comparisons. Methods are collective unless they say otherwise."""
+    """Compares this worker's replica with the others. Methods are collective unless they are marked local."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class ReplicaChecks:
         self._policy = policy  # for buffers
         self._warn = warn
         self._is_active = False  # replicas are meant to be identical after every update
-        self._probed: list[tuple[Any, Any]] = []  # each flat vector on the host, and the indices to read
+        self._probed: list[tuple[Any, Any]] = []  # each flat buffer on the host, and the indices to read
         self._probed_names: list[str] = []  # for each byte of a probe
         self._renormalized: list[nn.Embedding | nn.EmbeddingBag] = []
         self._after_update = self._latest = b""  # probes
@@ -110,12 +110,12 @@ class ReplicaChecks:
         return b"".join([flat.take(indices).tobytes() for flat, indices in self._probed])
 
     def probe(self) -> int:
-        """Return a checksum of a few elements of every parameter, for a roll call. Local."""
+        """Return a checksum of a few elements of every parameter, to announce. Local."""
         self._latest = self._read_probe()
         return zlib.crc32(self._latest)
 
     def note_probes(self, probes: Sequence[float]) -> None:
-        """Take the probes of a roll call. Local."""
+        """Compare the workers' results of `probe`, and record which parameters have changed if they differ. Local."""
         if min(probes) != max(probes):
             self._suspect_passes += 1
             if self._changed is None:
@@ -125,14 +125,14 @@ class ReplicaChecks:
     # -- occasions -------------------------------------------------------------------------------------------------
 
     def after_pass(self) -> None:
-        """A backward pass has ended. A loop that perturbs weights for a pass has until its update to restore them."""
+        """Run the checks due after backward. A loop that perturbs weights has until its update to restore them."""
         if self._renormalized:
             self._merge_renormalized()
         if self._suspect_passes > 1 and not any(learner.steps for learner in self._learners):  # it updates by hand
             self.compare()
 
     def after_update(self, learner: Learner) -> None:
-        """An optimizer has updated."""
+        """Run the checks that are due after an optimizer step."""
         if not self._is_active:
             return
         if is_check_step(learner.steps):
@@ -171,7 +171,9 @@ class ReplicaChecks:
             for name in _find_differing(buffer_checksums):
                 self._repair(name, buffers[name])
         self._drifting = (self._drifting - {updated}) | set(differing)
-        self._suspect_passes, self._changed, self._after_update = 0, None, self._read_probe()
+        self._suspect_passes = 0
+        self._changed = None
+        self._after_update = self._read_probe()
 
     def _explain(self, learner: Learner, *, has_updated: bool) -> str:
         """Find the first parameter that differs, and the cause."""
@@ -226,7 +228,7 @@ class ReplicaChecks:
                     weight[rows] = shortest
 
     def do_statistics_differ(self, *, warn: bool) -> bool:
-        """Whether the statistics of normalization layers have changed apart outside training."""
+        """Return whether the running statistics of normalization layers differ between workers."""
         if self._comm.size == 1:
             return False
         bits = {name: [0, checksum(b.tensor)] for name, b in self._buffers("statistic") if b.tensor is not None}
@@ -236,7 +238,7 @@ class ReplicaChecks:
             self._warn(
                 "statistics",
                 f"{names[0]} has changed after the last step, by each worker's own samples, as in update_bn or an "
-                "evaluation without model.eval(). Call worker.agree() after that, before the model is used or saved",
+                "evaluation without model.eval(). Call worker.synchronize() before the model is used or saved",
             )
         return bool(names)
 
@@ -253,7 +255,7 @@ class ReplicaChecks:
                 self._leaves[id(leaf)] = _Leaf(weakref.ref(leaf), name, checksum(leaf))
 
     def check_unprepared(self) -> None:
-        """Raise if workers have trained parameters of prepared models each for itself; warn of other tensors."""
+        """Raise if parameters of prepared models were trained separately on each worker; warn for other tensors."""
         if self._comm.size == 1:
             return
         learners = self._learners

@@ -1,4 +1,4 @@
-"""Coordinates workers that join their gradients in every step, so that they learn what one process would.
+"""Coordinates workers that combine gradients in every step, so that they learn what one process would.
 
 A plain mean is exchanged at the end of every backward pass, so the loop sees the whole gradient. Compressed, robust and
 sliced exchanges cannot be repeated; they wait until the loop clips by the norm or steps. `GradientWeights` has the
@@ -46,7 +46,7 @@ from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
 
 @dataclass
 class _Progress:
-    """How far a learner's current step has come; the same on all workers."""
+    """The state of one optimizer's current step; the same on all workers."""
 
     buffers: RunningState | None
     pending: bool = False  # workers hold different gradients
@@ -59,7 +59,7 @@ class _Progress:
 
 
 class InStep(Coordinator):
-    """The coordinator for strategies that join gradients."""
+    """The coordinator for strategies that combine the workers' gradients in every step."""
 
     def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
         super().__init__(plan, comm, reduction)
@@ -168,7 +168,8 @@ class InStep(Coordinator):
         self, run: Backward, weights: Weights, *, exchanges: bool, is_last: bool = False, scaled: bool = False
     ) -> None:
         """Run backward, and exchange the gradients if that is due. A flag is set if any `BackwardMessage` has it."""
-        factor, self.has_summed = self._factor(weights), weights.is_sum
+        factor = self._factor(weights)
+        self.has_summed = weights.is_sum
         exchanges = self.at_once and exchanges
         first = self.learners[0]
         if exchanges and self._overlaps:
@@ -182,7 +183,8 @@ class InStep(Coordinator):
         complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=is_last)
         for learner in reached:
             progress = self._progress[learner]
-            progress.pending, progress.overflowed = True, False
+            progress.pending = True
+            progress.overflowed = False
             if exchanges and complete:
                 self._exchange(learner)
             else:
@@ -193,7 +195,7 @@ class InStep(Coordinator):
 
     @property
     def _overlaps(self) -> bool:
-        """Whether gradients are sent while backward runs; with several optimizers nobody knows whose it will reach."""
+        """Whether gradients are sent during backward. With several optimizers, its targets are not known in advance."""
         plain = self.comm.overlaps and len(self.learners) == 1 and self.plan.micro_batches == 1 and self._whole
         return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
 
@@ -218,7 +220,7 @@ class InStep(Coordinator):
         return [learner for learner, is_reached in zip(self.learners, changed, strict=True) if is_reached]
 
     def _level_gradients(self, calls: list[BackwardMessage | None]) -> None:
-        """Some workers miss this pass, and so the ``zero_grad`` before it: give them another worker's gradients."""
+        """Copy the leader's gradients to workers that skip this pass, and so have also skipped its ``zero_grad``."""
         if self.losses.gathers:
             raise OutOfStep(
                 f"At step {self.comm.step}, worker {calls.index(None)} leaves out a backward pass of the others. With "
@@ -231,7 +233,7 @@ class InStep(Coordinator):
                 update_sync.copy_gradients(learner, self._attendance.choose_leader(calls))
 
     def _share_overflow(self, learner: Learner) -> None:
-        """If a scaled gradient is not finite on one worker, make it so on all, so that all scalers skip the step."""
+        """Spread a non-finite scaled gradient from any worker to all, so that all scalers skip the step."""
         vectors = learner.gradients.vectors
         if self._on_any([not all(map(is_finite, vectors))])[0]:
             self._progress[learner].overflowed = True
@@ -245,10 +247,12 @@ class InStep(Coordinator):
         if not self.at_once:  # error feedback gives a gradient to parameters that have none
             progress.used = learner.gradients.used()
         learner.exchange(weight, int(weight > 0), None, backward)
-        progress.pending, progress.exchanged, self.trained = False, True, True
+        progress.pending = False
+        progress.exchanged = True
+        self.trained = True
 
     def _find_used(self, learner: Learner) -> list[bool]:
-        """For each parameter, whether this worker's loop has a gradient for it."""
+        """Return for each parameter whether this worker's loop has a gradient for it."""
         progress = self._progress[learner]
         used = learner.gradients.used()
         if progress.used is None or not progress.exchanged or progress.pending or progress.uneven:
@@ -273,7 +277,7 @@ class InStep(Coordinator):
     # -- clipping --------------------------------------------------------------------------------------------------
 
     def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
-        began = time.perf_counter()
+        start = time.perf_counter()
         owned = [learner.gradients.owns(gradients) for learner in self.learners]
         # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
         ours = owned[0] if len(owned) == 1 else list(map(any, zip(*owned, strict=True)))
@@ -287,11 +291,11 @@ class InStep(Coordinator):
                 gradients = [own.get(id(gradient), gradient) for gradient in gradients]
                 if not self._whole:
                     gradients = partitioned_model.with_global_norm(learner, gradients, order)
-        self.times.exchange_s += time.perf_counter() - began
+        self.times.exchange_s += time.perf_counter() - start
         return gradients
 
     def _is_incomplete(self, learner: Learner) -> bool:
-        """Whether the learner's gradients may differ between workers: from a pass, or set by the loop itself."""
+        """Return whether the gradients may differ between workers, after a pass or an assignment by the loop."""
         progress, gradients = self._progress[learner], learner.gradients
         if progress.pending or (self.local.has_losses and (self.at_once or not progress.exchanged)):
             return True

@@ -52,7 +52,7 @@ def checksum(optimizer: torch.optim.Optimizer, *, all_options: bool) -> float:
 
 
 def describe_options(changed: Sequence[str], leader: int, comm: Communicator) -> str:
-    """Word the warning about options that differ; ``changed`` are those of this worker. Collective."""
+    """Format the warning about options that differ; ``changed`` are those of this worker. Collective."""
     with comm.counting("control"):
         names = sorted({name for names in values_of_all(changed, comm) for name in names})
     what = "learning rates" if names == ["lr"] else f"optimizer options ({', '.join(names)})"
@@ -75,7 +75,7 @@ def copy_gradients(learner: Learner, leader: int) -> None:
 
 @contextlib.contextmanager
 def options_of(leader: int, learner: Learner) -> Iterator[list[str]]:
-    """Inside, the optimizer has the options of ``leader``'s; afterwards a scheduler finds its own again. Collective.
+    """Use the optimizer options of ``leader`` inside the block, then restore the local ones for schedulers. Collective.
 
     Yields the names of the options that have changed.
     """

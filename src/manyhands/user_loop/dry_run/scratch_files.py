@@ -27,7 +27,7 @@ Call = Callable[..., Any]
 
 
 def is_within(path: str, folder: str) -> bool:
-    """Whether ``path`` is ``folder`` or lies below it; both are absolute."""
+    """Return whether ``path`` is ``folder`` or lies below it; both are absolute."""
     return (path + os.sep).startswith(folder.rstrip(os.sep) + os.sep)
 
 
@@ -44,7 +44,7 @@ class ScratchFiles:
         os.makedirs(root, exist_ok=True)
 
     def install(self) -> None:
-        """Replace the file functions of this process, for good."""
+        """Replace the file functions of this process, permanently."""
         self._wrap(builtins, "open", self._open)
         handlers: dict[str, Call] = {
             "open": self._open_descriptor,
@@ -112,7 +112,7 @@ class ScratchFiles:
     # -- which file a path means -----------------------------------------------------------------------------------
 
     def _real(self, path: Any, dir_fd: int | None = None) -> str | None:
-        """The absolute path of the real file; None for what is exempt or no path."""
+        """Return the absolute path of the real file; None if the argument is exempt or not a path."""
         if not isinstance(path, str | bytes | os.PathLike) or not path:
             return None
         base = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")

@@ -1,4 +1,4 @@
-"""Makes a loader shuffle alike on all workers, whatever generators its sampler or stream draws from.
+"""Makes a loader shuffle identically on all workers, whatever generators its sampler or stream draws from.
 
 A pass draws from a copy of worker 0's generators, taken just before its first draw. So it has the order that a single
 process would have. A pass that only some workers begin may reuse the previous copy; see `Passes`.
@@ -67,7 +67,7 @@ def _same(a: Any, b: Any) -> bool:
 
 
 class OrderRequest(NamedTuple):
-    """What a pass that is about to draw needs of its random state."""
+    """The requirements of a starting pass on the random state that it gets from worker 0."""
 
     has_base_seed: bool = False  # its `DataLoader` has already drawn the seed of its processes
     beside_stream: bool = False  # a running stream will draw the next numbers of worker 0's generators
@@ -98,8 +98,8 @@ class BatchOrder:
     @property
     def generators(self) -> list[torch.Generator]:
         """The generators that the loader and its samplers have at the moment."""
-        found = (getattr(part, "generator", None) for part in self._find_parts())
-        return list({id(g): g for g in found if isinstance(g, torch.Generator)}.values())
+        candidates = (getattr(part, "generator", None) for part in self._find_parts())
+        return list({id(g): g for g in candidates if isinstance(g, torch.Generator)}.values())
 
     def current(self) -> dict[str, Any]:
         """Return a `state` from this worker's generators as they are now."""
@@ -131,7 +131,7 @@ class BatchOrder:
         return [self._listed[k] for k in wanted], wanted
 
     def renew(self, state: dict[str, Any], others: Sequence[BatchOrder]) -> None:
-        """Take ``state``, or a variation of it if another loader has it: two that are zipped must not shuffle alike.
+        """Take ``state``, or a variation of it if another loader has it: zipped loaders must shuffle differently.
 
         A state that worker 0 has requested for a pass is what a single process would use. It is varied only if another
         pass has used it without advancing worker 0's generators.

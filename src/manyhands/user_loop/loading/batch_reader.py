@@ -1,6 +1,6 @@
 """Reads this worker's part of each batch from the user's loader, with the attributes that it has when a pass begins.
 
-a DataLoader with numbered samples    the indices are divided; each sample is read once
+a DataLoader over a map-style set     the indices are divided; each sample is read once
 a DataLoader over a stream            every worker reads the stream, and collates its part of each batch
 anything else that yields batches     every worker reads each batch, and keeps its rows
 """
@@ -41,7 +41,7 @@ Batches = Iterator[tuple[Any, Share]]
 
 
 class ReadingPass(Protocol):
-    """What a reader needs of a `Pass`."""
+    """The members of a `Pass` that a `BatchReader` uses."""
 
     is_epoch: bool
     resumes: bool
@@ -55,7 +55,7 @@ class ReadingPass(Protocol):
 
 
 class BatchReader:
-    """Opens passes over ``loader``."""
+    """Creates iterators over this worker's share of each batch of ``loader``."""
 
     def __init__(self, loader: Any, divider: Divider, order: BatchOrder) -> None:
         self._loader = loader
@@ -90,7 +90,7 @@ class BatchReader:
         self._index_batches.open = lambda: iter(())
 
     def peek(self, common: CommonDraws) -> Any:
-        """Return the first batch, whole; the next pass still has it."""
+        """Return the whole first batch without consuming it."""
         if isinstance(self._loader, Iterator) and not inspect.isgeneratorfunction(type(self._loader).__iter__):
             self._unread = self._unread or [next(common.of(self._loader, 1))]
             return self._unread[0]
@@ -118,7 +118,7 @@ class BatchReader:
         yield from islice(run.begin().of(view, 1), run.skips, None)
 
     def _open_indexed(self, run: ReadingPass) -> Batches:
-        """Draw when the plain loader would: its base seed in ``iter``, its order then or at the first batch."""
+        """Open a map-style loader, drawing its base seed and its order when the plain loader would."""
         loader, sampler = self._loader, self._loader.batch_sampler
         view = self._make_view(
             functools.partial(_seed_process, self._rank, loader.worker_init_fn), batch_sampler=self._index_batches
@@ -221,13 +221,13 @@ def _checksum(numbers: list[int]) -> int:
 
 
 def _row_numbers(indices: Any, rows: int) -> torch.Tensor:
-    """A sampler's indices for ``index_select``, which takes no negative ones."""
+    """Convert a sampler's indices for ``index_select``, which accepts no negative ones."""
     numbers = np.array(indices, dtype=np.int64)
     return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers) if min(indices, default=0) < 0 else numbers)
 
 
 def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
-    """The data set's tensors, if a batch is nothing but rows of them."""
+    """Return the data set's tensors if a batch consists only of their rows; otherwise an empty tuple."""
     plain = type(loader) is DataLoader and loader.collate_fn is default_collate
     if not plain or loader.num_workers or loader.pin_memory or type(loader.dataset) is not TensorDataset:
         return ()
@@ -235,11 +235,11 @@ def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
     return tensors if all(x.is_cpu and x.layout is torch.strided for x in tensors) else ()
 
 
-def _seed_process(rank: int, users: Callable[[int], None] | None, number: int) -> None:
+def _seed_process(rank: int, user_init_fn: Callable[[int], None] | None, worker_id: int) -> None:
     """Give a loader's process other random numbers than those of other workers, so that they augment differently."""
     info = get_worker_info()
     if rank and info is not None:
         object.__setattr__(info, "seed", worker_seed(info.seed % 2**32, rank, 0))
         random_state.seed_all(info.seed)
-    if users is not None:
-        users(number)
+    if user_init_fn is not None:
+        user_init_fn(worker_id)

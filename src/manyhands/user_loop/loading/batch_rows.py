@@ -17,7 +17,7 @@ Run = Sequence[tuple[int, int]]
 
 
 def count_rows(batch: Any, *, alike: bool = False) -> int:
-    """The number of samples: the length of the first tensor, and of all if ``alike``."""
+    """Return the number of samples, which is the length of the first tensor. With ``alike``, all lengths must match."""
     if alike and len(lengths := set(_lengths(batch))) > 1:
         raise BadInput(
             f"A loader yields a batch whose tensors have {sorted(lengths)} rows: such a batch is divided along its "
@@ -54,7 +54,7 @@ def iter_shapes(batch: Any) -> Iterator[Sequence[int]]:
 
 
 def take_rows(batch: Any, rows: slice, total: int) -> Any:
-    """Those ``rows`` of everything in the batch that has ``total`` of them."""
+    """Select ``rows`` from every entry of the batch that has ``total`` rows."""
     if isinstance(batch, Tensor | np.ndarray):
         return batch[rows] if batch.shape[:1] == (total,) else batch
     if isinstance(batch, MutableMapping):

@@ -1,4 +1,4 @@
-"""Which samples of a batch each worker gets.
+"""Assigns the samples of a batch to the workers.
 
 If a batch has too few samples, some workers get a *filler*: other workers' samples, which count for nothing.
 """
@@ -17,7 +17,7 @@ from manyhands.user_loop.loading.batch_rows import count_plain_rows, count_rows,
 
 
 class Share(NamedTuple):
-    """A worker's part of a batch of ``total`` samples: it gets ``[lo, hi)``, of which ``own`` are its own."""
+    """A worker's slice ``[lo, hi)`` of a batch of ``total`` samples. ``own`` of them count; that is 0 for a filler."""
 
     lo: int
     hi: int
@@ -28,14 +28,14 @@ class Share(NamedTuple):
 
 @dataclass
 class Divider:
-    """Which samples of a batch worker ``rank`` gets: at least ``fewest``, or a filler."""
+    """Selects the samples of a batch for worker ``rank``: at least `Divider.fewest`, or else a filler."""
 
     rank: int
     workers: int
     fewest: int = 1
 
     def share(self, total: int) -> Share:
-        """This worker's share of ``total`` samples."""
+        """Return this worker's share of ``total`` samples."""
         return _share(total, self.rank, self.workers, self.fewest)
 
     def needs_fillers(self, total: int) -> bool:
@@ -43,12 +43,12 @@ class Divider:
         return max(total // self.fewest, 1) < self.workers
 
     def collate(self, collate: Callable[[Any], Any], samples: Sequence[Any]) -> tuple[Any, Share]:
-        """This worker's part of ``samples`` as a batch, and its share."""
+        """Collate this worker's part of ``samples``; return the batch and its share."""
         share = self.share(len(samples))
         return collate(samples[share.lo : share.hi]), share
 
     def rows(self, batch: Any) -> tuple[Any, Share]:
-        """This worker's rows of a batch, and its share."""
+        """Return this worker's rows of a batch, and its share."""
         if self.workers > 1 and (total := count_plain_rows(batch)) is not None:
             share = self.share(total)
             rows = slice(share.lo, share.hi)
@@ -65,6 +65,6 @@ def _share(total: int, rank: int, workers: int, fewest: int) -> Share:
 
 
 def is_divided(loader: Any) -> bool:
-    """Whether the loader has a `DistributedSampler`, and so yields only this worker's samples already."""
+    """Return whether the loader has a `DistributedSampler`, and so already yields only this worker's samples."""
     samplers = getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)
     return any(isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1 for sampler in samplers)

@@ -1,4 +1,4 @@
-"""Tracks which batch of which prepared loader the loop has, and so what a backward pass or a sum is about.
+"""Tracks the current batch of each prepared loader, to know which samples a backward pass or a sum covers.
 
 Every batch is divided among the workers, so the loop has the batches and steps of a single process.
 """
@@ -34,7 +34,7 @@ __all__ = [
 
 
 class Meetings(Protocol):
-    """What loaders need of the `Coordinator`."""
+    """The members of the `Coordinator` that prepared loaders use."""
 
     comm: Communicator
     models: list[nn.Module]
@@ -53,7 +53,7 @@ class Meetings(Protocol):
 
 
 class Fillers(NamedTuple):
-    """How fillers have entered a value that the loop sums over the workers."""
+    """Whether fillers (copies of other workers' samples) have entered a value that the loop sums over the workers."""
 
     only: bool  # the value is about fillers alone, so it is left out
     mixed: bool  # it may add up fillers and this worker's own samples
@@ -118,7 +118,10 @@ class Loaders(list[Passes]):
         self.training = share if len(sources) == 1 else self._choose_share(run)
 
     def _choose_share(self, newest: Pass) -> Share:
-        """Of zipped batches, weight by the newest. If that has fillers, their workers would lose the others' rows."""
+        """Choose the zipped batch that weights the loss: the newest, or the largest if the newest has fillers.
+
+        Otherwise the workers with a filler would get no weight, and their rows of the other batches would be lost.
+        """
         if not newest.passes.reader.divider.needs_fillers(newest.share.total):
             return newest.share
         return max((run.share for run in self._find_zipped()), key=lambda share: share.total)
@@ -150,7 +153,7 @@ class Loaders(list[Passes]):
         return self._choose_share(self._sources[-1]) if is_zipped else self.current
 
     def list_runs(self) -> dict[str, Run]:
-        """Return what gathered rows may be about, by loader: the current batches, or else whole passes."""
+        """Return each loader's row counts that gathered values may match: of current batches, or of whole passes."""
         if self.newest is None:
             return {}
         if self.newest.running:
@@ -202,7 +205,7 @@ class Loaders(list[Passes]):
                 )
 
     def find_fillers(self) -> Fillers:
-        """Return what a sum is about: the batches since the last sum within a pass, and all of them after it."""
+        """Find fillers in the batches that a sum covers: those since the last sum during a pass, and all after it."""
         if self._running:
             run = self._running[-1]
             shares = run.shares[run.summed :]
@@ -235,7 +238,7 @@ class Loaders(list[Passes]):
             )
 
     def orders(self) -> list[int | None]:
-        """For each loader that is trained on, a checksum of its order."""
+        """Return a checksum of the order of each loader that is trained on, and None for the others."""
         return [passes.checksum if passes.trained and not is_divided(passes.loader) else None for passes in self]
 
     def check_same_order(self, of_workers: Sequence[Sequence[int | None]]) -> None:

@@ -83,18 +83,18 @@ class Passes:
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
         """Return the batches of a new pass; see `BatchReader.open`."""
-        began = time.perf_counter()
+        start = time.perf_counter()
         is_nested = self._epoch_pass is not None and self._epoch_pass.running
         is_epoch = torch.is_grad_enabled() or (self._trains_without_grad and not is_nested)
         run = Pass(self, is_epoch=is_epoch, resumes=is_epoch and self._resumed_order is not None and not self.trained)
         self.order.adopt_seeds()
         batches = self.reader.open(run, restarts=restarts)
-        self._loaders.times.data_s += time.perf_counter() - began
+        self._loaders.times.data_s += time.perf_counter() - start
         return self._iter_batches(run, batches)
 
     def begin(self, run: Pass, *, is_random: bool, has_base_seed: bool) -> CommonDraws:
         """Give ``run`` its order; may be collective."""
-        began = time.perf_counter()
+        start = time.perf_counter()
         if run.resumes and self._resumed_order is not None:
             run.order = self._resumed_order
             run.position = run.skips = self._skips
@@ -103,7 +103,7 @@ class Passes:
         if run.is_epoch:
             self._epoch_pass = run
             self.ended = False
-        self._loaders.times.data_s -= time.perf_counter() - began  # waiting for other workers is not loading
+        self._loaders.times.data_s -= time.perf_counter() - start  # waiting for other workers is not loading
         # A loader that has drawn its base seed already loads its samples outside the common draws.
         return self.order.begin(run.order, self.epoch, is_sampler_only=has_base_seed)
 
@@ -130,21 +130,21 @@ class Passes:
         shares = self.shares = run.shares
         checks_layout = not self.reader.collates and self.reader.divider.workers > 1
         run.running = True
-        began = clock()
+        start = clock()
         try:
             for batch, share in batches:
                 if len(shares) < MAX_SHARES:
                     shares.append(share)
                 run.position += 1
                 loaders.hand_out(run, share)
-                times.data_s += clock() - began
+                times.data_s += clock() - start
                 if checks_layout:
                     checks_layout = False
                     with self._layout.watch(batch, share):
                         yield batch
                 else:
                     yield batch
-                began = clock()
+                start = clock()
             run.exhausted = True
         finally:
             run.running = False
@@ -205,7 +205,7 @@ class Passes:
         return self.trained and (self.ended or left_at_the_end)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the place that training has reached; the same on all workers, whatever their number."""
+        """Return the position that training has reached; the same on all workers, whatever their number."""
         run = self._epoch_pass
         return {
             "epoch": self.epoch,
@@ -218,7 +218,7 @@ class Passes:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue at that place with the next pass. Older checkpoints lack the keys after ``order``."""
+        """Make the next pass continue at the saved position. Older checkpoints lack the keys after ``order``."""
         self.epoch = state["epoch"]
         self.order.state = state["order"]
         self.trained = self.ended = state["ended"]

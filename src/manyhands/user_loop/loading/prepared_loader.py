@@ -70,7 +70,7 @@ def divided_loader(passes: Passes) -> DividedLoader:
 
 
 def passes_of(proxy: DividedLoader) -> Passes:
-    """Return the passes behind a proxy; as an attribute, they would hide one of the user's."""
+    """Return the passes behind a proxy. This is a function, since an attribute could hide one of the user's loader."""
     passes: Passes = object.__getattribute__(proxy, "_passes")
     return passes
 

@@ -1,8 +1,5 @@
-"""How the workers' losses combine into the loss of the whole batch.
+"""Determines how the workers' losses combine into the loss of the whole batch.
 
-graph     reads autograd nodes
-layouts   finds where the samples are in each tensor below a loss
-terms     reads one worker's loss as a sum of terms with factors
-weights   decides each worker's weight from the terms of all workers
-reader    remembers each line that calls backward, exchanges the terms, and warns of what is uncertain
+Start with `reader.py`. It splits each worker's loss into terms (`terms.py`), exchanges them, and derives each
+worker's weight from them (`weights.py`).
 """

@@ -45,7 +45,7 @@ class Kind(Enum):
 
 
 class Layout(NamedTuple):
-    """Where a tensor has its samples."""
+    """How a tensor depends on the samples, and which dim indexes them."""
 
     kind: Kind
     dim: int = 0  # of `Kind.ROWS`
@@ -136,7 +136,7 @@ class Layouts:
         return Layout(Kind.SAMPLE) if shape[0] == 1 or len(shape) == 1 else Layout(Kind.ROWS, partial=True)
 
     def _covers(self, size: int) -> bool:
-        """Whether a dim of this size can have equally many entries for each sample."""
+        """Return whether a dim of this size can have equally many entries for each sample."""
         return any(size % rows == 0 for rows in self._rows) or size == sum(self._rows)
 
     def _of_operation(self, edge: Edge, inputs: Sequence[Edge]) -> Layout:
@@ -172,7 +172,7 @@ class Layouts:
         return _PAIRWISE if any(other.dim != first.dim for other in others) else first
 
     def _of_write(self, edge: Edge, varying: Sequence[Edge]) -> Layout:
-        """Values are written into a tensor: one row for each sample, or centres and slots that samples share."""
+        """Infer the layout after an in-place write: of one row a sample, or of slots that samples share."""
         shape, layouts = output_shape(*edge), [self._known[x] for x in varying]
         if any(layout.kind is Kind.TOTAL for layout in layouts):
             return _WRITTEN
@@ -182,7 +182,7 @@ class Layouts:
         return layout if layout.kind is Kind.ROWS and not layout.partial else _WRITTEN
 
     def _of_replicated(self, edge: Edge, inputs: Sequence[Edge]) -> Layout:
-        """Samples enter an operation on parameters through an operand without a gradient."""
+        """Infer the layout of an operation on parameters, which samples enter through an operand without a gradient."""
         if any(self._known[x].kind is Kind.GATHERED for x in inputs):
             return _GATHERED
         node = edge[0]
@@ -281,7 +281,7 @@ class Layouts:
         return layout._replace(dim=next((dim for dim, index in enumerate(indices) if index is not None), 0))
 
     def _along_samples(self, edge: Edge, layout: Layout, size: int) -> Layout:
-        """The layout after an operation along the dim of the samples, which has this size."""
+        """Return the layout after an operation along the dim of the samples, which has this size."""
         node, shape = edge[0], output_shape(*edge)
         operation = operation_of(node)
         if operation in SUMS:
@@ -299,7 +299,7 @@ class Layouts:
 
 
 def _is_outer(before: Sequence[int], shape: Sequence[int]) -> bool:
-    """Whether one value for each sample is broadcast to a square matrix."""
+    """Return whether one value for each sample is broadcast to a square matrix."""
     return len(shape) == 2 and shape[0] == shape[1] == math.prod(before) > 1
 
 
@@ -311,7 +311,7 @@ def _is_weight(edge: Edge) -> bool:
 
 
 def _is_linear(node: Any, varying: Sequence[Edge]) -> bool:
-    """Whether an operation is linear in those of its inputs that depend on samples."""
+    """Return whether an operation is linear in those of its inputs that depend on samples."""
     operation = operation_of(node)
     if operation in ("Mul", "Dot"):
         return len(varying) == 1
@@ -319,7 +319,7 @@ def _is_linear(node: Any, varying: Sequence[Edge]) -> bool:
 
 
 def _permutation(node: Any, ndim: int) -> list[int]:
-    """For each dim of the result of a transposition, the dim of its input."""
+    """Return for each dim of a transposition's result the dim of its input."""
     order = list(range(ndim))
     if operation_of(node) == "Transpose":
         first, second = saved_integer(node, "dim0"), saved_integer(node, "dim1")

@@ -31,11 +31,11 @@ from manyhands.user_loop.step.torch_hooks import BackwardCall
 
 log = logging.getLogger(__name__)
 
-#: The numbers of a loss that fit into a roll call.
+#: The numbers of a loss that fit into an announcement.
 INLINE_NUMBERS = 16
-#: The whole graph of a loss is searched in passes 1, 2, 4, …, and then in every so many.
+#: The whole graph of a loss is searched in passes 1, 2, 4, …, and then at this interval.
 CHECK_PERIOD = 128
-#: So many results of `LoopWorker.sum` are remembered.
+#: This many results of `LoopWorker.sum` are remembered.
 MAX_TOTALS = 8
 
 SETTLE = (
@@ -71,14 +71,14 @@ class Site:
 
 
 class LossMessage(NamedTuple):
-    """What other workers learn of a loss in the roll call."""
+    """The summary of a loss that a worker sends to the others before a backward pass."""
 
     checksum: float  # of its structure
     numbers: list[float]  # at most `INLINE_NUMBERS` of `Loss.numbers`
 
 
 class Loss(NamedTuple):
-    """This worker's reading of a loss."""
+    """This worker's loss, parsed into terms, with the site that computed it."""
 
     site: Site
     reading: Reading
@@ -87,14 +87,14 @@ class Loss(NamedTuple):
 
 
 class Weighing(NamedTuple):
-    """The weights of a pass, and the further factors of those terms of this worker's loss that have others."""
+    """The workers' weights in a backward pass, and extra factors for local terms that need other weights."""
 
     weights: Weights
     factors: Sequence[tuple[Any, float]] = ()  # by autograd node
 
     @contextlib.contextmanager
     def scale_terms(self) -> Iterator[None]:
-        """Inside, backward applies `factors`."""
+        """Return a context in which backward applies `factors`."""
         with contextlib.ExitStack() as hooks:
             for node, factor in self.factors:
                 hooks.enter_context(node.register_prehook(functools.partial(_multiply, factor)))
@@ -125,7 +125,7 @@ class _RecordedLoss(NamedTuple):
     loss: Loss
 
     def is_valid(self, root: Tensor, context: tuple[Any, ...]) -> bool:
-        """Whether reading ``root`` now would give the same terms, apart from their doubts."""
+        """Return whether reading ``root`` now would give the same terms, apart from their doubts."""
         dependencies = self.loss.reading.dependencies
         is_same = root is self.root and context == self.context
         return is_same and dependencies is not None and dependencies.are_unchanged()
@@ -141,7 +141,7 @@ def _multiply(factor: float, gradients: Sequence[Tensor | None]) -> tuple[Tensor
 
 
 class LossReader:
-    """One worker's reader. ``warn`` takes a key and a message, and logs one message for each key."""
+    """Parses this worker's losses and computes their weights. ``warn(key, message)`` logs once for each key."""
 
     def __init__(self, comm: Communicator, replicas: int, reduction: str, warn: Callable[[str, str], None]) -> None:
         #: What all losses are: mean, sum, or auto to read each.
@@ -176,7 +176,7 @@ class LossReader:
         return site
 
     def read(self, site: Site, call: BackwardCall, rows: tuple[int, ...], given: Term | None = None) -> Loss:
-        """Read a loss before its backward pass, unless the user has ``given`` what it is. Local."""
+        """Read a loss before its backward pass, unless ``given`` declares it. Local."""
         if given is None and (self.reduction != "auto" or not all(isinstance(x, Tensor) for x in call.roots)):
             given = Term("sum" if self.reduction == "sum" else "samples")
         earlier, site.recorded = site.recorded, None
@@ -365,7 +365,7 @@ class LossReader:
 
 
 def is_scaled(call: BackwardCall) -> bool:
-    """Whether a `torch.amp.GradScaler` may have multiplied the loss: its factor is a float32 tensor."""
+    """Return whether a `torch.amp.GradScaler` may have multiplied the loss: its factor is a float32 tensor."""
     node = getattr(call.roots[0], "grad_fn", None)
     factor = saved_value(node, "other") if operation_of(node) == "Mul" else None
     return isinstance(factor, Tensor) and factor.dtype is torch.float32 and not factor.requires_grad

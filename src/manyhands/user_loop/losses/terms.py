@@ -38,7 +38,7 @@ MAX_EPSILON = 1e-3
 
 
 class Factor(NamedTuple):
-    """Something without a gradient by which a term is multiplied or divided."""
+    """A value without a gradient by which a loss term is multiplied or divided."""
 
     #: integer, float, vector (its value is a checksum), length (of stacked losses), total (over workers), or constant
     kind: str
@@ -48,7 +48,7 @@ class Factor(NamedTuple):
 
 
 class Term(NamedTuple):
-    """A part of a loss. Workers exchange these."""
+    """One summand of a loss: a reduction over samples, and its factors. Workers exchange these."""
 
     #: ``mean`` or ``sum`` over samples, ``replicated`` on all workers, or ``samples`` for a mean of unknown count
     reduction: str
@@ -77,7 +77,7 @@ class Dependencies:
         return value
 
     def are_unchanged(self) -> bool:
-        """Whether the graph is known to have the same values now."""
+        """Return whether the graph is known to have the same saved values now."""
         if self.has_vectors:
             return False
         return all(_to_number(saved_value(node, name)) == number for node, name, number in self._scalars)
@@ -97,7 +97,7 @@ class Reading:
 
 
 class _Path(NamedTuple):
-    """How the search has reached a tensor."""
+    """A path from the loss to a tensor of its graph, with the factors along it."""
 
     edge: Edge
     factors: tuple[Factor, ...] = ()
@@ -195,7 +195,7 @@ class _Search:
         self._follow(path, [first])
 
     def _follow_totals(self, path: _Path) -> None:
-        """Pass a linear operation on tensors that are reduced over samples already."""
+        """Continue through a linear operation on tensors that are already reduced over samples."""
         node = path.edge[0]
         operation, inputs = operation_of(node), inputs_of(node)
         if operation == "Mean":
@@ -210,7 +210,7 @@ class _Search:
         self._follow(path, inputs)
 
     def _reduce(self, path: _Path, source: Edge, layout: Layout) -> None:
-        """Pass the reduction over samples."""
+        """Continue through the reduction over samples."""
         node = path.edge[0]
         term, counts = _read_reduction(node, source, layout, self._dependencies, needs_counts=bool(path.factors))
         if term.operation in SUMS:
@@ -382,7 +382,7 @@ def _children(node: Any) -> list[Any]:
 
 
 def _has_standardized_weights(node: Any) -> bool:
-    """Whether a product has weights whose mean is 0 or 1, such as normalized advantages, and not by chance."""
+    """Return whether a product's weights were normalized to a mean of 0 or 1, as advantages often are."""
     weights = _mask_of(node) if operation_of(node) == "Mul" else None
     if weights is None or not (weights.is_cpu and weights.is_floating_point()) or weights.numel() < 2:
         return False
@@ -391,7 +391,7 @@ def _has_standardized_weights(node: Any) -> bool:
 
 
 def _is_normalized(mask: Tensor, total: float, rows: Collection[int]) -> bool:
-    """Whether weights were divided by their sum; a one-hot target adds up to 1 in a batch of one row, too."""
+    """Return whether weights were divided by their sum; a one-hot target adds up to 1 in a batch of one row, too."""
     return mask.is_floating_point() and abs(total - 1) < 1e-4 and float(mask.max()) < 1 and 1 not in rows
 
 

@@ -48,7 +48,7 @@ class Doubt(NamedTuple):
 
 
 class Role(Enum):
-    """What a factor would be on the whole batch."""
+    """How a factor of a local loss relates to its value on the whole batch."""
 
     CONSTANT = auto()  # the same
     COUNT = auto()  # the sum of the workers' values
@@ -299,7 +299,7 @@ def _observe_steps(before: _Seen, now: _Seen, factor: Factor) -> Role | None:
 
 
 def _is_average(factor: Factor, terms: dict[int, Term]) -> bool:
-    """Whether a divisor is the mean of the workers' counts, as in scripts for DistributedDataParallel."""
+    """Return whether a divisor is the mean of the workers' counts, as in scripts for DistributedDataParallel."""
     return factor.divides and _are_close([factor.value, sum(term.size for term in terms.values()) / len(terms)])
 
 
@@ -320,15 +320,15 @@ def _as_count(factors: dict[int, Factor], role: Role) -> _Count:
 
 
 def _are_close(values: Sequence[float]) -> bool:
-    """Whether numbers are equal but for rounding to float32."""
+    """Return whether numbers are equal but for rounding to float32."""
     return all(value == values[0] or math.isclose(value, values[0], rel_tol=1e-6) for value in values)
 
 
 def _is_round(value: float) -> bool:
-    """Whether a number has at most two significant digits, as constants that people type have."""
+    """Return whether a number has at most two significant digits, as constants that people type have."""
     return _are_close([value, float(f"{value:.1e}")])
 
 
 def _is_typical(value: float) -> bool:
-    """Whether a number is 1, 2 or 5 times a power of ten, as most coefficients are."""
+    """Return whether a number is 1, 2 or 5 times a power of ten, as most coefficients are."""
     return _are_close([value, float(f"{value:.0e}")]) and f"{value:.0e}"[0] in "125"

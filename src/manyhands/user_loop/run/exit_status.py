@@ -1,4 +1,4 @@
-"""Tells an exit handler how the script has ended, and lets it set the exit status. Python offers neither."""
+"""Lets an exit handler see how the script has ended, and lets it set the exit status. Python offers neither."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ class ScriptEnd:
     """
 
     def __init__(self, handle: Callable[[BaseException | None], int | None]) -> None:
-        self._handle, self._pid = handle, os.getpid()
+        self._handle = handle
+        self._pid = os.getpid()
         self._code: Any = None
         self._frame = sys._current_frames()[threading.main_thread().ident or 0]
         while self._frame.f_back is not None:
@@ -55,14 +56,14 @@ class _Status:
 
 
 def status_of(error: BaseException) -> int:
-    """The exit status of a script that ``error`` ends."""
+    """Return the exit status of a script that ends with ``error``."""
     if isinstance(error, SystemExit):
         return error.code if isinstance(error.code, int) else 1
     return 130 if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a script has ended, in one line."""
+    """Describe in one line why a script has ended."""
     if not isinstance(error, SystemExit):
         return f"{type(error).__name__}: {error}".removesuffix(": ")
     return f"its script exited with status {error.code:d}" if isinstance(error.code, int) else str(error.code)

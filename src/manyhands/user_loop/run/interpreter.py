@@ -28,14 +28,14 @@ _TO_CLOSE = ("GzipFile", "BZ2File", "LZMAFile", "ZipFile", "_TemporaryFileWrappe
 
 
 class _ScriptLoader(SourceFileLoader):
-    """Neither reads nor writes ``__pycache__``."""
+    """A source loader that neither reads nor writes ``__pycache__``."""
 
     def get_code(self, fullname: str) -> CodeType:
         return self.source_to_code(self.get_data(self.path), self.path)
 
 
 def check_script(script: Path) -> None:
-    """Refuse a path that Python could not run."""
+    """Reject a path that Python could not run."""
     if not script.is_file():
         raise BadInput(f"There is no script {script}. Name a Python file; options of manyhands stand before it.")
     if script.suffix == ".ipynb":

@@ -1,4 +1,4 @@
-"""`manyhands run`: every worker of a team runs the user's script, as ``python script.py`` would."""
+"""`manyhands run`: every worker of a group runs the user's script, as ``python script.py`` would."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
 
 
 class _Progress:
-    """What the launcher knows of the scripts, from the workers' reports."""
+    """The launcher's view of each worker's script, built from the workers' reports."""
 
     def __init__(self) -> None:
         #: For each worker whose script has begun, how often it has joined.
@@ -90,7 +90,7 @@ class _Progress:
         self._ended: set[int] = set()
 
     def note(self, rank: int, report: Any) -> None:
-        """Take a report; raises if a worker waits in `join` for one whose script has ended."""
+        """Record a report; raise if a worker waits in `join` for one whose script has ended."""
         match report:
             case "begins" | "joins":
                 self.joins[rank] = self.joins.get(rank, -1) + 1
@@ -123,7 +123,7 @@ def work(
     all_output: bool,
     input_address: str,
 ) -> int | None:
-    """One rank's job; returns 0 if the script has called ``sys.exit(0)``."""
+    """Run the script on one rank; return 0 if it has called ``sys.exit(0)``."""
     comm, program = member.comm, interpreter.Program(script, arguments)
     own_process = not transport_named(comm.transport).in_caller()
     with contextlib.ExitStack() as stack:
@@ -176,7 +176,7 @@ def work(
 
 
 def _report_failure(member: Member, error: BaseException | None) -> None:
-    """Tell the launcher and the other workers before the script's exit handlers run, which may take long."""
+    """Notify the launcher and the other workers before the script's exit handlers run, which may take long."""
     if isinstance(error, PeerLost):
         member.report("stranded")
     if error is not None:

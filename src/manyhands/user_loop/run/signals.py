@@ -32,16 +32,16 @@ _COLLECTIVE = {
 
 
 @contextlib.contextmanager
-def passed_on(team: Team, workers: int, started: Callable[[], bool]) -> Iterator[None]:
-    """The launcher's side. After Ctrl-C or SIGTERM the block raises `KeyboardInterrupt`, however the scripts end."""
-    pids = team.pids[:workers]
+def passed_on(group: Team, workers: int, started: Callable[[], bool]) -> Iterator[None]:
+    """Forward the launcher's signals to the workers. After Ctrl-C or SIGTERM, always raise `KeyboardInterrupt`."""
+    pids = group.pids[:workers]
     first_at: float | None = None
 
     def interrupt(number: int, _: object) -> None:
         nonlocal first_at
         if first_at is None and started():
             first_at = time.monotonic()
-            team.end_within(PATIENCE_S)
+            group.end_within(PATIENCE_S)
             _send(os.killpg if number == signal.SIGINT else os.kill, pids, number)
         elif first_at is None or time.monotonic() - first_at > ONCE_S:
             raise KeyboardInterrupt
@@ -78,17 +78,17 @@ def _send(kill: Callable[[int, int], None], pids: Sequence[int], number: int) ->
 
 
 def listen() -> None:
-    """The worker's side: from now on Ctrl-C raises `KeyboardInterrupt` in its script."""
+    """Set up a worker's signals, so that Ctrl-C raises `KeyboardInterrupt` in its script."""
     if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)
-    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a group that uses the terminal from behind
+    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a group that uses the terminal in the background
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGINT, _interrupt)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
 def collective_caller(frame: FrameType | None) -> FrameType | None:
-    """The frame that has entered the call of ours in which ``frame`` runs; None if it runs in no such call."""
+    """Return the frame that made the outermost collective call in which ``frame`` runs, or None if there is none."""
     caller, parent = None, getcurrent().parent
     while frame is not None:
         if frame.f_globals.get("__name__") in _COLLECTIVE:

@@ -28,7 +28,7 @@ _REDRAWS_LINE = re.compile(r"\r(?!\n)|\x1b\[\d*A")
 
 
 class HeldLines:
-    """The launcher's side; leaving the ``with`` block prints all lines that still wait."""
+    """Delays other workers' lines in the launcher, and drops those that worker 0 also writes. Flushes on exit."""
 
     def __init__(self) -> None:
         self._written: dict[str, None] = {}  # by worker 0, oldest first

@@ -77,8 +77,8 @@ class _LauncherInput(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         if self._rank:
             raise EOFError(
-                f"Worker {self._rank} reads standard input, but only worker 0 has it. Read under `if worker.main:`, "
-                "and share the answer: `answer = worker.gather(input() if worker.main else '')[0]`."
+                f"Worker {self._rank} reads standard input, but only worker 0 has it. Read under `if worker.is_main:`, "
+                "and share the answer: `answer = worker.gather(input() if worker.is_main else '')[0]`."
             )
         if not self._unread:
             with socket.socket(socket.AF_UNIX) as connection:

@@ -1,4 +1,4 @@
-"""Handles the closure in ``optimizer.step(closure)``, for prepared and other optimizers alike."""
+"""Handles the closure in ``optimizer.step(closure)``, for both prepared and other optimizers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def replace_closure(
 def synchronize_closure(
     closure: Closure, optimizer: Optimizer, coordinator: Coordinator, *, after_backward: Callable[[], None]
 ) -> Closure:
-    """Wrap ``closure`` so that it returns the whole batch's loss, and all workers search alike.
+    """Wrap ``closure`` so that it returns the whole batch's loss, and a line search is the same on all workers.
 
     ``after_backward`` has to complete the gradients. A call without a backward pass, as a line search may make,
     communicates nothing.

@@ -23,7 +23,7 @@ NONLINEAR = (
 
 
 class GradientHooks:
-    """The hooks on the parameters of ``learners``."""
+    """Checks that the user's gradient hooks on the parameters of ``learners`` are linear."""
 
     def __init__(self, learners: Sequence[Learner], warn: Callable[[str, str], None]) -> None:
         self._learners = learners
@@ -60,8 +60,8 @@ class GradientHooks:
 
     def _wrap(self, hook: Callable[[Tensor], Any], key: tuple[str, int], *, is_post: bool) -> Callable[[Tensor], Any]:
         def observe(argument: Tensor) -> Any:
-            given = argument.grad if is_post else argument
-            before = None if given is None or given.is_sparse else given.detach().clone()
+            gradient = argument.grad if is_post else argument
+            before = None if gradient is None or gradient.is_sparse else gradient.detach().clone()
             result = hook(argument)
             after = argument.grad if is_post else argument if result is None else result
             if before is not None and after is not None and not self._is_linear(key, before, after.detach()):
@@ -72,7 +72,7 @@ class GradientHooks:
         return observe
 
     def _is_linear(self, key: tuple[str, int], before: Tensor, after: Tensor) -> bool:
-        """Whether the hook has only masked values, or multiplied each by the same number as before."""
+        """Return whether the hook has only masked values, or multiplied each by the same number as before."""
         if ((after == before) | (after == 0) | ~before.isfinite()).all():
             return True
         ratio = torch.where((before == 0) | (after == 0), math.nan, after / before)

@@ -1,6 +1,6 @@
-"""Moves the gradients that the user's backward has left in ``.grad`` into the flat vectors that strategies exchange.
+"""Moves the gradients that the user's backward has left in ``.grad`` into the flat buffers that strategies exchange.
 
-The loop keeps its own ``zero_grad``, in any form. A gradient that is not the view into the flat vector is copied there,
+The loop keeps its own ``zero_grad``, in any form. A gradient that is not the view into the flat buffer is copied there,
 and a parameter without one counts as unused, as it does for torch's optimizers.
 """
 
@@ -43,7 +43,7 @@ class Gradients:
             parameter.grad = None
 
     def collect(self) -> None:
-        """Make every ``.grad`` the view into its flat vector, with the values that it has; zeros for None."""
+        """Make every ``.grad`` the view into its flat buffer, with the values that it has; zeros for None."""
         if list(map(Tensor.data_ptr, self.views)) != self._addresses:
             self._restore_views()
         if all(map(operator.is_, map(_get_grad, self.parameters), self.views)):
@@ -86,7 +86,9 @@ class Gradients:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Inside, note which parameters backward reaches; for passes that add to gradients which are in place."""
+        """Record which parameters backward reaches inside the block, for passes that accumulate into existing
+        gradients.
+        """
 
         def note(i: int) -> torch.utils.hooks.RemovableHandle:
             register = self.parameters[i].register_post_accumulate_grad_hook
@@ -99,26 +101,26 @@ class Gradients:
             yield
 
     def note_reached(self, written: Sequence[Tensor]) -> None:
-        """Note the parameters whose gradients a program has written, which `collect` finds in place."""
+        """Mark the parameters whose gradients the native engine has written directly into the flat buffers."""
         if not all(self._reached):
             ids = set(map(id, written))
             self._reached = [old or id(p) in ids for p, old in zip(self.parameters, self._reached, strict=True)]
 
     def used(self) -> list[bool]:
-        """For each parameter, whether a plain loop would have a gradient for it now. Call `collect` first."""
+        """Return for each parameter whether a plain loop would have a gradient for it now. Call `collect` first."""
         if all(self._reached):
             return list(self._reached)
         return [reached or bool(view.any()) for reached, view in zip(self._reached, self.views, strict=True)]
 
     def keep_only(self, used: Sequence[bool]) -> None:
-        """Set the gradients of all other parameters to None, so that they are not updated."""
+        """Set the gradients of parameters that are not ``used`` to None, so that they are not updated."""
         self._reached = list(used)
         for parameter, is_used in () if all(used) else zip(self.parameters, used, strict=True):
             if not is_used:
                 parameter.grad = None
 
     def owns(self, gradients: Sequence[Tensor]) -> list[bool]:
-        """For each of ``gradients``, whether it is the ``.grad`` of one of the parameters."""
+        """Return for each of ``gradients`` whether it is the ``.grad`` of one of the parameters."""
         if all(map(self.index.__contains__, map(id, gradients))):
             return [True] * len(gradients)
         own = self.views_by_gradient()
@@ -129,13 +131,13 @@ class Gradients:
         return {id(p.grad): view for p, view in zip(self.parameters, self.views, strict=True)}
 
     def are_assigned(self) -> bool:
-        """Whether some ``.grad`` is another tensor than its view."""
+        """Return whether some ``.grad`` is a tensor other than its view into the flat buffer."""
         return any(
             p.grad is not None and p.grad is not view for p, view in zip(self.parameters, self.views, strict=True)
         )
 
     def stamp(self) -> list[tuple[int, int] | None]:
-        """A value that changes when a backward pass reaches any of the parameters."""
+        """Return a value that changes when a backward pass reaches any of the parameters."""
         return [None if (grad := p.grad) is None else (id(grad), tensor_version(grad)) for p in self.parameters]
 
     def scale(self, factor: float) -> None:
@@ -152,7 +154,7 @@ class Gradients:
             vector.zero_()
 
     def release(self, total_weight: float) -> None:
-        """Make the weighted mean of what was put aside the gradients."""
+        """Set the gradients to the weighted mean of the micro-batches that `hold` has put aside."""
         for held, vector in zip(self._window, self.vectors, strict=True):
             torch.div(held, total_weight or 1.0, out=vector)
             held.zero_()

@@ -1,4 +1,4 @@
-"""One optimizer of the user's loop with its model, and the strategy's unchanged step, which the loop drives.
+"""Drives a strategy's unchanged step from the user's loop, for one optimizer and its model, in three phases.
 
 begin       the step runs until it needs gradients: it may pull parameters, or wait for slower workers
 exchange    it gets the loop's gradients and runs until it would update
@@ -27,7 +27,7 @@ from manyhands.user_loop.step.replica import NO_LOSS, LoopReplica, Pause, pause
 
 
 class Learner:
-    """An optimizer under a strategy. Creating it is collective."""
+    """Connects one of the user's optimizers and its model to a strategy. Creating it is collective."""
 
     def __init__(
         self,
@@ -37,7 +37,10 @@ class Learner:
         strategy: Strategy,
         comm: Communicator,
     ) -> None:
-        self.model, self.optimizer, self.strategy, self.comm = model, optimizer, strategy, comm
+        self.model = model
+        self.optimizer = optimizer
+        self.strategy = strategy
+        self.comm = comm
         #: The user's ``optimizer.step``, before it was wrapped.
         self.plain_step: Callable[..., object] = optimizer.step
         self.steps = 0
@@ -48,7 +51,7 @@ class Learner:
         self.lay_out()
 
     def lay_out(self) -> None:
-        """Put the optimizer's parameters into flat vectors and start the strategy on them. Collective."""
+        """Put the optimizer's parameters into flat buffers and start the strategy on them. Collective."""
         strategy, comm = self.strategy, self.comm
         parameters = [p for group in self.optimizer.param_groups for p in group["params"]]
         self._frozen = [p for p in parameters if not p.requires_grad]
@@ -113,7 +116,7 @@ class Learner:
             self._resume()
 
     def end_passes(self) -> None:
-        """Bring sharded parameters back into reach after a forward pass that no backward pass has followed."""
+        """Make sharded parameters accessible again after a forward pass that no backward pass has followed."""
         if self.sharded is not None:
             self.sharded.end_passes()
 
@@ -126,7 +129,7 @@ class Learner:
                 self.inner.set_used(i, [next(flags) for _ in spans])
 
     def collect_parameters(self) -> None:
-        """Move values that the loop has assigned to a parameter's ``.data`` back into the flat vectors."""
+        """Move values that the loop has assigned to a parameter's ``.data`` back into the flat buffers."""
         self._homes.bring_back()
 
     def stamp(self) -> list[object]:
@@ -164,7 +167,7 @@ def _separate_storages(parameters: Sequence[Tensor]) -> None:
 
 @contextlib.contextmanager
 def _only_trainable(model: nn.Module, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-    """Inside, the model's other parameters are frozen: another optimizer may have them, so no warning is due."""
+    """Temporarily freeze the model's other parameters: another optimizer may train them, so no warning is due."""
     own = set(parameters)
     others = [p for p in model.parameters() if p.requires_grad and p not in own]
     for parameter in others:

@@ -58,11 +58,11 @@ class LocalPasses:
         return bool(self._losses)
 
     def are_training(self) -> bool:
-        """Whether some prepared model is in training mode."""
+        """Return whether some prepared model is in training mode."""
         return any(model.training for model in self._models)
 
     def is_local(self, call: BackwardCall, loss: Loss, *, may_be: bool) -> bool:
-        """Decide whether a backward pass is this worker's own affair."""
+        """Decide whether a backward pass runs on this worker alone, without a gradient exchange."""
         site, training = loss.site, self.are_training()
         may_be = may_be and not site.feeds_updates and not self._reader.gathers
         if call.inputs is not None and not self._has_prepared(call.inputs) and may_be:
@@ -140,16 +140,16 @@ class LocalPasses:
         return losses
 
     def summarize(self, losses: Sequence[Loss]) -> Loss:
-        """Return the loss that gradients which the loop has set itself belong to."""
+        """Return the loss to associate with gradients that the loop has assigned itself."""
         if len(losses) == 1:
             if self._are_changed:
                 self._reader.report(losses[0].site.line, CHANGED)
             return losses[0]
         site = losses[-1].site if losses else self._reader.visit()
-        given = Term("samples") if self._reader.reduction == "auto" else None
-        if losses and given is not None:
+        declared = Term("samples") if self._reader.reduction == "auto" else None
+        if losses and declared is not None:
             self._reader.report(site.line, FROM_SEVERAL)
-        return self._reader.read(site, BackwardCall((), ()), (), given)
+        return self._reader.read(site, BackwardCall((), ()), (), declared)
 
 
 def _norm(gradient: Tensor) -> float:

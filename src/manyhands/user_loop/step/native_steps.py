@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class NativeSteps:
-    """One worker's follower. Close it with the worker."""
+    """Records one worker's steps and replays them with the native engine. Close its follower with the worker."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

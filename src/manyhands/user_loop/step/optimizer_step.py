@@ -39,12 +39,12 @@ def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any],
 
 
 def _calls_closure_first(optimizer: Optimizer) -> bool:
-    """Whether the step is one of torch's, which call the closure once and before all else; L-BFGS searches with it."""
+    """Return whether the optimizer calls its closure once and before all else, as torch's do except for L-BFGS."""
     return type(optimizer).step.__module__.startswith("torch.optim.") and not isinstance(optimizer, torch.optim.LBFGS)
 
 
 def _updates_itself(coordinator: Coordinator, learner: Learner) -> bool:
-    """Whether every step of the loop is an update by the user's own optimizer."""
+    """Return whether every step of the loop is an update by the user's own optimizer."""
     plan = coordinator.plan
     has_servers = plan.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
     return plan.micro_batches == 1 and not learner.replica.sliced and not has_servers

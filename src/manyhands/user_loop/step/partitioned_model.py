@@ -1,4 +1,4 @@
-"""An own loop on workers that each hold a part of the model, or update a slice of it.
+"""Supports a user's loop on workers that each hold a shard of the model, or update a slice of it.
 
 The loop's ``state_dict`` and ``load_state_dict`` still see whole tensors, and clipping sees the norm of all parts.
 """
@@ -33,7 +33,7 @@ from manyhands.user_loop.step.learner import Learner
 
 @dataclass
 class _Example:
-    """A data set of the one sample with which a cut is tried."""
+    """A data set with a single sample, which is used to trace the model for partitioning."""
 
     inputs: Any
 
@@ -48,7 +48,7 @@ class _Example:
 
 
 def learner_for(model: nn.Module, optimizer: torch.optim.Optimizer, example: Any, coordinator: Coordinator) -> Learner:
-    """Divide ``model`` in place as the plan says, and let the optimizer train this worker's part. Collective."""
+    """Partition ``model`` in place as planned, and point the optimizer at this worker's shard. Collective."""
     plan, comm = coordinator.plan, coordinator.comm
     eager = type(plan)(**vars(plan) | {"engine": "eager", "micro_batches": 1})
     cut, workload = cut_of(eager), Workload(_Example(None), 1, None, nn.Identity(), "sgd")
@@ -68,8 +68,8 @@ def learner_for(model: nn.Module, optimizer: torch.optim.Optimizer, example: Any
                 if whole in names and (own := parts[names[whole]]) is not whole:
                     group["params"][i] = own
                     for key, value in optimizer.state.pop(whole, {}).items():
-                        cuts = _is_like(value, whole.shape)
-                        optimizer.state[own][key] = part(value, names[whole], division.blocks) if cuts else value
+                        is_sharded = _is_like(value, whole.shape)
+                        optimizer.state[own][key] = part(value, names[whole], division.blocks) if is_sharded else value
         return Learner(model, optimizer, division.replica, plan.strategy, comm)
     except TypeError as e:
         raise BadInput(
@@ -88,7 +88,7 @@ def _is_like(value: Any, shape: Sequence[int]) -> bool:
 
 
 def gather_gradients(learner: Learner) -> None:
-    """Make gradients whole of which each worker has the mean of its slice. Collective."""
+    """All-gather gradients of which each worker holds only its reduced slice. Collective."""
     learner.gradients.collect()
     with learner.comm.counting("control"):
         for piece in learner.inner.pieces:
@@ -96,8 +96,8 @@ def gather_gradients(learner: Learner) -> None:
 
 
 def with_global_norm(learner: Learner, gradients: Sequence[Tensor], order: float) -> list[Tensor]:
-    """``gradients``, with the learner's replaced by the norm of each worker's part of them. Collective."""
-    comm, inner, asked = learner.comm, learner.inner, set(map(id, gradients))
+    """Return ``gradients`` with the learner's replaced by a tensor of each worker's shard norm. Collective."""
+    comm, inner, requested = learner.comm, learner.inner, set(map(id, gradients))
     parts = []
     for piece, spans in zip(inner.pieces, inner.spans, strict=True):
         holders = comm.over(piece.replicated_over)
@@ -106,7 +106,7 @@ def with_global_norm(learner: Learner, gradients: Sequence[Tensor], order: float
             start, stop = span.within(*bounds)
             if span.name in inner.blocks:  # copied elements count only on the rank that owns them
                 stop = min(stop, span.start + inner.blocks[span.name].own)
-            if start < stop and id(span.parameter.grad) in asked:
+            if start < stop and id(span.parameter.grad) in requested:
                 parts.append(piece.grad[start:stop])
     own = torch.nn.utils.get_total_norm(parts, order).to("cpu", torch.float64)
     with comm.counting("control"):
@@ -119,7 +119,7 @@ def with_global_norm(learner: Learner, gradients: Sequence[Tensor], order: float
 
 @contextlib.contextmanager
 def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[str]) -> Iterator[None]:
-    """Inside, calls of a split model are checked to be collective, and its ``state_dict`` is the whole model's."""
+    """Patch a partitioned model so that its calls are checked to be collective and its ``state_dict`` is complete."""
     model, inner, comm = learner.model, learner.inner, learner.comm
 
     def forward(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -133,7 +133,7 @@ def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[s
         coordinator.before_forward(learner)
         return learner.sharded.forward_pass(lambda: call(*args, **kwargs))
 
-    def gathered(*_: object) -> dict[str, Tensor]:
+    def gather_state(*_: object) -> dict[str, Tensor]:
         learner.end_passes()
         own = type(model).state_dict(model)
         whole: dict[str, Tensor] = from_first(comm, together(own, inner.blocks, names, comm))
@@ -142,7 +142,7 @@ def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[s
     def state_dict(_: object, *, destination: Any = None, prefix: str = "", keep_vars: bool = False) -> Any:
         coordinator.meet(Event.MODEL_STATE)
         result = {} if destination is None else destination
-        result.update({prefix + name: value for name, value in gathered().items()})
+        result.update({prefix + name: value for name, value in gather_state().items()})
         return result
 
     def load_state_dict(load: Callable[..., Any], state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
@@ -151,7 +151,7 @@ def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[s
         own = {name: part(value, name, inner.blocks) for name, value in state_dict.items()}
         return load({k: v for k, v in type(model).state_dict(model).items() if k not in names} | own, *args, **kwargs)
 
-    coordinator.stand_ins[Event.MODEL_STATE] = gathered
+    coordinator.stand_ins[Event.MODEL_STATE] = gather_state
     with (
         around_call(model, forward),
         around_method(model, "state_dict", state_dict),
@@ -170,7 +170,7 @@ def _refuse_after_close(*_: object, **__: object) -> None:
 
 @contextlib.contextmanager
 def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[None]:
-    """Inside, the ``state_dict`` of an optimizer whose state is divided is what a single process would have."""
+    """Patch an optimizer with sharded state so that its ``state_dict`` is that of a single process."""
     optimizer, replica, blocks = learner.optimizer, learner.replica, learner.inner.blocks
     position = {p: i for i, p in enumerate(p for group in optimizer.param_groups for p in group["params"])}
     spans = {span.name: span for span in learner.gradients.spans}
@@ -180,7 +180,7 @@ def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[N
             return blocks[name].whole_like()
         return torch.empty_strided(spans[name].parameter.shape, strides_of(spans[name].parameter), device="meta")
 
-    def gathered(index: int, *_: object) -> Any:
+    def gather_state(index: int, *_: object) -> Any:
         other = coordinator.learners[index]
         other.end_passes()
         return from_first(other.comm, run_state.whole_optimizer_state(other.worker.replica, other.comm))
@@ -188,7 +188,7 @@ def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[N
     def state_dict(plain: Callable[[], Any]) -> Any:
         index, state = coordinator.learners.index(learner), dict[int, dict[str, Tensor]]()
         coordinator.meet(Event.OPTIMIZER_STATE, index)
-        for name, key, values in gathered(index):
+        for name, key, values in gather_state(index):
             like = whole_like(name)
             if key != "used":
                 value = values.as_strided(like.shape, like.stride()) if values.dim() else values
@@ -205,7 +205,7 @@ def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[N
         ]
         replica.load_optimizer_state(run_state.own_optimizer_state(whole, blocks))
 
-    coordinator.stand_ins[Event.OPTIMIZER_STATE] = gathered
+    coordinator.stand_ins[Event.OPTIMIZER_STATE] = gather_state
     with (
         around_method(optimizer, "state_dict", state_dict),
         around_method(optimizer, "load_state_dict", load_state_dict),

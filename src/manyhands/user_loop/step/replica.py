@@ -1,6 +1,6 @@
-"""What a strategy sees of a model that the user's loop computes.
+"""The replica that a strategy works with when the user's loop runs forward and backward.
 
-A strategy's `Worker.step` calls `gradients` and then `apply`, but in an own loop it is the user who calls. So the step
+A strategy's `Worker.step` calls `gradients` and then `apply`, but here the user's loop is the caller. So the step
 runs in a greenlet, and these two methods hand control back to the loop until it has done that part.
 
 The user's own optimizer updates and keeps its state. Only where workers each update a slice does the wrapped replica.
@@ -37,21 +37,24 @@ def pause(where: Pause) -> None:
     loop.switch(where)
 
 
-#: The loss that strategies are told. They would stop at one that is not finite; that decision stays with the loop.
+#: The loss that strategies receive. They would stop at one that is not finite; that decision stays with the loop.
 NO_LOSS = torch.zeros(())
 
 
 class LoopReplica:
-    """A `contract.Replica` whose gradients come from the user's loop; ``inner`` answers everything else.
+    """A `Replica` whose gradients come from the user's loop; everything else is delegated to ``inner``.
 
     - ``sliced``: each worker updates a slice of the parameters
-    - ``agreed``: the coordinator agrees on unused parameters, so the strategy need not
+    - ``agreed``: the coordinator synchronizes the set of unused parameters, so the strategy need not
     """
 
     clip = None  # the loop clips
 
     def __init__(self, inner: DataReplica, gradients: Gradients, *, sliced: bool, agreed: bool) -> None:
-        self.inner, self.pieces, self.optimizer, self.sliced = inner, inner.pieces, inner.optimizer, sliced
+        self.inner = inner
+        self.pieces = inner.pieces
+        self.optimizer = inner.optimizer
+        self.sliced = sliced
         self.watching = not agreed
         self.count = 0.0
         #: Set while the strategy wants to hear of gradients during backward.
@@ -99,7 +102,7 @@ class LoopReplica:
             self.load_users_state(state)
 
     def users_state(self) -> list[StateSlice]:
-        """The state that the user's optimizer itself holds."""
+        """Return the state that the user's optimizer itself holds."""
         return [part for of_piece in self._states() for part in of_piece.state()]
 
     def load_users_state(self, state: Sequence[StateSlice]) -> None:

@@ -24,7 +24,7 @@ class RescalingCheck:
         self._samples = 0  # of this worker in these passes
 
     def after_summed_pass(self, site: Site, rows: Sequence[int]) -> None:
-        """A backward pass of a sum over ``rows`` samples has ended."""
+        """Record the gradient's norm after the backward pass of a sum over ``rows`` samples."""
         self._is_due |= site.is_due
         self._passes += 1
         self._samples += max(rows, default=0)
@@ -40,7 +40,7 @@ class RescalingCheck:
             self._norm = self._measure()
 
     def before_update(self) -> None:
-        """An optimizer is about to update."""
+        """Warn if the loop has divided the gradient by its local sample count since backward."""
         is_comparable = self._is_due and self._norm and self._samples > self._passes
         if is_comparable and math.isclose(self._measure() * self._samples, self._norm, rel_tol=1e-4):
             text = f"the gradient of the sum at {self._line} is divided by {self._samples} after backward()"

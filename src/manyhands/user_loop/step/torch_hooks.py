@@ -1,4 +1,4 @@
-"""How the user's unchanged calls reach us. Everything here is undone when the worker closes.
+"""Patches torch to intercept the loop's backward passes and clipping. All is undone when the worker closes.
 
 `torch.autograd.backward` is wrapped, because no hook of torch shows the loss, runs before every backward pass, or runs
 on the caller's thread when the model is on a GPU. The function that `clip_grad_norm_` asks for the norm is wrapped, so
@@ -56,7 +56,7 @@ class BackwardCall(NamedTuple):
 
 
 def around_backward(handle: Callable[[BackwardCall, Backward], None]) -> contextlib.AbstractContextManager[None]:
-    """Inside, this thread's backward passes go through ``handle``."""
+    """Return a context in which this thread's backward passes go through ``handle``."""
     original, thread = torch.autograd.backward, threading.get_ident()
     running = False  # under a function mode, such as `torch.set_default_device`, torch's backward calls ours again
 
@@ -93,7 +93,7 @@ def around_backward(handle: Callable[[BackwardCall, Backward], None]) -> context
 
 
 def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -> BackwardCall:
-    """Bring the arguments of `torch.autograd.backward` into one form."""
+    """Normalize the arguments of `torch.autograd.backward`."""
     roots = (roots,) if isinstance(roots, Tensor | GradientEdge) else tuple(roots)
     if gradients is None:
         gradients = (None,) * len(roots)
@@ -109,7 +109,7 @@ def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -
 
 
 def around_grad(handle: Callable[[BackwardCall, Grad], Any]) -> contextlib.AbstractContextManager[None]:
-    """Inside, this thread's calls of `torch.autograd.grad` go through ``handle``."""
+    """Return a context in which this thread's calls of `torch.autograd.grad` go through ``handle``."""
     original, thread = getattr(torch.autograd, RUN_ENGINE), threading.get_ident()
 
     def run_engine(*args: Any, **kwargs: Any) -> Any:
@@ -123,7 +123,7 @@ def around_grad(handle: Callable[[BackwardCall, Grad], Any]) -> contextlib.Abstr
 
 @contextlib.contextmanager
 def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -> Iterator[None]:
-    """Inside, `clip_grad_norm_` takes the norm of what ``handle`` returns for its gradients and its kind of norm."""
+    """Make `clip_grad_norm_` take the norm of ``handle(gradients, norm_type)`` inside the block."""
     original: Callable[..., Tensor] = getattr(clip_grad, TOTAL_NORM)
 
     @outside_compiler
@@ -138,7 +138,7 @@ def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -
 
 @contextlib.contextmanager
 def before_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
-    """Inside, ``handle`` gets the gradients that `torch.nn.utils.clip_grad_value_` is about to clip."""
+    """Pass gradients to ``handle`` before `torch.nn.utils.clip_grad_value_` clips them, inside the block."""
     original = nn.utils.clip_grad_value_
 
     @functools.wraps(original)

@@ -38,7 +38,7 @@ class _RunningStep(NamedTuple):
 
 
 class UnpreparedOptimizers:
-    """Inside ``with``, the steps of all optimizers are watched; a single worker needs none of it."""
+    """A context manager that watches the steps of unprepared optimizers. It does nothing on a single worker."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -61,14 +61,14 @@ class UnpreparedOptimizers:
         self._hooks.close()
 
     def note_model(self) -> None:
-        """A model was prepared."""
+        """Arrange for the gradients of a newly prepared model to be exchanged even without a prepared optimizer."""
         coordinator = self._coordinator
         if coordinator.comm.size > 1:
             coordinator.adopt_models = self._adopt_models
             coordinator.stand_ins[Event.FIRST_BACKWARD] = lambda *_: self._add_learner()
 
     def note_prepared(self) -> None:
-        """An optimizer was prepared."""
+        """Stop watching once an optimizer is prepared, unless gradients are exchanged at the end of backward."""
         if not self._coordinator.exchanges_at_once:  # with a global hook, slices are not updated as flat vectors
             self._hooks.close()
 
@@ -79,7 +79,7 @@ class UnpreparedOptimizers:
             self._adopted = None
 
     def check_saved(self) -> None:
-        """Say what a checkpoint would lack."""
+        """Raise or warn if a checkpoint would lack an optimizer's state."""
         if self._adopted is not None:
             raise BadInput(f"worker.save() without a prepared optimizer. Use {PREPARE}, or torch.save().")
         if self._unsaved is not None:
@@ -150,7 +150,7 @@ class UnpreparedOptimizers:
             coordinator.warn_once("unprepared", f"{message}. Give that optimizer to worker.prepare()")
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        """Count the step as the learner's, which agrees on buffers and compares replicas."""
+        """Count the step as the learner's, which synchronizes buffers and compares replicas."""
         if self._stepping is not None and self._stepping.optimizer is optimizer:
             learner = self._stepping.learner
             self._stepping = None
@@ -159,7 +159,7 @@ class UnpreparedOptimizers:
 
 @contextlib.contextmanager
 def whole_batches_for_update_bn() -> Iterator[None]:
-    """Inside, `torch.optim.swa_utils.update_bn` reads whole batches: the model that it updates is seldom prepared."""
+    """Patch `torch.optim.swa_utils.update_bn` to read whole batches: the model that it updates is seldom prepared."""
     original = swa_utils.update_bn
 
     @functools.wraps(original)

@@ -25,7 +25,7 @@ UNAVAILABLE = (
 
 
 class LoopBatch(WholeBatch):
-    """The batch that the loop has at the moment."""
+    """Gives `mh.gather` and `nn.SyncBatchNorm` access to all workers' rows of the loop's current batch."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         super().__init__(nn.Module(), coordinator.comm, micro_batches=1, in_step=True)
@@ -38,7 +38,7 @@ class LoopBatch(WholeBatch):
         return super().gather(x[:0] if self._has_filler and x.dim() else x)
 
     def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.AbstractContextManager[None]:
-        """Inside, ``norm`` normalizes by the statistics of all workers' samples while it trains."""
+        """Return a context in which ``norm`` uses the statistics of all workers' samples while it trains."""
 
         def forward(x: Tensor) -> Tensor:
             self._meet()
@@ -67,7 +67,7 @@ class LoopBatch(WholeBatch):
 
 @contextlib.contextmanager
 def provide(coordinator: Coordinator) -> Iterator[LoopBatch | None]:
-    """Inside, `mh.gather` works or says why not. Yields None if `nn.SyncBatchNorm` cannot work."""
+    """Enable `mh.gather` inside the block, if the plan allows it. Yields None if not, and on a single worker."""
     plan = coordinator.plan
     if coordinator.comm.size == 1:
         yield None
