@@ -1,7 +1,7 @@
 """Public test harness: run a function on several ranks of any transport, and check a strategy's guarantees.
 
-`run_ranks` keeps one team for each (transport, size) for the whole session, so that a test costs a message rather than
-a launch. A team in which a worker failed is replaced at the next use.
+`run_ranks` keeps one worker group for each (transport, size) for the whole session, so that a test costs a message
+rather than a launch. A group in which a worker failed is replaced at the next use.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def _run_parity(strategy: Strategy | str, size: int, *, on: str, optimizer: str,
     kind = type(strategy_from(strategy))
     if module_of(kind) != "__main__":
         return run_ranks(parity_row, size, on=on, args=args, servers=servers)[0]
-    # Standing workers have not run the main script. Workers that are sent one of its classes do.
+    # Cached workers have not run the main script. Workers that are sent one of its classes do.
     with contextlib.closing(_start_team(on, size + servers, live=kind)) as workers:
         answers = workers.run("manyhands.testing:_call", f"{__name__}:parity_row", args, servers, deadline_s=DEADLINE_S)
     result, _ = answers[0]
@@ -102,7 +102,7 @@ def parity_row(comm: Communicator, strategy: str, optimizer: str) -> dict[str, A
 
 
 def standing_team(on: str, n: int) -> Team:
-    """Return the session's team of ``n`` ranks on a transport; it is started at first use."""
+    """Return the cached group of ``n`` ranks on a transport, starting it at first use."""
     if (on, n) not in _standing_teams:
         _standing_teams[on, n] = _start_team(on, n)
     return _standing_teams[on, n]
@@ -113,13 +113,13 @@ def _start_team(on: str, n: int, live: Any = None) -> Team:
 
 
 def standing_pids() -> set[int]:
-    """Process ids of all standing workers."""
+    """Return the process ids of all cached workers."""
     return {pid for workers in _standing_teams.values() for pid in workers.pids}
 
 
 @atexit.register
 def close_standing() -> None:
-    """End all standing teams, all at once because MPI takes seconds to end."""
+    """Stop all cached worker groups, concurrently because MPI takes seconds to exit."""
     for workers in _standing_teams.values():
         workers.dismiss()
     while _standing_teams:

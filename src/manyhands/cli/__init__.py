@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     for stream in (sys.stdout, sys.stderr):
         if reconfigure := getattr(stream, "reconfigure", None):
-            reconfigure(errors="replace")  # a terminal that cannot show … prints ?
+            reconfigure(errors="replace")  # print ? for characters that the terminal cannot encode
     try:
         args = None
         with terminating():

@@ -54,11 +54,11 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
         epilog=EPILOG,
     )
     parser.add_argument("--version", action=Version, nargs=0, help="print the version")
-    known: dict[str, Parser] = {}
+    command_parsers: dict[str, Parser] = {}
     parser.add_argument(
         "--completion",
         action=Completion,
-        const=known,
+        const=command_parsers,
         choices=("bash", "zsh"),
         metavar="SHELL",
         help="print the tab completion script for bash or zsh",
@@ -69,9 +69,11 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
     )
     for name, command in COMMANDS.items():
         description = command.summary[0].upper() + command.summary[1:] + "."
-        known[name] = commands.add_parser(name, help=command.summary, description=description, epilog=EPILOG)
-        command.module.add_options(known[name])
+        command_parsers[name] = commands.add_parser(name, help=command.summary, description=description, epilog=EPILOG)
+        command.module.add_options(command_parsers[name])
         if name != "run":  # its output is the script's
-            known[name].add_argument("--json", action="store_true", help="print the result as one JSON document")
-        known[name].add_argument("--verbose", action="store_true", help="log details to standard error")
-    return parser, known
+            command_parsers[name].add_argument(
+                "--json", action="store_true", help="print the result as one JSON document"
+            )
+        command_parsers[name].add_argument("--verbose", action="store_true", help="log details to standard error")
+    return parser, command_parsers

@@ -1,4 +1,4 @@
-"""Writes a command's result to standard output, and its log and errors to standard error."""
+"""Write a command's result to standard output, and its log and errors to standard error."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from manyhands.launch import environment
 if TYPE_CHECKING:
     from manyhands.reports.document import Document
 
-#: The exit status after Ctrl-C, as shells have it.
+#: The exit status after Ctrl-C, by the convention of shells.
 INTERRUPTED = 130
 
 
@@ -43,7 +43,7 @@ def print_answer(answer: Answer, *, as_json: bool) -> None:
 
 
 def print_how_to_continue(args: argparse.Namespace | None) -> None:
-    """After an interrupted training: print its last checkpoint and the command that resumes it."""
+    """Print the last checkpoint of an interrupted training run, and the command that resumes it."""
     out = getattr(args, "out", None)
     if args is None or args.command != "train" or out is None:
         return
@@ -63,12 +63,12 @@ def to_stderr(text: str) -> None:
 
 
 def note(text: str) -> None:
-    """Tell the user something beside the result."""
+    """Print a message for the user to standard error, prefixed with ``manyhands:``."""
     to_stderr(f"manyhands: {text}")
 
 
 def complain(error: ManyhandsError) -> None:
-    """Print the error. Every rank of a launched run finds the same bad input, so that only rank 0 reports it."""
+    """Print the error. Under a launcher all ranks find the same bad input, so only rank 0 reports that."""
     launched = environment.launched()
     if launched is not None and launched.rank > 0:
         if isinstance(error, InvalidPlan | UnknownName):
@@ -89,10 +89,12 @@ def logging_to_stderr(*, verbose: bool) -> Iterator[None]:
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
     handler.addFilter(_Once())
     logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.data")
-    before = logger.level, data.level, logger.propagate
+    saved_level = logger.level
+    saved_data_level = data.level
+    saved_propagate = logger.propagate
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG if verbose else logging.WARNING)
-    data.setLevel(logging.DEBUG if verbose else logging.INFO)  # one line tells which data set is used
+    data.setLevel(logging.DEBUG if verbose else logging.INFO)  # one line reports which data set is used
     if launched is not None and launched.rank > 0:
         handler.setLevel(logging.ERROR)
     logger.propagate = False
@@ -100,9 +102,9 @@ def logging_to_stderr(*, verbose: bool) -> Iterator[None]:
         yield
     finally:
         logger.removeHandler(handler)
-        logger.setLevel(before[0])
-        data.setLevel(before[1])
-        logger.propagate = before[2]
+        logger.setLevel(saved_level)
+        data.setLevel(saved_data_level)
+        logger.propagate = saved_propagate
 
 
 class _StderrHandler(logging.Handler):
@@ -127,9 +129,9 @@ class _Once(logging.Filter):
 
 
 @contextlib.contextmanager
-def only_result_on_stdout(wanted: bool) -> Iterator[None]:
+def only_result_on_stdout(enabled: bool) -> Iterator[None]:
     """Redirect to standard error what this process and its children write to standard output inside the block."""
-    if not wanted:
+    if not enabled:
         yield
         return
     sys.stdout.flush()

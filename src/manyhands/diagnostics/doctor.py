@@ -1,4 +1,4 @@
-"""Checks what this machine has for parallel training, and says how to get what is missing.
+"""Check what this machine offers for parallel training, and report how to get what is missing.
 
 It looks at versions, cores, memory, transports and data. Each transport is tried: two workers start and sum a vector.
 """
@@ -56,7 +56,7 @@ EXTRAS = {
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of one check. ``ok`` is None if it is neither good nor bad."""
+    """The result of one check by ``manyhands doctor``. ``ok`` is None for plain information; ``cure`` is the fix."""
 
     name: str
     value: str
@@ -66,7 +66,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """All findings, by section."""
+    """All findings of ``manyhands doctor``, by section."""
 
     sections: dict[str, list[Finding]]
     default_transport: str
@@ -77,7 +77,7 @@ class Diagnosis:
         return all(f.ok is not False for f in self.sections["transports"] if f.name == self.default_transport)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values only."""
+        """Return the diagnosis as JSON-compatible values."""
         return {"works": self.works, "default_transport": self.default_transport, **to_plain(self.sections)}
 
 
@@ -146,7 +146,8 @@ def _native() -> Finding:
 
 def _machine() -> Iterator[Finding]:
     yield Finding("system", SYSTEMS.get(sys.platform, sys.platform))
-    cores, all_cores = cpus.affinity(), os.cpu_count() or 1
+    cores = cpus.affinity()
+    all_cores = os.cpu_count() or 1
     rest = f" of {all_cores}" if cores != all_cores else ""
     yield Finding("cores", f"{cores}{rest} for this process ({platform.machine()})")
     quota = cpu_quota()
@@ -208,7 +209,7 @@ def _memfd() -> Finding:
 
 
 def memory() -> tuple[int, int]:
-    """Total and free memory in bytes; zeros if the system does not tell."""
+    """Read the total and the available memory in bytes; both are 0 if the system does not report them."""
     try:
         lines = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
         return int(lines["MemTotal"].split()[0]) * 1024, int(lines["MemAvailable"].split()[0]) * 1024
@@ -224,24 +225,30 @@ def _gb(value: float) -> str:
 
 
 def _transport(name: str, *, quick: bool) -> Finding:
-    kind = transport_named(name)
-    missing = kind.unstartable() or kind.missing()
+    transport_class = transport_named(name)
+    missing = transport_class.unstartable() or transport_class.missing()
     if missing is not None:
         return Finding(name, missing.reason, ok=False if missing.broken else None, cure=missing.cure)
     if quick:
         return Finding(name, "seems to work; not tried (--quick)")
-    workers = 1 if kind.alone() else 2 if "cpu" in kind.devices else min(2, torch.cuda.device_count())
+    workers = (
+        1 if transport_class.alone() else 2 if "cpu" in transport_class.devices else min(2, torch.cuda.device_count())
+    )
     cure = f"--transport {next(other for other in processes() if other != name)}"
-    began = time.perf_counter()
+    start_s = time.perf_counter()
     try:
-        with team(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as crew:
-            sums = crew.run(SUM_RANKS, deadline_s=DEADLINE_S)
+        with team(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as group:
+            sums = group.run(SUM_RANKS, deadline_s=DEADLINE_S)
     except (ManyhandsError, OSError) as e:
         reason = str(e).splitlines()[0]
         return Finding(name, f"does not work: {reason}", ok=False, cure=cure)
-    right = sums == [workers * (workers + 1) / 2] * workers
-    took = f"{workers} worker{'s' * (workers > 1)} started and summed a vector in {time.perf_counter() - began:.1f} s"
-    return Finding(name, took if right else f"wrong sums: {sums}", ok=right, cure="" if right else cure)
+    is_correct = sums == [workers * (workers + 1) / 2] * workers
+    message = (
+        f"{workers} worker{'s' * (workers > 1)} started and summed a vector in {time.perf_counter() - start_s:.1f} s"
+    )
+    return Finding(
+        name, message if is_correct else f"wrong sums: {sums}", ok=is_correct, cure="" if is_correct else cure
+    )
 
 
 # -- data --------------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The catalogue of ``manyhands list``: all names, and the details of each kind, read from the classes themselves.
+"""The content of ``manyhands list``: the names in all registries, and details that are read from the classes.
 
 Names need no torch import; details import what they describe.
 """
@@ -85,7 +85,7 @@ WORKERS = (2, 3, 4, 6, 8, 16, 32, 64, 128, 256)
 
 @dataclass(frozen=True)
 class Entry:
-    """The details of one entry."""
+    """What ``manyhands list KIND`` shows of one registry entry, such as a strategy or a model."""
 
     name: str
     about: str
@@ -95,7 +95,7 @@ class Entry:
     survey: str = ""
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values; a required parameter has no ``default``."""
+        """Return the entry as JSON-compatible values; a required parameter has no ``default``."""
         parameters = [
             {"name": name, "default": default} if default is not ... else {"name": name}
             for name, default in self.parameters.items()
@@ -104,12 +104,12 @@ class Entry:
 
 
 def names() -> dict[str, list[str]]:
-    """The names of all entries, by kind."""
-    return {kind: list(catalogue) for kind, catalogue in KINDS.items()}
+    """Return the names of all registry entries, by kind."""
+    return {kind: list(registry) for kind, registry in KINDS.items()}
 
 
 def details(kind: str) -> list[Entry]:
-    """All entries of one kind, in the catalogue's order."""
+    """Describe all entries of one kind, in the registry's order."""
     if kind not in KINDS:
         raise UnknownName("kind of entry", kind, KINDS)
     return [_entry(kind, name, KINDS[kind].load(name)) for name in KINDS[kind]]
@@ -190,7 +190,7 @@ def _facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
 
 
 def _algorithms(algorithms: Catalogue | Sequence[str]) -> dict[str, Any]:
-    """An operator's algorithms; a line for each if they have a table of their own."""
+    """Describe an operator's algorithms, with one line for each if they have their own registry."""
     if not isinstance(algorithms, Catalogue):
         return {"algorithms": ", ".join(algorithms)} if algorithms else {}
     classes = {name: algorithms.load(name) for name in algorithms}
@@ -232,21 +232,22 @@ def _compression(name: str, compressor: Any) -> dict[str, Any]:
 
 
 def _hardware(cluster: Cluster) -> dict[str, Any]:
-    device, users = cluster.device, cluster.devices_per_node
+    device = cluster.device
+    devices_per_node = cluster.devices_per_node
     peaks = ", ".join(f"{dtype} {peak}" for dtype, peak in device.peak.items())
     links = {
-        f"link {level}": f"{link.kind}, {link.bandwidth_Bps(users) / 1e9:.3g} GB/s, {link.latency}"
+        f"link {level}": f"{link.kind}, {link.bandwidth_Bps(devices_per_node) / 1e9:.3g} GB/s, {link.latency}"
         for level, link in cluster.links.items()
     }
     return {
-        "a node": f"{users} × {device.name}, {device.memory}, {device.memory_bandwidth}",
+        "a node": f"{devices_per_node} × {device.name}, {device.memory}, {device.memory_bandwidth}",
         "peak": peaks,
         **links,
     }
 
 
 def _pipeline(name: str, schedule: Any) -> dict[str, Any]:
-    """Bubble and micro-batches in flight for four ranks and eight micro-batches, with stages of equal cost."""
+    """Describe the bubble and the micro-batches in flight for four equally fast stages and eight micro-batches."""
     from manyhands.parallelism.pipeline.scheduling.schedule import bubble, in_flight
 
     if name == "written":
@@ -263,7 +264,7 @@ def _yes(value: bool) -> str:
 
 
 def _sends(strategy: Any) -> str:
-    """Bytes sent in a step with 2 and with 8 workers."""
+    """Describe the bytes that a strategy sends per step with 2 and with 8 workers."""
     n = 2**20
     with_2, with_8 = (strategy.traffic(n, workers, 1).sent_B_per_step / n for workers in (2, 8))
     if not with_8:
@@ -275,14 +276,14 @@ def _sends(strategy: Any) -> str:
 def _guarantees(cls: Any) -> dict[str, str]:
     from manyhands.diagnostics.verify import variants
 
-    every = [cls()] if cls().updates_within else variants([cls.name])
-    texts = {str(s): guarantee(s) for s in every}
+    strategy_variants = [cls()] if cls().updates_within else variants([cls.name])
+    texts = {str(s): guarantee(s) for s in strategy_variants}
     first, *others = dict.fromkeys(texts.values())
     return {f"guarantee of {text}": value for text, value in texts.items()} if others else {"guarantee": first}
 
 
 def guarantee(strategy: Any) -> str:
-    """How N workers compare with one on the joined batch."""
+    """Describe how closely N workers under the strategy match one process that trains on the global batch."""
     from manyhands.communication.transports.shared import Shared
     from manyhands.interfaces import Setting
 

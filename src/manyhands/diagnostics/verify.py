@@ -1,10 +1,10 @@
-"""Checks on this machine that many workers train as one process does, under each strategy.
+"""Verify on this machine that many workers train as one process does, under each strategy.
 
 A small float64 model learns from batches that no number of workers divides evenly: once with torch alone (`plain`), and
 once on all workers with the strategy. Three promises are checked:
 
     exact       parameters equal the plain ones to 1e-12, with one worker bit for bit
-    identical   all replicas hold the same bits, if the strategy says so
+    identical   all replicas hold the same bits, if the strategy guarantees that
     bytes       the bytes counted are those that `Strategy.traffic` declares
 
 For a strategy that promises only an approximation the difference is shown, and it passes.
@@ -46,7 +46,8 @@ from manyhands.strategies import strategies as known_strategies
 from manyhands.strategies.parameter_server.server import serving
 from manyhands.task import Task
 
-STEPS, BATCH = 6, 13
+STEPS = 6
+BATCH = 13
 #: Float64 rounds at 1e-16; six steps of sums in another order differ by far less than this.
 TOLERANCE = 1e-12
 #: The job takes milliseconds; after this time something hangs.
@@ -55,7 +56,7 @@ DEADLINE_S = 60.0
 
 @dataclass(frozen=True)
 class Row(JsonRecord):
-    """The result of one strategy on one transport."""
+    """The result of checking one strategy on one transport."""
 
     strategy: str
     transport: str
@@ -72,13 +73,13 @@ class Row(JsonRecord):
 
     @property
     def passed(self) -> bool:
-        """Whether every promise was kept."""
+        """Whether the strategy met all its guarantees."""
         return not self.problem
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The rows of all strategies and transports."""
+    """The results of ``manyhands verify`` for all strategies and transports."""
 
     optimizer: str
     rows: tuple[Row, ...]
@@ -89,7 +90,7 @@ class Verdict:
         return bool(self.rows) and all(r.passed for r in self.rows)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values only."""
+        """Return the results as JSON-compatible values."""
         rows = [row.as_dict() for row in self.rows]
         return {"passed": self.passed, "optimizer": self.optimizer, "tolerance": TOLERANCE, "rows": rows}
 
@@ -105,13 +106,15 @@ def verify(
 
     Under torchrun or mpirun the ranks that they started are the workers.
     """
-    texts = [str(strategy_from(s)) for s in strategies] if strategies else [str(s) for s in variants()]
+    strategy_specs = [str(strategy_from(s)) for s in strategies] if strategies else [str(s) for s in variants()]
     optimizers.trial(optimizer)
     if workers is not None and not is_whole(workers, 1):
         raise BadInput(f"workers={workers}: it must be a whole number from 1, e.g. --workers 2.")
     if environment.launched() is not None:
         transport = (transports or ["auto"])[0]
-        return _check_launched(api.resolved(Task(), Plan(transport=transport, workers=workers)).plan, texts, optimizer)
+        return _check_launched(
+            api.resolved(Task(), Plan(transport=transport, workers=workers)).plan, strategy_specs, optimizer
+        )
     counts = {name: 1 if transport_named(name).alone() else workers or 3 for name in transports or _local_transports()}
     for name, count in counts.items():
         problems = Problems()
@@ -120,12 +123,12 @@ def verify(
             raise InvalidPlan(problems)
     rows: list[Row] = []
     for name, count in counts.items():
-        rows += _check_on(name, count, texts, optimizer)
+        rows += _check_on(name, count, strategy_specs, optimizer)
     return Verdict(optimizer, tuple(rows))
 
 
 def _local_transports() -> list[str]:
-    """The transports that need only this machine's processors."""
+    """List the transports that work here and need only this machine's CPUs."""
     kinds = {name: transport_named(name) for name in known_transports}
     usable = {name: kind for name, kind in kinds.items() if kind.takes_objects() and not kind.virtual}
     return [
@@ -134,7 +137,7 @@ def _local_transports() -> list[str]:
 
 
 def variants(names: Iterable[str] = known_strategies) -> Iterator[Strategy]:
-    """The catalogue's strategies, with every combination of their options that are a choice of words."""
+    """Yield the named strategies with every combination of their ``Literal`` options, except ``auto``."""
     for name in names:
         cls = known_strategies.load(name)
         hints = typing.get_type_hints(cls)
@@ -147,14 +150,15 @@ def variants(names: Iterable[str] = known_strategies) -> Iterator[Strategy]:
             yield cls(**dict(zip(choices, values, strict=True)))
 
 
-def _check_on(transport: str, workers: int, texts: Sequence[str], optimizer: str) -> list[Row]:
+def _check_on(transport: str, workers: int, strategy_specs: Sequence[str], optimizer: str) -> list[Row]:
     try:
         counts = [
-            strategy_from(t).server_ranks(in_memory=transport_named(transport).servers_in_memory()) for t in texts
+            strategy_from(t).server_ranks(in_memory=transport_named(transport).servers_in_memory())
+            for t in strategy_specs
         ]
         servers = max(counts, default=0)
-        with team(transport, workers + servers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as crew:
-            results = crew.run(f"{__name__}:job", list(texts), optimizer, servers, deadline_s=DEADLINE_S)[0]
+        with team(transport, workers + servers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as group:
+            results = group.run(f"{__name__}:job", list(strategy_specs), optimizer, servers, deadline_s=DEADLINE_S)[0]
     except BadInput:
         raise
     except ManyhandsError as e:  # a broken transport is a result; the next one is still checked
@@ -162,12 +166,12 @@ def _check_on(transport: str, workers: int, texts: Sequence[str], optimizer: str
     return [Row(**r) for r in results]
 
 
-def _check_launched(plan: Decided, texts: Sequence[str], optimizer: str) -> Verdict | None:
+def _check_launched(plan: Decided, strategy_specs: Sequence[str], optimizer: str) -> Verdict | None:
     if transport_named(plan.transport).alone():
-        return Verdict(optimizer, tuple(_check_on(plan.transport, 1, texts, optimizer)))
+        return Verdict(optimizer, tuple(_check_on(plan.transport, 1, strategy_specs, optimizer)))
     comm = api.join_launcher(plan)
     try:
-        rows = [check(comm, strategy_from(text), optimizer) for text in texts]
+        rows = [check(comm, strategy_from(text), optimizer) for text in strategy_specs]
     except BaseException:
         comm.fail()
         raise
@@ -176,12 +180,12 @@ def _check_launched(plan: Decided, texts: Sequence[str], optimizer: str) -> Verd
     return Verdict(optimizer, tuple(rows)) if comm.rank == 0 else None
 
 
-def job(member: Member, texts: list[str], optimizer: str, servers: int) -> list[dict[str, Any]]:
-    """The job of every worker: check all strategies, one after the other."""
+def job(member: Member, strategy_specs: list[str], optimizer: str, servers: int) -> list[dict[str, Any]]:
+    """Check all strategies on this worker, one after the other."""
     with serving(member.comm, servers) as comm:
         if comm is None:
             return []
-        return [dataclasses.asdict(check(comm, strategy_from(text), optimizer)) for text in texts]
+        return [dataclasses.asdict(check(comm, strategy_from(text), optimizer)) for text in strategy_specs]
 
 
 def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
@@ -198,9 +202,9 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
     )
     row = Row(str(strategy), comm.transport, comm.size)
     n_servers = strategy.server_ranks(in_memory=setting.servers_in_memory)
-    if strategy.problems(setting) or (n_servers and comm.servers is None):  # `train` also refuses it, with the reason
+    if strategy.problems(setting) or (n_servers and comm.servers is None):  # `train` also rejects it, with the reason
         return dataclasses.replace(row, promise="refused here")
-    decided = strategy.resolve(setting)
+    resolved_strategy = strategy.resolve(setting)
     device = "cpu" if "cpu" in transport_named(comm.transport).devices else "cuda"  # the transport has chosen which
     model = small_model().to(device)
     replica = DataReplica(
@@ -208,28 +212,29 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
         optimizers.build(optimizer, model.parameters()),
         F.cross_entropy,
         comm,
-        common=decided.parameters == "common",
+        common=resolved_strategy.parameters == "common",
     )
     with comm.counting("control"):
-        worker = decided.start(replica, comm)
+        worker = resolved_strategy.start(replica, comm)
     before_B = comm.counters.sent_B("step")
     inputs, target = (x.to(device) for x in samples())
     for step, batch in enumerate(batches()):
         comm.step = step
-        lo, hi = (0, BATCH) if decided.whole_batch else shares(BATCH, comm.size)[comm.rank]
+        lo, hi = (0, BATCH) if resolved_strategy.whole_batch else shares(BATCH, comm.size)[comm.rank]
         own_samples = slice(batch.start + lo, batch.start + hi)
         worker.step(Batch(inputs[own_samples], target[own_samples], hi - lo, BATCH))
     counted_B = (comm.counters.sent_B("step") - before_B) / STEPS
     declared = [
-        decided.traffic_of(p.shapes, comm.over(p.replicated_over).size, p.flat.element_size()) for p in replica.pieces
+        resolved_strategy.traffic_of(p.shapes, comm.over(p.replicated_over).size, p.flat.element_size())
+        for p in replica.pieces
     ]
     declared_B = sum(traffic.sent_B_in(STEPS) for traffic in declared) / STEPS
     worker.meet()
     replicas = gather_parameters(model, comm)
-    identical = all(torch.equal(replicas[0], r) for r in replicas) if decided.identical else None
+    identical = all(torch.equal(replicas[0], r) for r in replicas) if resolved_strategy.identical else None
     with comm.counting("consensus"):
         worker.finish()
-    exact = decided.exact(setting)
+    exact = resolved_strategy.exact(setting)
     difference = float((gather_parameters(model, comm) - flat(plain(optimizer, device)).cpu()).abs().max())
     comm.step = None
     row = dataclasses.replace(
@@ -239,7 +244,7 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
         identical=identical,
         counted_B=counted_B,
         declared_B=declared_B,
-        sends_at_most=decided.sends_at_most,
+        sends_at_most=resolved_strategy.sends_at_most,
     )
     return dataclasses.replace(row, problem=_problem(row))
 
@@ -257,7 +262,7 @@ def _problem(row: Row) -> str:
 
 
 def plain(optimizer: str, device: str = "cpu") -> nn.Module:
-    """The reference: the training loop that a user without this library writes."""
+    """Train the reference model with a plain PyTorch loop in one process."""
     inputs, target = (x.to(device) for x in samples())
     model = small_model().to(device)
     update = optimizers.build(optimizer, model.parameters())
@@ -274,7 +279,9 @@ def plain(optimizer: str, device: str = "cpu") -> nn.Module:
 
 
 def small_model() -> nn.Module:
-    """A model of 99 parameters, the same everywhere; it leaves torch's own generator, which threads share, alone."""
+    """Build a fixed model of 99 parameters whose weights do not depend on torch's global generator, which threads
+    share.
+    """
     model = nn.Sequential(nn.Linear(7, 9), nn.Tanh(), nn.Linear(9, 3, bias=False)).double()
     generator = torch.Generator().manual_seed(1)
     with torch.no_grad():
@@ -284,24 +291,24 @@ def small_model() -> nn.Module:
 
 
 def samples() -> tuple[Tensor, Tensor]:
-    """Inputs and labels of all steps."""
+    """Generate the inputs and labels of all steps from a fixed seed."""
     generator = torch.Generator().manual_seed(2)
     inputs = torch.randn(STEPS * BATCH, 7, generator=generator, dtype=torch.float64)
     return inputs, torch.randint(3, (STEPS * BATCH,), generator=generator)
 
 
 def batches() -> list[slice]:
-    """The slice of samples in each step's global batch."""
+    """Return the slice of samples in each step's global batch."""
     return [slice(i * BATCH, (i + 1) * BATCH) for i in range(STEPS)]
 
 
 def flat(model: nn.Module) -> Tensor:
-    """All parameters as one vector."""
+    """Concatenate all parameters into one vector."""
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def gather_parameters(model: nn.Module, comm: Communicator) -> Tensor:
-    """The parameters of all ranks, one row each. Collective, counted as ``consensus``."""
+    """Gather the parameters of all ranks, one row each. This is a collective, counted as ``consensus``."""
     own = flat(model)
     n = own.numel()
     rows = torch.zeros(comm.size, n, dtype=own.dtype)

@@ -1,7 +1,7 @@
-"""Draws charts: lines or points over numbers, bars or points beside names.
+"""Draw charts as SVG: lines or points over a numeric axis, and bars or dots over categories.
 
 Intervals are whiskers, or a band if there are many points. Series that were not measured have their own line style. A
-strategy has the same colour in all charts of a report, and series never differ by colour alone.
+strategy has the same color in all charts of a report, and series never differ by color alone.
 """
 
 from __future__ import annotations
@@ -51,19 +51,19 @@ _ROW, _LETTER = 1.6 * SIZE, 0.55 * SIZE
 
 
 def strategy_colours(strategies: Sequence[str]) -> dict[str, str]:
-    """A colour for each strategy, the same in all charts; empty for a single strategy."""
+    """Assign each strategy a color for all charts; return an empty dict for a single strategy."""
     names = dict.fromkeys(strategies)
     return dict(zip(names, itertools.cycle(_PALETTE))) if len(names) > 1 else {}
 
 
 def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mapping[str, str] | None = None) -> str:
-    """The chart as SVG. ``prefix`` keeps the ids of several drawings on a page apart."""
+    """Render the chart as SVG. ``prefix`` makes its element ids unique on a page with several charts."""
     from matplotlib.figure import Figure
 
     shown, left_out = drawable(chart)
     if _says_little_as_lines(shown):
         shown = _beside_dots(shown)
-        names = _names(dataclasses.replace(shown, series=shown.series[::-1]))  # in the order of the last place
+        names = _names(dataclasses.replace(shown, series=shown.series[::-1]))  # ordered by the value at the largest x
     else:
         names = _names(shown)
     with settings():
@@ -71,10 +71,10 @@ def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mappin
         if shown.series:
             axes = figure.subplots()
             if names:
-                high = _beside_names(axes, shown, names, width, colours or {})
+                height = _beside_names(axes, shown, names, width, colours or {})
             else:
-                high = _over_numbers(axes, shown, width, colours or {})
-            figure.set_figheight((high + _legend(figure, axes, width)) / 72)
+                height = _over_numbers(axes, shown, width, colours or {})
+            figure.set_figheight((height + _legend(figure, axes, width)) / 72)
         else:
             figure.text(0.5, 0.5, "There are no values to draw.", ha="center", color=SOFT)
         return svg(figure, prefix or chart.name, title=chart.title, description=description_of(chart, left_out))
@@ -84,7 +84,7 @@ def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mappin
 
 
 def drawable(chart: Chart) -> tuple[Chart, int]:
-    """The chart without the points that its axes cannot show, and the number of these."""
+    """Return the chart without the points that its axes cannot show, and the number of points dropped."""
     named = chart.kind in ("bars", "stack") or bool(_names(chart))
     series, left_out = [], 0
     for s in chart.series:
@@ -110,14 +110,14 @@ def _fits(value: object, log: bool) -> bool:
 
 
 def description_of(chart: Chart, left_out: int = 0) -> str:
-    """The chart in words, for readers who cannot see it."""
+    """Describe the chart in words, for screen readers."""
     kind = {"lines": "Lines", "points": "Points", "bars": "Bars", "stack": "Stacked bars"}[chart.kind]
     names = ", ".join(s.name if s.role == "measured" else f"{s.name} ({s.role})" for s in chart.series)
     return f"{kind}: {chart.y} over {chart.x}, for {names or 'nothing'}. {left_out_words(left_out)}".strip()
 
 
 def left_out_words(count: int) -> str:
-    """A sentence on points that are missing in the drawing."""
+    """Return a sentence that reports ``count`` points as missing from the drawing, or "" if there are none."""
     if not count:
         return ""
     return f"{count} {'value' if count == 1 else 'values'} cannot be drawn; see the table."
@@ -132,15 +132,15 @@ def _places(chart: Chart) -> list[float]:
 
 
 def _says_little_as_lines(chart: Chart) -> bool:
-    """Whether several measured lines have only one or two distinct x, or a crowd of them at most four."""
+    """Return whether a chart of several lines has too few distinct x values: at most two, or four for many lines."""
     if chart.kind != "lines" or _names(chart) or not {s.role for s in chart.series} <= {"measured", "ideal"}:
         return False
-    crowd = sum(s.role == "measured" for s in chart.series) > len(COLOURS)
-    return len(chart.series) > 1 and 1 <= len(_places(chart)) <= (4 if crowd else 2)
+    has_many_lines = sum(s.role == "measured" for s in chart.series) > len(COLOURS)
+    return len(chart.series) > 1 and 1 <= len(_places(chart)) <= (4 if has_many_lines else 2)
 
 
 def _beside_dots(chart: Chart) -> Chart:
-    """The same chart with a row of dots for each line, and the line's name beside it."""
+    """Convert a line chart to a dot plot with one labeled row for each line."""
     rows = [s for s in chart.series if s.role != "ideal"]
     rows.sort(key=lambda s: max((p.x, p.y) for p in s.points), reverse=True)
     places = _places(chart)
@@ -159,58 +159,63 @@ def _beside_dots(chart: Chart) -> Chart:
     return dataclasses.replace(chart, kind="points", x="", series=tuple(s for s in series if s.points))
 
 
-# -- how it looks ------------------------------------------------------------------------------------------------------
+# -- drawing -----------------------------------------------------------------------------------------------------------
 
 
-def _colour(name: str, colours: Mapping[str, str], otherwise: str) -> str:
-    """The colour of the strategy with which the name begins."""
+def _colour(name: str, colors: Mapping[str, str], default: str) -> str:
+    """Return the color of the strategy with which ``name`` begins, or ``default``."""
     if name.startswith("one process"):
         return INK
-    matching = [strategy for strategy in colours if name.startswith(strategy)]
-    return colours[max(matching, key=len)] if matching else otherwise
+    matching = [strategy for strategy in colors if name.startswith(strategy)]
+    return colors[max(matching, key=len)] if matching else default
 
 
 def _errors(points: Sequence[Point]) -> list[list[float]]:
-    """Lengths of the intervals below and above each point, NaN without an interval."""
+    """Compute the length of the interval below and above each point, NaN if it has none."""
     return [
         [math.nan if p.low is None else max(0.0, p.y - p.low) for p in points],
         [math.nan if p.high is None else max(0.0, p.high - p.y) for p in points],
     ]
 
 
-def _over_numbers(axes: Axes, chart: Chart, width: float, colours: Mapping[str, str]) -> float:
-    """Draw lines or points over numbers; returns the height in pixels."""
+def _over_numbers(axes: Axes, chart: Chart, width: float, colors: Mapping[str, str]) -> float:
+    """Draw lines or points over a numeric x axis, and return the height in pixels."""
     measured = [s for s in chart.series if s.role == "measured"]
     for i, s in enumerate(chart.series):
         # The measured series that this one belongs to, such as a fit's.
-        kin = [k for k, m in enumerate(measured) if m is s or (m.name and m.name in s.name)]
-        nth = max(kin, key=lambda k: (measured[k] is s, len(measured[k].name)), default=i)
-        colour = _colour(s.name, colours, _PALETTE[nth % len(_PALETTE)])
-        if s.role == "ideal" or (s.role == "published" and not kin):
-            colour = GREY
+        related = [k for k, m in enumerate(measured) if m is s or (m.name and m.name in s.name)]
+        style_index = max(related, key=lambda k: (measured[k] is s, len(measured[k].name)), default=i)
+        color = _colour(s.name, colors, _PALETTE[style_index % len(_PALETTE)])
+        if s.role == "ideal" or (s.role == "published" and not related):
+            color = GREY
         points = sorted(s.points, key=lambda p: p.x)
         xs, ys, errors = [p.x for p in points], [p.y for p in points], _errors(points)
-        look: dict[str, Any] = {"label": _label(s), "color": colour, "linestyle": _LINES[s.role]}
+        plot_options: dict[str, Any] = {"label": _label(s), "color": color, "linestyle": _LINES[s.role]}
         if s.role in ("measured", "simulated"):
-            hollow = s.role == "simulated" or nth >= len(_MARKERS)
-            look |= {"marker": _MARKERS[nth % len(_MARKERS)], "markerfacecolor": PAPER if hollow else colour}
-            look |= {"markeredgecolor": colour if hollow else PAPER}
-            look |= {"markevery": (i, len(points) // 8)} if len(points) > MANY else {}
+            hollow = s.role == "simulated" or style_index >= len(_MARKERS)
+            plot_options |= {
+                "marker": _MARKERS[style_index % len(_MARKERS)],
+                "markerfacecolor": PAPER if hollow else color,
+            }
+            plot_options |= {"markeredgecolor": color if hollow else PAPER}
+            plot_options |= {"markevery": (i, len(points) // 8)} if len(points) > MANY else {}
         if s.role == "measured" and chart.kind == "points":
-            look["linestyle"] = "none"
-        axes.plot(xs, ys, **look)
+            plot_options["linestyle"] = "none"
+        axes.plot(xs, ys, **plot_options)
         if len(points) > MANY:
             band = [[p.low for p in points], [p.high for p in points]]
-            axes.fill_between(xs, *np.array(band, float), color=colour, alpha=0.16, linewidth=0)
+            axes.fill_between(xs, *np.array(band, float), color=color, alpha=0.16, linewidth=0)
         else:
-            axes.errorbar(xs, ys, errors, fmt="none", ecolor=colour)
+            axes.errorbar(xs, ys, errors, fmt="none", ecolor=color)
     axes.set(xscale="log" if chart.log_x else "linear", yscale="log" if chart.log_y else "linear")
-    _scale(axes.xaxis, chart.log_x, places := sorted({float(p.x) for s in chart.series for p in s.points}))
+    _scale(axes.xaxis, chart.log_x, x_values := sorted({float(p.x) for s in chart.series for p in s.points}))
     _scale(axes.yaxis, chart.log_y, values := [p.y for s in chart.series for p in s.points])
-    at = [math.log(x) if chart.log_x else x for x in places]
-    apart = min((b - a for a, b in itertools.pairwise(at)), default=0) * width
-    if len(at) < 10 and apart > max(30, 1.5 * _LETTER * len(f"{places[-1]:,.6g}")) * (at[-1] - at[0]):
-        axes.set_xticks(places)  # few and apart: 1, 2, 4 and 8 workers
+    positions = [math.log(x) if chart.log_x else x for x in x_values]
+    min_gap = min((b - a for a, b in itertools.pairwise(positions)), default=0) * width
+    if len(positions) < 10 and min_gap > max(30, 1.5 * _LETTER * len(f"{x_values[-1]:,.6g}")) * (
+        positions[-1] - positions[0]
+    ):
+        axes.set_xticks(x_values)  # few, well separated values, such as 1, 2, 4 and 8 workers
     if not chart.log_y and 0 <= min(values) < 0.5 * max(values):
         axes.set_ylim(bottom=0)
     axes.grid(axis="x", visible=False)
@@ -219,10 +224,10 @@ def _over_numbers(axes: Axes, chart: Chart, width: float, colours: Mapping[str, 
     return 200 + 0.15 * width
 
 
-def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, colours: Mapping[str, str]) -> float:
-    """Draw a row of bars or dots for each name; returns the height in pixels."""
+def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, colors: Mapping[str, str]) -> float:
+    """Draw a row of bars or dots for each category, and return the height in pixels."""
     measured = [s for s in chart.series if s.role == "measured"]
-    beside = max(1, len(measured)) if chart.kind == "bars" else 1
+    bars_per_row = max(1, len(measured)) if chart.kind == "bars" else 1
     sums: dict[tuple[str, bool], float] = {}  # lengths of a stack to the right and to the left of zero
     for s in chart.series:
         rows, values = [names.index(str(p.x)) for p in s.points], [p.y for p in s.points]
@@ -233,20 +238,26 @@ def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, 
         if s.role != "measured":
             axes.plot(values, rows, "|", color=GREY, markersize=_ROW, markeredgewidth=2, label=_label(s))
             continue
-        nth, errors = measured.index(s), _errors(s.points)
-        one = len(measured) == 1 or chart.kind == "points"
-        palette = SHADES if chart.kind == "stack" and colours else COLOURS
-        of_series = _colour(s.name, colours, palette[nth % len(palette)])
-        own = [_colour(str(p.x), colours, COLOURS[0]) if one else of_series for p in s.points]
+        series_index, errors = measured.index(s), _errors(s.points)
+        color_by_category = len(measured) == 1 or chart.kind == "points"
+        palette = SHADES if chart.kind == "stack" and colors else COLOURS
+        series_color = _colour(s.name, colors, palette[series_index % len(palette)])
+        point_colors = [_colour(str(p.x), colors, COLOURS[0]) if color_by_category else series_color for p in s.points]
         if chart.kind == "points":
-            _dots(axes, s, rows, own, len(measured) - 1 - nth)
+            _dots(axes, s, rows, point_colors, len(measured) - 1 - series_index)
             continue
         starts = [sums.get((str(p.x), p.y < 0), 0.0) if chart.kind == "stack" else 0.0 for p in s.points]
         sums |= {(str(p.x), p.y < 0): start + p.y for p, start in zip(s.points, starts, strict=True)}
-        thick = 0.75 / beside
-        at = [row + (nth % beside - (beside - 1) / 2) * thick for row in rows]
-        look: dict[str, Any] = {"hatch": _HATCHES[nth % len(_HATCHES)], "edgecolor": PAPER, "error_kw": {"ecolor": INK}}
-        bars = axes.barh(at, values, thick, starts, color=own, xerr=errors, label=s.name, **look)
+        thickness = 0.75 / bars_per_row
+        positions = [row + (series_index % bars_per_row - (bars_per_row - 1) / 2) * thickness for row in rows]
+        plot_options: dict[str, Any] = {
+            "hatch": _HATCHES[series_index % len(_HATCHES)],
+            "edgecolor": PAPER,
+            "error_kw": {"ecolor": INK},
+        }
+        bars = axes.barh(
+            positions, values, thickness, starts, color=point_colors, xerr=errors, label=s.name, **plot_options
+        )
         if chart.kind == "bars":
             axes.bar_label(bars, [number(value, 3) for value in values], padding=5)
     for (name, below_zero), total in sums.items():
@@ -265,34 +276,34 @@ def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, 
     axes.set_xlabel(_wrap(chart.y, int(0.55 * width / _LETTER)))
     axes.set_title(_wrap(f"{chart.x}{common}".strip(), int(0.5 * width / _LETTER)))
     lines = max(name.count("\n") + 1 for name in wrapped)  # rows are equally high
-    return 80 + _ROW * len(names) * max(0.75 * lines + 0.1, 0.4 + 0.8 * beside)
+    return 80 + _ROW * len(names) * max(0.75 * lines + 0.1, 0.4 + 0.8 * bars_per_row)
 
 
-def _dots(axes: Axes, series: Series, rows: Sequence[int], colours: Sequence[str], from_last: int) -> None:
-    """Draw a dot in each row. Those of the last series are filled, and their values stand at the right."""
-    look: dict[str, Any] = {"marker": _MARKERS[from_last % len(_MARKERS)], "markersize": 8, "linestyle": "none"}
-    look |= {"markerfacecolor": PAPER, "markersize": 6} if from_last else {}
-    for p, row, colour in zip(series.points, rows, colours, strict=True):
+def _dots(axes: Axes, series: Series, rows: Sequence[int], colors: Sequence[str], from_last: int) -> None:
+    """Draw a dot in each row. Those of the last series are filled, and their values are printed on the right."""
+    plot_options: dict[str, Any] = {"marker": _MARKERS[from_last % len(_MARKERS)], "markersize": 8, "linestyle": "none"}
+    plot_options |= {"markerfacecolor": PAPER, "markersize": 6} if from_last else {}
+    for p, row, color in zip(series.points, rows, colors, strict=True):
         if p.low is not None and p.high is not None:
-            axes.plot([p.low, p.high], [row, row], color=colour, linewidth=3, alpha=0.45, solid_capstyle="round")
-        axes.plot(p.y, row, color=colour, **look)
+            axes.plot([p.low, p.high], [row, row], color=color, linewidth=3, alpha=0.45, solid_capstyle="round")
+        axes.plot(p.y, row, color=color, **plot_options)
         if not from_last:
             text = f"{p.y:#.3g}" if 1 <= p.y < 99.95 else number(p.y, 3)
             axes.annotate(text, (1, row), (6, -4), xycoords=("axes fraction", "data"), textcoords="offset points")
-    axes.plot([], [], color=SOFT, label=series.name, **look)
+    axes.plot([], [], color=SOFT, label=series.name, **plot_options)
 
 
 def _without_common_words(names: Sequence[str]) -> tuple[list[str], str]:
-    """The names of many plans without the number of workers that they all have, and these words."""
+    """Strip a phrase such as " with 2 workers" that the names have in common; return the names and the phrase."""
     counts = [words for name in names for words in re.findall(r" with [\d,]+ workers?(?: of \d+ threads?)?", name)]
     if len(counts) < 3 or len(set(counts)) > 1:
         return list(names), ""
     return [name.replace(counts[0], "") for name in names], counts[0]
 
 
-def _wrap(text: str, letters: int) -> str:
-    """Break the text into lines of at most ``letters``, if possible at a space or a sign."""
-    lines = re.findall(rf".{{1,{letters}}}(?:(?<=[ (,_])|$)|.{{1,{letters}}}", text)
+def _wrap(text: str, max_chars: int) -> str:
+    """Break the text into lines of at most ``max_chars``, if possible at a space or punctuation."""
+    lines = re.findall(rf".{{1,{max_chars}}}(?:(?<=[ (,_])|$)|.{{1,{max_chars}}}", text)
     return "\n".join(line.strip() for line in lines)
 
 
@@ -306,8 +317,8 @@ def _scale(axis: Axis, log: bool, values: Sequence[float], ticks: int = 6) -> No
         axis.set_major_locator(ticker.LogLocator(subs=steps))
         axis.set_minor_locator(ticker.NullLocator())
     else:
-        whole = all(value == int(value) for value in values)
-        axis.set_major_locator(ticker.MaxNLocator(ticks, steps=[1, 2, 5, 10], integer=whole))
+        all_integers = all(value == int(value) for value in values)
+        axis.set_major_locator(ticker.MaxNLocator(ticks, steps=[1, 2, 5, 10], integer=all_integers))
     axis.set_major_formatter(ticker.FuncFormatter(lambda value, _: number(value, 6)))
 
 
@@ -317,7 +328,7 @@ def _label(series: Series) -> str:
 
 
 def _legend(figure: Figure, axes: Axes, width: float) -> float:
-    """Draw a legend above the axes if there are several series; returns its height."""
+    """Draw a legend above the axes if there are several series, and return its height in pixels."""
     handles, labels = axes.get_legend_handles_labels()
     if len(labels) < 2:
         return 0.0

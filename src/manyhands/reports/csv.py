@@ -15,7 +15,7 @@ _FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
 def as_csv(head: Sequence[str], rows: Iterable[Sequence[Value]]) -> str:
-    """CSV text in which a spreadsheet finds no formulas. None is an empty cell."""
+    """Format the rows as CSV in which a spreadsheet finds no formulas. None becomes an empty cell."""
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)  # lines end in \r\n (RFC 4180), so that a value with either character is quoted
     writer.writerow([_safe(x) for x in head])

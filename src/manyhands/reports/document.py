@@ -18,7 +18,7 @@ from manyhands.reports.table import Table
 if TYPE_CHECKING:  # it imports NumPy, which `manyhands list` does without
     from manyhands._internal.statistics import Estimate
 
-#: What the rows say about a claim.
+#: Whether a study's measurements support a claim.
 Outcome = Literal["supported", "not supported", "undecided"]
 #: measured: results of this study; ideal, fit, published and computed are drawn as lines without points, simulated as
 #: dashed lines with hollow points.
@@ -29,7 +29,7 @@ Kind = Literal["lines", "points", "bars", "stack"]
 
 @dataclass(frozen=True)
 class Point:
-    """One value, with its 95 % interval if it has one."""
+    """One data point of a chart, with its 95 % interval if it has one."""
 
     x: float | str
     y: float
@@ -38,7 +38,7 @@ class Point:
 
     @classmethod
     def at(cls, x: float | str, y: Estimate) -> Point:
-        """The point of an estimate."""
+        """Create the point at ``x`` from an estimate and its interval."""
         return cls(x, y.value, y.low, y.high)
 
 
@@ -66,7 +66,7 @@ class Chart:
     note: str = ""  # how to read it
 
     def table(self) -> tuple[tuple[str, ...], tuple[tuple[str | float | None, ...], ...]]:
-        """Head and rows of its table: series, x, y and the interval's ends."""
+        """Return the header and rows of the chart's data: series, x, y and the ends of the interval."""
         head = ("series", self.x, self.y, "low", "high")
         return head, tuple((s.name, p.x, p.y, p.low, p.high) for s in self.series for p in s.points)
 
@@ -85,7 +85,7 @@ class Chart:
 
 @dataclass(frozen=True)
 class Verdict:
-    """A claim, and whether the rows support it."""
+    """A study's claim, and whether the measurements support it."""
 
     claim: str
     outcome: Outcome
@@ -95,7 +95,7 @@ class Verdict:
 
 @dataclass(frozen=True)
 class Listing:
-    """A table of an analysis as text; the first column holds names, the others are aligned right."""
+    """A formatted table of an analysis; the first column holds names, the others are right-aligned."""
 
     title: str
     head: tuple[str, ...]
@@ -105,7 +105,7 @@ class Listing:
 
 @dataclass(frozen=True)
 class Analysis:
-    """What a report shows beside the table of cells."""
+    """The findings of a study, which its report shows in addition to the table of results."""
 
     sentences: tuple[str, ...]  # the summary, at most five
     charts: tuple[Chart, ...] = ()
@@ -152,7 +152,7 @@ class Definitions:
 
 @dataclass(frozen=True)
 class FailureGroup:
-    """One reason why runs failed or were rejected, and the cells that it concerns."""
+    """One reason why runs failed or were rejected, and the study's configurations that it affects."""
 
     status: str
     reason: str

@@ -30,7 +30,7 @@ _MAX_CHART_ROWS = 200
 
 @dataclass(frozen=True)
 class PageFrame:
-    """The text around a document on a page."""
+    """The titles and the footer that surround a document on an HTML page."""
 
     window_title: str
     label: str  # above the title
@@ -133,7 +133,7 @@ def _reserve_name(name: str, taken: set[str]) -> str:
 
 
 def _allow_breaks(text: str) -> Markup:
-    """Let a long name break after a sign."""
+    """Allow line breaks after punctuation in a long name."""
     return Markup("<wbr>").join(Markup.escape(part) for part in re.split(r"(?<=[_(,.:])(?=.)", text))
 
 

@@ -1,8 +1,8 @@
-"""Draws a plan: which worker holds which part of each weight matrix, and a pipeline's schedule.
+"""Draw a plan: which worker holds which shard of each weight matrix, and a pipeline's schedule.
 
 There is a drawing for each replica. Matrices are in the model's order, outputs downwards and inputs across; the sides
-are proportional to the root of their length. Each worker has a colour and a pattern; grey parts are held alike by
-several workers of a replica. Copies (redundant neurons) are in the right half, their originals in the left.
+are proportional to the square root of their length. Each worker has a color and a pattern; gray matrices are held in
+full by several workers of a replica. Copies (redundant neurons) are in the right half, their originals in the left.
 """
 
 from __future__ import annotations
@@ -22,11 +22,15 @@ if TYPE_CHECKING:
 
 #: How many replicas are drawn; the others look the same.
 REPLICAS = 2
-WIDE, HIGH, GAP, LABEL = 200.0, 96.0, 26.0, 18.0
-CELL, LABELS = 22.0, 3  # width of a schedule's cell; labels in a line of the legend
+WIDE = 200.0
+HIGH = 96.0
+GAP = 26.0
+LABEL = 18.0
+CELL = 22.0  # one time slot of a schedule
+LABELS = 3
 LETTER = 0.62 * SIZE  # upper bound on the mean width of a letter
 _PATTERNS = ("", "////", "\\\\\\\\", "xxxx")
-#: A colour and a pattern.
+#: A color and a pattern.
 Look = tuple[str, str]
 _SHARED = GREY, ""
 _PASSES = {
@@ -38,33 +42,33 @@ _PASSES = {
 
 
 def look_of(rank: int) -> Look:
-    """A worker's colour and pattern; the remaining colours are for the passes of a schedule."""
+    """Return a worker's color and hatch pattern; the remaining colors are for the passes of a schedule."""
     return (COLOURS[0], COLOURS[1], COLOURS[3])[rank % 3], _PATTERNS[rank // 3 % len(_PATTERNS)]
 
 
-def _box(axes: Axes, x: float, y: float, width: float, height: float, look: Look) -> None:
+def _box(axes: Axes, x: float, y: float, width: float, height: float, fill: Look) -> None:
     """Draw a box with its top left corner at ``x`` and ``y``."""
     from matplotlib.patches import Rectangle
 
-    axes.add_patch(Rectangle((x, y), width, height, facecolor=look[0], hatch=look[1], edgecolor=PAPER, linewidth=0.8))
+    axes.add_patch(Rectangle((x, y), width, height, facecolor=fill[0], hatch=fill[1], edgecolor=PAPER, linewidth=0.8))
 
 
 def draw(outline: Outline) -> str:
-    """The plan as an SVG document; equal outlines give equal bytes."""
+    """Render the plan as an SVG document; equal outlines give equal bytes."""
     replicas = _replicas(outline)
     matrices = [(name, shape) for name, shape in outline.whole.items() if len(shape) > 1]
     longest = max((math.sqrt(math.prod(shape[1:])) for _, shape in matrices), default=1.0)
     tallest = max((math.sqrt(shape[0]) for _, shape in matrices), default=1.0)
     heights = [max(6.0, HIGH * math.sqrt(shape[0]) / tallest) for _, shape in matrices]
     shown = [part for _, parts in replicas for part in parts]
-    alike = any(_is_shared(name, parts) for name, _ in matrices for _, parts in replicas)
-    labels = [_label(part) for part in shown] + ["held by several workers"] * alike
+    has_replicated = any(_is_shared(name, parts) for name, _ in matrices for _, parts in replicas)
+    labels = [_label(part) for part in shown] + ["held by several workers"] * has_replicated
     top = 3 * LABEL + LABEL * -(-len(labels) // LABELS)
     body = sum(height + LABEL + GAP / 2 for height in heights)
     grid = 0.0 if outline.schedule is None else (outline.schedule.ranks + 2.5) * CELL
     slots = 0 if outline.schedule is None else math.ceil(makespan(outline.schedule))
-    need = GAP + LABELS * (2 * GAP + max(len(label) for label in labels) * LETTER)
-    width = max(GAP + len(replicas) * (WIDE + 2 * GAP), need, 100.0 + slots * CELL)
+    legend_width = GAP + LABELS * (2 * GAP + max(len(label) for label in labels) * LETTER)
+    width = max(GAP + len(replicas) * (WIDE + 2 * GAP), legend_width, 100.0 + slots * CELL)
     with settings():
         figure, axes = sheet(width, top + body + grid + LABEL)
         assert outline.plan.mesh is not None
@@ -87,9 +91,9 @@ def draw(outline: Outline) -> str:
 
 
 def _short(text: str) -> str:
-    """Cut the middle out of a text that is wider than a matrix."""
-    most = int((WIDE + GAP) / LETTER)
-    return text if len(text) <= most else f"{text[: most // 2]}…{text[-(most // 2) :]}"
+    """Replace the middle of a text that is wider than a matrix by an ellipsis."""
+    max_chars = int((WIDE + GAP) / LETTER)
+    return text if len(text) <= max_chars else f"{text[: max_chars // 2]}…{text[-(max_chars // 2) :]}"
 
 
 def _replicas(outline: Outline) -> list[tuple[str, list[Part]]]:
@@ -107,11 +111,11 @@ def _label(part: Part) -> str:
     return f"worker {part.rank}" + (f" ({where})" if where else "")
 
 
-def _legend(axes: Axes, labels: Sequence[str], looks: Sequence[Look]) -> None:
+def _legend(axes: Axes, labels: Sequence[str], fills: Sequence[Look]) -> None:
     step = max(len(label) for label in labels) * LETTER + 2 * GAP
-    for i, (label, look) in enumerate(zip(labels, looks, strict=False)):
+    for i, (label, fill) in enumerate(zip(labels, fills, strict=False)):
         x, y = GAP + i % LABELS * step, 2 * LABEL + i // LABELS * LABEL
-        _box(axes, x, y - SIZE + 2, SIZE, SIZE, look)
+        _box(axes, x, y - SIZE + 2, SIZE, SIZE, fill)
         axes.text(x + SIZE + 5, y, label, color=SOFT)
 
 
@@ -128,19 +132,19 @@ def _matrix(axes: Axes, name: str, parts: Sequence[Part], x: float, y: float, w:
     blocks = [(part.rank, block) for part in holders if (block := part.holds[name]) is not None]
     has_copies = any(block.copies for _, block in blocks)  # originals and copies side by side, each half as wide
     for rank, block in blocks:
-        for at, among in ((0.0, block.ranges), (0.5, block.copies)):
-            for (top, bottom), (left, right) in _rectangles(block, among):
+        for at, dim_ranges in ((0.0, block.ranges), (0.5, block.copies)):
+            for (top, bottom), (left, right) in _rectangles(block, dim_ranges):
                 start, end = (at + left / 2, at + right / 2) if has_copies else (left, right)
                 _box(axes, x + start * w, y + top * h, (end - start) * w, (bottom - top) * h, look_of(rank))
 
 
 def _rectangles(
-    block: Block, among: tuple[tuple[int, Ranges], ...]
+    block: Block, dim_ranges: tuple[tuple[int, Ranges], ...]
 ) -> list[tuple[tuple[float, float], tuple[float, float]]]:
-    """Rows and columns of each rectangle in ``among``, a block's ranges or copies, as fractions of the matrix."""
-    if not among:
+    """Return the rows and columns that a block's ranges or copies cover, as fractions of the matrix."""
+    if not dim_ranges:
         return []
-    ranges = dict(among)
+    ranges = dict(dim_ranges)
     if FLAT in ranges:  # a range of the flat tensor, drawn as whole rows
         numel = math.prod(block.shape) or 1
         return [((lo / numel, hi / numel), (0.0, 1.0)) for lo, hi in ranges[FLAT] if lo < hi]
@@ -150,7 +154,7 @@ def _rectangles(
 
 
 def _schedule(axes: Axes, schedule: Schedule, x: float, y: float) -> None:
-    """Draw a row for each rank of the pipeline: passes by colour, micro-batches by number."""
+    """Draw a row for each rank of the pipeline: passes by color, micro-batches by number."""
     times, _ = simulate(schedule, UNIT)
     used = [kind for kind in _PASSES if any(t.action.kind == kind for row in times for t in row)]
     at = x

@@ -1,7 +1,7 @@
-"""Writes Matplotlib figures as SVG that the report's strict page can contain, in the reader's own font.
+"""Write Matplotlib figures as SVG that can be embedded in the report's page and uses the reader's own font.
 
 Matplotlib lays out text by the widths of its own DejaVu Sans, the widest of the usual sans-serif fonts, so that the
-text fits in any other. Attributes replace ``style``, which the page's content-security policy refuses. Equal figures
+text fits in any other. Attributes replace ``style``, which the page's content-security policy rejects. Equal figures
 give equal bytes.
 """
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 SIZE = 12  # font size in CSS pixels
 INK, SOFT, GREY, GRID, PAPER = "#1f2328", "#59636e", "#7d8590", "#e4e7eb", "#ffffff"
-#: Okabe and Ito 2008, safe for colour-blind readers. For dark mode page.css replaces each of them.
+#: Okabe and Ito 2008, safe for color-blind readers. For dark mode page.css replaces each of them.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#b0568d", "#56b4e9", "#e69f00")
-#: For further strategies, of a lightness that shows on white and on dark paper. Names always stand beside them.
+#: For further strategies, of a lightness that shows on white and dark backgrounds. They are always labeled.
 MORE_COLOURS = (
     *("#7b5cd6", "#d62f4b", "#7f9a1e", "#9c6644", "#12a5b8", "#ee74b8", "#4c6ef5", "#3d8040"),
     *("#c238d0", "#f08a6c", "#a394e8", "#5fc05a", "#a8861a", "#3c7f86", "#c79a94", "#7fb5a2"),
 )
-#: For the parts of a stack, where colours stand for strategies.
+#: For the parts of a stack, where colors stand for strategies.
 SHADES = ("#b4bcc5", INK, GREY, SOFT, GRID)
 
 _FONTS = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
@@ -72,7 +72,7 @@ def settings() -> Iterator[None]:
 
 
 def sheet(width: float, height: float) -> tuple[Figure, Axes]:
-    """An empty figure with CSS pixels as its unit, and the origin at the top left."""
+    """Create an empty figure with CSS pixels as its unit, and the origin at the top left."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(width / 72, height / 72))
@@ -87,7 +87,7 @@ def printable(text: str) -> str:
 
 
 def svg(figure: Figure, prefix: str, *, title: str, description: str) -> str:
-    """The figure as SVG text; ids begin with ``prefix``, as a page has many figures."""
+    """Render the figure as SVG text; element ids begin with ``prefix``, since a page has many figures."""
     buffer = io.StringIO()
     figure.savefig(buffer, format="svg", metadata={"Date": None})
     root = ElementTree.fromstring(buffer.getvalue())

@@ -1,4 +1,4 @@
-"""``manyhands operators``: builds a model and its inputs from the options, and has its algorithms chosen."""
+"""Build the model and inputs of ``manyhands operators`` from its options, and choose the layers' algorithms."""
 
 from __future__ import annotations
 
@@ -29,16 +29,18 @@ from manyhands.task import Task
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.evaluation.evaluator import evaluate
 
-#: The batch that is measured, and the largest that is tried for a deadline.
-BATCH_SIZE, LARGEST_BATCH = 32, 256
+#: The batch size that is measured.
+BATCH_SIZE = 32
+#: The largest batch size that is tried for a deadline.
+LARGEST_BATCH = 256
 
 
 def measure(args: argparse.Namespace, progress: Callable[[str], None] | None) -> Tuning | Inference:
     """Choose the algorithms; with a deadline, also precision and batch size."""
-    given = vars(args)
-    batch_size = whole("--batch-size", given.get("batch_size", LARGEST_BATCH if "deadline" in args else BATCH_SIZE))
-    threads = whole("--threads", given.get("threads", 1), at_most=MAX_THREADS)
-    settings: dict[str, Any] = {"workspace": limit_of(given.get("workspace")), "fresh": "fresh" in args}
+    options = vars(args)
+    batch_size = whole("--batch-size", options.get("batch_size", LARGEST_BATCH if "deadline" in args else BATCH_SIZE))
+    threads = whole("--threads", options.get("threads", 1), at_most=MAX_THREADS)
+    settings: dict[str, Any] = {"workspace": limit_of(options.get("workspace")), "fresh": "fresh" in args}
     _check(args)
     process_memory.tune()  # as in a worker
     with the_users("model", args.model), timing.threads(threads):
@@ -62,7 +64,7 @@ def _check(args: argparse.Namespace) -> None:
 
 
 def _build(args: argparse.Namespace, batch_size: int) -> tuple[nn.Module, Any, Splits | None]:
-    """The model, a batch of inputs that it takes, and the data set if there is one."""
+    """Build the model, a batch of inputs for it, and the data set if there is one."""
     torch.manual_seed(0)
     inputs: Any
     if "shape" in args:

@@ -1,4 +1,4 @@
-"""Adapts argparse: mistakes become `BadInput`, commands are listed in groups, and shells get a completion script."""
+"""Adapt argparse: mistakes become `BadInput`, commands are listed in groups, and shells get a completion script."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns the command line's options and a TOML file into a task and a plan.
+"""Turn the command line's options and a TOML file into a task and a plan.
 
 The file is ``--config``, or with ``--resume`` the ``plan.toml`` in the run's folder. Options override it. Its tables:
 
@@ -8,9 +8,8 @@ The file is ``--config``, or with ``--resume`` the ``plan.toml`` in the run's fo
     [defaults]       the value of every option that the other tables leave out (`training.checkpoints.migrations`)
     [machine]        where the run was; ignored
 
-A resumed run also keeps its number of workers and its cuts, unless other workers are asked for.
-
-All else comes from what was asked, because what was decided for one mesh does not bind another.
+A resumed run also keeps its number of workers and its partitioning, unless other workers are requested. Everything
+else comes from ``[asked]``, because what was decided for one mesh does not bind another.
 """
 
 from __future__ import annotations
@@ -40,54 +39,55 @@ REPLACES = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mesh"))
 
 
 def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
-    """The `Task`, the `Plan`, and the file's ``[run]``; options that are not given have their defaults."""
+    """Build the `Task` and the `Plan`, and return them with the file's ``[run]``; other fields keep their defaults."""
     from manyhands import api
     from manyhands.optim import optimizers
     from manyhands.plan import Plan
     from manyhands.training.checkpoints import migrations
 
-    given = vars(args)
-    file, task, plan, run = _base(given)
-    for table, kind in ((task, Task), (plan, Plan)):
-        table |= {f.name: given[f.name] for f in dataclasses.fields(kind) if f.name in given}
+    options = vars(args)
+    file, task_table, plan_table, run = _base(options)
+    for table, kind in ((task_table, Task), (plan_table, Plan)):
+        table |= {f.name: options[f.name] for f in dataclasses.fields(kind) if f.name in options}
     for option, replaced in REPLACES:
-        if option in given and replaced not in given:
-            task.pop(replaced, None)
-            plan.pop(replaced, None)
-    if given.get("lr") is not None:
-        task["optimizer"] = optimizers.with_lr(task.get("optimizer", Task().optimizer), given["lr"])
+        if option in options and replaced not in options:
+            task_table.pop(replaced, None)
+            plan_table.pop(replaced, None)
+    if options.get("lr") is not None:
+        task_table["optimizer"] = optimizers.with_lr(task_table.get("optimizer", Task().optimizer), options["lr"])
     plan_class = Plan
-    if given.get("resume") and "out" in given:
-        stored, defaults = migrations.read_run(given["out"])
-        task = migrations.restore_task(task, defaults)
-        plan = migrations.restore_plan(plan, defaults, stored.get("plan", {}))
+    if options.get("resume") and "out" in options:
+        stored, defaults = migrations.read_run(options["out"])
+        task_table = migrations.restore_task(task_table, defaults)
+        plan_table = migrations.restore_plan(plan_table, defaults, stored.get("plan", {}))
         plan_class = migrations.RestoredPlan
-    request, split = from_table(Task, task, f"[task] of {file}"), from_table(plan_class, plan, f"[plan] of {file}")
-    per_worker = given.get("batch_per_worker")
+    task = from_table(Task, task_table, f"[task] of {file}")
+    plan = from_table(plan_class, plan_table, f"[plan] of {file}")
+    per_worker = options.get("batch_per_worker")
     if per_worker is not None:
         if per_worker < 1:
             raise BadInput(
                 f"--batch-per-worker {per_worker}: it must be a whole number from 1, e.g. --batch-per-worker 50."
             )
         # A simulated plan need not fit this machine, so that it is not resolved.
-        workers = split.workers
+        workers = plan.workers
         if args.command != "simulate":
-            workers = api.resolved(request, split, starts=False).plan.workers
+            workers = api.resolved(task, plan, starts=False).plan.workers
         if workers is None or workers < 1:
             raise BadInput(
                 "--batch-per-worker without --workers: a simulation needs the number of workers, e.g. --workers 64."
             )
-        request = dataclasses.replace(request, batch_size=per_worker * workers)
-    return request, split, run
+        task = dataclasses.replace(task, batch_size=per_worker * workers)
+    return task, plan, run
 
 
-def _base(given: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """The file that the options build on, if there is one, and its tables."""
-    file: Path | None = given.get("config")
-    saved = given["out"] / "plan.toml" if given.get("resume") and "out" in given else None
+def _base(options: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], dict[str, Any]]:
+    """Return the file that the options override, if there is one, with its task, plan and run tables."""
+    file: Path | None = options.get("config")
+    saved = options["out"] / "plan.toml" if options.get("resume") and "out" in options else None
     if file is None and saved is not None and os.path.isfile(saved):  # False also without permission to read
         task, plan, asked, run = _read(saved)
-        changed = any(given.get(name, plan.get(name)) != plan.get(name) for name in ("workers", "mesh"))
+        changed = any(options.get(name, plan.get(name)) != plan.get(name) for name in ("workers", "mesh"))
         decided = {key: plan[key] for key in (*LAUNCHERS, *CUTS) if key in plan}
         asked = {key: value for key, value in asked.items() if key not in (*LAUNCHERS, *CUTS)}
         return saved, task, asked if changed or environment.launched() is not None else asked | decided, run
@@ -98,7 +98,7 @@ def _base(given: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], 
 
 
 def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """The ``[task]``, ``[plan]``, ``[asked]`` and ``[run]`` of a TOML file; unknown tables are refused.
+    """Read the ``[task]``, ``[plan]``, ``[asked]`` and ``[run]`` of a TOML file; reject unknown tables.
 
     Without ``[asked]`` no run wrote the file, and all of ``[plan]`` was asked for. ``[task]`` and ``[plan]`` come with
     the file's defaults filled in.

@@ -22,16 +22,16 @@ def start_fork_server(args: argparse.Namespace) -> None:
     from manyhands.communication import transport_named, transports
     from manyhands.launch.groups import fork_server
 
-    given = vars(args)
-    transport = given.get("transport", "auto")
+    options = vars(args)
+    transport = options.get("transport", "auto")
     forked = transport == "auto" or (transport in transports and transport_named(transport).forked())
-    will_fork = forked and "config" not in given and "resume" not in given
-    if will_fork and cpus.cores() > 1 and given.get("workers") != 1 and environment.launched() is None:
+    will_fork = forked and "config" not in options and "resume" not in options
+    if will_fork and cpus.cores() > 1 and options.get("workers") != 1 and environment.launched() is None:
         fork_server.start()
 
 
 def get_dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
-    """Return what ``advise`` and ``check`` have in common. At a terminal, ask before files are put at risk."""
+    """Return the dry-run settings of ``advise`` and ``check``. At a terminal, ask before files are put at risk."""
     from manyhands.user_loop.dry_run import protection
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}

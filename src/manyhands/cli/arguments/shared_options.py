@@ -24,16 +24,16 @@ def add_option(
     kind: Callable[[str], Any] = str,
     *,
     earlier_name: str = "",
-    **more: Any,
+    **kwargs: Any,
 ) -> None:
     """Add an option with a value; ``earlier_name`` is another spelling that keeps working."""
     names = (name, earlier_name) if earlier_name else (name,)
-    group.add_argument(*names, metavar=metavar, help=help_text, type=kind, **more)
+    group.add_argument(*names, metavar=metavar, help=help_text, type=kind, **kwargs)
 
 
-def add_switch(group: Any, name: str, help_text: str, **more: Any) -> None:
+def add_switch(group: Any, name: str, help_text: str, **kwargs: Any) -> None:
     """Add an option without a value."""
-    group.add_argument(name, action="store_true", help=help_text, **more)
+    group.add_argument(name, action="store_true", help=help_text, **kwargs)
 
 
 def add_task_fields(
@@ -61,7 +61,7 @@ def add_task_fields(
         names = ("--time-limit", "--seconds") if is_time_limit else ("--seconds",)
         task.add_argument(*names, metavar="S", help="stop after this much training", type=number, dest="seconds")
     add_option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", number)
-    add_option(task, "--seed", "N", "seed of the first weights and of the order of samples" + default("0"), integer)
+    add_option(task, "--seed", "N", "seed of the initial weights and of the order of samples" + default("0"), integer)
     add_option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
     add_option(
         task, "--nonfinite", "WORD", "stop at a loss that is infinite or NaN, or skip the step" + default("stop")
@@ -76,7 +76,7 @@ def add_task_and_plan(parser: Parser, *, is_time_limit: bool = False) -> None:
     add_split_options(plan)
     add_option(plan, "--pipeline", "SCHEDULE", "schedule and stages, e.g. \"gpipe(cut='b2')\" (default: one_f_one_b)")
     add_switch(plan, "--recompute", "compute a pipeline's activations again to save memory (default: False)")
-    add_option(plan, "--micro-batches", "N", "micro-batches in a step (default: 1, of a pipeline 4 a stage)", integer)
+    add_option(plan, "--micro-batches", "N", "micro-batches in a step (default: 1, pipelines: 4 per stage)", integer)
     add_placement_options(plan)
     fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
     add_option(plan, "--fetchers", "N", fetchers, when)
@@ -106,11 +106,13 @@ def add_dry_run_options(parser: Parser) -> None:
 def add_script(parser: Parser) -> None:
     """Add the script and its own arguments; they must come last."""
     parser.add_argument("script", type=Path, metavar="SCRIPT", help="a Python file")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="the script's own").required = False
+    parser.add_argument(
+        "arguments", nargs=argparse.REMAINDER, metavar="…", help="arguments of the script"
+    ).required = False
 
 
 def add_simulated_times(parser: Parser, source: str) -> None:
-    """Add the options of a simulated cluster; ``source`` says where the default compute time comes from."""
+    """Add the options of a simulated cluster; ``source`` names where the default compute time comes from."""
     cost = parser.add_argument_group("cluster and times")
     add_option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: ethernet_10g)")
     add_option(cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})", number)
@@ -135,14 +137,16 @@ def add_file_options(group: argparse._ArgumentGroup) -> None:
 
 
 def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = True) -> None:
-    """Add the options of a plan that mean the same in a script's own loop."""
-    add_option(plan, "--strategy", "STRATEGY", "how the workers agree on an update (default: synchronous)")
+    """Add the options of a plan that also apply to a user's training loop."""
+    add_option(plan, "--strategy", "STRATEGY", "how the workers combine their updates (default: synchronous)")
     if with_workers:
         add_option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", integer)
     add_option(
         plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)"
     )
-    add_option(plan, "--tensor", "RULES", "how layers are cut, e.g. 'up=column, down=row', or a scheme (default: auto)")
+    add_option(
+        plan, "--tensor", "RULES", "how layers are split, e.g. 'up=column, down=row', or a scheme (default: auto)"
+    )
     add_option(
         plan,
         "--compress",
@@ -180,7 +184,7 @@ def add_cost_options(cost: argparse._ArgumentGroup) -> None:
     add_option(
         cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: this machine, as calibrated)"
     )
-    sources = "model steps from measured, operators or roofline, and do not run them (default: the best there is)"
+    sources = "model steps from measured, operators or roofline, and do not run them (default: the best available)"
     add_option(cost, "--compute", "SOURCE", sources)
     add_switch(cost, "--fresh", "measure again what was measured within the last day")
 

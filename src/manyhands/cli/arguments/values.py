@@ -1,4 +1,4 @@
-"""Reads the values of options from their text."""
+"""Parse the values of command-line options."""
 
 import argparse
 import math
@@ -7,12 +7,12 @@ from manyhands._internal.limits import MAX_INTEGER
 
 
 def when(text: str) -> str | int:
-    """A number of steps, or a word."""
+    """Parse a number of steps, or return a word such as ``epoch`` unchanged."""
     return integer(text) if text.isdecimal() else text
 
 
 def integer(text: str) -> int:
-    """A whole number."""
+    """Parse an integer whose magnitude is at most `MAX_INTEGER`."""
     try:
         value = int(text)
     except ValueError:
@@ -23,17 +23,17 @@ def integer(text: str) -> int:
 
 
 def integers(text: str) -> list[int]:
-    """Whole numbers between commas."""
+    """Parse comma-separated integers."""
     return [integer(part) for part in text.split(",")]
 
 
 def name_list(text: str) -> list[str]:
-    """Names between commas."""
+    """Parse comma-separated names."""
     return [name.strip() for name in text.split(",")]
 
 
 def number(text: str) -> float:
-    """A finite number."""
+    """Parse a finite floating-point number."""
     try:
         value = float(text)
     except ValueError:

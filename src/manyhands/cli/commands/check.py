@@ -47,9 +47,9 @@ def execute(args: argparse.Namespace) -> Answer:
     with importing():
         from manyhands.cli.documents.check import build_document
         from manyhands.plan import Plan
-        from manyhands.user_loop.check import procedure as checking
+        from manyhands.user_loop.check import procedure
 
     plan_options = get_given(args, *(name for name in vars(Plan()) if name != "timeout_s"))
     settings = get_given(args, "steps", "seed", "timeout_s") | get_dry_run_settings(args)
-    verdict = checking.check(args.script, args.arguments, plan_options, **settings)
+    verdict = procedure.check(args.script, args.arguments, plan_options, **settings)
     return Answer(build_document(verdict), 0 if verdict.is_equal else 1)

@@ -32,8 +32,8 @@ def execute(args: argparse.Namespace) -> Answer:
         from manyhands import api
     from manyhands.cli.documents.plan import build_document, write_drawing
 
-    task, split, _ = requested(args)
-    outline = api.outlined(task, split, **get_given(args, "data_dir"))
+    task, plan, _ = requested(args)
+    outline = api.outlined(task, plan, **get_given(args, "data_dir"))
     if "draw" in args:
         write_drawing(outline, args.draw)
         output.to_stderr(f"manyhands: the drawing is in {args.draw}")

@@ -29,6 +29,6 @@ def execute(args: argparse.Namespace) -> Answer:
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_predict_document
 
-    task, split, _ = requested(args)
-    prediction = api.predict(task, split, **get_given(args, "cluster", "compute", "fresh", "data_dir"))
+    task, plan, _ = requested(args)
+    prediction = api.predict(task, plan, **get_given(args, "cluster", "compute", "fresh", "data_dir"))
     return Answer(build_predict_document(task, prediction))

@@ -21,11 +21,11 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> Answer:
     """Run the command."""
-    from manyhands.studies import result as reporting
+    from manyhands.studies.result import build_document, report
 
-    result = reporting.report(args.folder)
+    result = report(args.folder)
     for path in getattr(args, "exports", ()):
         from manyhands.studies import export
 
         export.export(result.rows, path)
-    return Answer(reporting.build_document(result))
+    return Answer(build_document(result))

@@ -1,4 +1,4 @@
-"""``manyhands run``: run a script with its own loop on several workers."""
+"""``manyhands run``: run a script that has its own training loop on several workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``manyhands scale``: simulate time and money to a result as workers grow."""
+"""``manyhands scale``: simulate the time and cost of reaching a result as the number of workers grows."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> Answer:
     """Run the command."""
-    given = dict(vars(args))
-    out: Path = given.pop("out", Path("scale.html"))
+    options = dict(vars(args))
+    out: Path = options.pop("out", Path("scale.html"))
     special = os.path.exists(out) and not os.path.isfile(out)  # the page would replace a device or a pipe
     if special or not (os.path.isdir(out.parent) and os.access(out.parent, os.W_OK)):
         raise BadInput(
@@ -56,10 +56,10 @@ def execute(args: argparse.Namespace) -> Answer:
         from manyhands import api
         from manyhands.cli.documents.scale import build_document, render_scale_page
 
-    settings = {name: given.pop(name) for name in _PASSED_ON if name in given}
-    if "batch_per_worker" in given:
-        given["batch_size"], settings["grow_batch"] = given.pop("batch_per_worker"), True
-    task, plan, _ = requested(argparse.Namespace(**given))
+    settings = {name: options.pop(name) for name in _PASSED_ON if name in options}
+    if "batch_per_worker" in options:
+        options["batch_size"], settings["grow_batch"] = options.pop("batch_per_worker"), True
+    task, plan, _ = requested(argparse.Namespace(**options))
     scaling = api.scale(task, plan, progress=None if "no_progress" in args else output.note, **settings)
     status = 0
     try:

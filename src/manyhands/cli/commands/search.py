@@ -1,4 +1,4 @@
-"""``manyhands search``: rank many plans by their time; after Ctrl-C, answer with what is known."""
+"""``manyhands search``: rank many plans by their time; after Ctrl-C, show the ranking so far."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def add_options(parser: Parser) -> None:
         earlier_name="--seconds",
         dest="search_s",
     )
-    add_option(goal, "--target", "FIGURE=X", "rank by the time to this result, e.g. accuracy=0.97, loss=0.3 or f1=0.9")
+    add_option(goal, "--target", "METRIC=X", "rank by the time to this result, e.g. accuracy=0.97, loss=0.3 or f1=0.9")
     add_progress_option(goal)
     add_task(parser, without="--seconds")
     lists = parser.add_argument_group("which plans to compare; each option is a list")
@@ -54,7 +54,7 @@ def add_options(parser: Parser) -> None:
         add_option(lists, name, "N,…", help_text, integers, dest=f"some_{key}")
     for name, key, help_text in (
         ("--strategy", "strategies", "may be repeated (default: synchronous, local, ssp, gossip)"),
-        ("--mesh", "meshes", "data, or e.g. tensor=2, with replicas; may be repeated (default: data, and some cuts)"),
+        ("--mesh", "meshes", "data, or e.g. tensor=2, with replicas; may be repeated (default: data, and some others)"),
         ("--compress", "compressors", "may be repeated (default: none, bfloat16, top_k, powersgd)"),
     ):
         add_option(lists, name, name[2:].upper(), help_text, dest=f"some_{key}", action="append")
@@ -65,7 +65,7 @@ def add_options(parser: Parser) -> None:
     add_placement_options(same)
     cost = parser.add_argument_group("cluster and times")
     add_cost_options(cost)
-    add_option(cost, "--measure", "N", "run the best N plans three times at least, also if they were modelled", integer)
+    add_option(cost, "--measure", "N", "run the best N plans three times at least, also if they were modeled", integer)
     add_option(cost, "--study", "DIR", "rank by the time to the target, known from the runs of this study", Path)
     add_option(cost, "--price", "P", "price of a worker for an hour", number, dest="price_per_worker_hour")
     add_file_options(parser.add_argument_group("the run"))
@@ -73,7 +73,7 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> Answer:
     """Run the command."""
-    began = time.monotonic()  # loading torch counts towards --time-limit
+    start_s = time.monotonic()  # loading torch counts towards --time-limit
     with importing():
         from manyhands import api
     from manyhands.cli.documents.search import build_document, format_best_so_far
@@ -90,7 +90,8 @@ def execute(args: argparse.Namespace) -> Answer:
         reached = samples_to_target(args.study, task)
     space = {name: getattr(args, f"some_{name}") for name in SPACE if f"some_{name}" in args}
     space |= {"recompute": (False, True)} if "some_recompute" in args else {}
-    spent_s, seconds = time.monotonic() - began, getattr(args, "search_s", None)
+    spent_s = time.monotonic() - start_s
+    seconds = getattr(args, "search_s", None)
     names = ("cluster", "compute", "fresh", "measure", "limit", "price_per_worker_hour", "data_dir", "target")
     ranking = api.search(
         task,

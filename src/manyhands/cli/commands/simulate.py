@@ -38,8 +38,8 @@ def execute(args: argparse.Namespace) -> Answer:
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_simulate_document
 
-    task, split, run = requested(args)
+    task, plan, run = requested(args)
     run = {"evaluate": run["evaluate"]} if "evaluate" in run else {}
     names = ("compute_s", "update_s", "stragglers", "failures", "sizes", "trace", "evaluate", "data_dir", "cluster")
-    simulation = api.simulate(task, split, **run | get_given(args, *names, "exact"))
+    simulation = api.simulate(task, plan, **run | get_given(args, *names, "exact"))
     return Answer(build_simulate_document(task, simulation))

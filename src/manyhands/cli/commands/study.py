@@ -33,7 +33,7 @@ def add_options(parser: Parser) -> None:
     parser.add_argument("name", nargs="?", default=None, metavar="NAME|FILE.toml", help="a built-in study, or a file")
     add_option(parser, "--out", "DIR", "folder for rows and report; a study that has rows there continues", Path)
     add_option(parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", integer)
-    add_option(parser, "--workers", "N", "largest number of workers (default: as the study says)", integer)
+    add_option(parser, "--workers", "N", "largest number of workers (default: the study's)", integer)
     add_switch(parser, "--quick", "the short form of a built-in study: what fits into 60 s")
     add_option(
         parser,
@@ -59,7 +59,7 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> Answer:
     """Run the command."""
-    began = time.monotonic()  # loading torch counts towards the budget
+    start_s = time.monotonic()  # loading torch counts towards the budget
     if "dry_run" not in args:
         start_fork_server(args)
     from rich.console import Console
@@ -79,7 +79,7 @@ def execute(args: argparse.Namespace) -> Answer:
         )
     console = None if "no_progress" in args else Console(stderr=True)
     run = {"predict": "no_predict" not in args, **get_given(args, "out", "again", "trace")}
-    result = rounds.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
+    result = rounds.run(args.name, console=console, spent_s=time.monotonic() - start_s, **settings, **run)
     return Answer(build_document(result), result.exit_code)
 
 

@@ -56,6 +56,6 @@ def execute(args: argparse.Namespace) -> Answer:
     except api.LastCheckpointNotWritten as e:
         output.complain(e)
         result, status = e.result, e.exit_code
-    if result.summary is None:  # a rank beside rank 0, under a launcher
+    if result.summary is None:  # a rank other than 0, under a launcher
         return Answer(None, status=status)
     return Answer(build_train_document(task, result), status)

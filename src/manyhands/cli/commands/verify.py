@@ -28,6 +28,6 @@ def execute(args: argparse.Namespace) -> Answer:
     from manyhands.diagnostics.verify import verify
 
     verdict = verify(**get_given(args, "workers", "optimizer", "strategies", "transports"))
-    if verdict is None:  # a rank beside rank 0, under a launcher
+    if verdict is None:  # a rank other than 0, under a launcher
         return Answer(None)
     return Answer(build_document(verdict), 0 if verdict.passed else 1)

@@ -1,4 +1,4 @@
-"""Present a calibration: the host's figures, a line for each transport and number of ranks, and the notes."""
+"""Present a calibration: the host's speeds, a line for each transport and number of ranks, and the notes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from manyhands.cluster.measured import Curve
 from manyhands.prediction.calibration import Calibration
 from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import in_bytes as size
-from manyhands.reports.formatting import seconds
+from manyhands.reports.formatting import in_bytes, seconds
 
 #: Operations shown for each transport, where measured.
 _SHOWN = ("all_reduce", "send", "barrier")
@@ -21,7 +20,7 @@ def build_document(calibration: Calibration) -> Document:
     assert measured is not None
     rows = [
         ("memory", f"{device.memory_bandwidth} for one process, {node.memory_bandwidth} for {cluster.devices}"),
-        ("arithmetic", ", ".join(f"{dtype} {figure}" for dtype, figure in device.peak.items()) + " a core"),
+        ("arithmetic", ", ".join(f"{dtype} {peak}" for dtype, peak in device.peak.items()) + " a core"),
         ("dispatch", f"{device.dispatch}; jitter {100 * (device.jitter.si if device.jitter else 0):.2g} %"),
     ]
     if probe := measured.host.get("probe_us"):
@@ -46,4 +45,4 @@ def _in_words(name: str, curve: Curve) -> str:
     if len(curve.sizes_B) == 1:
         return f"{name} {seconds(curve.seconds[0])}"
     ends = (0, -1)
-    return f"{name} " + " … ".join(f"{seconds(curve.seconds[i])} ({size(curve.sizes_B[i])})" for i in ends)
+    return f"{name} " + " … ".join(f"{seconds(curve.seconds[i])} ({in_bytes(curve.sizes_B[i])})" for i in ends)

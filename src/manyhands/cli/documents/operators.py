@@ -15,14 +15,14 @@ def build_tuning_document(model: str, tuning: Tuning) -> Document:
         text = f"{model} calls no layer that has a choice of algorithms; manyhands list operators names those."
         return Document([text], tuning.as_dict())
     passes = "forward and backward" if tuning.backward else "forward"
-    ours, torchs = tuning.chosen, tuning.by_torch
+    chosen, by_torch = tuning.chosen, tuning.by_torch
     limit = "" if tuning.limit_B is None else f" of {in_bytes(tuning.limit_B)}"
     workspace = "" if tuning.limit_B is None else f", workspace={tuning.limit_B:_}"
     blocks: list[Element] = [
         Section(f"{model}: {passes} on {counted(tuning.threads, 'thread')}; {tuning.versions}", _layers(tuning)),
         "",
-        f"These layers take {seconds(ours.seconds)} and a workspace of {in_bytes(ours.workspace_B)}{limit}. "
-        f"Torch takes {torchs.seconds / ours.seconds:.2f} times as long, and {in_bytes(torchs.workspace_B)}.",
+        f"These layers take {seconds(chosen.seconds)} and a workspace of {in_bytes(chosen.workspace_B)}{limit}. "
+        f"Torch takes {by_torch.seconds / chosen.seconds:.2f} times as long, and {in_bytes(by_torch.workspace_B)}.",
         *(["Stored measurements were used; --fresh measures again."] if tuning.from_cache else []),
         f"To use the choice: mh.operators.replace(model, inputs{workspace})",
     ]
@@ -62,7 +62,7 @@ def build_deadline_document(model: str, result: Inference, *, has_weights: bool)
 
 
 def _layers(tuning: Tuning) -> list[Element]:
-    """A row for each algorithm. A layer with the figures of an earlier one shows only its choice."""
+    """Build a table with a row per layer and algorithm. A layer with an earlier one's costs shows only its choice."""
     head = ("layer", "input", "  algorithm", "time", "workspace", "traffic")
     rows = []
     for number, layer in enumerate(tuning.layers):

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from manyhands.errors import BadInput
 from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import in_bytes as size
+from manyhands.reports.formatting import in_bytes
 from manyhands.reports.table import Table
 from manyhands.task import Task, described
 from manyhands.training.outline import Outline, Part
 
-#: How many workers are listed; the rest are alike.
+#: How many workers are listed; the rest are only counted.
 SHOWN = 16
 _HEAD = ("worker", "place", "parameters", "their size", "gradients", "optimizer", "strategy sends", "cut sends")
 
@@ -36,7 +36,7 @@ def build_document(task: Task, outline: Outline) -> Document:
 def _row(part: Part) -> Sequence[str]:
     where = " ".join(f"{axis}={at}" for axis, at in part.where.items())
     sizes_B = part.parameters_B, part.gradients_B, part.optimizer_B, part.sent_B, part.cut_B
-    return str(part.rank), where or "-", f"{part.parameters:,}", *map(size, sizes_B)
+    return str(part.rank), where or "-", f"{part.parameters:,}", *map(in_bytes, sizes_B)
 
 
 def write_drawing(outline: Outline, file: Path) -> None:

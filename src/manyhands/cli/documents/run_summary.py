@@ -1,4 +1,4 @@
-"""Present the result of a training, a prediction or a simulation: a heading, and a line for each figure."""
+"""Present the result of a training, a prediction or a simulation: a heading, and a line for each metric."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Measurement, StepParts
 from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import counted, seconds
-from manyhands.reports.formatting import in_bytes as size
+from manyhands.reports.formatting import counted, in_bytes, seconds
 from manyhands.task import Task, described
 
 if TYPE_CHECKING:
@@ -50,11 +49,11 @@ def build_train_document(task: Task, result: Result) -> Document:
     run, mesh = result.summary, result.plan.mesh
     assert run is not None
     assert isinstance(mesh, Mesh)
-    cut = mesh["data"] != mesh.size
-    replicas = mesh["data"] if cut else run.workers  # some may be lost
+    is_partitioned = mesh["data"] != mesh.size
+    replicas = mesh["data"] if is_partitioned else run.workers  # some may be lost
     shares = _shares(run.global_batch, replicas, str(result.plan.shares))
     share = "" if replicas == 1 else f" = {shares} over {replicas} "
-    share += "" if replicas == 1 else "replicas of the model" if cut else "workers"
+    share += "" if replicas == 1 else "replicas of the model" if is_partitioned else "workers"
     rows = [
         ("test accuracy", "not measured" if run.test_accuracy is None else f"{run.test_accuracy:.2%}"),
         *_metrics(run),
@@ -63,17 +62,17 @@ def build_train_document(task: Task, result: Result) -> Document:
         ("optimizer", described(task.optimizer) + (f", {described(task.schedule)}" if task.schedule else "")),
         ("length", f"{_length(run)}; this run took {seconds(run.wall_s)}"),
         *_step(run),
-        ("sent", f"{size(run.sent_B_per_step)} a step by each worker"),
+        ("sent", f"{in_bytes(run.sent_B_per_step)} a step by each worker"),
         ("engine", _describe_engine(result)),
         *_compression(run),
         *_waiting(run),
         *_staleness(run),
-        ("memory", f"{size(run.peak_memory_B)}, the largest worker"),
+        ("memory", f"{in_bytes(run.peak_memory_B)}, the largest worker"),
         *_gpu_memory(run),
         *_best(result),
         ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
     ]
-    title = f"{_head(run, f' as {mesh}' if cut else '')}, {run.transport}"
+    title = f"{_head(run, f' as {mesh}' if is_partitioned else '')}, {run.transport}"
     return Document([Section(title, [Definitions(rows)])], run.as_dict())
 
 
@@ -90,12 +89,12 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
         ("parts", in_parts(run.step_parts_s)),
         ("samples per second", f"{run.samples_per_s:,.0f}"),
         ("the run", f"{_length(run)}, in {seconds(run.wall_s)}"),
-        ("sent", f"{size(run.sent_B_per_step)} a step by worker 0{levels}"),
+        ("sent", f"{in_bytes(run.sent_B_per_step)} a step by worker 0{levels}"),
         ("engine", result.plan.engine),
         *_staleness(run),
     ]
     if result.memory is not None:
-        rows.append(("memory", f"{size(run.peak_memory_B)}, the largest worker: {_memory(result.memory.largest)}"))
+        rows.append(("memory", f"{in_bytes(run.peak_memory_B)}, the largest worker: {_memory(result.memory.largest)}"))
     rows += _gpu_memory(run)
     ordered = sorted(result.sources.items(), key=lambda x: -x[1])
     sources = "; ".join(f"{share:.0%} {_SOURCES.get(name, name)}" for name, share in ordered if share >= 0.005)
@@ -106,7 +105,8 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
 
 def build_simulate_document(task: Task, result: Simulation) -> Document:
     """Show the main metrics of a simulated run; all times but the last are virtual."""
-    run, rows = result.summary, Rows()
+    run = result.summary
+    rows = Rows()
     if run.test_accuracy is not None:
         rows.append(("test accuracy", f"{run.test_accuracy:.2%}"))
     rows += [row for row in _metrics(run) if row[1] != "not measured"]
@@ -117,7 +117,7 @@ def build_simulate_document(task: Task, result: Simulation) -> Document:
         ("optimizer", described(task.optimizer)),
         ("length", f"{_length(run)}, in {seconds(run.wall_s)} of virtual time"),
         *_step(run),
-        ("sent", f"{size(run.sent_B_per_step)} a step by worker 0"),
+        ("sent", f"{in_bytes(run.sent_B_per_step)} a step by worker 0"),
         *_staleness(run),
     ]
     if result.failures is not None:
@@ -136,7 +136,7 @@ def build_simulate_document(task: Task, result: Simulation) -> Document:
 
 
 def in_parts(parts: StepParts) -> str:
-    """The parts of a mean step and their sum, which need not be the median step."""
+    """Format the components of a mean step and their sum, which need not equal the median step."""
     terms = dataclasses.asdict(parts)
     if not parts.fetch:  # in predictions and simulations, whose parts do not include it
         del terms["fetch"]
@@ -144,9 +144,9 @@ def in_parts(parts: StepParts) -> str:
     return f"{text} = {seconds(sum(terms.values()))} (means of worker 0)"
 
 
-def _head(run: Measurement, cut: str = "") -> str:
+def _head(run: Measurement, mesh_suffix: str = "") -> str:
     workers = counted(run.workers, "worker")
-    return f"{run.model} ({run.parameters:,} parameters) on {run.data}: {run.strategy}, {workers}{cut}"
+    return f"{run.model} ({run.parameters:,} parameters) on {run.data}: {run.strategy}, {workers}{mesh_suffix}"
 
 
 def _length(run: Measurement) -> str:
@@ -169,7 +169,7 @@ def _staleness(run: Measurement) -> Rows:
 
 
 def _waiting(run: Measurement) -> Rows:
-    """How long each worker waits for others, and how much of a pipeline's step is idle."""
+    """Format how long workers wait for others, and the idle fraction of a pipeline's step."""
     rows = Rows()
     if run.workers > 1 and run.wait_s_by_worker:
         least, most = min(run.wait_s_by_worker), max(run.wait_s_by_worker)
@@ -184,13 +184,13 @@ def _waiting(run: Measurement) -> Rows:
 
 
 def _metrics(run: Measurement) -> Rows:
-    """The metrics of the test set other than accuracy."""
+    """Format the test metrics other than accuracy."""
     others = ((name, value) for name, value in run.metrics.items() if name != "accuracy")
     return [(f"test {name}", "not measured" if value is None else f"{value:.4g}") for name, value in others]
 
 
 def _best(result: Result) -> Rows:
-    """The best evaluation, and the folder of its model if that was kept."""
+    """Format the best evaluation, and the folder of its model if that was kept."""
     if result.best is None:
         return []
     place = None if result.out is None else result.out / "best"
@@ -207,7 +207,7 @@ def _describe_engine(result: Result) -> str:
 
 
 def _compression(run: Measurement) -> Rows:
-    """How many times fewer bytes were sent, with what error, and what compressing cost."""
+    """Format the compression ratio, its error, and the time spent on compressing."""
     if run.compression_s is None:
         return []
     text = "nothing was sent" if run.compression_ratio is None else f"{run.compression_ratio:,.4g} times fewer bytes"
@@ -218,14 +218,14 @@ def _compression(run: Measurement) -> Rows:
 
 def _gpu_memory(run: Measurement) -> Rows:
     peak_B = run.peak_gpu_memory_B
-    return [] if peak_B is None else [("GPU memory", f"{size(peak_B)} of tensors, the largest worker")]
+    return [] if peak_B is None else [("GPU memory", f"{in_bytes(peak_B)} of tensors, the largest worker")]
 
 
 def _memory(worker: Footprint) -> str:
-    """The parts of a worker's memory that are at least a hundredth of it, the largest first."""
+    """Format the components that make up at least 1 % of a worker's memory, the largest first."""
     parts = [(name.removesuffix("_B"), n) for name, n in dataclasses.asdict(worker).items() if name in _MEMORY]
     shown = sorted((part for part in parts if part[1] >= worker.resident_B / 100), key=lambda x: -x[1])
-    return ", ".join(f"{name} {size(n)}" for name, n in shown)
+    return ", ".join(f"{name} {in_bytes(n)}" for name, n in shown)
 
 
 def _shares(batch: int, workers: int, shares: str) -> str:

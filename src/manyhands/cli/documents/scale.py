@@ -1,4 +1,4 @@
-"""Present the time and money to a result as workers grow."""
+"""Present the time and cost of reaching a result as the number of workers grows."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def build_document(scaling: Scaling) -> Document:
 
 
 def render_scale_page(scaling: Scaling) -> str:
-    """Render the same with charts, as the text of an HTML file."""
+    """Render the scaling results with charts, as the text of an HTML file."""
     sections = [
         Section("Summary", [Sentences([_sentence(curve) for curve in scaling.curves], lead=True)], anchor="summary"),
         Section("Figures", build_charts(scaling), anchor="figures"),
@@ -49,7 +49,7 @@ def render_scale_page(scaling: Scaling) -> str:
 
 
 def duration(time_s: float) -> str:
-    """A duration of any length.
+    """Format a duration in the unit that suits it, up to days.
 
     >>> duration(12.0), duration(5400.0), duration(864000.0)
     ('12 s', '90 min', '10 days')
@@ -125,7 +125,7 @@ def build_charts(scaling: Scaling) -> tuple[Chart, ...]:
 
 
 def _knees(curves: Sequence[Curve], low: float, high: float) -> Iterator[Series]:
-    """A vertical line at each knee; a name that begins with a strategy gives the line its colour."""
+    """Yield a vertical line at each curve's knee; a name that begins with a strategy gives the line its color."""
     bent = [curve for curve in curves if curve.knee is not curve.sizes[-1]]
     for workers, group in group_by(bent, lambda curve: curve.knee.workers).items():
         whose = "" if len(group) == len(curves) else f"{', '.join(curve.strategy for curve in group)}: "

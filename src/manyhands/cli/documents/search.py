@@ -1,4 +1,4 @@
-"""Present a search: the best plans with reasons, ties, refused plans, and how many workers are worth it."""
+"""Present a search: the best plans with reasons, ties, rejected plans, and how many workers are worth it."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from manyhands.plan.engines import AUTO, EAGER
 from manyhands.prediction.search import ranking
 from manyhands.prediction.search.ranking import SHOWN, Ranked, Ranking, Refused, bound, grouped
 from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import counted, seconds
-from manyhands.reports.formatting import in_bytes as size
+from manyhands.reports.formatting import counted, in_bytes, seconds
 from manyhands.reports.table import Table
 from manyhands.simulation.scaling.sweep import KNEE
 from manyhands.task import Task, described
@@ -25,8 +24,10 @@ from manyhands.task import Task, described
 if TYPE_CHECKING:
     from manyhands.studies.analysis.target_samples import Reached
 
-#: How many plans of unmeasured learning, and how many reasons for a refusal, are printed.
-APART, REASONS = 5, 8
+#: How many plans with unknown sample efficiency are printed.
+APART = 5
+#: How many reasons for rejecting plans are printed.
+REASONS = 8
 #: About how much longer a command with worker processes takes to start: they import torch, too.
 START_S = 1.0
 
@@ -70,7 +71,7 @@ def build_document(task: Task, result: Ranking, reached: Reached | None = None) 
 
 
 def format_best_so_far(result: Ranking, before_s: float = 0.0) -> str:
-    """Format one line for an answer that may still change; the search began ``before_s`` after the command."""
+    """Format one line for the best plan so far; the search began ``before_s`` seconds after the command."""
     assert result.choice is not None
     cost = "to the target" if result.by == "target" else "an epoch"
     plan, time = plan_text(result.choice.plan), seconds(ranking.key(result.choice)[0])
@@ -82,8 +83,8 @@ def _advice(result: Ranking) -> Element:
     if choice is None:
         return "No plan can be advised."
     # A run is compared only with a run: a model may be far off.
-    alike = [entry for entry in result.ranked if (entry.timed is None) == (choice.timed is None)]
-    rival = next((entry for entry in alike if (entry.plan.workers == 1) != (choice is alone)), None)
+    comparable = [entry for entry in result.ranked if (entry.timed is None) == (choice.timed is None)]
+    rival = next((entry for entry in comparable if (entry.plan.workers == 1) != (choice is alone)), None)
     take = f"Take {counted(choice.plan.workers, 'worker')}"
     if rival is None:
         untried = any(entry.plan.workers != choice.plan.workers for entry in result.ranked if entry.timed is None)
@@ -107,7 +108,7 @@ def _run_s(entry: Ranked) -> float:
 
 
 def options_text(plan: Plan) -> str:
-    """The options of ``train`` for what a search has chosen, as a shell takes them.
+    """Format the ``manyhands train`` options that select the plan, quoted for a shell.
 
     >>> options_text(Plan(strategy="local(every=4)", workers=2, mesh=Mesh(data=2), threads=1))
     '--workers 2 --threads 1 --strategy "local(every=4)"'
@@ -129,13 +130,13 @@ def options_text(plan: Plan) -> str:
 
 
 def _quoted(word: str) -> str:
-    """Strategies have single quotes inside, which read better between double ones."""
+    """Quote a word for a shell, preferring double quotes, since strategies contain single ones."""
     quoted = shlex.quote(word)
     return quoted if quoted == word or set(word) & set('"$`\\!') else f'"{word}"'
 
 
 def plan_text(plan: Plan) -> str:
-    """A plan in a few words.
+    """Summarize a plan in a few words.
 
     >>> plan_text(Plan(strategy="local", workers=2, threads=1))
     'local, 2 workers × 1 thread'
@@ -170,8 +171,8 @@ def _table(ranked: Sequence[Ranked], by: str) -> Table:
                 "too many" if entry.learning == "missed" else samples,
                 seconds(run.wall_s / run.steps),
                 f"{part} {share:.0%}",
-                size(run.sent_B_per_step),
-                "" if entry.needed_B is None else size(entry.needed_B),
+                in_bytes(run.sent_B_per_step),
+                "" if entry.needed_B is None else in_bytes(entry.needed_B),
                 source,
             )
         )
