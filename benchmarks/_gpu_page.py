@@ -14,7 +14,7 @@ from gpu_operators import timed
 
 @dataclass(frozen=True)
 class Page:
-    """A Markdown file that grows row by row, and how thoroughly its figures are measured."""
+    """A Markdown results file that is written row by row, and the settings of its measurements."""
 
     path: Path
     rounds: int
@@ -36,11 +36,11 @@ class Page:
         self.write("| " + " | ".join(cell.replace("|", "/") for cell in cells) + " |")
 
     def compare(self, calls: Mapping[str, Callable[[], object]]) -> Rounds:
-        """Time calls in turns, each burst between two waits for the GPU."""
+        """Time the calls in alternating rounds, synchronizing the GPU before and after each burst."""
         candidates = {name: partial(timed, call, contextlib.nullcontext) for name, call in calls.items()}
         return alternate(candidates, lambda: None, rounds=self.rounds, burst_s=0 if self.quick else 0.05, least=1)
 
 
 def ratio(value: Spread) -> str:
-    """A median with its spread."""
+    """Format a median with its spread."""
     return f"{value.median:.2f} ({value.p10:.2f}–{value.p90:.2f})"

@@ -1,4 +1,4 @@
-"""The part of gpu.py that asks what stand-ins for CUDA and NCCL cannot tell."""
+"""The part of gpu.py that checks what mocks of CUDA and NCCL cannot show."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ def on_two_workers(job: str) -> list[Any]:
 
 
 def add_up(member: Member) -> float:
-    """A job: a sum on the GPU."""
+    """Compute a sum on this worker's GPU."""
     return torch.ones(3, device="cuda").sum().item()
 
 
 def forked_workers(page: Page) -> str:
-    """Do forked workers get CUDA?"""
+    """Check that forked workers can use CUDA."""
     torch.ones(1, device="cuda")
     assert on_two_workers("add_up") == [3, 3]
     return "yes, also after the launcher has used it"
 
 
 def steps_with_hooks(member: Member) -> list[Any]:
-    """A job: steps with a bucket for each parameter, checked against a plain loop on the whole batch."""
+    """Run steps with a bucket for each parameter, and compare them with a plain loop on the whole batch."""
     comm, threads, models = member.comm, set(), []
     for _ in range(2):
         torch.manual_seed(0)
@@ -63,7 +63,7 @@ def steps_with_hooks(member: Member) -> list[Any]:
 
 
 def hooks(page: Page) -> str:
-    """Are gradients right that are sent from autograd's thread?"""
+    """Check the gradients that are sent from autograd's thread."""
     difference, buckets, transport, same_thread = max(on_two_workers("steps_with_hooks"))
     assert difference < 1e-10, f"parameters differ from a plain loop's by {difference:.1e}"
     answer = "not shown, since hooks ran on the main thread" if same_thread else "yes"
@@ -73,7 +73,7 @@ def hooks(page: Page) -> str:
 
 
 def start_group(member: Member) -> list[float]:
-    """A job: seconds and bytes of GPU memory for one more group, with its first exchange."""
+    """Measure the time and GPU memory of one more process group, including its first collective."""
     x = torch.ones(1024, device="cuda")
     member.comm.all_reduce(x).wait()
     torch.cuda.synchronize()
@@ -84,7 +84,7 @@ def start_group(member: Member) -> list[float]:
 
 
 def groups(page: Page) -> str:
-    """What does the NCCL group of a mesh axis cost?"""
+    """Measure what the NCCL group of a mesh axis costs."""
     if torch.cuda.device_count() < 2:
         return "not measured: it needs two GPUs"
     start_s, taken_B = max(on_two_workers("start_group"))
@@ -92,7 +92,7 @@ def groups(page: Page) -> str:
 
 
 def alignment(page: Page) -> str:
-    """Are kernels slower on parameters that are not aligned to 16 bytes?"""
+    """Measure whether kernels are slower on parameters that are not aligned to 16 bytes."""
     n, answers = 16 if page.quick else 2048, []
     layers = {F.linear: ((n, n), (n, n)), F.conv2d: ((n // 16, n // 16, 16, 16), (n // 16, n // 16, 3, 3))}
     for layer, (inputs, weights) in layers.items():
@@ -105,7 +105,7 @@ def alignment(page: Page) -> str:
 
 
 def memory(page: Page) -> str:
-    """Does `predict` know the GPU's memory?"""
+    """Check the GPU memory that `predict` estimates."""
     model = f"perceptron(hidden={16 if page.quick else 100_000})"
     task = mh.Task(model=model, data="digits", optimizer="adam", batch_size=500, steps=3)
     plan = mh.Plan(workers=1, device="cuda")
@@ -115,7 +115,7 @@ def memory(page: Page) -> str:
 
 
 def measure(page: Page) -> None:
-    """A row for each question; one that fails does not stop the others."""
+    """Write a row for each check; one that fails does not stop the others."""
     page.table("question", "answer")
     failed = []
     for question in (forked_workers, hooks, groups, alignment, memory):

@@ -32,17 +32,17 @@ PLAIN, CAPTURED, DDP = "plain loop", "plain loop in a CUDA graph", "DDP"
 ENGINES, BATCHES, LR, BACKEND = ("eager", "graph"), (50, 1000), 0.01, "nccl"
 #: Plain loop / ours on one GPU, by engine and batch.
 TARGETS = {("eager", 50): 1.0, ("eager", 1000): 1.0, ("graph", 50): 3.0}
-#: Each turn on two GPUs starts workers and NCCL, which takes seconds.
+#: Each round on two GPUs starts workers and NCCL, which takes seconds.
 ROUNDS_OF_TWO = 3
 
 
 def images(samples: int, side: int) -> tuple[Tensor, Tensor]:
-    """The data set."""
+    """Generate the data set."""
     return torch.rand(samples, 1, side, side, generator=torch.Generator().manual_seed(0)), torch.arange(samples) % 10
 
 
 def our_step_s(engine: str, workers: int, batch: int, steps: int, data: tuple[int, int]) -> float:
-    """Seconds of a step in the second half of a run."""
+    """Measure the step time of manyhands in the second half of a run."""
     task = mh.Task(model="cnn", data=images(*data), optimizer=f"sgd(lr={LR})", batch_size=batch, steps=2 * steps)
     plan = mh.Plan(workers=workers, device="cuda", engine=engine)
     with tempfile.TemporaryDirectory() as folder:
@@ -53,7 +53,7 @@ def our_step_s(engine: str, workers: int, batch: int, steps: int, data: tuple[in
 
 
 def join(member: Member, folder: str, backend: str) -> None:
-    """A job: take a GPU and join torch's own group."""
+    """Select this worker's GPU and join torch's process group."""
     rank, size = member.comm.rank, member.comm.size
     torch.cuda.set_device(rank)
     torch.backends.cudnn.benchmark = True
@@ -61,13 +61,13 @@ def join(member: Member, folder: str, backend: str) -> None:
 
 
 def leave(member: Member) -> None:
-    """A job: end torch's group."""
+    """Destroy torch's process group."""
     _steps.clear()
     dist.destroy_process_group()
 
 
 def rival_step(rival: str, channels_last: bool, share: int, data: tuple[int, int]) -> Callable[[], object]:
-    """A step of a loop of one's own."""
+    """Build the step of a plain PyTorch loop."""
     x, y = (part.cuda() for part in images(*data))
     model = cnn(tuple(x.shape[1:]), 10, channels_last=channels_last).cuda()
     if rival == DDP:
@@ -104,19 +104,19 @@ _steps: dict[tuple[str, bool, int], Callable[[], object]] = {}
 def rival_burst(
     member: Member, rival: str, channels_last: bool, batch: int, steps: int, data: tuple[int, int]
 ) -> float:
-    """A job: seconds of a step."""
+    """Measure a rival's step time on this worker."""
     key = rival, channels_last, batch // member.comm.size
     if key not in _steps:
         _steps[key] = rival_step(*key, data)
     return timed(_steps[key], contextlib.nullcontext, steps, steps // 10)[0].mean_s
 
 
-def one_batch(page: Page, crew: Team, workers: int, rivals: tuple[str, ...], batch: int, rounds: int) -> Rounds:
-    """All candidates in turns."""
+def one_batch(page: Page, worker_group: Team, workers: int, rivals: tuple[str, ...], batch: int, rounds: int) -> Rounds:
+    """Time all candidates at one batch size, in alternating rounds."""
     steps, data = (2, (1000, 4)) if page.quick else (500 if batch < 500 else 100, (20_000, 28))
 
     def rival_s(rival: str, channels_last: bool) -> float:
-        return max(crew.run(f"{__name__}:rival_burst", rival, channels_last, batch, steps, data, deadline_s=60))
+        return max(worker_group.run(f"{__name__}:rival_burst", rival, channels_last, batch, steps, data, deadline_s=60))
 
     candidates = {engine: partial(our_step_s, engine, workers, batch, steps, data) for engine in ENGINES}
     for rival in rivals:
@@ -125,26 +125,26 @@ def one_batch(page: Page, crew: Team, workers: int, rivals: tuple[str, ...], bat
 
 
 def table(page: Page, workers: int) -> None:
-    """The rows for this number of GPUs."""
+    """Write the rows for this number of GPUs."""
     rivals, rounds = (
         ((PLAIN, CAPTURED, DDP), page.rounds) if workers == 1 else ((DDP,), min(page.rounds, ROUNDS_OF_TWO))
     )
     title = "`cnn` on one GPU" if workers == 1 else f"`cnn` on two GPUs, median of {rounds}"
     page.table(title, "ours", *rivals, f"{rivals[0]} / ours", "target")
-    with tempfile.TemporaryDirectory() as folder, team("gloo", workers, threads=1) as crew:
-        crew.run(f"{__name__}:join", folder, BACKEND, deadline_s=60)
+    with tempfile.TemporaryDirectory() as folder, team("gloo", workers, threads=1) as worker_group:
+        worker_group.run(f"{__name__}:join", folder, BACKEND, deadline_s=60)
         for batch in BATCHES:
-            measured = one_batch(page, crew, workers, rivals, batch, rounds)
+            measured = one_batch(page, worker_group, workers, rivals, batch, rounds)
             for engine in ENGINES:
                 gain, target = measured.ratio(rivals[0], engine), TARGETS.get((engine, batch)) if workers == 1 else None
                 verdict = "" if target is None else f"{target:g}" + (" **missed**" if gain.median < target else "")
                 times = (_time(measured.seconds(name).median) for name in (engine, *rivals))
                 page.row(f"batch {batch}, `{engine}`", *times, ratio(gain), verdict)
-        crew.run(f"{__name__}:leave", deadline_s=60)
+        worker_group.run(f"{__name__}:leave", deadline_s=60)
 
 
 def measure(page: Page) -> None:
-    """One GPU, and two if there are."""
+    """Measure on one GPU, and on two if available."""
     table(page, 1)
     if torch.cuda.device_count() > 1:
         table(page, 2)

@@ -19,13 +19,13 @@ from manyhands.operators.gpu import recurrent
 
 
 def passes(module: nn.Module, forward: Callable[[], torch.Tensor], *, cudnn: bool = True) -> None:
-    """Forward and backward in float32."""
+    """Build a forward and backward pass in float32."""
     with torch.backends.cudnn.flags(enabled=cudnn, benchmark=True, allow_tf32=False):
         torch.autograd.grad(forward().sum(), list(module.parameters()))
 
 
 def convolution(page: Page) -> None:
-    """AlexNet's second layer."""
+    """Measure AlexNet's second layer."""
     inputs, outputs, side = (2, 2, 5) if page.quick else (96, 256, 27)
     layer, x = nn.Conv2d(inputs, outputs, 5, padding=2).cuda(), torch.randn(128, inputs, side, side, device="cuda")
     batches, title = (16, 32, 64, 128), f"convolution 5×5, {inputs} → {outputs} on {side}×{side}"
@@ -37,7 +37,7 @@ def convolution(page: Page) -> None:
 
 
 def recurrence(page: Page) -> None:
-    """An LSTM layer against a loop of torch's operations."""
+    """Compare an LSTM layer with a loop of torch operations."""
     steps, batch, hidden = (2, 2, 8) if page.quick else (100, 64, 512)
     lstm, x = nn.LSTM(hidden, hidden).cuda(), torch.randn(steps, batch, hidden, device="cuda")
     given = "LSTM", x, x.new_zeros(batch, hidden), x.new_zeros(batch, hidden), *lstm.parameters()
@@ -51,7 +51,7 @@ def recurrence(page: Page) -> None:
 
 
 def against_a_core(page: Page, make: Callable[[str, int], boltzmann.Step], published: str) -> None:
-    """The gradient of a batch on the GPU against one core."""
+    """Compare the gradient of a batch on the GPU with that on one core."""
     hidden, ways = 4 if page.quick else 4096, (boltzmann.SAMPLES, boltzmann.BATCHED)
     with torch.device("cuda"):
         on_gpu = make(boltzmann.BATCHED, hidden)
@@ -63,7 +63,7 @@ def against_a_core(page: Page, make: Callable[[str, int], boltzmann.Step], publi
 
 
 def measure(page: Page) -> None:
-    """All rows."""
+    """Write all rows."""
     page.table("forward and backward", "here", "published")
     convolution(page)
     against_a_core(page, boltzmann.rbm, "72.6, over two cores")

@@ -114,7 +114,7 @@ class Layer(NamedTuple):
 
 
 def layers_of(network: str) -> Counter[Layer]:
-    """The convolutions of a network, each with how often it occurs."""
+    """Count how often each convolution occurs in a network."""
     layers: Counter[Layer] = Counter()
 
     def note(conv: nn.Conv2d, inputs: tuple[Tensor, ...]) -> None:

@@ -1,7 +1,7 @@
-"""How the benchmarks here measure: candidates that stand side by side and take turns, medians, spread, paired ratios.
+"""Shared benchmark harness: candidates run in alternating rounds, and are compared by medians of paired ratios.
 
-The host changes its mood within tens of seconds (a cache line travels between two cores in 0.24 or 0.89 µs, depending
-on where the virtual cores sit), so figures taken one after the other compare moods. Here every candidate is started
+The host's speed changes within tens of seconds (a cache line travels between two cores in 0.24 or 0.89 µs, depending
+on where the virtual cores sit), so consecutive measurements are not comparable. Here every candidate is started
 first and stays, blocked on a pipe and not spinning; a *round* gives each of them one short burst, the order rotated by
 one from round to round. A ratio is taken within a round; its median and its p10 – p90 are over rounds.
 
@@ -89,7 +89,7 @@ class Group:
         self.facts = self._answers()
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst on all ranks."""
+        """Time one burst on all ranks."""
         start_at = time.perf_counter() + 0.002
         for connection in self._connections:
             connection.send((steps, warm, start_at))
@@ -134,7 +134,7 @@ def _stand(connection: Connection, make: Callable[..., Any], rank: int, *argumen
 
 
 def forkserver() -> Any:
-    """Processes fork from a server that has imported torch and used nothing of it: fresh, in 0.1 s instead of 2."""
+    """Return a context that forks from a server which has only imported torch: a start takes 0.1 s, not 2."""
     context = multiprocessing.get_context("forkserver")
     # The list of launch/groups/forked.py: whoever comes first starts the one server.
     context.set_forkserver_preload(["torch", "manyhands.training.loop", "manyhands.launch.worker_process"])
@@ -145,7 +145,7 @@ def forkserver() -> Any:
 
 
 class PingPong:
-    """A cache line sent to and fro between two cores; nothing where there is only one."""
+    """Measures the latency of a cache line between two cores; inactive on a single core."""
 
     TURNS = 1500
 
@@ -159,7 +159,7 @@ class PingPong:
             os.close(fd)
 
     def __call__(self) -> float | None:
-        """Seconds for one way, the interpreter's loop included."""
+        """Measure the one-way latency in seconds, the interpreter's loop included."""
         return self._group(self.TURNS, 100)[0].median_s / 2 if self._group else None
 
     def close(self) -> None:
@@ -220,7 +220,7 @@ def _descends(pid: int, ancestor: int, parents: Mapping[int, int]) -> bool:
 
 
 def others(before: CpuTime, after: CpuTime) -> float:
-    """The share of all cores that processes of others (and the hypervisor) took in between."""
+    """Compute the fraction of all cores that other processes (and the hypervisor) used in between."""
     total = after.total - before.total
     return max(0.0, (after.busy - before.busy) - (after.own - before.own)) / total if total else 0.0
 
@@ -230,7 +230,7 @@ def others(before: CpuTime, after: CpuTime) -> float:
 
 @dataclass(frozen=True)
 class Round:
-    """One burst of every candidate, and the host around it."""
+    """One burst of every candidate, and the state of the host before and after."""
 
     seconds: dict[str, float]
     ping_pong_s: tuple[float | None, float | None]
@@ -238,14 +238,14 @@ class Round:
 
     @property
     def steady(self) -> bool:
-        """Whether the host stayed as it was and was ours."""
+        """Whether the host's latency stayed stable and other processes used little CPU time."""
         before, after = self.ping_pong_s
         same = before is None or after is None or max(before, after) < SAME_MOOD * min(before, after)
         return same and self.others < OTHERS
 
 
 class Spread(NamedTuple):
-    """Median and the range that holds four fifths."""
+    """A median with its 10th and 90th percentile."""
 
     median: float
     p10: float
@@ -253,7 +253,7 @@ class Spread(NamedTuple):
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Spread:
-        """Of at least one value."""
+        """Compute the spread of at least one value."""
         ordered = sorted(values)
         last = len(ordered) - 1
         return cls(statistics.median(ordered), ordered[round(0.1 * last)], ordered[round(0.9 * last)])
@@ -272,34 +272,34 @@ class Rounds:
         return steady if len(steady) >= min(ENOUGH_STEADY, len(self.every)) else self.every
 
     def seconds(self, name: str) -> Spread:
-        """Of one candidate."""
+        """Return the spread of one candidate's times."""
         return Spread.of([r.seconds[name] for r in self.used])
 
     def of(self, formula: Callable[[dict[str, float]], float]) -> Spread:
-        """Of a figure made of the candidates' seconds within a round."""
+        """Return the spread of a value that ``formula`` computes from the times of each round."""
         return Spread.of([formula(r.seconds) for r in self.used])
 
     def ratio(self, over: str, under: str) -> Spread:
-        """One candidate's seconds over another's, within each round."""
+        """Return the spread of one candidate's time over another's, within each round."""
         return self.of(lambda s: s[over] / s[under])
 
     def fastest(self, names: Sequence[str]) -> str:
-        """The candidate with the smallest median."""
+        """Return the candidate with the smallest median."""
         return min(names, key=lambda name: self.seconds(name).median)
 
 
 def slowest_median(ranks: Sequence[Burst]) -> float:
-    """What a burst counts as by default: the median step of the slowest rank."""
+    """Return the median step of the slowest rank; this is the default score of a burst."""
     return max(b.median_s for b in ranks)
 
 
 def slowest_mean(ranks: Sequence[Burst]) -> float:
-    """For more ranks than cores: their single steps mean little, their sum does."""
+    """Return the mean step of the slowest rank, for more ranks than cores, where single steps mean little."""
     return max(b.mean_s for b in ranks)
 
 
 def mean_median(ranks: Sequence[Burst]) -> float:
-    """For copies that have nothing to do with each other."""
+    """Return the mean of the ranks' median steps, for independent processes."""
     return statistics.fmean(b.median_s for b in ranks)
 
 
@@ -312,7 +312,7 @@ def alternate(
     counts: Mapping[str, Callable[[Sequence[Burst]], float]] | None = None,
     least: int = 3,
 ) -> Rounds:
-    """Give every candidate bursts of about ``burst_s`` seconds in turn; ``counts`` says how ranks make one figure."""
+    """Run bursts of about ``burst_s`` seconds of each candidate in rotation; ``counts`` reduces the ranks' times."""
     length = {name: _length(c, burst_s, least) for name, c in candidates.items()}
 
     def one_burst(name: str) -> float:
@@ -325,7 +325,7 @@ def alternate(
 def take_turns(
     candidates: Mapping[str, Callable[[], float]], probe: Callable[[], float | None], *, rounds: int
 ) -> Rounds:
-    """Ask every candidate for its seconds once a round."""
+    """Time every candidate once per round."""
     names = list(candidates)
     every = []
     for r in range(rounds):
@@ -340,7 +340,7 @@ def take_turns(
 
 
 def _length(candidate: Candidate, burst_s: float, least: int) -> int:
-    """Steps of about ``burst_s``; the candidate is warm afterwards (DDP rebuilds its buckets in the first steps)."""
+    """Count the steps that take about ``burst_s``. This warms the candidate up (DDP rebuilds its buckets at first)."""
     steps = least
     while True:
         each = slowest_mean(candidate(steps, 1))
@@ -354,7 +354,7 @@ def _length(candidate: Candidate, burst_s: float, least: int) -> int:
 
 @dataclass(frozen=True)
 class Target:
-    """A figure that the issue asks for, and what it is."""
+    """A performance goal, and the measured value."""
 
     what: str
     value: Spread
@@ -364,11 +364,11 @@ class Target:
 
     @property
     def reached(self) -> bool:
-        """By the median."""
+        """Whether the median meets the goal."""
         return self.value.median >= self.target if self.sense == "≥" else self.value.median <= self.target
 
     def line(self) -> str:
-        """For people."""
+        """Format the goal and its result as one line."""
         unit = f" {self.unit}" if self.unit else ""
         asked = f"target {self.sense} {self.target:g}{unit}  {'pass' if self.reached else 'MISS'}"
         return f"{_figure(self.what, self.value, unit)}   {asked}"
@@ -403,7 +403,7 @@ class Report:
         figures: Mapping[str, Spread] | None = None,
         **facts: Any,
     ) -> None:
-        """One row of candidates with what is asked of them, and ``figures`` of which nothing is asked."""
+        """Add a row of candidates with its targets, and further ``figures`` that have no target."""
         self.heading(title)
         for name in rounds.every[0].seconds:
             median, p10, p90 = rounds.seconds(name)
@@ -427,17 +427,17 @@ class Report:
         self.ask(title, targets)
 
     def heading(self, title: str) -> None:
-        """A title above what follows."""
+        """Print a heading."""
         print(f"\n{title}")
 
     def ask(self, row: str, targets: Sequence[Target]) -> None:
-        """Targets of a row, printed and kept."""
+        """Print and record the targets of a row."""
         for t in targets:
             print(t.line(), flush=True)
             self.targets.append(Target(f"{row}: {t.what}", t.value, t.sense, t.target, t.unit))
 
     def note(self, text: str) -> None:
-        """Something a reader of the figures must know."""
+        """Add a note that a reader of the results needs."""
         print(f"  note: {text}")
         self.notes.append(text)
 
@@ -468,7 +468,7 @@ def _time(seconds: float) -> str:
 
 
 def machine(*rivals: str) -> dict[str, Any]:
-    """What the figures depend on; ``rivals``: packages beside those that every benchmark names."""
+    """Describe the machine and the package versions; ``rivals`` names further packages."""
     cpuinfo = Path("/proc/cpuinfo")
     names = [x for x in cpuinfo.read_text().splitlines() if x.startswith("model name")] if cpuinfo.exists() else []
     root = Path(__file__).resolve().parents[1]
@@ -498,7 +498,7 @@ def _load() -> float:
 
 
 def arguments(description: str, **more: str) -> argparse.Namespace:
-    """The options that all benchmarks share, and ``more`` of them: flag → help."""
+    """Parse the options that all benchmarks share, and ``more``, which maps flags to their help."""
     parser = argparse.ArgumentParser(description=description.split("\n", 1)[0])
     parser.add_argument("--quick", action="store_true", help="a smoke run: few and short bursts, figures mean nothing")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write everything there; a folder: one file each")

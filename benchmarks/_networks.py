@@ -1,4 +1,4 @@
-"""What every candidate of engine.py trains: a network with the same first weights, and the same images.
+"""What every candidate of engine.py trains: a network with the same initial weights, and the same images.
 
 The images are MNIST's where its files are at hand, else uniformly random; for networks on 3×32×32 they are framed with
 zeros and repeated in three channels. One process writes them to a folder, the candidates read their batches from there.
@@ -84,7 +84,7 @@ class Work:
         return "perceptron" not in self.network
 
     def model(self, *, channels_last: bool) -> nn.Sequential:
-        """The same first weights at every call."""
+        """Build the model, with the same initial weights at every call."""
         torch.manual_seed(0)
         layers = NETWORKS[self.network].layers()
         if not (channels_last and self.convolves):
@@ -93,7 +93,7 @@ class Work:
         return model
 
     def batches(self, rank: int = 0, size: int = 1) -> list[tuple[Tensor, Tensor]]:
-        """The contiguous share of ``rank`` in each batch."""
+        """Return the contiguous shard of ``rank`` in each batch."""
         images = np.load(Path(self.folder, IMAGES), mmap_mode="r")
         labels = np.load(Path(self.folder, LABELS))
         result = []

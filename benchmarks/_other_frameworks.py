@@ -20,7 +20,7 @@ INSTALLED_BY = {"jax": "jax", "tinygrad": "tinygrad"}
 
 
 def missing(module: str) -> str:
-    """How to install it; empty if it is there."""
+    """Return how to install the module, or "" if it is installed."""
     if importlib.util.find_spec(module) is not None:
         return ""
     return f"{module} is left out: it is not installed (python -m pip install {INSTALLED_BY[module]})"

@@ -29,12 +29,12 @@ from manyhands.strategies.synchronous import Synchronous
 
 
 def engines() -> list[str]:
-    """What `DataReplica` can compute with, fastest first."""
+    """List the engines that `DataReplica` can use, fastest first."""
     return ["native", "eager"] if "engine" in inspect.signature(DataReplica).parameters else ["eager"]
 
 
 class NoWarnings(logging.Handler):
-    """Makes an error of a warning: an engine that leaves a model to torch says so, and would count under its name."""
+    """Turns warnings into errors, so that an engine that falls back to torch is not timed under its own name."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Raise it."""
@@ -42,7 +42,7 @@ class NoWarnings(logging.Handler):
 
 
 def our_step(comm: Communicator, work: Work, engine: str) -> tuple[Step, Facts]:
-    """A step as `manyhands.training.loop` calls it."""
+    """Build a step as the training loop calls it."""
     logging.getLogger("manyhands").addHandler(NoWarnings(logging.WARNING))
     module = work.model(channels_last=True)
     optimizer = torch.optim.SGD(module.parameters(), lr=rivals.LR)
@@ -60,7 +60,7 @@ def our_step(comm: Communicator, work: Work, engine: str) -> tuple[Step, Facts]:
 
 
 def one_worker(rank: int, work: Work, cores: Sequence[int], engine: str) -> tuple[Step, Facts]:
-    """Ours alone on one core."""
+    """Build the step of one worker on one core."""
     rivals.settle(cores)
     return our_step(SingleCommunicator(), work, engine)
 
@@ -69,29 +69,29 @@ _steps: dict[str, Step] = {}
 
 
 def prepare(member: Member, network: str, batch: int, folder: str, engine: str) -> list[Any]:
-    """A job of the standing team: make the step, keep it, and return its facts."""
+    """Build and keep the step on this worker, and return its `Facts`."""
     _steps["step"], facts = our_step(member.comm, Work(network, batch, folder), engine)
     return list(facts)
 
 
 def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of the standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps["step"], steps, warm, start_at))
 
 
 class Ours:
-    """The standing team as a candidate."""
+    """A running worker group as a candidate."""
 
-    def __init__(self, crew: Team) -> None:
-        self._crew = crew
+    def __init__(self, worker_group: Team) -> None:
+        self._crew = worker_group
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         return [Burst(*b) for b in self._crew.run("_ours:our_burst", steps, warm, time.perf_counter() + 0.002)]
 
 
 def our_update(rank: int, shapes: Sequence[tuple[int, ...]], cores: Sequence[int]) -> tuple[Step, Facts]:
-    """AdamW on one piece that holds all parameters."""
+    """Build an AdamW update on one flat buffer that holds all parameters."""
     rivals.settle(cores)
     parameters = rivals.parameters_with_gradients(shapes)
     flat = torch.cat([p.detach().flatten() for p in parameters])

@@ -32,7 +32,7 @@ class ChannelsLast(nn.Module):
     """With one channel both layouts are the same bytes; torch must be told which one is meant."""
 
     def forward(self, images: Tensor) -> Tensor:
-        """Of ``(n, 1, height, width)``."""
+        """Convert images of shape ``(n, 1, height, width)``."""
         return images.reshape(len(images), *images.shape[2:], 1).permute(0, 3, 1, 2)
 
 
@@ -64,7 +64,7 @@ def samples(folder: Path, kind: str) -> tuple[Tensor, Tensor]:
 
 
 def train(rank: int, options: argparse.Namespace) -> None:
-    """One rank, from its data to the target."""
+    """Train one rank until it reaches the target accuracy."""
     ranks = options.ranks
     start = np.load(options.start)
     if ranks > 1:
@@ -102,7 +102,7 @@ def train(rank: int, options: argparse.Namespace) -> None:
 
 
 def evaluate(model: Callable[[Tensor], Tensor], images: Tensor, labels: Tensor, ranks: int) -> float:
-    """The part that all ranks together get right."""
+    """Compute the accuracy over all ranks."""
     with torch.inference_mode():
         pairs = zip(images.split(CHUNK), labels.split(CHUNK), strict=True)
         right = torch.stack([(model(x).argmax(1) == y).sum() for x, y in pairs]).sum()
@@ -113,7 +113,7 @@ def evaluate(model: Callable[[Tensor], Tensor], images: Tensor, labels: Tensor, 
 
 
 def main() -> None:
-    """Rank 0 is this process."""
+    """Train, with this process as rank 0."""
     parser = argparse.ArgumentParser()
     parser.add_argument("start")
     for flag in ("ranks", "batch-size"):

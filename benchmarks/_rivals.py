@@ -34,14 +34,14 @@ Step = Callable[[], Any]
 
 
 class Facts(NamedTuple):
-    """What a candidate says of itself before it is timed."""
+    """What a candidate reports before it is timed: its variant and its first losses."""
 
     variant: str
     losses: list[float]
 
 
 def settle(cores: Sequence[int], *, tuned: bool = True) -> None:
-    """This process on these cores, with a thread for each; ``tuned``: with our settings of glibc's allocator."""
+    """Pin this process to the cores, with a thread for each; ``tuned`` applies our settings of glibc's allocator."""
     if tuned:
         tune()
     os.sched_setaffinity(0, cores)
@@ -49,7 +49,7 @@ def settle(cores: Sequence[int], *, tuned: bool = True) -> None:
 
 
 def fastest(variants: Mapping[str, Step], slowest: Callable[[float], float] = float) -> tuple[Step, Facts]:
-    """The variant with the smallest median over a few turns; ``slowest`` makes one figure of all ranks' seconds."""
+    """Return the variant with the smallest median over a few rounds; ``slowest`` reduces the ranks' times."""
     losses = {name: [float(step().item()) for _ in range(FIRST)] for name, step in variants.items()}
     if len(variants) == 1:
         ((name, step),) = variants.items()
@@ -72,7 +72,7 @@ def _seconds(step: Step, steps: int) -> float:
 
 
 def check_alike(losses: Mapping[str, Sequence[float]]) -> None:
-    """All have the same first losses, up to rounding."""
+    """Check that all candidates have the same first losses, up to rounding."""
     (first, expected), *others = losses.items()
     for name, values in others:
         if any(abs(a - b) > ROUNDING * abs(a) for a, b in zip(expected, values, strict=True)):
@@ -190,7 +190,7 @@ def adamw(rank: int, shapes: Sequence[tuple[int, ...]], cores: Sequence[int], ch
 
 
 def parameters_with_gradients(shapes: Sequence[tuple[int, ...]]) -> list[nn.Parameter]:
-    """The same at every call."""
+    """Create parameters with gradients, the same at every call."""
     torch.manual_seed(0)
     parameters = [nn.Parameter(torch.randn(shape)) for shape in shapes]
     for p in parameters:

@@ -34,7 +34,7 @@ ALLOCATOR = {
 
 
 def ours(seed: int) -> list[str]:
-    """The command a user types."""
+    """Return the ``manyhands train`` command."""
     task = ["--model", "cnn", "--data", "mnist", "--batch-size", str(BATCH), "--epochs", str(EPOCHS)]
     task += ["--optimizer", f"sgd(lr={LR}, momentum={MOMENTUM})", "--schedule", "cosine"]
     task += ["--seed", str(seed), "--target-accuracy", str(TARGET), "--workers", "2"]
@@ -42,7 +42,7 @@ def ours(seed: int) -> list[str]:
 
 
 def plain(start: Path, ranks: int) -> list[str]:
-    """The script with the same settings."""
+    """Return the command of the plain PyTorch script with the same settings."""
     script = str(Path(__file__).with_name("_plain_training.py"))
     settings = {"batch-size": BATCH, "lr": LR, "momentum": MOMENTUM, "target": TARGET}
     return [
@@ -67,7 +67,7 @@ class Missed(Exception):
 
 
 def seconds(command: Sequence[str], environment: dict[str, str], steps: list[int]) -> float:
-    """Run it; the steps it took are added to ``steps``."""
+    """Time the command, and add the number of its steps to ``steps``."""
     began = time.perf_counter()
     done = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True)
     taken = time.perf_counter() - began
@@ -81,7 +81,7 @@ def seconds(command: Sequence[str], environment: dict[str, str], steps: list[int
 
 
 def measured(report: Report, folder: Path, probe: Callable[[], float | None], *, rounds: int) -> Rounds | None:
-    """A seed a round; None where MNIST was not found. Seeds that end below the target are passed over with a note."""
+    """Measure one seed per round, or return None without MNIST. Seeds that miss the target are skipped with a note."""
     data = mnist.at_hand()
     if data is None:
         report.note("the runs to an accuracy are left out: MNIST was not found (set MANYHANDS_DATA to its folder)")

@@ -43,14 +43,14 @@ ALONE = "sequential"
 
 
 def model() -> nn.Sequential:
-    """The same everywhere."""
+    """Build the model, the same in every process."""
     torch.manual_seed(0)
     widths = [NARROW, *[WIDTH] * (LAYERS + 1)]
     return nn.Sequential(*(m for n, k in itertools.pairwise(widths) for m in (nn.Linear(n, k), nn.Tanh())))
 
 
 def batch() -> tuple[Tensor, Tensor]:
-    """The same everywhere."""
+    """Generate the batch, the same in every process."""
     torch.manual_seed(1)
     return torch.randn(SAMPLES * INSTANCES, NARROW), torch.randn(SAMPLES * INSTANCES, WIDTH)
 
@@ -61,7 +61,7 @@ _replicas: dict[int, GraphReplica] = {}
 
 
 def prepare(member: Member) -> None:
-    """A job of the standing team: a replica for each number of keys."""
+    """Build a replica on this worker for each number of keys."""
     comm = member.comm
     comm.mesh = Mesh(pipeline=comm.size)
     for keys in KEYS:
@@ -75,14 +75,14 @@ def prepare(member: Member) -> None:
 
 
 def our_burst(member: Member, keys: int, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of the standing team: one burst."""
+    """Time one burst on this worker."""
     x, y = batch()
     share = Batch(x, y, len(x))
     return list(measure.burst(lambda: _replicas[keys].gradients(share), steps, warm, start_at))
 
 
 def cpu_s(member: Member, keys: int) -> float:
-    """A job of the standing team: CPU time of one step, in which a wait sleeps at once."""
+    """Measure the CPU time of one step on this worker, with waits that do not spin."""
     x, y = batch()
     mail = member.comm._mail  # type: ignore[attr-defined]
     spins, mail._spins = mail._spins, False
@@ -95,12 +95,12 @@ def cpu_s(member: Member, keys: int) -> float:
 
 
 def staleness(member: Member, keys: int) -> dict[str, int]:
-    """A job of the standing team: how many updates had which staleness."""
+    """Count this worker's updates by their staleness."""
     return {str(by): times for by, times in sorted(_replicas[keys].runtime.staleness.items())}
 
 
 def alone_step(rank: int) -> Callable[[], object]:
-    """One process and one thread."""
+    """Build the sequential step for one process and one thread."""
     tune()
     torch.set_num_threads(1)
     made = model()
@@ -118,7 +118,7 @@ def alone_step(rank: int) -> Callable[[], object]:
 
 
 def spent(step: Callable[[], object]) -> float:
-    """CPU time of a step in this process."""
+    """Measure the CPU time of a step in this process."""
     before = time.process_time()
     step()
     return time.process_time() - before
@@ -128,13 +128,13 @@ def spent(step: Callable[[], object]) -> float:
 
 
 class Ours:
-    """The standing team with one number of keys as a candidate."""
+    """A candidate that runs on the worker group with one number of keys."""
 
-    def __init__(self, crew: Team, keys: int) -> None:
-        self._crew, self._keys = crew, keys
+    def __init__(self, worker_group: Team, keys: int) -> None:
+        self._crew, self._keys = worker_group, keys
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("ampnet:our_burst", self._keys, steps, warm, start_at)]
 
@@ -146,18 +146,18 @@ def main() -> None:
     report, probe = Report("ampnet"), measure.PingPong()
     try:
         with ExitStack() as stack:
-            crew = stack.enter_context(team("shared", WORKERS, threads=1))
-            crew.run("ampnet:prepare")
+            worker_group = stack.enter_context(team("shared", WORKERS, threads=1))
+            worker_group.run("ampnet:prepare")
             alone = Group(1, alone_step)
             stack.callback(alone.close)
-            candidates: dict[str, measure.Candidate] = {f"keys = {k}": Ours(crew, k) for k in KEYS}
+            candidates: dict[str, measure.Candidate] = {f"keys = {k}": Ours(worker_group, k) for k in KEYS}
             candidates[ALONE] = alone
             found = measure.alternate(candidates, probe, rounds=rounds, burst_s=0.05 if options.quick else 0.6, least=1)
-            each = statistics.median(max(crew.run("ampnet:cpu_s", KEYS[-1])) for _ in range(5))
+            each = statistics.median(max(worker_group.run("ampnet:cpu_s", KEYS[-1])) for _ in range(5))
             one = alone_step(0)
             one()
             own = statistics.median(spent(one) for _ in range(5))
-            stale = {keys: crew.run("ampnet:staleness", keys) for keys in KEYS}
+            stale = {keys: worker_group.run("ampnet:staleness", keys) for keys in KEYS}
     finally:
         probe.close()
     node_s = found.seconds(ALONE).median / (INSTANCES * LAYERS)

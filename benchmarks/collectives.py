@@ -5,7 +5,7 @@
     mpi          mpi4py's Allreduce in place, MPICH from the wheel, ranks started by its mpiexec
     plain copy   one process copies the same bytes from one tensor to another; 1 thread
 
-A figure is the median operation of a burst on the slower rank; of barriers, whose workers may outnumber the cores, the
+A result is the median operation of a burst on the slower rank; of barriers, whose workers may outnumber the cores, the
 mean. Operations follow each other at once: ranks arrive together and the memory is as warm as it gets, for everybody.
 
     python benchmarks/collectives.py [--quick] [--json FILE] [--rounds N]
@@ -42,7 +42,7 @@ _steps: dict[int, Callable[[], object]] = {}
 
 
 def prepare(member: Member, size: int) -> None:
-    """A job of a standing team: make what a burst repeats, on our shared memory or straight on MPI."""
+    """Build the operation that a burst repeats, on our shared memory or directly on MPI."""
     comm = member.comm
     if comm.transport == "mpi":
         from mpi4py import MPI as mpi
@@ -56,12 +56,12 @@ def prepare(member: Member, size: int) -> None:
 
 
 def team_burst(member: Member, size: int, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of a standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps[size], steps, warm, start_at))
 
 
 def gloo_operation(rank: int, size: int, meeting: str) -> Callable[[], object]:
-    """torch.distributed between two processes."""
+    """Build the torch.distributed operation between two processes."""
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     torch.distributed.init_process_group(
@@ -72,7 +72,7 @@ def gloo_operation(rank: int, size: int, meeting: str) -> Callable[[], object]:
 
 
 def copy_operation(rank: int, size: int) -> Callable[[], object]:
-    """What moving the bytes once costs at least."""
+    """Build a plain copy, the lower bound for moving the bytes."""
     torch.set_num_threads(1)
     x, y = torch.zeros(size), torch.zeros(size)
     return lambda: y.copy_(x)
@@ -82,20 +82,20 @@ def copy_operation(rank: int, size: int) -> Callable[[], object]:
 
 
 class OnTeam:
-    """A standing team as a candidate for one size."""
+    """A running worker group as a candidate for one size."""
 
-    def __init__(self, crew: Team, size: int) -> None:
-        self._crew, self._size = crew, size
-        crew.run("collectives:prepare", size)
+    def __init__(self, worker_group: Team, size: int) -> None:
+        self._crew, self._size = worker_group, size
+        worker_group.run("collectives:prepare", size)
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("collectives:team_burst", self._size, steps, warm, start_at)]
 
 
 def mpi_team(stack: ExitStack, report: Report) -> Team | None:
-    """Two ranks under mpiexec, or None and the reason in the report."""
+    """Start two ranks under mpiexec, or note the reason in the report and return None."""
     # Other workers inherit this process's module path; those of mpiexec are programs of their own.
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.environ.get("PYTHONPATH")]))
     try:
@@ -106,7 +106,7 @@ def mpi_team(stack: ExitStack, report: Report) -> Team | None:
 
 
 def main() -> None:
-    """All sizes, then barriers."""
+    """Measure all sizes, then barriers."""
     options = measure.arguments(__doc__ or "")
     report = Report("collectives")
     sizes = (1, 28_938, 1_000_000) if options.quick else SIZES
@@ -141,7 +141,7 @@ def main() -> None:
 
         with ExitStack() as row:
             crews = {n: shared if n == 2 else row.enter_context(team("shared", n, threads=1)) for n in COUNTS}
-            ours = {f"{SHARED}, {n} workers": OnTeam(crew, BARRIER) for n, crew in crews.items()}
+            ours = {f"{SHARED}, {n} workers": OnTeam(worker_group, BARRIER) for n, worker_group in crews.items()}
             others = {f"{name}, 2 ranks": c for name, c in rivals(row, BARRIER).items()}
             candidates = ours | others
             measured = measure.alternate(

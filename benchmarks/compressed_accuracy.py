@@ -9,7 +9,7 @@ machine; ``--real`` trains on two processes.
     perceptron  of a million parameters, likewise; Strom's threshold: ≥ 300 × less traffic there, ≥ 50 × on the cnn
     gpt         the character transformer on Tiny Shakespeare, 300 steps of 16 windows; target: test loss within 1 %
 
-Settings are those of `manyhands.literature.compression_study.settings`, dense runs and what each is held against included. With
+Settings are those of `manyhands.literature.compression_study.settings`, including the dense baselines. With
 several seeds the verdict is on the mean of the differences from dense, run by run of the same seed.
 
     python benchmarks/compressed_accuracy.py [--models cnn gpt] [--schemes strom 'top_k(ratio=0.1)' …] [--seeds 1 2 3]
@@ -42,7 +42,7 @@ POINTS, LOSS_SHARE = 0.005, 0.01
 
 @dataclass(frozen=True)
 class Run:
-    """What was trained; text only, so that it is found again."""
+    """The settings of one run, as text, so that stored results can be looked up."""
 
     model: str  # of `SETTINGS`
     compress: str
@@ -53,7 +53,7 @@ class Run:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What came of it; without a score it diverged."""
+    """The result of a run; it has no score if the run diverged."""
 
     score: float | None  # accuracy or test loss
     sent_B: float = 0.0
@@ -63,7 +63,7 @@ class Outcome:
 
 
 class Runs:
-    """Trains what is asked for, once."""
+    """Trains each requested run once, and caches its result."""
 
     def __init__(self, kept: Path | None, *, real: bool) -> None:
         self._kept, self._real = kept, real
@@ -72,7 +72,7 @@ class Runs:
         self._known = {Run(**row["run"]): Outcome(**row["outcome"]) for row in rows}
 
     def __call__(self, run: Run) -> Outcome:
-        """What came of it, now or before."""
+        """Return the run's result, training it if necessary."""
         if run not in self._known:
             self._known[run] = found = train(run, real=self._real)
             if self._kept is not None:
@@ -105,19 +105,19 @@ def train(run: Run, *, real: bool) -> Outcome:
 
 
 def behind(task: Settings, scores: Sequence[float], dense: Sequence[float]) -> list[float]:
-    """By how much each is worse than dense, in the target's units: shares of right answers, or of the test loss."""
+    """Compute how much worse than dense each score is, in accuracy or as a fraction of the test loss."""
     return [s / d - 1 if task.by_loss else d - s for s, d in zip(scores, dense, strict=True)]
 
 
 def signed(task: Settings, off: Iterable[float]) -> str:
-    """The mean with its spread: points, better above 0; per cent of the test loss, better below."""
+    """Format the mean with its spread: accuracy points (higher is better) or percent of the test loss (lower is)."""
     shown = [100 * (x if task.by_loss else 0.0 - x) for x in off]
     spread = f" ({min(shown):+.2f} … {max(shown):+.2f})" if len(shown) > 1 else ""
     return f"{statistics.fmean(shown):+.2f}{' %' if task.by_loss else ''}{spread}"
 
 
 def row(task: Settings, setting: Setting, found: Sequence[Outcome], bases: Sequence[Sequence[Outcome]]) -> str:
-    """Of the table; ``bases``: the dense runs that it is held against, and the best dense ones."""
+    """Format a table row; ``bases`` holds the dense runs that it is compared with, and the best dense ones."""
     head = f"| `{setting.compress}` | `{setting.optimizer}` "
     scores = [outcome.score for outcome in found if outcome.score is not None]
     if len(scores) < len(found):
@@ -137,7 +137,7 @@ def row(task: Settings, setting: Setting, found: Sequence[Outcome], bases: Seque
 
 
 def asked_for(task: Settings, schemes: Sequence[str], optimizer: str | None) -> list[Setting]:
-    """The settings of the schemes that are named (all: none is), with another optimizer if one is said."""
+    """Select the settings of the named schemes (by default all), optionally with another optimizer."""
     by_name = {setting.compress.partition("(")[0]: setting for setting in task.schemes}
     by_text = {setting.compress: setting for setting in task.schemes}
     first = task.dense[0].optimizer
@@ -146,7 +146,7 @@ def asked_for(task: Settings, schemes: Sequence[str], optimizer: str | None) -> 
 
 
 def main() -> None:
-    """All tasks, or some."""
+    """Run the selected tasks."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n", 1)[0])
     parser.add_argument("--models", nargs="+", choices=tuple(SETTINGS), default=list(SETTINGS))
     parser.add_argument("--schemes", nargs="+", default=[], help="names, or compressors as for --compress")

@@ -62,13 +62,13 @@ def timer(module: nn.Module, images: Tensor) -> Timer:
 
 
 def torchs(module: nn.Module, images: Tensor) -> dict[str, Timer]:
-    """The module as it is, in both layouts."""
+    """Prepare torch's unchanged module in both memory layouts."""
     last = images.detach().contiguous(memory_format=torch.channels_last).requires_grad_(images.requires_grad)
     return {NCHW: timer(module, images), LAST: timer(copy.deepcopy(module).to(memory_format=torch.channels_last), last)}
 
 
 def ours(module: nn.Module, algorithm: str = "auto") -> nn.Module:
-    """A copy with our convolutions."""
+    """Copy the module with our convolutions."""
     module = copy.deepcopy(module)
     for part in module.modules():
         if type(part) is nn.Conv2d:
@@ -85,7 +85,7 @@ def build(layer: Layer, batch: int) -> tuple[nn.Module, Tensor]:
 
 
 def in_turns(timers: Mapping[str, Timer], rounds: int) -> Rounds:
-    """Every timer once a round."""
+    """Run every timer once per round."""
     return measure.take_turns(timers, lambda: None, rounds=rounds)
 
 
@@ -143,7 +143,7 @@ def whole_step(report: Report, name: str, batch: int, rounds: int) -> None:
 
 
 def every_algorithm(report: Report, layer: Layer, batch: int, rounds: int) -> None:
-    """Time and workspace of all that take the layer."""
+    """Report the time and workspace of every algorithm that supports the layer."""
     module, images = build(layer, batch)
     workspaces = ours(module).workspaces(images)
     timers = torchs(module, images) | {name: timer(ours(module, name), images) for name in workspaces}

@@ -3,8 +3,8 @@
 One core, one process and one thread on the last core; a whole step with SGD's update:
 
     ours, native      DataReplica(engine="native") under synchronous(update="sharded"), and the same with engine="eager"
-    torch eager       with and without the allocator settings of `manyhands._internal.host.process_memory`; memory layout and form
-                      of SGD: whichever was fastest in a heat
+    torch eager       with and without the allocator settings of `manyhands._internal.host.process_memory`; memory
+                      layout and form of SGD: whichever was fastest in a short trial
     torch.compile     forward, backward and update as one graph, channels-last
     JAX               forward, backward and update in one jitted function, donated parameters, channels innermost
     tinygrad          the same under TinyJit
@@ -18,7 +18,7 @@ Two workers, the same steps with both cores:
     JAX               one process, with its thread pool or with 2 host devices that share the batch
 
 To a result: from the command to 98.5 % of MNIST's test images, whole processes, `manyhands train` against the script
-`_plain_training.py`. All have the same first weights, order of samples, batch, optimizer and evaluations.
+`_plain_training.py`. All have the same initial weights, order of samples, batch, optimizer and evaluations.
 
 The rivals' settings come from trials on one core of an AMD EPYC with AVX2, batch 25:
 
@@ -111,7 +111,7 @@ RESULT_TARGET = 3.0
 
 
 class Candidates:
-    """Started one after the other; who fails, computes something else or is hopelessly slow is left out with a note."""
+    """The candidates of a row. One that fails, computes other losses or is far too slow is left out with a note."""
 
     def __init__(self, report: Report, stack: ExitStack, title: str) -> None:
         self.steps: dict[str, measure.Candidate] = {}
@@ -132,11 +132,11 @@ class Candidates:
             group.close()
 
     def leave_out(self, name: str, why: object) -> None:
-        """Say so, in one line."""
+        """Note in one line why a candidate is left out."""
         self._report.note(f"{name} is left out: {str(why).strip().splitlines()[0]}")
 
     def admit(self, name: str, candidate: measure.Candidate, facts: Sequence[Facts]) -> bool:
-        """Take it in if it computes what the others do, in a time that is worth looking at."""
+        """Add the candidate if it computes the same losses as the others and is fast enough to matter."""
         mean = Facts(facts[0].variant, [statistics.fmean(x) for x in zip(*(f.losses for f in facts), strict=True)])
         if self.facts and (why := self._objection(name, candidate, mean.losses)):
             self.leave_out(name, why)
@@ -148,7 +148,7 @@ class Candidates:
         return True
 
     def _objection(self, name: str, candidate: measure.Candidate, losses: list[float]) -> str:
-        """Why it does not take part, next to the first candidate; empty if it does."""
+        """Return why the candidate is excluded, compared with the first one, or "" if it is not."""
         first = next(iter(self.facts))
         try:
             rivals.check_alike({first: self.facts[first].losses, name: losses})
@@ -203,14 +203,16 @@ def two_workers(work: Work, candidates: Candidates, stack: ExitStack) -> None:
     candidates.start(EAGER, rivals.eager, work, cores, False)
     candidates.start(TUNED, rivals.eager, work, cores, True)
     for engine in ours.engines():
-        crew = stack.enter_context(team("shared", 2, threads=1))
+        worker_group = stack.enter_context(team("shared", 2, threads=1))
         name = f"{OURS}, 2 workers, {engine}"
         try:
-            facts = [Facts(*f) for f in crew.run("_ours:prepare", work.network, work.batch, work.folder, engine)]
+            facts = [
+                Facts(*f) for f in worker_group.run("_ours:prepare", work.network, work.batch, work.folder, engine)
+            ]
         except Exception as e:  # whatever a worker raised; its traceback ends with the reason
             candidates.leave_out(name, str(e).strip().splitlines()[-1])
             continue
-        if candidates.admit(name, ours.Ours(crew), facts):
+        if candidates.admit(name, ours.Ours(worker_group), facts):
             break
     for name, tuned in (("DDP", False), ("DDP, our allocator", True)):
         meeting = str(Path(work.folder, f"{work.network}-{work.batch}-{tuned}"))
@@ -244,7 +246,7 @@ class Benchmark:
         return (quick or not self.options.quick) and (self.options.only or "") in title
 
     def row(self, title: str, start: Start, target: float, rivals: Collection[str] = ()) -> None:
-        """Start the candidates and let them take turns; the fastest of ``rivals``, or of all, is held to the target."""
+        """Start and time the candidates; the target applies to the fastest of ``rivals``, or of all."""
         with ExitStack() as stack:
             candidates = Candidates(self.report, stack, title)
             start(candidates, stack)
@@ -266,7 +268,7 @@ class Benchmark:
         self.report.row(title, rounds, [Target(best, ratios.pop(best), "≥", target)], ratios, variants=variants)
 
     def whole_runs(self, title: str) -> None:
-        """From the command to an accuracy."""
+        """Time whole runs, from the command to a target accuracy."""
         rounds = self.options.rounds or (1 if self.options.quick else 5)
         measured = whole_runs.measured(self.report, Path(self.folder), self.probe, rounds=rounds)
         if measured is not None:

@@ -1,7 +1,7 @@
 """Steps that wait for their samples: two workers against a plain PyTorch loop with as many loader processes.
 
 A sample takes 3 ms of sleep, as of a slow disk; the global batch is 48 and the model next to nothing, so a step is what
-fetching takes. Both take turns, run by run. A figure is the mean step after the first five, the ratio is taken within
+fetching takes. Both take turns, run by run. A result is the mean step after the first five, the ratio is taken within
 a round, and its median over rounds shall be at most 1.1.
 
     python benchmarks/fetching.py [--quick] [--json FILE] [--rounds N]
@@ -31,7 +31,7 @@ TARGET = 1.1
 
 
 class Slow(Dataset[Any]):
-    """Samples that are waited for."""
+    """A data set whose samples are slow to load."""
 
     def __len__(self) -> int:
         return 100 * BATCH
@@ -42,7 +42,7 @@ class Slow(Dataset[Any]):
 
 
 def plain_s(processes: int) -> float:
-    """The loop that anybody would write."""
+    """Measure the step time of a plain PyTorch loop."""
     model = nn.Linear(10, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     stamps = []
@@ -55,7 +55,7 @@ def plain_s(processes: int) -> float:
 
 
 def workers_s(processes: int) -> float:
-    """Two workers, each with its part of the processes."""
+    """Measure the step time of two workers that share the loader processes."""
     task = mh.Task(model=nn.Linear(10, 2), data=Slow(), batch_size=BATCH, steps=STEPS)
     plan = mh.Plan(workers=WORKERS, threads=1, engine="eager", fetchers=processes // WORKERS)
     summary = mh.train(task, plan, evaluate="never", progress=False).summary
@@ -64,7 +64,7 @@ def workers_s(processes: int) -> float:
 
 
 def main() -> None:
-    """Measure, print, and keep the figures if asked."""
+    """Measure, print, and save the results if requested."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--json", type=Path)

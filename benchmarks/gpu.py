@@ -65,7 +65,7 @@ def run_parts(page: Page, commands: Mapping[str, Sequence[str]], budget_s: Mappi
 
 
 def main() -> int:
-    """Run the parts, or say in one line why not."""
+    """Run the parts, or print in one line why they cannot run."""
     options = arguments(__doc__, out="folder for the results (default: gpu-results)", only=", ".join(BUDGET_S))
     if options.only not in (None, *BUDGET_S):
         print(f"--only {options.only}: there is no such part. Use one of {', '.join(BUDGET_S)}.", file=sys.stderr)

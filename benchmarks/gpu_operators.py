@@ -84,7 +84,7 @@ def measure(report: Report, mode: str, size: tuple[int, int, int], *, training: 
 
 
 def main() -> None:
-    """Measure, or say in one line why not."""
+    """Measure, or print in one line why that is impossible."""
     options = arguments(__doc__)
     if not recurrent.takes(torch.ones(1, device=DEVICE)):
         print(

@@ -8,7 +8,7 @@
     round_robin          … gradients side by side, updates in the order of ranks
 
 2,000 features, 10 to a sample, a sample a step on every worker; features are dealt so that two samples share one with
-probability about 1/20. A figure is the time of a burst on the slower rank over the samples of all: with locks single
+probability about 1/20. A result is the time of a burst on the slower rank over the samples of all: with locks single
 steps mean little, since who has just had a lock gets it again. Locks are robust mutexes (`shared.mutex`).
 
 The objective is the mean loss over the training samples once each has been visited as often as by one worker: worker p
@@ -58,12 +58,12 @@ SERIAL, PLAIN = "one worker", "plain torch"
 
 @functools.lru_cache(maxsize=1)
 def problem(seed: int, samples: int) -> Splits:
-    """The same samples for everybody."""
+    """Generate the samples, the same for every candidate."""
     return sparse_logistic(samples=samples, features=FEATURES, support=SUPPORT, noise=NOISE, test=1, seed=seed)
 
 
 def one_by_one(splits: Splits, order: Sequence[int], total: int) -> list[Batch]:
-    """Batches of one sample each, cut beforehand; ``total``: how many all workers take in a step."""
+    """Prepare batches of one sample each; ``total`` is the number of samples of all workers in a step."""
     (indices, values), target = splits.train.inputs, splits.train.target
     return [Batch((indices[i : i + 1], values[i : i + 1]), target[i : i + 1], 1, total) for i in order]
 
@@ -80,7 +80,7 @@ _steps: dict[str, Callable[[], object]] = {}
 
 
 def prepare(member: Member, lock: str) -> None:
-    """A job of a standing team: make the step and keep it."""
+    """Build and keep the step on this worker."""
     comm, splits = member.comm, problem(0, SAMPLES)
     _, worker = own_worker(comm, lock, splits)
     batches = itertools.cycle(one_by_one(splits, range(comm.rank, SAMPLES, comm.size), comm.size))
@@ -94,12 +94,12 @@ def prepare(member: Member, lock: str) -> None:
 
 
 def team_burst(member: Member, lock: str, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of a standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps[lock], steps, warm, start_at))
 
 
 def objective(member: Member, lock: str, seed: int, samples: int, passes: int) -> float:
-    """A job of a standing team: train, and the mean loss over all training samples."""
+    """Train on this worker, and return the mean loss over all training samples."""
     comm, splits = member.comm, problem(seed, samples)
     mark = comm.mark()
     replica, worker = own_worker(comm, lock, splits)
@@ -141,20 +141,20 @@ def plain_step(rank: int) -> Callable[[], object]:
 
 
 class OnTeam:
-    """A standing team as a candidate under one lock."""
+    """A running worker group as a candidate under one lock."""
 
-    def __init__(self, crew: Team, lock: str) -> None:
-        self._crew, self._lock = crew, lock
-        crew.run("hogwild:prepare", lock)
+    def __init__(self, worker_group: Team, lock: str) -> None:
+        self._crew, self._lock = worker_group, lock
+        worker_group.run("hogwild:prepare", lock)
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("hogwild:team_burst", self._lock, steps, warm, start_at)]
 
 
 def of_a_sample(ranks: Sequence[Burst]) -> float:
-    """Seconds for each sample that any of the ranks has taken."""
+    """Return the seconds per sample, counting the samples of all ranks."""
     return measure.slowest_mean(ranks) / len(ranks)
 
 
@@ -180,8 +180,8 @@ def quality(report: Report, crews: dict[int, Team], *, seeds: int, samples: int,
     found: dict[str, list[float]] = {name: [] for name in (SERIAL, *LOCKS)}
     for seed in range(seeds):
         for name, reached in found.items():
-            crew, lock = (crews[1], "none") if name == SERIAL else (crews[WORKERS], name)
-            reached.append(crew.run("hogwild:objective", lock, seed, samples, passes)[0])
+            worker_group, lock = (crews[1], "none") if name == SERIAL else (crews[WORKERS], name)
+            reached.append(worker_group.run("hogwild:objective", lock, seed, samples, passes)[0])
     title = f"objective after {passes} × {samples:,} samples"
     report.heading(title)
     for name, reached in found.items():

@@ -50,7 +50,7 @@ WHOLE = Net("AlexNet, 224×224 pixels", (3, 224, 224), 1000, 1.0, 128)
 
 
 def built(net: Net) -> torch.nn.Module:
-    """The same everywhere."""
+    """Build the network, the same in every process."""
     torch.manual_seed(0)
     return models.build(f"alexnet(scale={net.scale})", inputs=net.inputs, classes=net.classes)
 
@@ -66,7 +66,7 @@ def sizes(net: Net) -> tuple[int, int, list[int]]:
 
 
 def stepped(comm: Communicator, net: Net, scheme: str | None) -> int:
-    """One step; bytes sent, of the strategy and of the cut."""
+    """Run one step, and return the bytes sent by the strategy and by the partitioned layers."""
     model, loss = built(net), losses.build("cross_entropy")
     strategy = Synchronous(update="replicated")
     replica = None
@@ -86,7 +86,7 @@ def stepped(comm: Communicator, net: Net, scheme: str | None) -> int:
 
 
 def counted(net: Net, scheme: str | None) -> int:
-    """What rank 0 of the workers sends."""
+    """Count the bytes that rank 0 sends."""
     found: Sequence[int] = SimulatedWorld(WORKERS).run(stepped, net, scheme)
     return found[0]
 

@@ -9,7 +9,7 @@ free heap back to the kernel (malloc_trim), so that what counts is what is held,
 
 Gradients are each worker's own by design. Beside it, for comparison, the same over gloo, where every worker has all.
 
-And what the largest worker holds at most while it trains a model that is cut in two, against one worker: its resident
+And what the largest worker holds at most while it trains a model split in two, against one worker: its resident
 set at the peak, from before the model is built to the end of two steps, less what the process had. gpt with 59 million
 parameters, 4 samples of 32 characters, Adam. Buffers that go with a cut are stated and allowed for: of sharding three
 units (one gathered, two of gradients), of which the largest is a 16th of the model.
@@ -48,7 +48,7 @@ SAMPLES = 4  # per worker: activations are not what is measured
 #: Kernels' work space and the heap's own book-keeping come to some megabytes a worker.
 TARGET = 1.1
 
-#: A plan of two workers by whom the model is cut, and of how much more than half a worker's peak may be.
+#: Plans that partition the model over two workers, and how far each may exceed half of one worker's peak.
 CUTS: dict[str, dict[str, Any]] = {
     "tensor=2": {"mesh": "tensor=2", "transport": "shared"},
     "pipeline=2": {"mesh": "pipeline=2", "pipeline": "one_f_one_b(cut='block7')", "transport": "shared"},
@@ -58,7 +58,7 @@ HALF = 0.55
 
 
 def held(member: Member, hidden: int, update: str) -> dict[str, int]:
-    """A job: what this worker's replica adds to its memory, in bytes, and the sizes it is made of."""
+    """Measure the bytes that this worker's replica adds to its memory, and the sizes of its components."""
     _trained(member, 10, update)  # whatever Python and torch load at first use is loaded now …
     _once(hidden)  # … and work space that kernels keep for products of this size is there
     member.comm.barrier()
@@ -86,7 +86,7 @@ def _trained(member: Member, hidden: int, update: str) -> DataReplica:
 
 
 def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> dict[str, int]:
-    """A job: the most that this worker holds of the last of ``tasks``; those before load what is used once."""
+    """Measure this worker's peak memory in the last of ``tasks``; the earlier ones trigger one-time allocations."""
     found = {}
     for task in tasks:
         gc.collect()
@@ -116,7 +116,7 @@ def _resident() -> int:
 
 
 def of_cuts(report: Report, width: int) -> None:
-    """One worker, and the largest of two that divide the model."""
+    """Compare the peak memory of one worker with that of the larger of two that partition the model."""
     tasks = [
         mh.Task(model=f"gpt(layers=12, width={w}, heads=4)", data="markov(length=32)", batch_size=4, optimizer="adam")
         for w in (12, width)
@@ -127,8 +127,10 @@ def of_cuts(report: Report, width: int) -> None:
     for name, how in {"one worker": {"mesh": "data=1", "transport": "single"}, **CUTS}.items():
         plan = api.outlined(tasks[1], mh.Plan(threads=1, **how)).plan
         assert plan.workers is not None
-        with team("gloo" if plan.workers == 1 else plan.transport, plan.workers, threads=1) as crew:
-            ranks = crew.run("memory:peak", [task.as_table() for task in tasks], plan.as_table(), deadline_s=600.0)
+        with team("gloo" if plan.workers == 1 else plan.transport, plan.workers, threads=1) as worker_group:
+            ranks = worker_group.run(
+                "memory:peak", [task.as_table() for task in tasks], plan.as_table(), deadline_s=600.0
+            )
         most = max(ranks, key=lambda r: r["peak_B"])
         whole_B = whole_B or most["peak_B"]
         ratio = most["peak_B"] / whole_B
@@ -164,8 +166,8 @@ def main() -> None:
     columns = f"{'workers':>8}{'private':>10}{'shared':>10}{'gradients':>11}{'copies':>8}"
     print(f"  {'transport':<12}{columns}  of parameters + state")
     for transport, workers, update in cases:
-        with team(transport, workers, threads=1) as crew:
-            ranks = crew.run("memory:held", hidden, update, deadline_s=300.0)
+        with team(transport, workers, threads=1) as worker_group:
+            ranks = worker_group.run("memory:held", hidden, update, deadline_s=300.0)
         parameters_B = ranks[0]["parameters_B"]
         private_B, shared_B = sum(r["anonymous_B"] for r in ranks), sum(r["shared_B"] for r in ranks)
         gradients_B = workers * parameters_B

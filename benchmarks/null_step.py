@@ -6,7 +6,7 @@
 
 The experiment is TensorFlow's (Abadi et al. 2016, Figure 6): 1.8 ms for a scalar, 147 ms for dense 100 MB, and 5 to
 20 ms for sparse, independent of the table's size. Here: `asynchronous` with two shards over shared memory, plain SGD,
-1 and 2 workers. A figure is the median step of a burst on the slower rank.
+1 and 2 workers. A result is the median step of a burst on the slower rank.
 
 What is timed is `Worker.step` alone: rows are drawn beforehand, tables have been read once by every worker so that no
 page is touched for the first time, and nothing is evaluated, copied or saved meanwhile. A step of the sparse rows is
@@ -72,7 +72,7 @@ class Whole(nn.Module):
         self.weight = nn.Parameter(torch.zeros(numel))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """The inputs, which are empty, play no part."""
+        """Compute the loss; the inputs are empty and ignored."""
         return self.weight.sum()
 
 
@@ -85,12 +85,12 @@ class Rows(nn.Module):
         self.table = nn.Embedding(rows, WIDTH, sparse=True, _weight=torch.zeros(rows, WIDTH))
 
     def forward(self, rows: Tensor) -> Tensor:
-        """0-dim."""
+        """Return the sum of the rows as a scalar."""
         return self.table(rows).sum()
 
 
 def the_loss(outputs: Tensor, target: object) -> Tensor:
-    """It comes out of the model."""
+    """Return the model's output, which is the loss."""
     return outputs
 
 
@@ -115,7 +115,7 @@ _steps: dict[str, Callable[[], object]] = {}
 
 
 def prepare(member: Member, *case: object) -> None:
-    """A job of a standing team: make the step and keep it."""
+    """Build and keep the step on this worker."""
     what = Case(*case)  # type: ignore[arg-type]
     worker, batches = null_worker(member.comm, what)
     worker.consensus()  # reads the servers' memory once on every rank
@@ -129,7 +129,7 @@ def prepare(member: Member, *case: object) -> None:
 
 
 def team_burst(member: Member, name: str, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of a standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps[name], steps, warm, start_at))
 
 
@@ -137,26 +137,26 @@ def team_burst(member: Member, name: str, steps: int, warm: int, start_at: float
 
 
 class OnTeam:
-    """A standing team as a candidate for one case."""
+    """A running worker group as a candidate for one case."""
 
-    def __init__(self, crew: Team, case: Case) -> None:
-        self._crew, self._name = crew, case.name
-        crew.run("null_step:prepare", *case)
+    def __init__(self, worker_group: Team, case: Case) -> None:
+        self._crew, self._name = worker_group, case.name
+        worker_group.run("null_step:prepare", *case)
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("null_step:team_burst", self._name, steps, warm, start_at)]
 
 
 def targets_of(measured: Rounds) -> list[Target]:
-    """The issue's, from both sides."""
+    """Build the targets from the measurements."""
     ratio = measured.ratio(S512.name, S64.name)
     return [Target("sparse 512 MB / 64 MB", ratio, "≥", 0.8), Target("sparse 512 MB / 64 MB", ratio, "≤", 1.25)]
 
 
 def notes_of(measured: Rounds) -> list[str]:
-    """What the experiment is known for and nobody asks a figure of."""
+    """Build the notes on results that have no target."""
 
     def said(value: Spread) -> str:
         return f"{value.median:.3g} ({value.p10:.3g} – {value.p90:.3g})"
@@ -177,8 +177,8 @@ def main() -> None:
     probe = measure.PingPong()
     with contextlib.closing(probe):
         for workers in (1, 2):
-            with team("shared", workers, threads=1) as crew:
-                candidates = {case.name: OnTeam(crew, case) for case in CASES}
+            with team("shared", workers, threads=1) as worker_group:
+                candidates = {case.name: OnTeam(worker_group, case) for case in CASES}
                 burst_s = 0.05 if options.quick else 0.2
                 measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s)
             title = f"null step, {workers} {'worker' if workers == 1 else 'workers'}"

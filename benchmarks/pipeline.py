@@ -55,7 +55,7 @@ _LR = 1e-4
 
 
 class Row(NamedTuple):
-    """A size of stages, and what the issue asks for; None: nothing."""
+    """A size of stages, and its targets (None if there is none)."""
 
     name: str
     width: int
@@ -77,7 +77,7 @@ ROWS = (
 
 
 def stages(row: Row) -> list[nn.Sequential]:
-    """The same everywhere."""
+    """Build the stages, the same in every process."""
     torch.manual_seed(0)
     return [
         nn.Sequential(*(m for _ in range(row.layers) for m in (nn.Linear(row.width, row.width), nn.Tanh())))
@@ -86,7 +86,7 @@ def stages(row: Row) -> list[nn.Sequential]:
 
 
 def batch(row: Row) -> tuple[Tensor, Tensor]:
-    """The same everywhere."""
+    """Generate the batch, the same in every process."""
     torch.manual_seed(1)
     x, y = torch.randn(2, row.samples * row.micro_batches, row.width)
     return x, y
@@ -96,7 +96,7 @@ _pipelines: dict[str, tuple[Pipeline, Callable[[], object]]] = {}
 
 
 def pipedreaming(member: Member, row: Row) -> tuple[Pipeline, Callable[[], object]]:
-    """This rank's stage under the strategy, which updates within a step."""
+    """Build this rank's stage under PipeDream, which updates within a step."""
     member.comm.mesh = Mesh(pipeline=STAGES)
     x, y = batch(row)
     rank, strategy = member.comm.rank, PipeDream()
@@ -114,7 +114,7 @@ def pipedreaming(member: Member, row: Row) -> tuple[Pipeline, Callable[[], objec
 
 
 def prepare(member: Member, row: list[object]) -> None:
-    """A job of the standing team: make a step of each schedule and keep it."""
+    """Build and keep a step for each schedule on this worker."""
     asked = Row(*row)  # type: ignore[arg-type]
     x, y = batch(asked)
     for name in OURS:
@@ -134,18 +134,18 @@ def prepare(member: Member, row: list[object]) -> None:
 
 
 def our_burst(member: Member, name: str, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of the standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_pipelines[name][1], steps, warm, start_at))
 
 
 def our_times(member: Member, name: str) -> list[float]:
-    """A job of the standing team: where the time of the last batch went."""
+    """Return the breakdown of the last batch's time on this worker."""
     times = _pipelines[name][0].times
     return [times.batch_s, times.compute_s, times.wait_s]
 
 
 def zero(module: nn.Module) -> None:
-    """Gradients stay where they are, as those of a replica do."""
+    """Zero the gradients in place, as a replica does."""
     for p in module.parameters():
         if p.grad is not None:
             p.grad.zero_()
@@ -198,13 +198,13 @@ def one_step(rank: int, row: Row, micro_batches: int, updates: bool = False) -> 
 
 
 class Ours:
-    """The standing team with one schedule as a candidate."""
+    """A candidate that runs on the worker group with one schedule."""
 
-    def __init__(self, crew: Team, name: str) -> None:
-        self._crew, self._name = crew, name
+    def __init__(self, worker_group: Team, name: str) -> None:
+        self._crew, self._name = worker_group, name
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("pipeline:our_burst", self._name, steps, warm, start_at)]
 
@@ -213,9 +213,11 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
     """All candidates side by side."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        crew = stack.enter_context(team("shared", STAGES, threads=1))
-        crew.run("pipeline:prepare", list(row))
-        candidates: dict[str, measure.Candidate] = {f"ours, {name}": Ours(crew, name) for name in (*OURS, PIPEDREAM)}
+        worker_group = stack.enter_context(team("shared", STAGES, threads=1))
+        worker_group.run("pipeline:prepare", list(row))
+        candidates: dict[str, measure.Candidate] = {
+            f"ours, {name}": Ours(worker_group, name) for name in (*OURS, PIPEDREAM)
+        }
         groups = {f"torch, {name}": Group(STAGES, torch_step, row, name, str(folder / name)) for name in TORCH}
         groups[ONE] = Group(1, one_step, row, row.micro_batches)
         groups[FULL] = Group(1, one_step, row, 1)
@@ -224,7 +226,9 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
             stack.callback(group.close)
         candidates |= groups
         found = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s)
-        bubbles = {name: measured_bubble([Times(*t) for t in crew.run("pipeline:our_times", name)]) for name in OURS}
+        bubbles = {
+            name: measured_bubble([Times(*t) for t in worker_group.run("pipeline:our_times", name)]) for name in OURS
+        }
     m = row.micro_batches
     ideal = STAGES * m / (m + STAGES - 1)
     targets = []

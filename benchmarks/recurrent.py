@@ -35,7 +35,7 @@ Race = Callable[[Mapping[str, nn.Module], Tensor], Rounds]
 def race(
     modules: Mapping[str, nn.Module], x: Tensor, *, probe: measure.PingPong, rounds: int, burst_s: float
 ) -> Rounds:
-    """The modules take turns at training steps on ``x``."""
+    """Time training steps of the modules on ``x``, in alternating rounds."""
     dy = torch.randn_like(x.requires_grad_())
 
     def candidate(module: nn.Module) -> measure.Candidate:

@@ -70,7 +70,7 @@ EVERY = 5  # steps between two copies
 
 
 def started(comm: Communicator, text: str, module: torch.nn.Module, optimizer: str) -> tuple[DataReplica, Worker]:
-    """This rank's worker under a strategy, as `manyhands.training.loop` makes it."""
+    """Start this rank's worker under a strategy, as the training loop does."""
     strategy = strategy_from(text)
     replica = DataReplica(
         module,
@@ -84,7 +84,7 @@ def started(comm: Communicator, text: str, module: torch.nn.Module, optimizer: s
 
 
 def server_burst(member: Member, servers: int, steps: int, warm: int) -> list[float]:
-    """A job: one burst of updates on a fresh server; nothing on a rank that is one."""
+    """Time one burst of updates on a fresh server; server ranks return nothing."""
     mark, measured = member.comm.mark(), []
     with serving(member.comm, servers) as comm:
         if comm is not None:
@@ -103,7 +103,7 @@ _steps: dict[str, Callable[[], object]] = {}
 
 
 def prepare(member: Member, text: str, model: str, batch: int) -> None:
-    """A job of the standing team: make the step and keep it."""
+    """Build and keep the step on this worker."""
     comm = member.comm
     _, worker = started(comm, text, build(model), "sgd(lr=0.01)")
     shares = share_of_batches(batch, comm.rank, comm.size)
@@ -117,19 +117,19 @@ def prepare(member: Member, text: str, model: str, batch: int) -> None:
 
 
 def step_burst(member: Member, text: str, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of the standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps[text], steps, warm, start_at))
 
 
 @functools.lru_cache(maxsize=1)
 def images() -> tuple[Tensor, Tensor]:
-    """The first of MNIST."""
+    """Load the first images of MNIST."""
     train = mnist(limit=IMAGES).train
     return train.rows(torch.arange(IMAGES))
 
 
 def learn(member: Member, text: str, optimizer: str, seed: int, steps: int) -> list[list[float]]:
-    """A job of the standing team: the training loss of what the servers hold, by seconds; on rank 0 only."""
+    """Train, and return on rank 0 the training loss of the servers' parameters over time."""
     comm, (inputs, labels) = member.comm, images()
     mark = comm.mark()
     torch.manual_seed(seed)
@@ -190,11 +190,11 @@ def slow_down(replica: DataReplica, seed: int, rank: int, steps: int) -> None:
 class Updates:
     """Updates of a server as a candidate; every burst has a server of its own."""
 
-    def __init__(self, crew: Team, servers: int) -> None:
-        self._crew, self._servers = crew, servers
+    def __init__(self, worker_group: Team, servers: int) -> None:
+        self._crew, self._servers = worker_group, servers
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         answers = self._crew.run("relaxed:server_burst", self._servers, steps, warm, deadline_s=60.0)
         return [Burst(*b) for b in answers if b]
 
@@ -202,18 +202,18 @@ class Updates:
 class Steps:
     """Steps of a strategy as a candidate."""
 
-    def __init__(self, crew: Team, text: str) -> None:
-        self._crew, self._text = crew, text
-        crew.run("relaxed:prepare", text, "cnn", BATCH)
+    def __init__(self, worker_group: Team, text: str) -> None:
+        self._crew, self._text = worker_group, text
+        worker_group.run("relaxed:prepare", text, "cnn", BATCH)
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("relaxed:step_burst", self._text, steps, warm, start_at)]
 
 
 def of_an_update(ranks: Sequence[Burst]) -> float:
-    """Seconds for each update that any of the workers has made."""
+    """Return the seconds per update, counting the updates of all workers."""
     return measure.slowest_mean(ranks) / len(ranks)
 
 
@@ -240,8 +240,8 @@ def server(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None
 
 def step(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
     """What a worker of the server pays for not waiting."""
-    with team("shared", WORKERS, threads=1) as crew:
-        candidates = {text: Steps(crew, text) for text in (SYNCHRONOUS, ASYNCHRONOUS)}
+    with team("shared", WORKERS, threads=1) as worker_group:
+        candidates = {text: Steps(worker_group, text) for text in (SYNCHRONOUS, ASYNCHRONOUS)}
         measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=0.05 if quick else 0.3)
     ratio = measured.ratio(ASYNCHRONOUS, SYNCHRONOUS)
     target = Target("asynchronous / synchronous", ratio, "≤", 1.05)
@@ -249,7 +249,7 @@ def step(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
 
 
 def reached(curve: list[list[float]], loss: float) -> float:
-    """Seconds until the loss is so small, between two copies by their distance from it; infinite: it never is."""
+    """Interpolate the seconds until the curve falls to ``loss``; infinite if it never does."""
     for (t0, before), (t1, after) in itertools.pairwise(curve):
         if after <= loss:
             return t0 + (t1 - t0) * (before - loss) / (before - after)
@@ -262,12 +262,12 @@ def slow(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
     ssp = {f"ssp(staleness={s})": f"sgd(lr={LR}, momentum={MOMENTUM})" for s in STALENESS}
     optimizer = ssp | {ASYNCHRONOUS: f"sgd(lr={LR / WORKERS}, momentum={MOMENTUM})"}
     names, every, missed = list(optimizer), [], 0
-    with team("shared", WORKERS, threads=1) as crew:
+    with team("shared", WORKERS, threads=1) as worker_group:
         for r in range(rounds):
             seconds = {}
             used, before = CpuTime.now(), probe()
             for name in names[r % len(names) :] + names[: r % len(names)]:
-                curve = crew.run("relaxed:learn", name, optimizer[name], FIRST_SEED + r, steps)[0]
+                curve = worker_group.run("relaxed:learn", name, optimizer[name], FIRST_SEED + r, steps)[0]
                 seconds[name] = reached(curve, loss)
                 if math.isinf(seconds[name]):
                     seconds[name], missed = curve[-1][0], missed + 1

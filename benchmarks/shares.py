@@ -2,7 +2,7 @@
 
 Each worker is bound to a core. The ideal is the step of equal shares on quiet cores times 2 / 1.5, the cores that were
 and are there; auto shall take at most 1.15 times that. On quiet cores auto shall cost next to nothing. Candidates take
-turns, run by run. A figure is the mean step after auto has had time to settle, and ratios are taken within a round.
+turns, run by run. A result is the mean step after auto has had time to settle, and ratios are taken within a round.
 
 A step has to be longer than the scheduler's time slices: no share helps while a worker does not run at all.
 
@@ -52,7 +52,7 @@ def samples(n: int) -> TensorDataset:
 
 @contextlib.contextmanager
 def half_taken(core: int) -> Iterator[None]:
-    """Inside, another process computes on ``core``; it also ends if this one is killed."""
+    """Keep ``core`` busy with another process inside the block; it also ends if this one is killed."""
     with subprocess.Popen([sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]) as busy:
         try:
             os.sched_setaffinity(busy.pid, {core})
@@ -79,7 +79,7 @@ def step_s(task: mh.Task, shares: str) -> float:
 
 
 def main() -> None:
-    """Measure, print, and keep the figures if asked."""
+    """Measure, print, and save the results if requested."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--json", type=Path)

@@ -40,7 +40,7 @@ def started(command: list[str]) -> measure.Candidate:
 
 
 def loads_torch(code: str) -> bool:
-    """Whether torch is there after ``code``."""
+    """Return whether ``code`` imports torch."""
     done = subprocess.run([sys.executable, "-c", f"{code}\n{LOADED}"], capture_output=True, text=True, check=True)
     return done.stdout.strip().endswith("True")
 

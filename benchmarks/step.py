@@ -9,7 +9,7 @@
                           independent copy does the same on the second: what a step costs when nobody waits for anybody
 
 float32, plain SGD (the default, foreach and fused variants of torch are equal to 3 % here), cross-entropy, eight
-batches made beforehand; every process holds its share. The cnn has channels-last memory for everybody. A figure is the
+batches made beforehand; every process holds its share. The cnn has channels-last memory for everybody. A result is the
 median step of a burst, the slower rank's where there are two (the mean of the two for the single workers).
 
 Of the 27 µs that a second worker adds to the perceptron's step at batch 50 about 14 are the reduction, 4 the barriers,
@@ -64,7 +64,7 @@ OURS, DDP, TUNED, ONE, ALL, COPIES = (
 
 
 class Row(NamedTuple):
-    """A model, a global batch and what the issue asks for; None: nothing."""
+    """A model, a global batch, and its targets (None if there is none)."""
 
     model: str
     batch: int
@@ -101,7 +101,7 @@ def share_of_batches(batch: int, rank: int, size: int) -> list[tuple[Tensor, Ten
 
 
 def build(model: str) -> torch.nn.Module:
-    """The same initial weights everywhere."""
+    """Build the model, with the same initial weights in every process."""
     torch.manual_seed(0)
     return models.build(model, inputs=(1, 28, 28), classes=10)
 
@@ -126,12 +126,12 @@ _steps: dict[str, Callable[[], object]] = {}
 
 
 def prepare(member: Member, model: str, batch: int) -> None:
-    """A job of the standing team: make the step and keep it."""
+    """Build and keep the step on this worker."""
     _steps["step"] = our_step(member.comm, model, batch)
 
 
 def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of the standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps["step"], steps, warm, start_at))
 
 
@@ -189,20 +189,20 @@ def single_step(rank: int, model: str, batch: int, cores: list[int]) -> Callable
 
 
 class Ours:
-    """The standing team as a candidate."""
+    """A running worker group as a candidate."""
 
-    def __init__(self, crew: Team) -> None:
-        self._crew = crew
+    def __init__(self, worker_group: Team) -> None:
+        self._crew = worker_group
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         return [Burst(*b) for b in self._crew.run("step:our_burst", steps, warm, time.perf_counter() + 0.002)]
 
 
 def faster_ddp(
     stack: ExitStack, folder: Path, row: Row, *, our_allocator: bool, probe: Any, quick: bool
 ) -> tuple[Group, str]:
-    """DDP with or without ``static_graph``: both run a heat, the faster stays."""
+    """Time DDP briefly with and without ``static_graph``, and keep the faster."""
     names = ("plain",) if quick else ("plain", "static graph")
     heat = {
         name: Group(
@@ -229,10 +229,10 @@ def faster_ddp(
 
 
 def run_row(row: Row, folder: Path, probe: Any, *, rounds: int, quick: bool) -> tuple[Rounds, dict[str, Any]]:
-    """Start all candidates of a row and let them take turns."""
+    """Start all candidates of a row and time them in alternating rounds."""
     with ExitStack() as stack:
-        crew = stack.enter_context(team("shared", WORKERS, threads=1))
-        crew.run("step:prepare", row.model, row.batch)
+        worker_group = stack.enter_context(team("shared", WORKERS, threads=1))
+        worker_group.run("step:prepare", row.model, row.batch)
         cores = sorted(os.sched_getaffinity(0))
         groups: dict[str, Group] = {
             ONE: Group(1, one_process_step, row.model, row.batch, 1),
@@ -243,7 +243,7 @@ def run_row(row: Row, folder: Path, probe: Any, *, rounds: int, quick: bool) -> 
             stack.callback(group.close)
         ddp, how = faster_ddp(stack, folder, row, our_allocator=False, probe=probe, quick=quick)
         tuned, how_tuned = faster_ddp(stack, folder, row, our_allocator=True, probe=probe, quick=quick)
-        candidates: dict[str, measure.Candidate] = {OURS: Ours(crew), DDP: ddp, TUNED: tuned, **groups}
+        candidates: dict[str, measure.Candidate] = {OURS: Ours(worker_group), DDP: ddp, TUNED: tuned, **groups}
         measured = measure.alternate(
             candidates,
             probe,
@@ -255,7 +255,7 @@ def run_row(row: Row, folder: Path, probe: Any, *, rounds: int, quick: bool) -> 
 
 
 def targets_of(row: Row, rounds: Rounds) -> list[Target]:
-    """The issue's table for this row."""
+    """Build the targets of this row."""
     targets = [Target("DDP / ours", rounds.ratio(DDP, OURS), "≥", row.ddp)]
     above = rounds.of(lambda s: (s[OURS] - s[COPIES]) * 1e6)
     if row.model.startswith("perceptron") and row.batch == 50:

@@ -1,4 +1,4 @@
-"""A transformer block cut among two workers by heads and neurons: against torch's DTensor over gloo, and one worker.
+"""A transformer block split among two workers by heads and neurons: against torch's DTensor over gloo, and one worker.
 
     ours, TRANSPORT      2 workers, a thread each; attention by heads, the perceptron by columns and rows
     DTensor, gloo        2 ranks, a thread each; torch's parallelize_module with the same layers column- and row-wise
@@ -44,7 +44,7 @@ ONE, ALL, RIVAL = "one worker", "one process, all threads", "DTensor, gloo"
 
 
 class Row(NamedTuple):
-    """A block and a batch, and what the issue asks for; None: nothing."""
+    """A block, a batch, and its targets (None if there is none)."""
 
     name: str
     width: int
@@ -58,13 +58,13 @@ ROWS = (Row("block", 128, 4, 64, 4, 1.5), Row("wide", 512, 8, 128, 8, None))
 
 
 def block(row: Row) -> Block:
-    """The same everywhere."""
+    """Build the block, the same in every process."""
     torch.manual_seed(0)
     return Block(row.width, row.heads, 0.0)
 
 
 def batch(row: Row) -> tuple[Tensor, Tensor]:
-    """The same everywhere."""
+    """Generate the batch, the same in every process."""
     torch.manual_seed(1)
     x, y = torch.randn(2, row.samples, row.length, row.width)
     return x, y
@@ -89,7 +89,7 @@ _steps: dict[str, Callable[[], object]] = {}
 
 
 def prepare(member: Member, row: list[object]) -> None:
-    """A job of a standing team."""
+    """Build and keep the step on this worker."""
     asked = Row(*row)  # type: ignore[arg-type]
     module = block(asked)
     cut_modules(module, rehearsed(module, None, RANKS, batch(asked)[0][:1]).rules, member.comm)
@@ -97,7 +97,7 @@ def prepare(member: Member, row: list[object]) -> None:
 
 
 def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
-    """A job of a standing team: one burst."""
+    """Time one burst on this worker."""
     return list(measure.burst(_steps["ours"], steps, warm, start_at))
 
 
@@ -115,20 +115,20 @@ def rival_step(rank: int, row: Row, meeting: str) -> Callable[[], object]:
 
 
 def one_step(rank: int, row: Row, threads: int) -> Callable[[], object]:
-    """One process."""
+    """Build the step of a single process."""
     tune()
     torch.set_num_threads(threads)
     return step_of(block(row), row)
 
 
 class Ours:
-    """A standing team as a candidate."""
+    """A running worker group as a candidate."""
 
-    def __init__(self, crew: Team) -> None:
-        self._crew = crew
+    def __init__(self, worker_group: Team) -> None:
+        self._crew = worker_group
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
-        """One burst."""
+        """Time one burst."""
         start_at = time.perf_counter() + 0.002
         return [Burst(*b) for b in self._crew.run("tensor:our_burst", steps, warm, start_at)]
 
@@ -139,9 +139,9 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         candidates: dict[str, measure.Candidate] = {}
         for transport in ("shared", "gloo"):
-            crew = stack.enter_context(team(transport, RANKS, threads=1))
-            crew.run("tensor:prepare", list(row))
-            candidates[f"ours, {transport}"] = Ours(crew)
+            worker_group = stack.enter_context(team(transport, RANKS, threads=1))
+            worker_group.run("tensor:prepare", list(row))
+            candidates[f"ours, {transport}"] = Ours(worker_group)
         groups = {
             RIVAL: Group(RANKS, rival_step, row, str(folder / "meeting")),
             ONE: Group(1, one_step, row, 1),

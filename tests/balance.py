@@ -1,9 +1,9 @@
-"""Which tests go together to one of the processes that run them side by side, and which go first.
+"""Assign tests to pytest-xdist processes, and order them.
 
-A file's tests stay together: they share their standing teams and what they have computed. The tests that name MPI form
-one group more, for every process would otherwise start its own ranks, and each imports torch for four seconds. So do
-the tests of GPUs, whose process with the stand-ins ends whenever pytest leaves their folder. Groups begin in the order
-of `LONGEST`, so that none of these is left for the end, when the other processes have nothing to do.
+A file's tests stay together: they share cached worker groups and computed results. The tests that name MPI form one
+more group, since every process would otherwise start its own ranks, each of which imports torch for four seconds. So
+do the GPU tests, whose process with mock devices ends whenever pytest leaves their folder. Groups start in the order
+of `LONGEST`, so that no long one is left for the end, when the other processes are idle.
 """
 
 import collections
@@ -12,13 +12,14 @@ import re
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-MPI, DEVICES = "what runs over MPI", "tests/devices/"
-#: Without the word in their names, these ask for the same standing ranks.
+MPI = "what runs over MPI"
+DEVICES = "tests/devices/"
+#: Files that use the cached MPI ranks although their test ids do not contain "mpi".
 OVER_MPI = (
     *("tests/communication/test_mpi.py", "tests/communication/test_windows.py"),
     "tests/strategies/test_window_store.py",
 )
-#: Those that take seconds beyond what their number of tests tells, the longest first; the rest follows by that number.
+#: Groups that take longer than their number of tests suggests, the longest first; the rest are sorted by that number.
 LONGEST = (
     *("tests/strategies/test_contract.py", MPI, DEVICES, "tests/strategies/test_averaging.py"),
     *("tests/communication/test_contract.py", "tests/training/test_killed_workers.py", "tests/training/test_resume.py"),
@@ -38,7 +39,7 @@ LONGEST = (
 
 
 def group(nodeid: str) -> str:
-    """The file of a test, or `MPI`, or `DEVICES`."""
+    """Return a test's group: its file, `MPI` or `DEVICES`."""
     file, _, name = nodeid.partition("::")
     if file.startswith(DEVICES):
         return DEVICES
@@ -47,18 +48,18 @@ def group(nodeid: str) -> str:
 
 def put_in_order(items: list[pytest.Item]) -> None:
     """Sort tests group by group, those of `LONGEST` first."""
-    many = collections.Counter(group(item.nodeid) for item in items)
+    counts = collections.Counter(group(item.nodeid) for item in items)
     first = {name: place for place, name in enumerate(LONGEST)}
 
     def place(item: pytest.Item) -> tuple[int, int, str]:
         name = group(item.nodeid)
-        return first.get(name, len(LONGEST)), -many[name], name
+        return first.get(name, len(LONGEST)), -counts[name], name
 
     items.sort(key=place)
 
 
 class ByGroup(LoadFileScheduling):
-    """xdist's ``--dist loadfile`` with these groups, in the order in which they stand."""
+    """xdist's ``--dist loadfile`` with these groups, in the order of collection."""
 
     def __init__(self, config: pytest.Config, log: object) -> None:
         super().__init__(config, log)

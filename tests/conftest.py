@@ -1,4 +1,4 @@
-"""Rules for every test: nothing is left behind, nothing is drawn by chance, GPU tests ask for a GPU."""
+"""Rules for every test: no leaked resources, deterministic Hypothesis examples, and GPU tests skipped without a GPU."""
 
 import os
 import signal
@@ -37,15 +37,15 @@ def leaves_nothing_behind():
     """Fail a test that leaks: see `tests.guards`. Being automatic it starts first and so ends last."""
     before = guards.Snapshot.take()
     yield
-    found = guards.leaks(before)
-    if found:
+    leaks = guards.leaks(before)
+    if leaks:
         guards.clean_up(before)
-        pytest.fail("the test left behind:\n  " + "\n  ".join(found), pytrace=False)
+        pytest.fail("the test left behind:\n  " + "\n  ".join(leaks), pytrace=False)
 
 
 @pytest.fixture(scope="session", autouse=True)
 def standing_teams():
-    """The worker teams that `manyhands.testing` keeps are no test's leak; they end with the session."""
+    """Exempt the worker groups that `manyhands.testing` caches from the leak check, and close them with the session."""
     from manyhands import testing
 
     make = testing.team
@@ -61,8 +61,8 @@ def standing_teams():
 
 
 @pytest.fixture(scope="session", autouse=True)
-def workers_know_what_tests_import():
-    """The server that workers are forked from imports `WORKERS_IMPORT` once for all of them.
+def preload_test_imports():
+    """Make the fork server import `WORKERS_IMPORT` once for all workers.
 
     The library's own imports come last, because they hide all that is there by then from the garbage collector. Each
     worker would otherwise search, and thereby copy, these modules.
@@ -77,7 +77,7 @@ def workers_know_what_tests_import():
 
 @pytest.fixture
 def undrawn(monkeypatch):
-    """Reports have empty pictures, for tests that run studies and look at rows: each drawing takes 0.2 s."""
+    """Replace charts by empty SVG, for tests that only inspect a study's rows: each drawing takes 0.2 s."""
     from manyhands.reports import html
 
     monkeypatch.setattr(html, "draw", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
@@ -85,19 +85,19 @@ def undrawn(monkeypatch):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> balance.ByGroup | None:
-    """Tests run side by side file by file, but for those over MPI: see `tests.balance`."""
+    """Distribute tests file by file, except those that use MPI: see `tests.balance`."""
     return balance.ByGroup(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Modules and collected tests stay to the end; each search of them for garbage would take 0.3 s."""
+    """Collect without garbage collection: modules and tests live to the end, and each scan would take 0.3 s."""
     with importing():
         return (yield)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skip what needs a GPU where there is none; side by side, put the long files first."""
+    """Skip GPU tests if there is no GPU; under xdist, put the long files first."""
     if hasattr(config, "workerinput"):  # one of xdist's processes
         balance.put_in_order(items)
     on_gpu = [item for item in items if item.get_closest_marker("gpu")]

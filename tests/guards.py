@@ -1,10 +1,10 @@
-"""What a test may not leave behind, and how that is noticed.
+"""Detect resources that a test leaks.
 
 `tests/conftest.py` takes a `Snapshot` before every test and asks `leaks` afterwards. Found are: processes (children,
 their descendants and orphans of both), Python threads, listening TCP sockets, entries of /dev/shm, memfds, temporary
-folders of worker teams, changed environment variables and an initialised process group of torch.distributed.
+folders of worker groups, changed environment variables and an initialized process group of torch.distributed.
 
-Worker pools that serve a whole session say so: what is started inside ``with standing():`` is no leak, and
+Worker pools that serve a whole session are exempt: what is started inside ``with standing():`` is no leak, and
 ``permit(pid)`` does the same for one process that is known only later.
 """
 
@@ -22,13 +22,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from multiprocessing import forkserver, resource_tracker
 
-#: Our processes carry this variable, so that an orphan is recognised too. Set once, before anything is started.
+#: Our processes carry this variable, so that an orphan is recognized too. Set once, before anything is started.
 MARK = "MANYHANDS_TEST_SESSION"
 
 #: Set by others while tests run: by pytest for every test, by torch when it first imports its compiler.
 NOT_OURS = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}
 
-#: How `manyhands.communication.rendezvous_folder` names the folder in which the workers of a team meet.
+#: How `manyhands.communication.rendezvous_folder` names the folder in which the workers of a group rendezvous.
 TEAM_FOLDER = re.compile(r"manyhands-(\d+)-")
 
 #: MPICH keeps a file until all ranks have imported torch, which takes over two seconds beside other tests.
@@ -44,13 +44,13 @@ def mark_session() -> None:
 
 
 def permit(pid: int) -> None:
-    """This process belongs to the session."""
+    """Exempt a process that belongs to the session from the leak check."""
     _permitted_processes.add(pid)
 
 
 @contextlib.contextmanager
 def standing() -> Iterator[None]:
-    """What is started inside and still there at the end belongs to the session, not to the test that came first."""
+    """Exempt the resources that are created inside the block from the leak check; they belong to the session."""
     before = Snapshot.take()
     yield
     after = Snapshot.take()
@@ -64,14 +64,14 @@ def standing() -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What there is now. Takes a tenth of a millisecond where there are a hundred processes."""
+    """The resources that exist at one moment. Taking it costs 0.1 ms with a hundred processes."""
 
     processes: frozenset[int]
     threads: frozenset[threading.Thread]
     sockets: frozenset[str]  # of this process, by inode
     memfds: frozenset[tuple[str, int]]  # of this process, by name and inode
     shm: frozenset[str]
-    folders: frozenset[str]  # temporary ones of teams, whose names tell the launcher's process
+    folders: frozenset[str]  # temporary folders of worker groups, whose names contain the launcher's pid
     environment: dict[str, str]
     process_group: bool
 
@@ -93,15 +93,15 @@ class Snapshot:
 
 
 def leaks(before: Snapshot, *, grace_s: float = 2.0) -> list[str]:
-    """What is there now and was not before, in words. What is just ending gets ``grace_s`` to do so.
+    """Describe the resources created since ``before``. Those that are being released get ``grace_s`` to disappear.
 
     Files get `FILES_GRACE` times as long: they may belong to a test beside this one, which has killed its launcher.
     """
-    began = time.monotonic()
+    start_s = time.monotonic()
 
     def has_time(found: list[str]) -> bool:
         only_files = all(leak.startswith(("shared memory", "temporary folder")) for leak in found)
-        return time.monotonic() < began + grace_s * (FILES_GRACE if only_files else 1)
+        return time.monotonic() < start_s + grace_s * (FILES_GRACE if only_files else 1)
 
     found = _leaks(before)
     if found and grace_s:
@@ -129,7 +129,7 @@ def _leaks(before: Snapshot) -> list[str]:
     found += [
         f"shared memory /dev/shm/{name}"
         for name in sorted(now.shm - before.shm - _permitted)
-        if not _used_by_strangers(f"/dev/shm/{name}")
+        if not _is_used_by_other_session(f"/dev/shm/{name}")
     ]
     found += [
         f"temporary folder {name}" for name in sorted(now.folders - before.folders - _permitted) if _may_be_ours(name)
@@ -145,7 +145,7 @@ def _leaks(before: Snapshot) -> list[str]:
 
 
 def _sockets_and_memfds() -> tuple[set[str], set[tuple[str, int]]]:
-    """Standing teams keep a hundred descriptors open; their folder is looked up once for all of them."""
+    """List this process's sockets and memfds; the folder is opened once, as there may be a hundred descriptors."""
     sockets, memfds = set(), set()
     try:
         folder = os.open("/proc/self/fd", os.O_RDONLY)
@@ -167,10 +167,10 @@ def _sockets_and_memfds() -> tuple[set[str], set[tuple[str, int]]]:
 
 
 def _new_processes(before: Snapshot, now: Snapshot) -> list[int]:
-    """Live processes of ours that are new and not permitted; dead ones that nobody waited for are buried here."""
+    """List this session's new live processes that are not exempt, and reap its zombies."""
     if now.processes <= before.processes:
         return []
-    multiprocessing.active_children()  # buries multiprocessing's own
+    multiprocessing.active_children()  # reaps multiprocessing's own
     python = {forkserver._forkserver._forkserver_pid, resource_tracker._resource_tracker._pid}  # started once, for good
     found = []
     for pid in sorted(now.processes - before.processes - _permitted_processes - python):
@@ -185,7 +185,7 @@ def _new_processes(before: Snapshot, now: Snapshot) -> list[int]:
 
 
 def _is_ours(pid: int) -> bool:
-    """Whether it carries the test run's mark, or descends from this process."""
+    """Return whether the process carries this session's mark, or descends from this process."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             if f"{MARK}={os.environ.get(MARK)}".encode() in file.read().split(b"\0"):
@@ -200,7 +200,7 @@ def _is_ours(pid: int) -> bool:
 
 
 def _status(pid: int) -> tuple[str, int]:
-    """State letter and parent; ``("", 0)`` when it is gone."""
+    """Return a process's state letter and parent pid, or ``("", 0)`` if it is gone."""
     try:
         with open(f"/proc/{pid}/stat") as file:
             state, parent = file.read().rpartition(")")[2].split()[:2]
@@ -218,7 +218,7 @@ def _command(pid: int) -> str:
 
 
 def _listening(inodes: frozenset[str] | set[str]) -> list[str]:
-    """The addresses of those of our sockets that listen. The tables are read only when there is a new socket."""
+    """Return the addresses of the given sockets that listen. The tables are read only if there is a new socket."""
     found = []
     for table in ("tcp", "tcp6") if inodes else ():
         with contextlib.suppress(OSError), open(f"/proc/self/net/{table}") as file:
@@ -231,8 +231,8 @@ def _listening(inodes: frozenset[str] | set[str]) -> list[str]:
     return found
 
 
-def _used_by_strangers(path: str) -> bool:
-    """Whether a process of another session has it mapped: then it is not ours.
+def _is_used_by_other_session(path: str) -> bool:
+    """Return whether a process of another session has mapped the file, which is then not our leak.
 
     It is known by its inode, since whoever creates a semaphore maps it under another name.
     """
@@ -250,7 +250,7 @@ def _used_by_strangers(path: str) -> bool:
 
 
 def _may_be_ours(folder: str) -> bool:
-    """Unless the launcher that has made it lives in another session; of a dead one nobody can tell."""
+    """Return False only if the folder's launcher is alive in another session; a dead one's session is unknown."""
     match = TEAM_FOLDER.match(folder)
     assert match is not None
     pid = int(match[1])

@@ -1,4 +1,4 @@
-"""Matrices of parameters of which half is enough per commit."""
+"""Parameter matrices of which half runs on every commit."""
 
 import itertools
 
@@ -8,10 +8,11 @@ Case = type(pytest.param())
 
 
 def halved(*axes):
-    """All combinations, every second one slow. Each value of two axes stays, and of more axes each pair of values.
+    """Return all combinations, every second one marked slow. The quick half covers each value of two axes, and each
+    pair of values of more axes.
 
     (Where each axis has two quick values or more.) A value that is a tuple is several parameters. A `pytest.param`
-    keeps its marks, and if it is slow already, the others take turns without it.
+    keeps its marks, and if it is slow already, the others alternate without it.
     """
     cases = []
     for numbered in itertools.product(*map(_numbered, axes)):
@@ -22,7 +23,7 @@ def halved(*axes):
 
 
 def _numbered(axis):
-    """Each value as a case, with the number of quick ones before it."""
+    """Yield each value as a test case, with the number of quick cases before it."""
     quick = 0
     for value in axis:
         case = value if isinstance(value, Case) else pytest.param(*(value if isinstance(value, tuple) else (value,)))

@@ -1,4 +1,4 @@
-"""Tests that run side by side are shared out by groups."""
+"""Parallel test runs distribute tests by group."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,18 +21,18 @@ ROOT = Path(__file__).parent.parent
         ("tests/a.py::test_x[impi]", "tests/a.py"),
     ],
 )
-def test_a_test_goes_with_its_file_or_with_mpi(nodeid, group):
+def test_tests_are_grouped_by_file_or_by_mpi(nodeid, group):
     assert balance.group(nodeid) == group
 
 
-def test_groups_stand_together_the_long_ones_first_and_keep_their_order():
-    said = ["b.py::1", "a.py::1[mpi]", "a.py::2", "c.py::1", f"{balance.LONGEST[-1]}::1", "c.py::2", "b.py::2[mpi]"]
-    items = [SimpleNamespace(nodeid=nodeid) for nodeid in said]
+def test_sorting_keeps_groups_together_and_long_ones_first():
+    nodeids = ["b.py::1", "a.py::1[mpi]", "a.py::2", "c.py::1", f"{balance.LONGEST[-1]}::1", "c.py::2", "b.py::2[mpi]"]
+    items = [SimpleNamespace(nodeid=nodeid) for nodeid in nodeids]
     balance.put_in_order(items)
-    found = [balance.group(item.nodeid) for item in items]
+    groups = [balance.group(item.nodeid) for item in items]
     assert [items[i].nodeid for i in range(2)] == ["a.py::1[mpi]", "b.py::2[mpi]"]
-    assert found[2:] == [balance.LONGEST[-1], "c.py", "c.py", "a.py", "b.py"]
+    assert groups[2:] == [balance.LONGEST[-1], "c.py", "c.py", "a.py", "b.py"]
 
 
-def test_every_file_that_is_named_is_there():
+def test_every_listed_test_file_exists():
     assert all((ROOT / name).exists() for name in (*balance.OVER_MPI, *balance.LONGEST) if name != balance.MPI)

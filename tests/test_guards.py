@@ -55,7 +55,7 @@ def test_a_child_without_the_mark_is_found_by_descent(before):
         child.wait()
 
 
-def test_a_dead_child_that_nobody_waited_for_is_buried(before):
+def test_zombie_child_is_reaped(before):
     child = os.posix_spawn(sys.executable, [sys.executable, "-S", "-c", ""], os.environ)
     wait_until(lambda: not leaks(before, grace_s=0))
     with pytest.raises(ChildProcessError):
@@ -97,7 +97,7 @@ def test_an_entry_of_dev_shm_is_found(before):
     assert leaks(before, grace_s=0) == []
 
 
-def test_the_semaphore_of_a_stranger_is_no_leak(before, monkeypatch):
+def test_semaphore_of_another_session_is_no_leak(before, monkeypatch):
     name = f"manyhands-guard-{os.getpid()}"
     holds = f"import _multiprocessing as m; s = m.SemLock(1, 1, 1, '/{name}', False); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-S", "-c", holds], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
@@ -111,7 +111,7 @@ def test_the_semaphore_of_a_stranger_is_no_leak(before, monkeypatch):
             Path(f"/dev/shm/sem.{name}").unlink()
 
 
-def test_a_teams_temporary_folder_is_found(before):
+def test_worker_group_temporary_folder_is_found(before):
     folder = Path(tempfile.mkdtemp(prefix=f"manyhands-{os.getpid()}-"))
     try:
         assert leaks(before, grace_s=0) == [f"temporary folder {folder.name}"]
@@ -120,7 +120,7 @@ def test_a_teams_temporary_folder_is_found(before):
     assert leaks(before, grace_s=0) == []
 
 
-def test_the_folder_of_a_dead_launcher_is_found_and_that_of_a_stranger_is_not(before):
+def test_folder_of_a_dead_launcher_leaks_but_not_of_another_session(before):
     dead = subprocess.Popen([sys.executable, "-S", "-c", ""])
     dead.wait()
     folders = [Path(tempfile.mkdtemp(prefix=f"manyhands-{pid}-")) for pid in (dead.pid, 1)]
@@ -160,7 +160,7 @@ def test_a_process_group_is_found(before, monkeypatch):
     assert leaks(before, grace_s=0) == ["an initialised torch.distributed process group"]
 
 
-def test_what_ends_within_the_grace_is_no_leak(before, monkeypatch):
+def test_thread_that_ends_within_the_grace_period_is_no_leak(before, monkeypatch):
     was_seen = threading.Event()
     find_leaks = guards._leaks
 
@@ -176,7 +176,7 @@ def test_what_ends_within_the_grace_is_no_leak(before, monkeypatch):
     thread.join()
 
 
-def test_what_is_standing_is_no_leak(before):
+def test_session_scoped_resources_are_no_leak(before):
     stop = threading.Event()
     with guards.standing():
         thread = threading.Thread(target=stop.wait)

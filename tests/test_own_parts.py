@@ -1,4 +1,4 @@
-"""Parts of one's own, one file each outside the package, do what ours do: no file of ours names them."""
+"""User-defined strategies, compressors, models and data sets outside the package work like the built-in ones."""
 
 import sys
 
@@ -109,7 +109,7 @@ KINDS = {
 
 @pytest.fixture(autouse=True)
 def my_pkg(tmp_path, monkeypatch):
-    """A package of the user's, a file for each part."""
+    """Create a user's package with a file for each component."""
     folder = tmp_path / "my_pkg"
     folder.mkdir()
     parts = {"__init__": "", "strategy": STRATEGY, "compressor": COMPRESSOR, "model": MODEL, "data": DATA}
@@ -124,22 +124,22 @@ def my_pkg(tmp_path, monkeypatch):
 
 @pytest.fixture
 def task():
-    """Learn to tell one's own points apart with one's own model."""
+    """Return a task with the user's model and data set."""
     names = {"model": "my_pkg.model:Net(width=6)", "data": "my_pkg.data:Points(samples=40)"}
     return mh.Task(**names, optimizer="sgd(lr=0.5)", batch_size=8, steps=30)
 
 
 @pytest.mark.parametrize("plan", KINDS.values(), ids=KINDS)
-def test_it_trains(task, plan):
+def test_custom_component_trains(task, plan):
     result = mh.train(task, mh.Plan(**plan, workers=2, transport="shared"), progress=False)
     assert type(result.model).__name__ == "Net"
     assert result.summary.train_loss < 0.6, "chance is 1.1"
-    said = result.summary.strategy
-    assert str(mh.Plan(strategy=said).strategy) == said, "what is written down reads back"
+    spec = result.summary.strategy
+    assert str(mh.Plan(strategy=spec).strategy) == spec, "what is written down reads back"
 
 
 @pytest.mark.parametrize("plan", KINDS.values(), ids=KINDS)
-def test_it_is_simulated_and_learns_the_same(task, plan):
+def test_custom_component_learns_the_same_in_simulation(task, plan):
     simulated = mh.simulate(task, mh.Plan(**plan, workers=2), compute_s=1e-3)
     trained = mh.train(task, mh.Plan(**plan, workers=2, transport="threads", engine="eager"), progress=False)
     assert simulated.summary.sent_B_per_step == trained.summary.sent_B_per_step > 0
@@ -147,18 +147,18 @@ def test_it_is_simulated_and_learns_the_same(task, plan):
 
 
 @pytest.mark.parametrize("plan", KINDS.values(), ids=KINDS)
-def test_its_cost_is_predicted(task, plan):
-    guess = mh.predict(task, mh.Plan(**plan, workers=2), "ethernet_1g", compute="roofline")
-    assert guess.summary.step_s.median > guess.summary.step_parts_s.communicate > 0
+def test_custom_component_cost_is_predicted(task, plan):
+    prediction = mh.predict(task, mh.Plan(**plan, workers=2), "ethernet_1g", compute="roofline")
+    assert prediction.summary.step_s.median > prediction.summary.step_parts_s.communicate > 0
 
 
 @pytest.mark.parametrize("plan", KINDS.values(), ids=KINDS)
-def test_its_promises_are_checked(plan):
+def test_custom_component_guarantees_are_checked(plan):
     row = check_strategy(plan["strategy"], workers=3, on="threads")
     assert row.counted_B == row.declared_B > 0
 
 
-def test_its_run_is_taken_up_from_the_command_line(task):
+def test_custom_component_run_resumes_from_the_command_line(task):
     """By the stored plan alone, which names the strategy."""
     mh.train(task, mh.Plan(**KINDS["strategy"], workers=2, transport="threads"), out="run", progress=False)
     assert cli.main(["train", "--resume", "--out", "run", "--steps", "40", "-q"]) == 0

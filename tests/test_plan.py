@@ -27,7 +27,7 @@ MACHINE = Facts(cores=4, batch_size=100)
 
 
 def strategy_instances(cls: type[Strategy]) -> st.SearchStrategy[Strategy]:
-    """Any instance of a strategy class, its fields drawn by their types; one with a value it refuses keeps its default.
+    """Generate instances of a strategy class from its field types; a field whose value is rejected keeps its default.
 
     Text in a field is a description itself, and has tests where it is read.
     """
@@ -79,7 +79,7 @@ def make_plan(fields: dict) -> Plan:
 
 
 @given(any_strategy)
-def test_a_strategys_text_reads_back_to_an_equal_one(strategy):
+def test_strategy_text_round_trips(strategy):
     again = strategy_from(str(strategy))
     assert again == strategy
     assert type(again) is type(strategy)
@@ -93,20 +93,20 @@ def test_a_bare_name_is_the_strategy_with_its_defaults(name):
 
 
 @given(axes)
-def test_a_meshs_text_reads_back_to_an_equal_one(axes):
+def test_mesh_text_round_trips(axes):
     mesh = Mesh(axes)
     assert parse_mesh(str(mesh)) == mesh
     assert parse_mesh(",".join(f"{a}={n}" for a, n in mesh.axes)) == mesh
 
 
 @given(plans)
-def test_a_plans_table_reads_back_to_an_equal_plan(fields):
+def test_plan_table_round_trips(fields):
     plan = make_plan(fields)
     assert from_table(Plan, plan.as_table(), "[plan]") == plan
 
 
 @given(plans)
-def test_a_plans_text_reads_back_to_an_equal_plan(fields):
+def test_plan_text_round_trips(fields):
     plan = make_plan(fields)
     from manyhands._internal.factories import call
     from manyhands._internal.grammar import parse_call
@@ -260,7 +260,7 @@ def test_whole_batch_strategies_have_no_notes_on_shares():
 
 # -- problems ----------------------------------------------------------------------------------------------------------
 
-ALSO = Problem("optimizer x", "the rule.", "the cure.")
+OPTIMIZER_PROBLEM = Problem("optimizer x", "the rule.", "the cure.")
 
 PROBLEMS = [
     (Plan(workers=0), {}, "workers=0"),
@@ -320,7 +320,7 @@ PROBLEMS = [
     (Plan(shard=0, strategy=Synchronous(update="sharded")), {}, "shard=0 with synchronous(update='sharded')"),
     (Plan(strategy=Synchronous(update="sharded"), workers=2), {"elementwise": False}, "looks at whole tensors"),
     (Plan(strategy="slice_update", workers=2), {"elementwise": False}, "slice_update with an optimizer"),
-    (Plan(), {"optimizer_problem": ALSO}, "optimizer x"),
+    (Plan(), {"optimizer_problem": OPTIMIZER_PROBLEM}, "optimizer x"),
     (Plan(engine="native", mesh="tensor=2"), {}, "engine=native with mesh(data=1, tensor=2)"),
     (Plan(engine="compiled", mesh="pipeline=4"), {}, "engine=compiled with mesh(data=1, pipeline=4)"),
     (Plan(engine="native", shard=2), {}, "engine=native with shard=2"),
@@ -369,7 +369,7 @@ def test_all_problems_are_listed_at_once():
         transport="simulated",
         device="cuda",
     )
-    facts = {"elementwise": False, "optimizer_problem": ALSO}
+    facts = {"elementwise": False, "optimizer_problem": OPTIMIZER_PROBLEM}
     result = problems(plan, facts)
     wanted = (
         "slice_update with an opt|mesh(data=2, expert=2) partitions|needs 4 ranks|micro_batches|"

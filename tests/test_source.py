@@ -1,5 +1,5 @@
 """What the source may not contain: code that unpickles or evaluates what came from outside, stray prints, and what is
-special about a strategy or a transport anywhere but in its own file (it declares it, see `contract.Strategy` and
+special about a strategy or a transport anywhere but in its own file (it declares it, see `interfaces.Strategy` and
 `communication.transport`).
 """
 
@@ -33,9 +33,9 @@ PICKLING_CALLS = {
 }
 
 
-def offences(source: str, *, may_print: bool = False) -> list[str]:
-    """Each forbidden construct of a file as ``line: what``."""
-    found = []
+def find_violations(source: str, *, may_print: bool = False) -> list[str]:
+    """List each forbidden construct of a file as ``line: description``."""
+    violations = []
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Import():
@@ -44,38 +44,38 @@ def offences(source: str, *, may_print: bool = False) -> list[str]:
                 modules = [node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names)]
             case _:
                 modules = []
-        found += [f"{node.lineno}: imports {m}" for m in modules if UNPICKLERS & set(m.split("."))]
+        violations += [f"{node.lineno}: imports {m}" for m in modules if UNPICKLERS & set(m.split("."))]
         if isinstance(node, ast.Compare) and "strategy.name" in ast.unparse(node):
-            found.append(f"{node.lineno}: compares a strategy's name")
+            violations.append(f"{node.lineno}: compares a strategy's name")
         if isinstance(node, ast.Compare) and "transport" in ast.unparse(node):
             words = {part.value for part in ast.walk(node) if isinstance(part, ast.Constant)}
-            found += [f"{node.lineno}: compares a transport's name" for _ in words & set(transports)]
+            violations += [f"{node.lineno}: compares a transport's name" for _ in words & set(transports)]
         if isinstance(node, ast.Call):
-            found += [f"{node.lineno}: {what}" for what in _bad_call(node, may_print=may_print)]
-    return found
+            violations += [f"{node.lineno}: {what}" for what in _bad_call(node, may_print=may_print)]
+    return violations
 
 
 def _bad_call(call: ast.Call, *, may_print: bool) -> list[str]:
-    found = []
+    violations = []
     name = ast.unparse(call.func)
     last = name.rpartition(".")[2]
     if name in ("eval", "exec", "compile", "builtins.eval", "builtins.exec"):
-        found.append(f"calls {name}")
+        violations.append(f"calls {name}")
     if last in PICKLING_CALLS or last.endswith("_object_list"):
-        found.append(f"calls {name}")
+        violations.append(f"calls {name}")
     if name in ("torch.load", "torch.save", "yaml.load", "yaml.unsafe_load", "yaml.full_load"):
-        found.append(f"calls {name}")
+        violations.append(f"calls {name}")
     if any(k.arg == "weights_only" and ast.unparse(k.value) != "True" for k in call.keywords):
-        found.append("weights_only is not True")
+        violations.append("weights_only is not True")
     if any(k.arg == "allow_pickle" and ast.unparse(k.value) != "False" for k in call.keywords):
-        found.append("allow_pickle is not False")
+        violations.append("allow_pickle is not False")
     if name in ("__import__", "importlib.import_module", "import_module") and call.args:
         argument = call.args[0]
         if isinstance(argument, ast.Constant) and str(argument.value).partition(".")[0] in UNPICKLERS:
-            found.append(f"imports {argument.value}")
+            violations.append(f"imports {argument.value}")
     if name == "print" and not may_print:
-        found.append("prints")
-    return found
+        violations.append("prints")
+    return violations
 
 
 def test_multiprocessings_own_unpickler_reads_only_from_the_inherited_pipes():
@@ -115,14 +115,14 @@ def test_sleeps_are_recognized(text, is_sleep):
     assert bool(SLEEP.search(text)) == is_sleep
 
 
-def test_there_is_source_to_read():
+def test_source_files_are_found():
     assert FILES
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda p: str(p.relative_to(SOURCE)))
 def test_source_file_is_safe(path):
     may_print = path.relative_to(SOURCE / "manyhands").parts[0] in ("cli", "cli.py")
-    assert offences(path.read_text(encoding="utf-8"), may_print=may_print) == []
+    assert find_violations(path.read_text(encoding="utf-8"), may_print=may_print) == []
 
 
 @pytest.mark.parametrize(
@@ -155,19 +155,19 @@ def test_source_file_is_safe(path):
     ],
 )
 def test_each_forbidden_construct_is_found(text):
-    assert len(offences(text)) >= 1
+    assert len(find_violations(text)) >= 1
 
 
 @pytest.mark.parametrize(
     "text",
     ["model.eval()", "ast.literal_eval(text)", "yaml.safe_load(text)", "re.compile(text)", "torch.compile(model)"],
 )
-def test_harmless_look_alikes_pass(text):
-    assert offences(text) == []
+def test_similar_harmless_calls_are_accepted(text):
+    assert find_violations(text) == []
 
 
 def test_the_command_line_may_print():
-    assert offences("print(1)", may_print=True) == []
+    assert find_violations("print(1)", may_print=True) == []
 
 
 #: An extra of the bare name, or an installer that is given the bare name. ``name @ URL`` and paths do not match.
@@ -184,13 +184,13 @@ def test_nothing_advises_installing_the_package_by_name():
     folders = ("src", "docs", "examples", "benchmarks", "validation", ".github")
     paths = [*root.iterdir(), *(path for folder in folders for path in (root / folder).rglob("*"))]
     suffixes = ("", ".py", ".md", ".txt", ".toml", ".yml", ".html", ".ipynb", ".cff")
-    found = [
+    violations = [
         f"{path.relative_to(root)}: {match[0]}"
         for path in paths
         if path.is_file() and path.suffix in suffixes
         for match in INSTALL_BY_NAME.finditer(path.read_text(encoding="utf-8", errors="replace"))
     ]
-    assert not found
+    assert not violations
 
 
 @pytest.mark.parametrize(
@@ -214,34 +214,34 @@ def test_installing_by_name_is_recognized(text, is_by_name):
     assert bool(INSTALL_BY_NAME.search(text)) == is_by_name
 
 
-#: What other packages may import of what the tables list, each with its reason.
+#: Registered modules that other packages may import directly, each with its reason.
 CORE = {
-    "manyhands.strategies.synchronous",  # the default, and what others are measured beside
+    "manyhands.strategies.synchronous",  # the default, and the baseline for others
     "manyhands.communication.compression.flexpoint",  # a number format, too
     "manyhands.data.built_in.mnist",  # `doctor` looks for its files
-    "manyhands.models.architectures.cnn",  # its layout of images is a module that cuts know
+    "manyhands.models.architectures.cnn",  # its layout of images is a module that tensor parallelism handles
 }
 
 
 @functools.cache
 def imported_from(path: Path) -> set[str]:
-    """The modules that the ``from … import …`` statements of a file may name."""
+    """Return the modules that the ``from … import …`` statements of a file may name."""
     nodes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ImportFrom)]
     return {name for node in nodes for alias in node.names for name in (node.module, f"{node.module}.{alias.name}")}
 
 
 @pytest.mark.parametrize("table", [strategies, aggregations, compressors, models, datasets], ids=lambda t: t.kind)
-def test_what_a_table_lists_is_reached_through_it(table):
+def test_registered_modules_are_imported_only_through_their_registry(table):
     """So the core knows a scheme that few people use as it knows a user's own: by its name."""
     listed = {table[name].partition(":")[0] for name in table} - CORE
     homes = {module: re.sub(r"(\.built_in|\.architectures)?\.\w+$", "", module) for module in listed}
-    found = []
+    violations = []
     for path in FILES:
         package = ".".join(path.relative_to(SOURCE).parent.parts)
         if package != "manyhands":  # whose names are looked up when asked for
             home = re.sub(r"\.(built_in|architectures|common)$", "", package)
-            found += [f"{path.name} imports {m}" for m in imported_from(path) & listed if homes[m] != home]
-    assert not found
+            violations += [f"{path.name} imports {m}" for m in imported_from(path) & listed if homes[m] != home]
+    assert not violations
 
 
 def test_every_public_method_has_a_docstring_or_inherits_one():

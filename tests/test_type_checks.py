@@ -9,7 +9,7 @@ from jaxtyping import TypeCheckError
 from manyhands.communication.reduction import slices
 
 
-def test_a_wrong_type_is_refused_under_pytest():
+def test_wrong_type_is_rejected_under_pytest():
     with pytest.raises(TypeCheckError, match="numel"):
         slices("five", 2)
 

@@ -1,4 +1,4 @@
-"""What thirty plans learn, bit for bit, to be held against a later state of the code.
+"""Record what thirty plans learn, bit for bit, to compare it with a later version of the code.
 
     python -m tests.trajectories before.json          # records
     python -m tests.trajectories --same before.json   # trains again, prints what differs, exit code 1 if anything does
@@ -20,7 +20,7 @@ PERCEPTRON = {"model": "perceptron(hidden=20)", "optimizer": "sgd(lr=0.1, moment
 CNN = {"model": "cnn", "optimizer": "sgd(lr=0.05)"}
 GPT = {"model": "gpt(width=32)", "data": "tinyshakespeare", "batch_size": 4, "optimizer": "adamw(lr=1e-3)"}
 
-#: Name of the row: the verb, what differs from the usual task, and the plan.
+#: By name: the fields that differ from the default task, and the plan.
 TRAINED = {
     "one worker": (PERCEPTRON, {"workers": 1}),
     "native engine": (PERCEPTRON, {"workers": 2, "engine": "native"}),
@@ -60,7 +60,7 @@ SIMULATED = {
 
 
 def _digest(state):
-    """One word for all values of a state_dict."""
+    """Hash all values of a state_dict."""
     digest = hashlib.sha256()
     for name, tensor in sorted(state.items()):
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)} ".encode())
@@ -73,7 +73,7 @@ def _task(changes):
 
 
 def trajectories():
-    """Name of each plan, and what it learned: the parameters' digest and the last loss, or why it was refused."""
+    """Yield each plan's name and result: the parameters' digest and the last loss, or why it was rejected."""
     for name, (task, plan) in {**TRAINED, **SIMULATED}.items():
         try:
             if name in TRAINED:
@@ -92,18 +92,18 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("file", type=Path)
     parser.add_argument("--same", action="store_true", help="compare with FILE; else write it")
-    asked = parser.parse_args()
-    before = json.loads(asked.file.read_text()) if asked.same else {}
+    args = parser.parse_args()
+    before = json.loads(args.file.read_text()) if args.same else {}
     now, different = {}, 0
     for name, learned in trajectories():
         now[name] = learned
-        changed = asked.same and before.get(name) != learned
+        changed = args.same and before.get(name) != learned
         different += changed
         line = f"{name:32s} {learned[0][:100]} {learned[1]}" + (f"   BEFORE {before.get(name)}" if changed else "")
         sys.stdout.write(line + "\n")
         sys.stdout.flush()
-    if not asked.same:
-        asked.file.write_text(json.dumps(now, indent=1))
+    if not args.same:
+        args.file.write_text(json.dumps(now, indent=1))
     return min(different, 1)
 
 

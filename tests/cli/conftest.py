@@ -8,20 +8,20 @@ from manyhands import cli
 
 @pytest.fixture
 def run(capsys):
-    """``run("train", …)`` in this process: exit status, standard output, standard error."""
+    """Provide ``run("train", …)``, which runs a command in this process and returns status, stdout and stderr."""
 
     def run(*arguments):
         capsys.readouterr()
         status = cli.main([str(a) for a in arguments])
-        said = capsys.readouterr()
-        return status, said.out, said.err
+        captured = capsys.readouterr()
+        return status, captured.out, captured.err
 
     return run
 
 
 @pytest.fixture
 def module(tmp_path, monkeypatch):
-    """``module(text)`` writes a module of the user's beside which the test then stands; returns its name."""
+    """Provide ``module(text)``, which writes an importable module to the working directory and returns its name."""
     names = []
 
     def write(text):

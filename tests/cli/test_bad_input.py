@@ -21,8 +21,8 @@ def no_workers(monkeypatch):
 
 SMALL = ("train", "--data", "digits")
 
-SAID = {
-    # what was typed: what the message must say
+ERROR_MESSAGES = {
+    # arguments: expected part of the message
     ("tran",): "no command named 'tran'. Did you mean 'train'?",
     ("predict", "--compute", "guess"): "no source of the computing time named 'guess'",
     ("search", "--workers", "1,0"): "workers=0: it is a whole number from 1.",
@@ -49,7 +49,7 @@ SAID = {
     ("study", "quik"): "Did you mean 'quick'?",
     ("study", "missing.toml"): "missing.toml",
     ("report", "nowhere"): "nowhere",
-    ("train", "--workers", "two"): "--workers: 'two' is not a whole number",
+    ("train", "--workers", "two"): "--workers: 'two' is not an integer",
     ("train", "--lr", "nan"): "--lr: 'nan' is not a finite number",
     ("train", "--lr", "fast"): "--lr: 'fast' is not a number",
     ("train", "--steps", "3", "--epochs", "1"): "--epochs: not allowed with argument --steps",
@@ -133,30 +133,32 @@ SAID = {
 }
 
 
-@pytest.mark.parametrize(("typed", "message"), SAID.items(), ids=lambda x: " ".join(x) if isinstance(x, tuple) else "")
-def test_a_mistake_is_answered_in_one_message(run, typed, message, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("typed", "message"), ERROR_MESSAGES.items(), ids=lambda x: " ".join(x) if isinstance(x, tuple) else ""
+)
+def test_bad_option_gives_one_error_message(run, typed, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     status, out, err = run(*typed)
-    said = [line for line in err.splitlines() if not line.startswith("manyhands: data:")]
+    lines = [line for line in err.splitlines() if not line.startswith("manyhands: data:")]
     assert status == 2
     assert out == ""
     assert message in err
     assert "Traceback" not in err
-    if typed:  # without a command, the help stands above the message
-        assert len(said) == 1
-        assert said[0].startswith("manyhands: ")
+    if typed:  # without a command, the help is printed above the message
+        assert len(lines) == 1
+        assert lines[0].startswith("manyhands: ")
 
 
-def test_a_bad_schedule_written_by_hand_is_shown_with_an_arrow_at_the_fault(run, tmp_path):
+def test_invalid_handwritten_schedule_error_points_at_the_fault(run, tmp_path):
     (tmp_path / "mine.txt").write_text("F0 F1 B0 B1\nB0 F0 F1 B1\n")
-    for said in ("written(rows='F0 F1 B0 B1 / B0 F0 F1 B1')", f"written(file={str(tmp_path / 'mine.txt')!r})"):
-        status, out, err = run(*SMALL, "--mesh", "pipeline=2", "--pipeline", said)
+    for schedule in ("written(rows='F0 F1 B0 B1 / B0 F0 F1 B1')", f"written(file={str(tmp_path / 'mine.txt')!r})"):
+        status, out, err = run(*SMALL, "--mesh", "pipeline=2", "--pipeline", schedule)
         assert (status, out) == (2, "")
         assert err.splitlines()[-2:] == ["rank 0  F0  F1  B0  B1", "rank 1  ⇒B0 F0  F1  B1"]
         assert "Traceback" not in err
 
 
-def test_all_problems_of_a_plan_are_said_at_once(run):
+def test_all_problems_of_a_plan_are_reported_at_once(run):
     _, _, err = run(*SMALL, "--workers", "2", "--mesh", "data=3", "--micro-batches", "0", "--timeout", "-1")
     assert "mesh(data=3)" in err
     assert "micro_batches=0" in err
@@ -173,14 +175,14 @@ def test_all_problems_of_a_plan_are_said_at_once(run):
         ("def build(width): return 3", "missing a required argument: 'width'"),
     ],
 )
-def test_a_bad_factory_is_answered_in_one_message(run, module, body, message):
+def test_bad_factory_gives_one_error_message(run, module, body, message):
     status, out, err = run(*SMALL, "--model", f"{module(body)}:build")
     assert (status, out) == (2, "")
     assert message in err
     assert "Traceback" not in err
 
 
-def test_a_strategy_of_the_wrong_kind_is_refused(run, module):
+def test_strategy_of_the_wrong_type_is_rejected(run, module):
     status, _, err = run(*SMALL, "--strategy", f"{module('class Mine: pass')}:Mine")
     assert status == 2
     assert "a subclass of manyhands' Strategy" in err
@@ -198,7 +200,7 @@ def test_a_strategy_of_the_wrong_kind_is_refused(run, module):
         ("[task]\nmodel = '<Sequential>'", "a live object, which a file cannot store"),
     ],
 )
-def test_a_bad_file_is_answered_in_one_message(run, tmp_path, monkeypatch, text, message):
+def test_bad_config_file_gives_one_error_message(run, tmp_path, monkeypatch, text, message):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plan.toml").write_text(text)
     status, out, err = run("train", "--config", "plan.toml")
@@ -219,27 +221,27 @@ def test_a_damaged_data_file_is_found(run, tmp_path):
     assert "train-images-idx3-ubyte" in err
 
 
-def test_an_out_that_holds_a_run_is_not_written_over(run, tmp_path):
+def test_existing_run_folder_is_not_overwritten(run, tmp_path):
     (tmp_path / "checkpoints" / "step-00000005").mkdir(parents=True)
     status, _, err = run(*SMALL, "--out", tmp_path)
     assert status == 2
     assert "--resume" in err
 
 
-def test_a_live_optimizer_is_refused_with_the_line_that_works():
+def test_optimizer_instance_is_rejected_with_a_working_alternative():
     live = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.25)
     with pytest.raises(BadInput, match=r"functools\.partial\(torch\.optim\.SGD, lr=0\.25\)"):
         mh.train(mh.Task(data="digits", optimizer=live), mh.Plan(workers=2))
 
 
-def test_a_recipe_is_not_refused(monkeypatch):
+def test_optimizer_factory_is_accepted(monkeypatch):
     recipe = functools.partial(torch.optim.SGD, lr=0.25)
     with pytest.raises(AssertionError, match="a worker was started"):
         mh.train(mh.Task(data="digits", optimizer=recipe), mh.Plan(workers=2))
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_of_launched_ranks_only_the_first_says_what_all_find(run, monkeypatch, rank):
+def test_only_rank_0_reports_an_error_common_to_all_ranks(run, monkeypatch, rank):
     for name, value in {"RANK": rank, "WORLD_SIZE": 2, "LOCAL_RANK": rank, "MASTER_ADDR": "127.0.0.1"}.items():
         monkeypatch.setitem(os.environ, name, str(value))
     status, out, err = run(*SMALL, "--strategy", "synchronus")
@@ -247,7 +249,7 @@ def test_of_launched_ranks_only_the_first_says_what_all_find(run, monkeypatch, r
     assert ("synchronous" in err) == (rank == 0)
 
 
-def test_an_error_of_one_launched_rank_names_it(run, monkeypatch):
+def test_error_of_a_single_rank_names_the_rank(run, monkeypatch):
     for name, value in {"RANK": 1, "WORLD_SIZE": 2, "LOCAL_RANK": 1, "MASTER_ADDR": "127.0.0.1"}.items():
         monkeypatch.setitem(os.environ, name, str(value))
     _, _, err = run("train", "--data-dir", "no/such/folder")

@@ -11,43 +11,43 @@ from manyhands import api
 from manyhands._internal.host.quota import cpu_quota
 from manyhands.cli import options
 from manyhands.cli.commands.list_names import KINDS
-from manyhands.cli.documents.run_summary import in_parts, size
+from manyhands.cli.documents.run_summary import in_parts
 from manyhands.diagnostics import doctor, listing, verify
 from manyhands.errors import BadInput
 from manyhands.interfaces import StepParts
 from manyhands.operators.bindings import library
 from manyhands.plan import Plan
-from manyhands.reports.formatting import seconds
+from manyhands.reports.formatting import in_bytes, seconds
 from manyhands.strategies import strategies
 from manyhands.task import Task
 
 
 @pytest.mark.parametrize("command", ["predict", "search"])
-def test_fresh_is_for_predictions_and_searches_alike(run, monkeypatch, command):
-    def verb(*_, fresh=False, **__):
+def test_fresh_option_reaches_predict_and_search(run, monkeypatch, command):
+    def fake_api_function(*_, fresh=False, **__):
         raise BadInput(f"fresh: {fresh}")
 
-    monkeypatch.setattr(api, command, verb)
+    monkeypatch.setattr(api, command, fake_api_function)
     assert "fresh: True" in run(command, "--data", "digits", "--fresh")[2]
     assert "fresh: False" in run(command, "--data", "digits")[2]
 
 
-def test_every_part_of_a_task_and_a_plan_has_an_option():
-    said = {action.dest for action in options.declare()[1]["train"]._actions}
-    named = {f.name for kind in (Task, Plan) for f in dataclasses.fields(kind)}
-    assert named <= said
+def test_every_task_and_plan_field_has_an_option():
+    option_names = {action.dest for action in options.declare()[1]["train"]._actions}
+    field_names = {f.name for kind in (Task, Plan) for f in dataclasses.fields(kind)}
+    assert field_names <= option_names
 
 
-def test_the_help_tells_the_defaults_that_hold():
+def test_help_shows_the_actual_defaults():
     helps = {action.dest: action.help for action in options.declare()[1]["train"]._actions}
     for field in [*dataclasses.fields(Task), *dataclasses.fields(Plan)]:
         if field.default not in (None, dataclasses.MISSING):
-            told = re.search(r"\(default: (.*)\)$", helps[field.name])
-            assert told, field.name
-            assert told.group(1).split(",")[0] == str(field.default)
+            match = re.search(r"\(default: (.*)\)$", helps[field.name])
+            assert match, field.name
+            assert match.group(1).split(",")[0] == str(field.default)
 
 
-def test_the_kinds_of_the_help_are_those_of_the_catalogue():
+def test_help_lists_every_registry_kind():
     assert tuple(listing.KINDS) == KINDS
 
 
@@ -60,7 +60,7 @@ def test_durations_and_sizes_have_three_digits():
         "12.3 s",
         "4,321 s",
     ]
-    assert [size(b) for b in (0, 999, 15040, 270082048, 3e9)] == ["0 B", "999 B", "15 kB", "270 MB", "3 GB"]
+    assert [in_bytes(b) for b in (0, 999, 15040, 270082048, 3e9)] == ["0 B", "999 B", "15 kB", "270 MB", "3 GB"]
 
 
 # -- list --------------------------------------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ def test_durations_and_sizes_have_three_digits():
 def test_list_names_everything(run):
     status, out, _ = run("list", "--json")
     assert status == 0
-    assert json.loads(out) == {kind: list(catalogue) for kind, catalogue in listing.KINDS.items()}
+    assert json.loads(out) == {kind: list(registry) for kind, registry in listing.KINDS.items()}
     assert "synchronous" in run("list")[1]
 
 
@@ -97,7 +97,7 @@ def test_a_strategy_is_listed_with_guarantee_paper_and_survey(run):
     assert all(e["paper"] and e["survey"] for e in entries.values())
 
 
-def test_a_strategy_says_what_it_sends_and_whether_its_results_repeat(run):
+def test_strategy_listing_shows_traffic_and_determinism(run):
     facts = {e["name"]: e["facts"] for e in json.loads(run("list", "strategies", "--json")[1])["strategies"]}
     assert facts["synchronous"]["sends"] == "1 n a step with 2 workers, 1.75 n with 8"
     assert facts["local"]["sends"] == "0.0625 n a step with 2 workers, 0.109 n with 8"
@@ -107,19 +107,19 @@ def test_a_strategy_says_what_it_sends_and_whether_its_results_repeat(run):
     assert facts["hogwild"]["results"] == "differ from run to run"
 
 
-def test_an_aggregation_says_how_many_it_bears_and_needs(run):
+def test_aggregation_listing_shows_fault_tolerance_and_requirements(run):
     facts = {e["name"]: e["facts"] for e in json.loads(run("list", "aggregations", "--json")[1])["aggregations"]}
     assert facts["mean"]["bears"] == "0 of 5 workers by default"
     assert facts["median"]["bears"] == "2 of 5 workers by default"
     assert facts["krum"] == {"needs": "n ≥ 2f + 3", "bears": "1 of 5 workers by default"}
 
 
-def test_a_name_in_a_sentence_is_told_from_its_words(run):
+def test_listing_keeps_backticks_around_parameter_names(run):
     entries = {e["name"]: e["about"] for e in json.loads(run("list", "strategies", "--json")[1])["strategies"]}
     assert "for `every` steps" in entries["local"]
 
 
-def test_optimizers_say_whether_they_work_element_by_element(run):
+def test_optimizer_listing_shows_whether_it_is_elementwise(run):
     entries = {e["name"]: e["facts"] for e in json.loads(run("list", "optimizers", "--json")[1])["optimizers"]}
     assert entries["adam"]["element by element"] == "yes"
     assert entries["lbfgs"]["element by element"] == "no, never sharded"
@@ -135,23 +135,23 @@ def test_optimizers_say_whether_they_work_element_by_element(run):
         pytest.param(("single", "threads", "shared", "gloo"), marks=[pytest.mark.slow, pytest.mark.timeout(200)]),
     ],
 )
-def test_verify_finds_every_strategy_right_on_every_transport_at_hand(run, transports):
-    said_to = () if "gloo" in transports else ("--transport", ",".join(transports))
-    status, out, _ = run("verify", "--json", *said_to)
-    said = json.loads(out)
+def test_verify_passes_every_strategy_on_available_transports(run, transports):
+    transport_option = () if "gloo" in transports else ("--transport", ",".join(transports))
+    status, out, _ = run("verify", "--json", *transport_option)
+    result = json.loads(out)
     assert status == 0, out
-    assert said["passed"]
-    assert {r["transport"] for r in said["rows"]} == set(transports)
-    assert len(said["rows"]) == len(transports) * len(list(verify.variants()))
-    assert {r["strategy"].partition("(")[0] for r in said["rows"]} == set(strategies)
-    for r in said["rows"]:
+    assert result["passed"]
+    assert {r["transport"] for r in result["rows"]} == set(transports)
+    assert len(result["rows"]) == len(transports) * len(list(verify.variants()))
+    assert {r["strategy"].partition("(")[0] for r in result["rows"]} == set(strategies)
+    for r in result["rows"]:
         assert r["counted_B"] == r["declared_B"] or (r["sends_at_most"] and r["counted_B"] < r["declared_B"])
         assert r["difference"] <= (0 if r["workers"] == 1 else 1e-12) or r["promise"] == "approximate"
-    exact = {r["strategy"].partition("(")[0] for r in said["rows"] if r["promise"] == "exact" and r["workers"] > 1}
+    exact = {r["strategy"].partition("(")[0] for r in result["rows"] if r["promise"] == "exact" and r["workers"] > 1}
     assert exact == {"synchronous", "replica_average", "slice_update"}
 
 
-def test_verify_with_a_whole_tensor_optimizer_passes_over_what_is_refused(run):
+def test_verify_skips_strategies_that_reject_the_optimizer(run):
     status, out, _ = run("verify", "--transport", "threads", "--optimizer", "lbfgs(max_iter=1)", "--json")
     promises = {r["strategy"]: r["promise"] for r in json.loads(out)["rows"]}
     assert status == 0
@@ -159,7 +159,7 @@ def test_verify_with_a_whole_tensor_optimizer_passes_over_what_is_refused(run):
     assert promises["synchronous(update='replicated')"] == "exact"
 
 
-LIARS = """
+FAULTY_STRATEGIES = """
     from dataclasses import dataclass
     from typing import ClassVar
     from manyhands.strategies.slice_own_batch import SliceOwnBatch
@@ -205,8 +205,8 @@ LIARS = """
         ("Broken", "RuntimeError: no start"),
     ],
 )
-def test_verify_finds_a_strategy_that_does_not_keep_its_word(run, module, strategy, problem):
-    name = module(LIARS)
+def test_verify_detects_a_violated_guarantee(run, module, strategy, problem):
+    name = module(FAULTY_STRATEGIES)
     status, out, _ = run("verify", "--strategy", f"{name}:{strategy}", "--transport", "threads", "--workers", 2)
     assert status == 1
     assert "FAILED" in out
@@ -219,16 +219,16 @@ def test_verify_finds_a_strategy_that_does_not_keep_its_word(run, module, strate
 @pytest.mark.slow
 def test_doctor_tries_every_transport(run):
     status, out, _ = run("doctor", "--json")
-    said = json.loads(out)
+    result = json.loads(out)
     assert status == 0, out
-    assert said["works"]
-    assert said["default_transport"] == "shared"
-    transports = {f["name"]: f for f in said["transports"]}
+    assert result["works"]
+    assert result["default_transport"] == "shared"
+    transports = {f["name"]: f for f in result["transports"]}
     assert list(transports) == list(listing.KINDS["transports"])
     for name in ("single", "threads", "shared", "gloo", "simulated"):
         assert transports[name]["ok"] is True, transports[name]
-    assert "torch" in {f["name"] for f in said["versions"]}
-    assert "cores" in {f["name"] for f in said["machine"]}
+    assert "torch" in {f["name"] for f in result["versions"]}
+    assert "cores" in {f["name"] for f in result["machine"]}
 
 
 def test_a_quick_doctor_starts_no_workers(run, monkeypatch):
@@ -249,7 +249,7 @@ def test_a_quick_doctor_starts_no_workers(run, monkeypatch):
     ],
     ids=["there", "missing"],
 )
-def test_doctor_tells_of_the_native_library(run, monkeypatch, native, value, cure):
+def test_doctor_reports_the_native_library(run, monkeypatch, native, value, cure):
     monkeypatch.setattr(library, "search", lambda: native)
     _, out, _ = run("doctor", "--quick", "--json")
     (line,) = (f for f in json.loads(out)["versions"] if f["name"] == "native library")
@@ -273,7 +273,7 @@ def test_doctor_fails_when_the_default_transport_does(run, monkeypatch):
     assert "shared, does NOT work" in out
 
 
-def test_doctor_says_how_to_get_what_is_missing(run, monkeypatch, tmp_path):
+def test_doctor_suggests_how_to_install_what_is_missing(run, monkeypatch, tmp_path):
     find = doctor.importlib.util.find_spec
     monkeypatch.setattr(doctor.importlib.util, "find_spec", lambda n: None if n in doctor.EXTRAS else find(n))
     monkeypatch.setenv("MANYHANDS_DATA", str(tmp_path))
@@ -307,17 +307,17 @@ def test_the_control_groups_quota_is_read(tmp_path, files, groups, quota):
     assert cpu_quota(tmp_path, tmp_path / "own") == quota
 
 
-def test_a_drawing_says_where_it_is_and_ampnets_workers_have_no_replicas(run, tmp_path):
+def test_plan_prints_drawing_path_and_listing_describes_replicas(run, tmp_path):
     picture = tmp_path / "p.svg"
     status, _, err = run("plan", "--data", "digits", "--mesh", "pipeline=2", "--draw", picture)
     assert status == 0
     assert f"the drawing is in {picture}" in err
     assert picture.is_file()
-    told = {e.name: e.facts["replicas"] for e in listing.details("strategies")}
-    assert told["ampnet"].startswith("none")
-    assert told["pipedream"] == "bit-identical"
+    replicas = {e.name: e.facts["replicas"] for e in listing.details("strategies")}
+    assert replicas["ampnet"].startswith("none")
+    assert replicas["pipedream"] == "bit-identical"
 
 
-def test_a_steps_parts_are_told_with_their_sum():
-    said = in_parts(StepParts(compute=0.5, communicate=0.25, wait=0.125, update=0.125))
-    assert said == "compute 500 ms + communicate 250 ms + wait 125 ms + update 125 ms = 1 s (means of worker 0)"
+def test_step_parts_are_formatted_with_their_sum():
+    text = in_parts(StepParts(compute=0.5, communicate=0.25, wait=0.125, update=0.125))
+    assert text == "compute 500 ms + communicate 250 ms + wait 125 ms + update 125 ms = 1 s (means of worker 0)"

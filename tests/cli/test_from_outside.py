@@ -17,7 +17,7 @@ MANYHANDS = [sys.executable, "-m", "manyhands"]
 DEADLINE_S = 45
 
 
-def start(*arguments, **settings):
+def run_cli(*arguments, **settings):
     settings = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True} | settings
     return subprocess.run([*MANYHANDS, *map(str, arguments)], timeout=DEADLINE_S, check=False, **settings)
 
@@ -43,27 +43,29 @@ for said in (["tran"], ["train", "--modle", "cnn"], ["train", "--workers", "two"
 heavy = {"torch", "numpy", "rich", "matplotlib", "shtab"} & set(sys.modules)
 assert not heavy, heavy
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert done.returncode == 0, done.stderr
+    completed = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=False
+    )
+    assert completed.returncode == 0, completed.stderr
 
 
 def test_version_and_help_go_to_standard_output():
-    assert start("--version").stdout == f"manyhands {version('manyhands')}\n"
-    done = start("--help")
-    assert (done.returncode, done.stderr) == (0, "")
+    assert run_cli("--version").stdout == f"manyhands {version('manyhands')}\n"
+    completed = run_cli("--help")
+    assert (completed.returncode, completed.stderr) == (0, "")
     for command in ("train", "run", "advise", "study", "report", "list", "verify", "doctor"):
-        assert f"\n    {command} " in done.stdout
-    assert "predict" in done.stdout
+        assert f"\n    {command} " in completed.stdout
+    assert "predict" in completed.stdout
 
 
 def test_a_mistake_goes_to_standard_error_with_status_2():
-    done = start("train", "--modle", "cnn", "--json")
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith("manyhands: ")
+    completed = run_cli("train", "--modle", "cnn", "--json")
+    assert (completed.returncode, completed.stdout) == (2, "")
+    assert completed.stderr.startswith("manyhands: ")
 
 
 @pytest.mark.slow
-def test_json_stands_alone_whatever_the_workers_print(tmp_path):
+def test_worker_output_does_not_corrupt_json(tmp_path):
     (tmp_path / "loud.py").write_text(
         "import os, torch\n"
         "class Model(torch.nn.Linear):\n"
@@ -72,15 +74,15 @@ def test_json_stands_alone_whatever_the_workers_print(tmp_path):
         "        print('loud'); os.write(1, b'louder')\n"
         "        return super().forward(x.flatten(1))\n"
     )
-    done = start(
+    completed = run_cli(
         "train", "--data", "digits", "--model", "loud:Model", "--workers", 2, "--steps", 2, "--json", cwd=tmp_path
     )
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["steps"] == 2
-    assert "louder" in done.stderr
+    assert completed.returncode == 0, completed.stderr
+    assert json.loads(completed.stdout)["steps"] == 2
+    assert "louder" in completed.stderr
 
 
-def test_a_reader_that_leaves_early_is_no_failure():
+def test_closed_stdout_pipe_is_not_an_error():
     with subprocess.Popen([*MANYHANDS, "list"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         process.stdout.close()
         error = process.stderr.read()
@@ -88,18 +90,20 @@ def test_a_reader_that_leaves_early_is_no_failure():
     assert error == b""
 
 
-def test_a_terminal_without_our_letters_shows_others():
-    done = start("train", "--help", env={**os.environ, "PYTHONIOENCODING": "ascii"})
-    assert done.returncode == 0, done.stderr
+def test_help_works_on_an_ascii_terminal():
+    completed = run_cli("train", "--help", env={**os.environ, "PYTHONIOENCODING": "ascii"})
+    assert completed.returncode == 0, completed.stderr
 
 
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)], ids=lambda s: s.name
 )
 def test_a_signal_ends_a_run_and_its_workers(tmp_path, number):
-    typed = ["train", "--data", "digits", "--workers", "2", "--epochs", "1000000", "--checkpoint", "1", "-q"]
-    typed += ["--out", str(tmp_path / "run")]
-    with subprocess.Popen([*MANYHANDS, *typed], stderr=subprocess.PIPE, text=True, start_new_session=True) as process:
+    arguments = ["train", "--data", "digits", "--workers", "2", "--epochs", "1000000", "--checkpoint", "1", "-q"]
+    arguments += ["--out", str(tmp_path / "run")]
+    with subprocess.Popen(
+        [*MANYHANDS, *arguments], stderr=subprocess.PIPE, text=True, start_new_session=True
+    ) as process:
         wait_until(lambda: list(tmp_path.glob("run/checkpoints/step-*")) or process.poll() is not None)
         assert process.poll() is None, process.stderr.read()
         process.send_signal(number)
@@ -109,40 +113,40 @@ def test_a_signal_ends_a_run_and_its_workers(tmp_path, number):
     assert interrupted == "manyhands: interrupted"
     assert "To continue: manyhands train --resume --out" in kept
     assert "Traceback" not in error
-    # That no worker is left, tests/conftest.py looks after.
+    # tests/conftest.py checks that no worker is left.
 
 
 @pytest.mark.slow
-def test_torchruns_ranks_join_and_one_of_them_speaks():
+def test_torchrun_ranks_join_and_only_one_prints():
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    typed = ["train", "--data", "digits", "--batch-per-worker", "20", "--steps", "2", "--json"]
-    done = subprocess.run(
-        [*launcher, "-m", "manyhands", *typed],
+    arguments = ["train", "--data", "digits", "--batch-per-worker", "20", "--steps", "2", "--json"]
+    completed = subprocess.run(
+        [*launcher, "-m", "manyhands", *arguments],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=False,
         env={**os.environ, "OMP_NUM_THREADS": "1"},
     )
-    assert done.returncode == 0, done.stderr
-    said = json.loads(done.stdout)
-    assert (said["workers"], said["transport"], said["global_batch"]) == (2, "gloo", 40)
+    assert completed.returncode == 0, completed.stderr
+    result = json.loads(completed.stdout)
+    assert (result["workers"], result["transport"], result["global_batch"]) == (2, "gloo", 40)
 
 
 @pytest.mark.slow
-def test_mpiexecs_ranks_join_and_one_of_them_speaks():
+def test_mpiexec_ranks_join_and_only_one_prints():
     pytest.importorskip("mpi4py")
     mpiexec = Path(sys.executable).with_name("mpiexec")
     if not mpiexec.exists():
         pytest.skip("no mpiexec beside Python")
-    done = subprocess.run(
+    completed = subprocess.run(
         [str(mpiexec), "-n", "2", *MANYHANDS, "verify", "--json"],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    said = json.loads(done.stdout)
-    assert said["passed"]
-    assert {(r["transport"], r["workers"]) for r in said["rows"]} == {("mpi", 2)}
+    assert completed.returncode == 0, completed.stderr
+    result = json.loads(completed.stdout)
+    assert result["passed"]
+    assert {(r["transport"], r["workers"]) for r in result["rows"]} == {("mpi", 2)}

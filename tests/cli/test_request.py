@@ -1,4 +1,4 @@
-"""What a resume takes from the folder's plan, and what it decides anew."""
+"""Which settings a resumed run takes from its saved plan, and which are resolved again."""
 
 import json
 import tomllib
@@ -37,16 +37,16 @@ buffers = "rank0"
         (["--workers", "1"], "None", None, None),
     ],
 )
-def test_another_mesh_or_number_of_workers_puts_aside_how_the_model_was_cut(
-    tmp_path, said, mesh, pipeline, micro_batches
+def test_resume_with_another_mesh_or_worker_count_drops_the_partitioning(
+    tmp_path, arguments, mesh, pipeline, micro_batches
 ):
     (tmp_path / "plan.toml").write_text(PLAN)
-    _, plan, _ = requested(options.parse(["train", "--resume", "--out", str(tmp_path), *said]))
+    _, plan, _ = requested(options.parse(["train", "--resume", "--out", str(tmp_path), *arguments]))
     assert (str(plan.mesh), plan.pipeline, plan.micro_batches) == (mesh, pipeline, micro_batches)
     assert plan.buffers == "rank0", "what is not about the mesh stays"
 
 
-def test_micro_batches_that_were_asked_for_bind_a_resume_on_any_mesh(tmp_path):
+def test_requested_micro_batches_are_kept_on_resume_with_any_mesh(tmp_path):
     (tmp_path / "plan.toml").write_text(PLAN + "micro_batches = 8\n")
     _, plan, _ = requested(options.parse(["train", "--resume", "--out", str(tmp_path), "--workers", "1"]))
     assert (plan.micro_batches, plan.workers) == (8, 1)
@@ -60,7 +60,7 @@ MESHES = {
 
 
 @pytest.mark.parametrize("strategy", MESHES)
-def test_a_run_is_taken_up_on_its_own_and_on_another_mesh(run, tmp_path, strategy):
+def test_run_resumes_on_the_same_and_on_another_mesh(run, tmp_path, strategy):
     how = ("--data", "digits", "--model", "perceptron(hidden=(12, 10))", "--transport", "threads", "--threads", "1")
     where: tuple[str, ...] = ()
     for i, (mesh, micro_batches) in enumerate(MESHES[strategy]):

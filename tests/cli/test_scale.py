@@ -14,7 +14,7 @@ from manyhands.errors import BadInput
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=32, steps=40)
 
 
-def test_a_row_is_the_simulation_of_its_size_and_the_knee_is_where_slow_links_begin():
+def test_rows_match_simulations_and_the_knee_is_where_slow_links_begin():
     (curve,) = mh.scale(TASK, cluster="wan", compute_s=0.032, price_per_worker_hour=3).curves
     assert [size.workers for size in curve.sizes] == [1, 2, 4, 8, 16, 32]
     assert curve.knee.workers == curve.fastest.workers == 8  # one machine
@@ -33,7 +33,7 @@ def test_a_size_that_cannot_work_is_listed_with_its_reason():
     assert [entry[:2] for entry in result.refused] == [("hogwild", 32)]
 
 
-def test_workers_that_never_exchange_pay_for_their_mean_at_the_end():
+def test_parallel_sgd_time_includes_the_final_average():
     (curve,) = mh.scale(TASK, cluster="wan", workers=[16], strategies="parallel_sgd", compute_s=1e-6).curves
     assert curve.knee.time_s > 0.02  # the link's latency
 
@@ -71,7 +71,7 @@ def test_the_command_prints_a_table_and_writes_a_page(run, tmp_path):
         ("--out", "missing/page.html", "folder that exists"),
     ],
 )
-def test_bad_input_is_refused_before_any_work(run, tmp_path, monkeypatch, option, value, message):
+def test_bad_input_is_rejected_before_any_work(run, tmp_path, monkeypatch, option, value, message):
     monkeypatch.chdir(tmp_path)
     status, out, err = run("scale", "--data", "digits", option, value)
     assert (status, out, list(tmp_path.iterdir())) == (2, "", [])
@@ -96,12 +96,12 @@ def test_the_last_batch_of_an_epoch_costs_only_its_samples():
     ("options", "message"),
     [({"strategies": "pipedream"}, "Use another strategy"), ({"workers": [4096], "cluster": "laptop"}, "no link")],
 )
-def test_plans_that_cannot_run_are_refused_before_one_worker_trains(options, message):
+def test_impossible_plans_are_rejected_before_training(options, message):
     with pytest.raises(BadInput, match=message):  # training would be refused for its target
         mh.scale(dataclasses.replace(TASK, target_accuracy=1.0), compute_s=1, **options)
 
 
-def test_a_knee_is_a_line_through_the_chart_and_the_range_of_costs_is_stated():
+def test_charts_mark_the_knee_and_state_the_cost_range():
     result = mh.scale(TASK, cluster="wan", workers=[1, 8, 16], strategies=["synchronous", "gossip"], compute_s=0.032)
     time, cost = build_charts(result)
     *others, knee = time.series
@@ -110,7 +110,7 @@ def test_a_knee_is_a_line_through_the_chart_and_the_range_of_costs_is_stated():
     assert "times as much as the cheapest" in cost.note
 
 
-def test_the_notes_name_idle_workers_and_every_kind_of_refusal():
+def test_notes_list_idle_workers_and_every_rejection_reason():
     torus, failures = "gossip(graph='torus')", "failures(mtbf_s=1000, every_s=5)"
     result = mh.scale(TASK, workers=[2, 3, 36, 400], strategies=torus, failures=failures, compute_s=1)
     *_, failing, idle, primes, restarts = list_assumptions(result)

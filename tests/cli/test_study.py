@@ -1,4 +1,4 @@
-"""``study`` and ``report``: what can be said to them, and what they answer."""
+"""The options and output of ``manyhands study`` and ``manyhands report``."""
 
 import json
 import re
@@ -38,7 +38,7 @@ plan.transport = "single"
 
 @pytest.fixture
 def file(tmp_path, monkeypatch):
-    """A study of the user's, in the current folder."""
+    """Write a user's study file to the working directory."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.toml").write_text(FILE)
     return "mine.toml"
@@ -46,7 +46,7 @@ def file(tmp_path, monkeypatch):
 
 @pytest.fixture
 def trained(monkeypatch):
-    """Nothing is trained; the tasks that would have been are listed."""
+    """Replace training by a fake, and return the list of tasks that it receives."""
     calls = []
 
     def train(task, plan, **_):
@@ -64,11 +64,11 @@ def trained(monkeypatch):
 
 
 @pytest.mark.usefixtures("undrawn")
-def test_a_study_runs_goes_on_and_runs_again(run, file, trained, tmp_path):
+def test_study_runs_resumes_and_repeats(run, file, trained, tmp_path):
     status, out, err = run("study", file, "--out", "there", "--json")
-    said = json.loads(out)
+    result = json.loads(out)
     assert status == 0
-    assert [row["status"] for row in said["rows"]] == ["refused", "done", "done"]
+    assert [row["status"] for row in result["rows"]] == ["refused", "done", "done"]
     assert "[2/2] synchronous with 2 workers on shared, repeat 1: 10 ms a step" in err
     assert len(trained) == 2
     run("study", file, "--out", "there", "-q")
@@ -81,7 +81,7 @@ def test_a_study_runs_goes_on_and_runs_again(run, file, trained, tmp_path):
 
 
 @pytest.mark.usefixtures("undrawn")
-def test_what_is_said_of_the_task_goes_before_the_file(run, file, trained):
+def test_task_options_override_the_study_file(run, file, trained):
     run(
         "study", file, "--out", "there", "-q", "--model", "perceptron", "--steps", 3, "--batch-size", 20, "--workers", 1
     )
@@ -108,10 +108,10 @@ def test_a_dry_run_starts_no_study(run, file, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("undrawn")
-def test_a_dry_run_is_data_and_knows_what_is_done(run, file, trained):
-    said = json.loads(run("study", file, "--dry-run", "--json")[1])
-    assert (said["runs"], said["done"], said["refused"]) == (2, 0, 1)
-    assert [cell["grids"] for cell in said["cells"]] == [["speed"], ["speed"], ["impossible"]]
+def test_dry_run_json_counts_finished_runs(run, file, trained):
+    result = json.loads(run("study", file, "--dry-run", "--json")[1])
+    assert (result["runs"], result["done"], result["refused"]) == (2, 0, 1)
+    assert [cell["grids"] for cell in result["cells"]] == [["speed"], ["speed"], ["impossible"]]
     more = json.loads(run("study", file, "--dry-run", "--simulate", "4..8", "--json")[1])["cells"]
     assert [cell["measure"] for cell in more] == ["train"] * 3 + ["simulate"] * 2
     run("study", file, "--out", "there", "-q")
@@ -119,7 +119,7 @@ def test_a_dry_run_is_data_and_knows_what_is_done(run, file, trained):
     assert json.loads(run("study", file, "--out", "there", "--dry-run", "--again", "--json")[1])["runs"] == 2
 
 
-def test_the_short_form_of_a_built_in_study(run, trained, tmp_path, monkeypatch):
+def test_quick_selects_the_short_form_of_a_built_in_study(run, trained, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     seen = []
     one = Study("default", {"data": "digits(limit=200)", "model": "logistic"}, {"workers": 1}, repeats=1)
@@ -157,7 +157,7 @@ def test_every_short_form_is_shorter():
         (("mine.toml", "--learning", "1"), "no option of manyhands study named '--learning'"),
     ],
 )
-def test_a_mistake_is_answered_in_one_message(run, file, trained, typed, message):
+def test_bad_option_gives_one_error_message(run, file, trained, typed, message):
     status, out, err = run("study", *typed)
     assert status == 2
     assert message in err
@@ -165,7 +165,7 @@ def test_a_mistake_is_answered_in_one_message(run, file, trained, typed, message
     assert trained == []
 
 
-def test_a_dry_run_refuses_every_cell_with_its_reason(run, file):
+def test_dry_run_gives_a_reason_for_each_rejected_cell(run, file):
     status, out, _ = run("study", file, "--model", "cn", "--dry-run")
     assert status == 2
     assert out.count("Did you mean 'cnn'?") >= 2
@@ -189,9 +189,9 @@ def test_every_built_in_study_can_be_found():
 
 
 @pytest.mark.usefixtures("undrawn")
-def test_all_that_makes_a_task_can_be_said(run, file, trained):
-    said = ("--schedule", "cosine", "--clip", 1.5, "--batch-per-worker", 7, "--seconds", 9, "--seed", 3)
-    assert run("study", file, "--out", "there", "-q", *said, "--target-accuracy", 0.5)[0] == 0
+def test_task_options_reach_the_task(run, file, trained):
+    arguments = ("--schedule", "cosine", "--clip", 1.5, "--batch-per-worker", 7, "--seconds", 9, "--seed", 3)
+    assert run("study", file, "--out", "there", "-q", *arguments, "--target-accuracy", 0.5)[0] == 0
     one, two = trained
     assert (one.schedule, one.clip, one.seconds, one.seed, one.target_accuracy) == ("cosine", 1.5, 9.0, 3, 0.5)
     assert (one.batch_size, two.batch_size) == (7, 14)
@@ -205,7 +205,7 @@ def test_every_field_of_a_task_is_an_option():
 
 
 @pytest.mark.usefixtures("undrawn")
-def test_a_dry_run_counts_what_was_looked_at_too_seldom(run, file, trained, tmp_path):
+def test_dry_run_does_not_count_runs_evaluated_too_rarely_as_done(run, file, trained, tmp_path):
     run("study", file, "--out", "there", "-q")
     (tmp_path / file).write_text(FILE.replace("repeats = 1", 'repeats = 1\nevaluate = "epoch"'))
     assert json.loads(run("study", file, "--out", "there", "--dry-run", "--json")[1])["done"] == 0

@@ -1,4 +1,4 @@
-"""``manyhands train`` in this process: what it says, and what a file and the command line mean together."""
+"""``manyhands train`` in this process: its output, and how options combine with a config file."""
 
 import json
 import re
@@ -13,15 +13,15 @@ from manyhands.operators.bindings import library
 DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads", "-q")
 
 
-def asked(*typed):
-    """The task and plan that ``train …`` means."""
+def parse_task_and_plan(*typed):
+    """Return the task and plan that the arguments of ``train`` request."""
     return request.requested(options.parse(["train", *map(str, typed)]))[:2]
 
 
-def test_the_summary_says_batch_rate_and_times(run):
+def test_summary_shows_batch_size_learning_rate_and_times(run):
     status, out, err = run(*DIGITS, "--steps", 6, "--lr", 0.05)
     assert status == 0
-    for said in (
+    for expected in (
         "perceptron (3,760 parameters) on digits: synchronous(update='sharded'), 2 workers, threads",
         "test accuracy",
         "training loss",
@@ -33,7 +33,7 @@ def test_the_summary_says_batch_rate_and_times(run):
         "15 kB a step by each worker",
         "--out DIR keeps them",
     ):
-        assert said in out
+        assert expected in out
     assert "interpreter lock" in err  # the notes of the plan
     assert err.count("manyhands: data: digits") == 1
 
@@ -44,7 +44,7 @@ def test_json_is_one_document_equal_to_the_file(run, tmp_path):
     assert json.loads(out) == json.loads((tmp_path / "run" / "summary.json").read_text())
 
 
-def test_an_engine_of_ones_own_is_in_the_summary_and_stays_when_the_run_goes_on(run, tmp_path):
+def test_custom_engine_is_in_the_summary_and_kept_on_resume(run, tmp_path):
     engine, folder = "tests.prediction.fakes:Alike", tmp_path / "run"
     status, out, _ = run(*DIGITS, "--steps", 2, "--engine", engine, "--out", folder)
     assert status == 0
@@ -65,7 +65,7 @@ def test_train_predict_and_plan_print_the_same_engine(run, command, engine):
     assert json.loads(run(*arguments, "--json")[1])["engine"] == expected
 
 
-def test_what_a_model_prints_is_not_in_the_document(run, module):
+def test_model_output_does_not_corrupt_json(run, module):
     name = module("""
         import torch
         def build(inputs, classes):
@@ -78,7 +78,7 @@ def test_what_a_model_prints_is_not_in_the_document(run, module):
     assert "built" in err
 
 
-def test_more_workers_than_samples_is_allowed_and_said(run):
+def test_more_workers_than_samples_is_allowed_with_a_warning(run):
     status, out, err = run(*DIGITS, "--workers", 3, "--batch-size", 2, "--steps", 2, "--json")
     assert status == 0
     assert json.loads(out)["global_batch"] == 2
@@ -94,20 +94,25 @@ def test_batch_per_worker_is_multiplied_by_the_workers(run):
 def test_batch_per_worker_counts_the_workers_of_a_launcher(monkeypatch):
     for name, value in {"RANK": "0", "WORLD_SIZE": "5", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1"}.items():
         monkeypatch.setenv(name, value)
-    assert asked("--batch-per-worker", 7)[0].batch_size == 35
+    assert parse_task_and_plan("--batch-per-worker", 7)[0].batch_size == 35
 
 
-def test_resume_goes_on_as_the_folder_says(run, tmp_path):
+def test_resume_uses_the_saved_options(run, tmp_path):
     folder = tmp_path / "run"
     first = run(*DIGITS, "--model", "logistic", "--batch-size", 300, "--epochs", 1, "--out", folder)
     assert first[0] == 0
     status, out, _ = run("train", "--resume", "--out", folder, "--epochs", 2, "--json", "-q")
     assert status == 0
-    said = json.loads(out)
-    assert (said["model"], said["global_batch"], said["transport"], said["epochs"]) == ("logistic", 300, "threads", 2)
+    summary = json.loads(out)
+    assert (summary["model"], summary["global_batch"], summary["transport"], summary["epochs"]) == (
+        "logistic",
+        300,
+        "threads",
+        2,
+    )
 
 
-def test_a_failing_worker_is_told_with_its_own_traceback_once(run, module):
+def test_worker_traceback_is_printed_once(run, module):
     name = module("""
         import torch
         class Model(torch.nn.Linear):
@@ -138,7 +143,7 @@ def test_an_interruption_ends_with_status_130(run, monkeypatch):
     assert run("train", "--data", "digits") == (130, "", "manyhands: interrupted\n")
 
 
-def test_a_mistake_of_ours_is_not_hidden(run, monkeypatch):
+def test_internal_error_propagates(run, monkeypatch):
     def broken(*_, **__):
         raise ZeroDivisionError
 
@@ -150,15 +155,15 @@ def test_a_mistake_of_ours_is_not_hidden(run, monkeypatch):
 # -- files and options -------------------------------------------------------------------------------------------------
 
 
-def test_a_runs_own_plan_reads_back(run, tmp_path):
+def test_saved_plan_round_trips_as_config(run, tmp_path):
     run(*DIGITS, "--steps", 2, "--clip", 1.0, "--strategy", "replica_average(what='parameters')", "--out", tmp_path)
-    task, plan = asked("--config", tmp_path / "plan.toml")
+    task, plan = parse_task_and_plan("--config", tmp_path / "plan.toml")
     written = tomllib.loads((tmp_path / "plan.toml").read_text())
     assert task.as_table() == written["task"]
     assert plan.as_table() == written["plan"]
 
 
-def test_the_command_line_goes_before_the_file(tmp_path):
+def test_command_line_overrides_the_config_file(tmp_path):
     file = tmp_path / "mine.toml"
     file.write_text("""
         [task]
@@ -172,16 +177,16 @@ def test_the_command_line_goes_before_the_file(tmp_path):
         [machine]
         cores = 96
         """)
-    task, plan = asked("--config", file, "--steps", 9, "--lr", 0.5, "--workers", 4, "--seed", 3)
+    task, plan = parse_task_and_plan("--config", file, "--steps", 9, "--lr", 0.5, "--workers", 4, "--seed", 3)
     assert (task.model, task.optimizer, task.batch_size) == ("cnn", "adam(lr=0.5)", 64)
     assert (task.epochs, task.steps, task.seed) == (None, 9, 3)
     assert (plan.workers, plan.mesh) == (4, None)
 
 
-def test_none_is_no_loss_and_no_schedule(tmp_path):
+def test_none_disables_the_loss_and_the_schedule(tmp_path):
     file = tmp_path / "mine.toml"
     file.write_text("[task]\nschedule = 'cosine'")
-    task, _ = asked("--config", file, "--loss", "none", "--schedule", "none")
+    task, _ = parse_task_and_plan("--config", file, "--loss", "none", "--schedule", "none")
     assert task.loss is None
     assert task.schedule is None
     assert task.as_table()["loss"] == "none"
@@ -191,18 +196,18 @@ def test_a_resumed_run_takes_its_workers_from_the_launcher(tmp_path, monkeypatch
     (tmp_path / "plan.toml").write_text("[plan]\nworkers = 2\nmesh = 'data=2'\ntransport = 'shared'\nbuffers = 'rank0'")
     monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "0")
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "4")
-    _, plan = asked("--resume", "--out", tmp_path)
+    _, plan = parse_task_and_plan("--resume", "--out", tmp_path)
     assert (plan.workers, plan.mesh, plan.transport, plan.buffers) == (None, None, "auto", "rank0")
 
 
-def test_how_a_run_was_kept_is_not_forgotten_on_resume(run, tmp_path):
+def test_resume_keeps_the_checkpoint_settings(run, tmp_path):
     out = tmp_path / "run"
     assert run(*DIGITS, "--steps", 6, "--checkpoint", 2, "--keep", 9, "--out", out)[0] == 0
     assert run("train", "--resume", "--out", out, "--steps", 10, "-q")[0] == 0
     assert [p.name[-2:] for p in sorted(out.glob("checkpoints/step-*"))] == ["02", "04", "06", "08", "10"]
 
 
-def test_more_workers_than_memory_holds_are_refused(run):
+def test_more_workers_than_fit_in_memory_are_rejected(run):
     status, _, err = run("train", "--data", "digits", "--workers", 10**6)
     assert status == 2
     assert "this machine has" in err

@@ -1,7 +1,6 @@
-"""The report in Chromium: on a desktop and on a phone, light and dark, on paper; nothing is refused, nothing overflows.
+"""The report in Chromium, on desktop and phone, light, dark and printed: no policy violations and no overflow.
 
-Chromium is the system's (Debian's package); Playwright steers it and brings none. Where either is missing these tests
-are skipped.
+Playwright drives the system's Chromium (Debian's package). Where either is missing, these tests are skipped.
 """
 
 import itertools
@@ -29,10 +28,12 @@ ARGUMENTS = [
     "--disable-sync",
 ]
 SIZES = {"desktop": (1280, 900), "phone": (390, 844)}
-WAYS = [*itertools.product(SIZES, ("light", "dark"), ("screen",)), ("desktop", "dark", "print")]
+VIEWS = [*itertools.product(SIZES, ("light", "dark"), ("screen",)), ("desktop", "dark", "print")]
 
-_WATCH = "window.refused = []; addEventListener('securitypolicyviolation', e => refused.push(e.violatedDirective))"
-_LOOK = """() => {
+_RECORD_VIOLATIONS_JS = (
+    "window.refused = []; addEventListener('securitypolicyviolation', e => refused.push(e.violatedDirective))"
+)
+_INSPECT_PAGE_JS = """() => {
   const size = e => { const b = e.getBoundingClientRect(); return [b.width, b.height] };
   const drawing = f => [...f.querySelectorAll('svg')].map(size).filter(([w, h]) => w > 0 && h > 0);
   return {
@@ -53,8 +54,8 @@ _LOOK = """() => {
 
 
 @dataclass
-class Seen:
-    """What a browser made of a page."""
+class Rendering:
+    """What the browser recorded while rendering a page."""
 
     complaints: list = field(default_factory=list)
     requests: list = field(default_factory=list)
@@ -68,48 +69,48 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def seen(folder):
-    """The report in every way, a page that breaks its own policy, and a figure's CSV as downloaded."""
+def renderings(folder):
+    """Render the report in every view and a copy that breaks its policy, and download a figure's CSV."""
     text = written(folder)
     tampered = folder / "tampered.html"
     tampered.write_text(text.replace("<h1>", '<h1 style="color: red">').replace("</body>", "<script>1</script></body>"))
     with sync_api.sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         try:
-            found = {way: _seen(browser, folder / "report.html", way) for way in WAYS}
-            found["tampered"] = _seen(browser, tampered, WAYS[0])
-            found["download"] = _downloaded(browser, folder / "report.html")
+            result = {view: _render(browser, folder / "report.html", view) for view in VIEWS}
+            result["tampered"] = _render(browser, tampered, VIEWS[0])
+            result["download"] = _download_csv(browser, folder / "report.html")
         finally:
             browser.close()
-    return found
+    return result
 
 
-def _seen(browser, path, way):
-    size, scheme, media = way
+def _render(browser, path, view):
+    size, scheme, media = view
     width, height = SIZES[size]
     context = browser.new_context(
         viewport={"width": width, "height": height},
         color_scheme=scheme,
         is_mobile=size == "phone",
     )
-    seen = Seen()
+    rendering = Rendering()
     try:
         page = context.new_page()
-        page.add_init_script(_WATCH)
-        page.on("console", lambda m: seen.complaints.append(f"{m.type}: {m.text}"))
-        page.on("pageerror", lambda e: seen.complaints.append(f"error: {e}"))
-        page.on("request", lambda r: seen.requests.append(r.url))
+        page.add_init_script(_RECORD_VIOLATIONS_JS)
+        page.on("console", lambda m: rendering.complaints.append(f"{m.type}: {m.text}"))
+        page.on("pageerror", lambda e: rendering.complaints.append(f"error: {e}"))
+        page.on("request", lambda r: rendering.requests.append(r.url))
         page.emulate_media(media=media, color_scheme=scheme)
         page.goto(path.as_uri())
-        seen.page = page.evaluate(_LOOK)
-        seen.picture = path.with_name(f"{path.stem}-{'-'.join(way)}.png")
-        page.screenshot(path=seen.picture, full_page=True)
+        rendering.page = page.evaluate(_INSPECT_PAGE_JS)
+        rendering.picture = path.with_name(f"{path.stem}-{'-'.join(view)}.png")
+        page.screenshot(path=rendering.picture, full_page=True)
     finally:
         context.close()
-    return seen
+    return rendering
 
 
-def _downloaded(browser, path):
+def _download_csv(browser, path):
     context = browser.new_context()
     try:
         page = context.new_page()
@@ -124,33 +125,33 @@ def _downloaded(browser, path):
         context.close()
 
 
-@pytest.mark.parametrize("way", WAYS, ids="-".join)
-def test_it_renders_without_a_complaint(seen, way):
-    found = seen[way]
-    assert found.complaints == []
-    assert found.page["refused"] == []
-    assert [url for url in found.requests if not url.startswith(("file://", "data:"))] == []
-    assert found.picture.stat().st_size > 20_000
+@pytest.mark.parametrize("way", VIEWS, ids="-".join)
+def test_page_renders_without_errors_or_network_requests(renderings, view):
+    result = renderings[view]
+    assert result.complaints == []
+    assert result.page["refused"] == []
+    assert [url for url in result.requests if not url.startswith(("file://", "data:"))] == []
+    assert result.picture.stat().st_size > 20_000
 
 
-@pytest.mark.parametrize("way", WAYS, ids="-".join)
-def test_nothing_is_wider_than_the_screen_and_every_figure_is_seen(seen, way):
-    page = seen[way].page
-    assert page["width"] <= page["inner"] == SIZES[way[0]][0]
+@pytest.mark.parametrize("way", VIEWS, ids="-".join)
+def test_page_fits_the_screen_and_shows_every_figure(renderings, view):
+    page = renderings[view].page
+    assert page["width"] <= page["inner"] == SIZES[view[0]][0]
     assert len(page["figures"]) == len(CHARTS)
     assert all(width > 0 and height > 0 for width, height in page["figures"])
     assert [len(drawings) for drawings in page["drawings"]] == [1] * len(CHARTS), "one of the two widths"
-    assert all(page["lettered"]), "every word lies on its sheet"
+    assert all(page["lettered"]), "all text is inside its drawing"
 
 
-def test_a_page_that_breaks_the_policy_is_noticed(seen):
-    assert {"style-src-attr", "script-src-elem"} <= set(seen["tampered"].page["refused"])
-    assert seen["tampered"].complaints
+def test_a_page_that_breaks_the_policy_is_noticed(renderings):
+    assert {"style-src-attr", "script-src-elem"} <= set(renderings["tampered"].page["refused"])
+    assert renderings["tampered"].complaints
 
 
-def test_dark_is_dark_and_paper_is_white(seen):
+def test_dark_mode_applies_on_screen_but_not_in_print(renderings):
     light, dark, paper = (
-        seen["desktop", s, m].page for s, m in [("light", "screen"), ("dark", "screen"), ("dark", "print")]
+        renderings["desktop", s, m].page for s, m in [("light", "screen"), ("dark", "screen"), ("dark", "print")]
     )
     assert light["background"] == paper["background"] == "rgb(255, 255, 255)"
     assert light["bar"] == paper["bar"] == "rgb(0, 114, 178)"
@@ -158,12 +159,12 @@ def test_dark_is_dark_and_paper_is_white(seen):
     assert dark["bar"] != light["bar"]
 
 
-def test_on_paper_the_data_is_open(seen):
-    assert seen["desktop", "light", "screen"].page["rows"] == 0
-    assert seen["desktop", "dark", "print"].page["rows"] > 100
+def test_data_tables_are_expanded_in_print(renderings):
+    assert renderings["desktop", "light", "screen"].page["rows"] == 0
+    assert renderings["desktop", "dark", "print"].page["rows"] > 100
 
 
-def test_a_figures_csv_can_be_downloaded(seen, folder):
-    name, text = seen["download"]
+def test_a_figures_csv_can_be_downloaded(renderings, folder):
+    name, text = renderings["download"]
     assert name == "speed-up.csv"
     assert text == (folder / "figures" / "speed-up.csv").read_bytes()

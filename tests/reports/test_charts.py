@@ -1,4 +1,4 @@
-"""Charts as drawings: whatever the numbers, well-formed SVG that a strict page may hold, and the same every time."""
+"""Any chart gives deterministic, well-formed SVG that the page's content-security policy allows."""
 
 import math
 import re
@@ -54,8 +54,8 @@ def chart(*pairs, **fields):
     return Chart(**{"name": "c", "title": "t", "x": "x", "y": "y", "series": tuple(series(*p) for p in pairs)} | fields)
 
 
-def checked(svg, prefix):
-    """Nothing that a strict page would refuse."""
+def parse_and_check_svg(svg, prefix):
+    """Parse the SVG, and assert that it has nothing that the page's content-security policy would block."""
     root = ElementTree.fromstring(svg)
     assert root.tag == f"{SVG}svg"
     assert root.get("role") == "img"
@@ -83,22 +83,22 @@ def checked(svg, prefix):
 @example(chart(("a", [(1.0, 1.0), (math.nextafter(1, 2), math.nextafter(1, 2))])), NARROW)
 @example(chart(("a", [("", 0.0)]), kind="bars"), NARROW)
 @example(chart(("$x^2$", [("$\\frac$", 1.0)]), title="\x00\ud800￿", kind="stack", log_y=True), WIDE)
-def test_whatever_is_finite_can_be_drawn(some, width):
-    checked(draw(some, width=width, prefix="p"), "p")
+def test_any_finite_chart_can_be_drawn(example_chart, width):
+    parse_and_check_svg(draw(example_chart, width=width, prefix="p"), "p")
 
 
 @pytest.mark.parametrize(("width", "each"), halved([WIDE, NARROW], CHARTS), ids=lambda x: getattr(x, "name", None))
 def test_each_kind_of_chart_is_small_and_the_same_every_time(each, width):
     svg = draw(each, width=width)
     assert svg == draw(each, width=width)
-    checked(svg, each.name)
+    parse_and_check_svg(svg, each.name)
     assert len(svg) < 30_000
 
 
-def test_what_is_no_number_or_has_no_logarithm_is_left_out_and_counted():
+def test_undrawable_points_are_dropped_and_counted():
     nan, inf = math.nan, math.inf
-    some = chart(("a", [(1, nan), (2, inf), (3, None), (4, 1.0), (nan, 1.0), (5, 2.0, nan, 3.0)]))
-    left, count = drawable(some)
+    example_chart = chart(("a", [(1, nan), (2, inf), (3, None), (4, 1.0), (nan, 1.0), (5, 2.0, nan, 3.0)]))
+    left, count = drawable(example_chart)
     assert [p.x for p in left.series[0].points] == [4, 5]
     assert left.series[0].points[1].low is None
     assert count == 4
@@ -109,12 +109,12 @@ def test_what_is_no_number_or_has_no_logarithm_is_left_out_and_counted():
     assert "4 values cannot be drawn" in draw(logarithmic)
 
 
-def test_nothing_to_draw_says_so():
+def test_empty_chart_shows_a_message():
     assert "There are no values to draw." in draw(chart())
     assert "There are no values to draw." in draw(chart(("a", [(1, math.nan)])))
 
 
-def test_what_the_user_configured_for_matplotlib_changes_nothing():
+def test_user_matplotlib_settings_do_not_affect_charts():
     import matplotlib
 
     before = dict(matplotlib.rcParams)
@@ -132,65 +132,71 @@ def test_two_drawings_of_one_chart_share_no_id():
     assert not ids[0] & ids[1]
 
 
-def test_names_are_text_and_not_markup_nor_mathematics():
+def test_names_are_not_parsed_as_markup_or_math():
     svg = draw(chart((EVIL, [(1, 1.0), (2, 2.0), (3, 2.0)]), ("$x$", [(1, 1.0), (2, 3.0)]), title=EVIL))
-    root = checked(svg, "c")
+    root = parse_and_check_svg(svg, "c")
     assert root.find(f"{SVG}title").text == EVIL
     assert {"$x$", EVIL} <= {node.text for node in root.iter(f"{SVG}text")}
 
 
-def colours(svg):
-    """Of strokes and fills, those of series."""
+def find_series_colors(svg):
+    """Return the series colors that the SVG's strokes and fills use."""
     return set(re.findall(r'(?:fill|stroke)="(#\w+)"', svg)) & set(COLOURS)
 
 
-def test_a_strategy_has_one_colour_in_every_chart():
-    of = strategy_colours(["local", "local(every=4)", "gossip"])
-    assert len(set(of.values())) == 3
+def test_strategy_has_the_same_color_in_every_chart():
+    colors = strategy_colours(["local", "local(every=4)", "gossip"])
+    assert len(set(colors.values())) == 3
     lines = [(i, i) for i in range(3)]
-    own = {of["local(every=4)"]}
-    assert colours(draw(chart(("local(every=4) on gloo", lines)), colours=of)) == own
-    assert colours(draw(chart(("time", [("local(every=4) with 2 workers", 1.0)]), kind="bars"), colours=of)) == own
-    assert colours(draw(chart(("local(every=4)", [(2, 1.0)]), ("one process", [(2, 1.0)])), colours=of)) == own
+    own = {colors["local(every=4)"]}
+    assert find_series_colors(draw(chart(("local(every=4) on gloo", lines)), colours=colors)) == own
+    assert (
+        find_series_colors(draw(chart(("time", [("local(every=4) with 2 workers", 1.0)]), kind="bars"), colours=colors))
+        == own
+    )
+    assert (
+        find_series_colors(draw(chart(("local(every=4)", [(2, 1.0)]), ("one process", [(2, 1.0)])), colours=colors))
+        == own
+    )
 
 
-def test_no_two_built_in_strategies_share_a_colour():
+def test_built_in_strategies_have_distinct_colors():
     assert len(set(strategy_colours(list(strategies)).values())) == len(list(strategies))
 
 
-def test_a_crowd_of_lines_over_few_workers_is_a_dot_plot_with_the_best_first():
+def test_many_short_lines_become_a_dot_plot_with_the_best_first():
     lines = [(f"plan {i}", [(w, w + i / 10) for w in (1, 2, 4)]) for i in range(7)]
     texts = [e.text for e in ElementTree.fromstring(draw(chart(*lines, x="workers"))).iter(f"{SVG}text")]
     assert [text for text in texts if text.startswith("plan")] == [name for name, _ in reversed(lines)]
     assert {"workers: 4", "4.60"} <= set(texts)
 
 
-def test_a_fit_has_the_colour_of_what_it_fits_and_a_line_of_its_own():
+def test_fit_has_the_color_of_its_series_and_its_own_line_style():
     lines = [(1, 1.0), (2, 2.0), (3, 3.0)]
     measured = draw(chart(("one", lines), ("two", lines)))
     fitted = draw(chart(("one", lines), ("two", lines), ("two, fitted", lines, "fit")))
-    assert colours(fitted) == colours(measured)
-    assert len(colours(measured)) == 2
+    assert find_series_colors(fitted) == find_series_colors(measured)
+    assert len(find_series_colors(measured)) == 2
     assert "stroke-dasharray" not in measured
     assert "stroke-dasharray" in fitted
 
 
-def test_lines_through_two_places_are_dots_beside_their_names():
+def test_lines_with_two_x_values_become_a_dot_plot():
     names = ("synchronous", "local")
     pairs = [(name, [(1, 1.0), (2, 1.5 + i)]) for i, name in enumerate(names)]
-    found = [e.text for e in ElementTree.fromstring(draw(chart(*pairs, x="workers"))).iter(f"{SVG}text")]
-    assert {*names, "workers: 1", "workers: 2"} <= set(found)
+    labels = [e.text for e in ElementTree.fromstring(draw(chart(*pairs, x="workers"))).iter(f"{SVG}text")]
+    assert {*names, "workers: 1", "workers: 2"} <= set(labels)
     assert "workers: 2" not in draw(chart(*pairs, ("more", [(4, 3.0)], "simulated"), x="workers"))
     three = [(name, [*points, (3, 2.0)]) for name, points in pairs]
     assert "workers: 2" not in draw(chart(*three, x="workers"))
 
 
-def test_workers_that_were_measured_stand_on_the_axis():
+def test_measured_worker_counts_are_axis_ticks():
     svg = draw(chart(("a", [(w, float(w)) for w in (1, 2, 4, 8)]), x="workers"))
     assert {"1", "2", "4", "8"} <= {e.text for e in ElementTree.fromstring(svg).iter(f"{SVG}text")}
 
 
-def test_a_drawing_is_on_the_papers_colour_which_the_page_can_change():
+def test_chart_uses_the_themable_background_color():
     assert f'fill="{PAPER}"' in draw(CHARTS[0])
 
 

@@ -1,4 +1,4 @@
-"""Rows for other programs."""
+"""Export of a study's rows as CSV and Parquet."""
 
 import csv
 import io
@@ -15,7 +15,7 @@ from tests.studies.reported import rows_of
 ROWS = rows_of()
 
 
-def test_csv_has_a_column_for_each_figure(tmp_path):
+def test_csv_has_a_column_for_each_metric(tmp_path):
     path = export(ROWS, tmp_path / "rows.csv")
     with open(path, newline="") as file:
         read = list(csv.DictReader(file))
@@ -32,7 +32,7 @@ def test_csv_has_a_column_for_each_figure(tmp_path):
 
 
 @pytest.mark.parametrize("start", ["=", "+", "-", "@", "\t", "\r"])
-def test_no_text_is_a_formula(start):
+def test_csv_escapes_spreadsheet_formulas(start):
     text = as_csv(["a", f"{start}b"], [[f"{start}1+1", -1.5]])
     head, (formula, value) = csv.reader(io.StringIO(text, newline=""))
     assert head[1] == f"'{start}b"
@@ -40,7 +40,7 @@ def test_no_text_is_a_formula(start):
     assert value == "-1.5"
 
 
-def test_parquet_has_the_same(tmp_path):
+def test_parquet_has_the_same_columns_and_rows_as_csv(tmp_path):
     parquet = pytest.importorskip("pyarrow.parquet", reason="pyarrow is not installed")
     mixed = [row(cell(workers=2, transport="shared", threads=1)), row(cell(workers=2, threads="auto"))]
     for rows in (ROWS, mixed, []):
@@ -60,7 +60,7 @@ def test_without_pyarrow_parquet_names_the_extra(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_cannot_be_written_is_said(tmp_path):
+def test_unknown_format_or_unwritable_path_raises(tmp_path):
     with pytest.raises(BadInput, match=r"ends in \.csv or \.parquet"):
         export(ROWS, tmp_path / "rows.xlsx")
     with pytest.raises(ManyhandsError, match="cannot be written"):

@@ -34,7 +34,7 @@ def test_every_dependency_is_imported():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "workers"), [("single", 1), ("shared", 2), ("gloo", 2)])
-def test_a_checkout_that_is_not_installed_writes_files_marked_as_torchs(tmp_path, monkeypatch, transport, workers):
+def test_uninstalled_checkout_writes_checkpoints_with_pytorch_metadata(tmp_path, monkeypatch, transport, workers):
     installed = importlib.metadata.version
     monkeypatch.setattr(importlib.metadata, "version", lambda name: installed(name.replace("manyhands", "absent")))
     mh.train(mh.Task("perceptron", "digits", steps=3), mh.Plan(workers=workers, transport=transport), out=tmp_path)

@@ -28,7 +28,7 @@ def test_the_image_has_a_supported_python_make_and_a_compiler():
     assert {"make", "g++"} <= set(arguments("RUN")[0].split())
 
 
-def test_the_study_starts_with_all_that_it_needs_already_made():
+def test_image_prebuilds_the_prerequisites_of_the_study():
     assert json.loads(*arguments("CMD")) == ["make", "study"]
     assert arguments("RUN")[-1].partition("make ")[2].split() == prerequisites("study")
 

@@ -75,10 +75,10 @@ def through_a_window(member, size_B):
 @pytest.mark.slow
 @needs_mpi
 def test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not():
-    with team("mpi", 2, threads=1) as crew:
-        assert crew.run(f"{__name__}:through_a_window", MB) == [2, 2]
+    with team("mpi", 2, threads=1) as group:
+        assert group.run(f"{__name__}:through_a_window", MB) == [2, 2]
         with pytest.raises(BadInput, match="--shm-size"):
-            crew.run(f"{__name__}:through_a_window", 40 * MB)
+            group.run(f"{__name__}:through_a_window", 40 * MB)
 
 
 def run_python(code, *, inside=(), **environment):
@@ -113,7 +113,7 @@ def memfd_refused(monkeypatch):
 
 
 @pytest.mark.slow
-def test_without_memfd_gloo_trains_live_objects_and_shared_is_refused(memfd_refused, caplog):
+def test_without_memfd_gloo_trains_and_shared_is_rejected(memfd_refused, caplog):
     task = mh.Task(torch.nn.Linear(3, 2), (torch.ones(200, 3), torch.arange(200) % 2), steps=2)
     plan = mh.train(task, mh.Plan(workers=2)).plan
     assert plan.transport == doctor.examine(quick=True).default_transport == "gloo"
@@ -136,14 +136,14 @@ mh.train(mh.Task(torch.nn.Linear(3, 2), loader, steps=2), mh.Plan(workers=1))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [EVERY_TRANSPORT, FETCHERS], ids=["transports", "fetchers"])
-def test_a_long_tmpdir_works_and_nothing_stays(tmp_path, code):
+def test_long_tmpdir_works_and_leaves_no_files(tmp_path, code):
     (folder := tmp_path / ("x" * 110)).mkdir()
     sockets = run_python(f"{code}from multiprocessing import util; print(util.get_temp_dir())", TMPDIR=str(folder))
     assert not os.path.exists(sockets.splitlines()[-1])
     assert not list(folder.glob("manyhands-*"))
 
 
-def test_without_any_short_place_tmpdir_is_named(tmp_path, monkeypatch):
+def test_error_names_tmpdir_if_no_socket_path_is_short_enough(tmp_path, monkeypatch):
     (folder := tmp_path / ("ä" * 40)).mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
     assert socket_paths.place() in socket_paths.SHORT_PLACES

@@ -55,7 +55,7 @@ EXPECTED = {
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="imitates other systems on Linux")
 @pytest.mark.parametrize("system", EXPECTED)
-def test_all_imports_and_commands_work_or_name_what_does(tmp_path, system):
+def test_commands_work_or_suggest_an_alternative_on_other_systems(tmp_path, system):
     source = Path(__file__).with_name("pretending.py").read_text()
     (tmp_path / "sitecustomize.py").write_text(f"{source}\npretend({system!r})\n")
     (tmp_path / "fails.py").write_text("1 / 0\n")

@@ -66,8 +66,8 @@ NOTES = {
     "partitions": "The axes of --mesh, e.g. --mesh data=2,tensor=2.",
     "pipelines": "The order of micro-batches, e.g. --mesh pipeline=2 --pipeline \"gpipe(cut='block2')\". The option "
     "cut= names the modules with which stages begin. pipedream needs --strategy pipedream.",
-    "schemes": "How a network is cut along the mesh's tensor axis, e.g. --mesh tensor=4 --tensor cannon. "
-    "one_weird_trick cuts along the data axis.",
+    "schemes": "How a network is split along the mesh's tensor axis, e.g. --mesh tensor=4 --tensor cannon. "
+    "one_weird_trick splits along the data axis.",
     "clusters": "Bandwidths are in one direction for each device, while all devices of a node send. Your own cluster "
     "is a TOML file.",
     "formulas": "What published models predict for a plan, as functions in SI units: manyhands.literature.formulas.",
@@ -75,7 +75,7 @@ NOTES = {
     "failures": "Give them by --failures of simulate, e.g. --failures 'failures(mtbf_s=2.6e6, checkpoint_s=30)'.",
     "metrics": "Give them by --metrics, e.g. --metrics f1,top5. Your own is a function (outputs, targets) that returns "
     "a mean over the samples or (total, count), or an object of torchmetrics.",
-    "schedules": "These change the rate at every step: where torch's text says epoch, read step.",
+    "schedules": "These change the rate at every step: where torch's documentation says epoch, read step.",
 }
 
 

@@ -109,7 +109,7 @@ def verify(
     strategy_specs = [str(strategy_from(s)) for s in strategies] if strategies else [str(s) for s in variants()]
     optimizers.trial(optimizer)
     if workers is not None and not is_whole(workers, 1):
-        raise BadInput(f"workers={workers}: it must be a whole number from 1, e.g. --workers 2.")
+        raise BadInput(f"workers={workers}: it must be a positive integer, e.g. --workers 2.")
     if environment.launched() is not None:
         transport = (transports or ["auto"])[0]
         return _check_launched(

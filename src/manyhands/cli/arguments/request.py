@@ -67,7 +67,7 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     if per_worker is not None:
         if per_worker < 1:
             raise BadInput(
-                f"--batch-per-worker {per_worker}: it must be a whole number from 1, e.g. --batch-per-worker 50."
+                f"--batch-per-worker {per_worker}: it must be a positive integer, e.g. --batch-per-worker 50."
             )
         # A simulated plan need not fit this machine, so that it is not resolved.
         workers = plan.workers

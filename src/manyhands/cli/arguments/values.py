@@ -16,7 +16,7 @@ def integer(text: str) -> int:
     try:
         value = int(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number") from None
+        raise argparse.ArgumentTypeError(f"{text!r} is not an integer") from None
     if abs(value) > MAX_INTEGER:
         raise argparse.ArgumentTypeError(f"{text} is beyond {MAX_INTEGER:,}, the limit of any integer")
     return value
