@@ -1,4 +1,4 @@
-"""Studies: a grid of plans is run, its rows are kept on disk, and one table compares them.
+"""Studies: run a grid of tasks and plans, store one row per run, and compare the results in a report.
 
 `studies` lists the built-in ones; your own is a TOML file (see `manyhands.studies.grid`).
 

@@ -1,4 +1,4 @@
-"""Exports a study's rows as CSV for spreadsheets or Parquet for data frames, with a column for each figure.
+"""Export of a study's rows as CSV or Parquet, with one column per nested field.
 
     plan.strategy, task.model, measured.step_s.median, measured.versions.torch …
 
@@ -41,7 +41,7 @@ def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
 
 
 def flat(rows: Iterable[Row]) -> tuple[list[str], list[list[Value]]]:
-    """The column names, in order of appearance, and the values."""
+    """Flatten rows into column names, in order of appearance, and one list of values per row."""
     tables = [dict(_flat(row.as_dict())) for row in rows]
     head = list(dict.fromkeys(name for table in tables for name in table))
     return head, [[table.get(name) for name in head] for table in tables]
@@ -69,7 +69,7 @@ def _write_parquet(head: Sequence[str], body: Sequence[Sequence[Value]], path: P
 
 
 def _as_one_type(values: Sequence[Value]) -> list[Value]:
-    """The values unchanged if they share a type, else all as text, such as 4 and "auto" workers."""
+    """Convert a column to one type: mixed numbers become floats, and other mixtures (4 and "auto") strings."""
     kinds = {type(v) for v in values if v is not None}
     if kinds == {int, float}:
         return [None if v is None else float(v) for v in values]

@@ -29,7 +29,7 @@ twice counts once. A grid also takes
     priority = 1                            # within a budget, higher ones run first; default: 0
     timed = false                           # its times are not used: a disturbed run is not repeated
     measure = "noise"                       # measure the noise of the update instead of training (see gradient_noise)
-    measure = "simulate"                    # train in virtual time, on the study's ``cluster`` (see simulating)
+    measure = "simulate"                    # train in virtual time, on the study's ``cluster`` (see simulated_cells)
 
 and ``[study]`` also takes
 
@@ -97,7 +97,7 @@ class Grid:
 
 @dataclass(frozen=True)
 class Cell:
-    """One task and one plan, as tables of plain values."""
+    """One configuration of a study: a task and a plan, as tables of plain values."""
 
     task: Mapping[str, Value]
     plan: Mapping[str, Value]
@@ -129,16 +129,16 @@ class Cell:
         return str(self.plan.get("strategy", "synchronous"))
 
     def value(self, factor: str) -> Value | None:
-        """The value of a factor such as ``plan.workers``; None if the cell does not set it."""
+        """Return the value of a factor such as ``plan.workers``, or None if the cell does not set it."""
         kind, _, key = factor.partition(".")
         return (self.task if kind == "task" else self.plan).get(key)
 
     def factors_text(self) -> str:
-        """What its grid varies, e.g. ``strategy=local, workers=2``."""
+        """Format the factors that the cell's grid varies, e.g. ``strategy=local, workers=2``."""
         return ", ".join(f"{factor.partition('.')[2]}={self.value(factor)}" for factor in self.factors)
 
     def make(self) -> tuple[Task, Plan]:
-        """The task and the plan; raises `BadInput` if they are not valid."""
+        """Build the task and the plan; raise `BadInput` if they are invalid."""
         plan = from_table(Plan, self.plan, "[plan]")
         table = dict(self.task)
         per_worker = table.pop(PER_WORKER, None)
@@ -154,7 +154,7 @@ def _global_batch(per_worker: Value, plan: Plan, table: Mapping[str, Value]) -> 
             "Give one of them."
         )
     if not isinstance(per_worker, int) or not is_whole(per_worker, 1):
-        raise BadInput(f"{PER_WORKER}={per_worker!r}: it must be a whole number from 1. E.g. {PER_WORKER}=50.")
+        raise BadInput(f"{PER_WORKER}={per_worker!r}: it must be an integer of at least 1. E.g. {PER_WORKER}=50.")
     workers = plan.mesh.size if isinstance(plan.mesh, Mesh) and plan.workers is None else plan.workers
     if not isinstance(workers, int):
         raise BadInput(
@@ -165,7 +165,7 @@ def _global_batch(per_worker: Value, plan: Plan, table: Mapping[str, Value]) -> 
 
 @dataclass(frozen=True)
 class Study:
-    """Grids with a name, and how often each cell is run. `parse` reads what `to_toml` writes."""
+    """A named set of grids of tasks and plans, with the number of repeats. `parse` reads what `to_toml` writes."""
 
     name: str
     task: Mapping[str, Value] = field(default_factory=dict)
@@ -222,7 +222,7 @@ class Study:
             )
 
     def cells(self) -> list[Cell]:
-        """Every cell once, in the order of the file."""
+        """Return every distinct cell, in the order of the file."""
         cells: dict[str, Cell] = {}
         for grid in self.grids or (Grid(),):
             names = (grid.name,) if grid.name else ()
@@ -245,7 +245,7 @@ class Study:
         return list(cells.values())
 
     def to_toml(self) -> str:
-        """The study as TOML."""
+        """Serialize the study as TOML."""
         import tomli_w
 
         head = {"name": self.name, "repeats": self.repeats} | _not_default(self, HEAD)
@@ -256,7 +256,7 @@ class Study:
 
 def _check_repeats(where: str, repeats: object) -> None:
     if not is_whole(repeats, 1):
-        raise BadInput(f"repeats={repeats!r} in {where}: it must be a whole number from 1. E.g. repeats = 3.")
+        raise BadInput(f"repeats={repeats!r} in {where}: it must be an integer of at least 1. E.g. repeats = 3.")
     if is_whole(repeats, MAX_REPEATS + 1):
         raise BadInput(f"repeats={repeats} in {where}: the limit is {MAX_REPEATS:,}. E.g. repeats = 3.")
 
@@ -268,47 +268,47 @@ def _check_seconds(key: str, seconds: float | None) -> None:
 
 def _check_priority(priority: object) -> None:
     if type(priority) is not int:
-        raise BadInput(f"priority={priority!r} in [grid]: it must be a whole number. E.g. priority = 1.")
+        raise BadInput(f"priority={priority!r} in [grid]: it must be an integer. E.g. priority = 1.")
 
 
 def _check_evaluate(where: str, evaluate: object) -> None:
     if evaluate not in ("end", "epoch", "never") and not is_whole(evaluate, 1):
         raise BadInput(
-            f"evaluate={evaluate!r} in {where}: it must be end, epoch, never, or a whole number of steps from 1."
+            f"evaluate={evaluate!r} in {where}: it must be end, epoch, never, or a positive integer number of steps."
         )
 
 
 def _often(evaluate: str | int) -> tuple[int, int]:
-    """A sort key for how often a run is evaluated: never, end, epoch, every so many steps."""
+    """Return a sort key for evaluation frequency: never < end < epoch < every n steps."""
     return (3, -evaluate) if isinstance(evaluate, int) else (("never", "end", "epoch").index(evaluate), 0)
 
 
-def _joined(first: Cell, again: Cell) -> Cell:
-    """One cell for two grids that both have it: repeated and evaluated as often as the more demanding one asks."""
+def _joined(first: Cell, second: Cell) -> Cell:
+    """Merge a cell that occurs in two grids, keeping the higher repeat count and evaluation frequency."""
     return dataclasses.replace(
         first,
-        factors=tuple(dict.fromkeys((*first.factors, *again.factors))),
-        repeats=max(first.repeats, again.repeats),
-        grids=tuple(dict.fromkeys((*first.grids, *again.grids))),
-        evaluate=max(first.evaluate, again.evaluate, key=_often),
-        timed=first.timed or again.timed,
-        priority=max(first.priority, again.priority),
+        factors=tuple(dict.fromkeys((*first.factors, *second.factors))),
+        repeats=max(first.repeats, second.repeats),
+        grids=tuple(dict.fromkeys((*first.grids, *second.grids))),
+        evaluate=max(first.evaluate, second.evaluate, key=_often),
+        timed=first.timed or second.timed,
+        priority=max(first.priority, second.priority),
     )
 
 
-def _not_default(of: Study | Grid, keys: tuple[str, ...]) -> dict[str, Any]:
-    fields = [f for f in dataclasses.fields(of) if f.name in keys]
-    return {f.name: getattr(of, f.name) for f in fields if getattr(of, f.name) != f.default}
+def _not_default(record: Study | Grid, keys: tuple[str, ...]) -> dict[str, Any]:
+    fields = [f for f in dataclasses.fields(record) if f.name in keys]
+    return {f.name: getattr(record, f.name) for f in fields if getattr(record, f.name) != f.default}
 
 
 def overridden(base: Mapping[str, Value], changes: Mapping[str, Value]) -> dict[str, Value]:
-    """``base`` with the values of ``changes``, which also remove the keys that they are alternatives to."""
+    """Return ``base`` updated with ``changes``, without the keys that are mutually exclusive with a changed key."""
     replaced = with_alternatives(changes)
     return {k: v for k, v in base.items() if k not in replaced} | dict(changes)
 
 
 def with_alternatives(changes: Iterable[str]) -> set[str]:
-    """The keys of ``[task]`` that ``changes`` replaces: the same ones and their alternatives."""
+    """Return the given ``[task]`` keys together with the keys that are mutually exclusive with them."""
     keys = set(changes)
     return keys.union(*(pair for pair in ALTERNATIVES if pair & keys))
 

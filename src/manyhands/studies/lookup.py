@@ -1,4 +1,4 @@
-"""Finds a study by name or TOML file, limits its workers and changes its task."""
+"""Lookup of a study by name or TOML file, with a worker limit and task overrides applied."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ def find(
     task: Mapping[str, Value] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
 ) -> Study:
-    """The study of that name or in that TOML file; default: the default study.
+    """Return the study with this name or in this TOML file; by default, the ``default`` study.
 
     ``workers``: the largest number of workers. ``quick``: the short form of a built-in study. ``task`` replaces the
     study's own, key by key, even where a grid varies it. ``data_dir``: where a built-in study may find its data.
     """
     if workers is not None and not is_whole(workers, 1):
-        raise BadInput(f"workers={workers!r}: the largest number of workers must be a whole number from 1.")
-    asked = "default" if name_or_file is None else name_or_file
-    if isinstance(asked, str) and asked in studies:
-        study = _preset(asked, workers, quick=quick, context={"task": task or {}, "data_dir": data_dir})
+        raise BadInput(f"workers={workers!r}: the largest number of workers must be an integer of at least 1.")
+    source = "default" if name_or_file is None else name_or_file
+    if isinstance(source, str) and source in studies:
+        study = _preset(source, workers, quick=quick, context={"task": task or {}, "data_dir": data_dir})
     else:
-        study = _load(asked, workers, quick=quick)
+        study = _load(source, workers, quick=quick)
     if not task:
         return study
     changeable = CHANGEABLE.get(study.analysis)
@@ -58,22 +58,24 @@ def find(
     return dataclasses.replace(study, task=overridden(study.task, task), grids=tuple(grids))
 
 
-def _load(asked: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool) -> Study:
+def _load(source: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool) -> Study:
     if quick:
-        name = f"study {asked.name}" if isinstance(asked, Study) else os.fspath(asked)
+        name = f"study {source.name}" if isinstance(source, Study) else os.fspath(source)
         raise BadInput(f"quick with {name}: only built-in studies have a short form, e.g. default (--quick).")
-    if isinstance(asked, Study):
-        return _at_most(asked, workers)
-    asked = os.fspath(asked)
-    path = Path(asked)
-    if not (asked.endswith(".toml") or os.path.isfile(path)):
-        raise UnknownName("study", asked, studies, also="Your own study is a TOML file: manyhands study my_study.toml.")
+    if isinstance(source, Study):
+        return _at_most(source, workers)
+    source = os.fspath(source)
+    path = Path(source)
+    if not (source.endswith(".toml") or os.path.isfile(path)):
+        raise UnknownName(
+            "study", source, studies, also="Your own study is a TOML file: manyhands study my_study.toml."
+        )
     try:
         text = files.read(path)
     except (OSError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) else e
-        raise BadInput(f"study {asked} cannot be read ({reason}). A study is a TOML file.") from e
-    return _at_most(parse(text, name=path.stem, where=asked), workers)
+        raise BadInput(f"study {source} cannot be read ({reason}). A study is a TOML file.") from e
+    return _at_most(parse(text, name=path.stem, where=source), workers)
 
 
 def _preset(name: str, workers: int | None, *, quick: bool, context: Mapping[str, object]) -> Study:
@@ -89,7 +91,7 @@ def _preset(name: str, workers: int | None, *, quick: bool, context: Mapping[str
 
 
 def _at_most(study: Study, workers: int | None) -> Study:
-    """The study without the plans that have more workers."""
+    """Return the study without the plans that have more than ``workers`` workers."""
     if workers is None:
         return study
     grids = [
@@ -110,5 +112,5 @@ def _at_most(study: Study, workers: int | None) -> Study:
     return dataclasses.replace(study, grids=remaining)
 
 
-def _up_to(values: Iterable[Value], most: int) -> tuple[Value, ...]:
-    return tuple(v for v in values if not isinstance(v, int | float) or v <= most)
+def _up_to(values: Iterable[Value], max_workers: int) -> tuple[Value, ...]:
+    return tuple(v for v in values if not isinstance(v, int | float) or v <= max_workers)

@@ -46,13 +46,13 @@ RECIPES = {
         evaluate_every=64,
         seeds=3,
     ),
-    # Without batch normalisation the network ends within a point of 95 %, and some runs miss it.
+    # Without batch normalization the network ends within a point of 95 %, and some runs miss it.
     "digits": Recipe({"model": "cnn(batch_norm=True)"}, 0.95, evaluate_every=16, seeds=7),
 }
 
 
 def _workers(most: int | None) -> tuple[int, ...]:
-    """1, 2, 4 … up to one worker per core; up to 2 on a single core, so that every strategy can run."""
+    """Return 1, 2, 4 … up to ``most``; by default the core count, or 2 on one core so that every strategy can run."""
     return list_doublings(1, most or max(cpus.cores(), 2))
 
 
@@ -123,7 +123,7 @@ def _default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str, Valu
 
 
 def _one_process(threads: tuple[int, ...]) -> Factors:
-    """One process, under one strategy only, as it is plain SGD under all."""
+    """Return the factors of a single-process baseline. One strategy suffices, as all reduce to plain SGD."""
     return {"plan.strategy": ("synchronous",), "plan.workers": (1,), "plan.threads": threads}
 
 
@@ -156,14 +156,14 @@ def compare(most: int | None = None, *, quick: bool = False, task: Mapping[str, 
     seeds = (table.pop("seed"),) if "seed" in table else (0,) if quick else (0, 1)
     grids = []
     for batch in batches:
-        of_task: Factors = {f"task.{batch_key}": (batch,), "task.seed": seeds}
+        task_factors: Factors = {f"task.{batch_key}": (batch,), "task.seed": seeds}
         evaluate = _when_to_evaluate(table, batch if batch_key == "batch_size" else None)
         single = _one_process(_few(list_doublings(1, cores)))
-        grids.append(Grid({**of_task, **single}, "one process", evaluate=evaluate))
+        grids.append(Grid({**task_factors, **single}, "one process", evaluate=evaluate))
         parallel = tuple(count for count in workers if count > 1)
         if parallel:
             plans: Factors = {"plan.strategy": COMPARED, "plan.workers": parallel}
-            grids.append(Grid({**of_task, **plans}, "several workers", evaluate=evaluate))
+            grids.append(Grid({**task_factors, **plans}, "several workers", evaluate=evaluate))
     return Study(
         "compare",
         task=table,
@@ -177,7 +177,7 @@ def compare(most: int | None = None, *, quick: bool = False, task: Mapping[str, 
 
 
 def _few(counts: tuple[int, ...], most: int = 4) -> tuple[int, ...]:
-    """At most ``most`` of the counts, spread evenly, with the first and the last.
+    """Return at most ``most`` evenly spaced counts, including the first and the last.
 
     >>> _few((1, 2, 4, 8, 16, 32, 64))
     (1, 4, 16, 64)
@@ -188,10 +188,10 @@ def _few(counts: tuple[int, ...], most: int = 4) -> tuple[int, ...]:
 
 
 def _when_to_evaluate(table: Mapping[str, Value], batch: Value | None) -> str | int:
-    """When to evaluate for about `LOOKS` records: after each epoch, or every so many steps.
+    """Choose an evaluation interval (``"epoch"`` or a number of steps) that gives about `LOOKS` evaluations.
 
     A few epochs are divided into steps only if the number of samples is cheap to know: for the embedded digits, and for
-    the user's own data, which each run loads anyway. Data that cannot be loaded is refused by its runs.
+    the user's own data, which each run loads anyway. Data that cannot be loaded is rejected by its runs.
     """
     steps, epochs = table.get("steps"), table.get("epochs", 1)
     if isinstance(steps, int):
@@ -236,10 +236,10 @@ def spectrum(most: int | None = None, *, quick: bool = False) -> Study:
     shown = tuple(itertools.chain.from_iterable(SHOWN.get(name, (name,)) for name in COMPARED))
     grids = []
     for seed in (0,) if quick else (0, 1, 2):
-        of_task: Factors = {"task.seed": (seed,)}
-        grids.append(Grid({**of_task, **_one_process((1,))}, "one process"))
+        task_factors: Factors = {"task.seed": (seed,)}
+        grids.append(Grid({**task_factors, **_one_process((1,))}, "one process"))
         if workers > 1:
-            grids.append(Grid({**of_task, "plan.strategy": shown, "plan.workers": (workers,)}, "several workers"))
+            grids.append(Grid({**task_factors, "plan.strategy": shown, "plan.workers": (workers,)}, "several workers"))
     return Study(
         "spectrum",
         task={

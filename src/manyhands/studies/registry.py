@@ -1,4 +1,4 @@
-"""The tables of built-in studies and analyses; apart from ``__init__``, which exports the modules that read them."""
+"""The registries of built-in studies and analyses; separate from ``__init__`` to avoid import cycles."""
 
 from manyhands._internal.registry import Catalogue
 

@@ -1,7 +1,7 @@
-"""The result of a study: its rows, one line per cell, the findings, and the page ``report.html``.
+"""The result of a study: its rows, one summary per cell, the findings, and the page ``report.html``.
 
-report.html    sentences, verdicts, figures, table, failures, circumstances; one file, for any browser
-figures/       each figure as NAME.svg and NAME.csv
+report.html    sentences, verdicts, charts, table, failures, circumstances; one file, for any browser
+figures/       each chart as NAME.svg and NAME.csv
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ SMALL_CHARTS_BY_ANALYSIS = {"speedup": 14}
 
 @dataclass(frozen=True)
 class StudyResult:
-    """What a study found, and the folder that holds it."""
+    """The rows, cell summaries and analysis of a study, and the folder that stores them."""
 
     study: Study
     folder: Path
@@ -82,7 +82,7 @@ class StudyResult:
 
     @property
     def report(self) -> Path:
-        """The path of the page."""
+        """The path of ``report.html``."""
         return self.folder / REPORT
 
     @property
@@ -101,7 +101,7 @@ class StudyResult:
         return render_text(build_document(self)).splitlines()
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
+        """Return the result as JSON-compatible values."""
         return {
             "study": self.study.name,
             "folder": str(self.folder),
@@ -149,7 +149,7 @@ def _build_findings(result: StudyResult) -> list[Element]:
 
 
 def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
-    """The result from those of ``rows`` that belong to ``study``; a folder may hold more."""
+    """Build the result from the ``rows`` that belong to ``study``; a folder may hold others."""
     cells = {cell.id: cell for cell in study.cells()}
     own = tuple(row for row in rows if row.cell in cells and row.repeat <= cells[row.cell].repeats)
     summary = summarize(list(cells.values()), own)
@@ -165,7 +165,7 @@ def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
 
 
 def report(folder: str | os.PathLike[str]) -> StudyResult:
-    """Write ``report.html`` and its figures again from the rows in a study's folder."""
+    """Write ``report.html`` and its charts again from the rows in a study's folder."""
     study_folder = Path(folder)
     rows = read(study_folder)
     try:
@@ -178,7 +178,7 @@ def report(folder: str | os.PathLike[str]) -> StudyResult:
 
 
 def write_page(result: StudyResult) -> None:
-    """Write ``report.html`` and the figures, each file atomically."""
+    """Write ``report.html`` and the charts, each file atomically."""
     from manyhands.studies.report.page import render_report  # imports matplotlib, which is slow
 
     page = render_report(result, command(result.folder))
@@ -187,25 +187,25 @@ def write_page(result: StudyResult) -> None:
             (result.folder / FIGURES).mkdir(parents=True, exist_ok=True)
         except OSError as e:
             raise ManyhandsError(f"{result.folder / FIGURES} cannot be created ({e.strerror or e}).") from e
-    for figure in page.charts:
-        write(result.folder / FIGURES, f"{figure.name}.svg", figure.wide)
-        write(result.folder / FIGURES, f"{figure.name}.csv", figure.csv)
+    for chart in page.charts:
+        write(result.folder / FIGURES, f"{chart.name}.svg", chart.wide)
+        write(result.folder / FIGURES, f"{chart.name}.csv", chart.csv)
     write(result.folder, REPORT, page.text)
 
 
 def report_s(analysis: str) -> float:
-    """The expected time of `write_page` on this machine as it is now, from drawing a small chart."""
+    """Estimate the duration of `write_page` in seconds by timing one small chart."""
     from manyhands.reports.html import draw_chart
 
     chart = Chart("trial", "", "x", "y", (Series("trial", tuple(Point(x, x) for x in range(5))),))
     draw_chart(chart, chart.name, {})  # loads matplotlib and its fonts
-    began = time.monotonic()
+    start_s = time.monotonic()
     draw_chart(chart, chart.name, {})
-    return SMALL_CHARTS_BY_ANALYSIS.get(analysis, SMALL_CHARTS) * (time.monotonic() - began)
+    return SMALL_CHARTS_BY_ANALYSIS.get(analysis, SMALL_CHARTS) * (time.monotonic() - start_s)
 
 
 def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:
-    """The shell command that runs this study again in this folder, where it continues."""
+    """Format the shell command that resumes the study in ``folder``."""
     data = [] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
     return shlex.join(["manyhands", "study", str(folder / STUDY), "--out", str(folder), *data])
 

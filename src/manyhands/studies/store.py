@@ -1,7 +1,7 @@
 """A study's rows, one for each cell and repeat, and how they are stored in the study's folder.
 
     study.toml     the description
-    rows.sqlite    the rows, a column for each figure; the authoritative copy
+    rows.sqlite    the rows, a column for each field; the authoritative copy
     rows.jsonl     the same rows, one per line, for tools that read text; rewritten when the folder is opened
     runs/          the folders of the runs, see `single_run.RunFolder`
 
@@ -65,7 +65,7 @@ class Row(JsonRecord):
     disturbance: float | None = None  # calibration loop around this run / the study's quickest, see machine_noise
     noisy: bool = False  # whether other work disturbed it, even after a second attempt
     attempts: int = 1
-    history: list[dict[str, Any]] = field(default_factory=list)  # see training.conclusion.record
+    history: list[dict[str, Any]] = field(default_factory=list)  # see training.summary.record
     noise: dict[str, float] | None = None  # of a noise cell, see gradient_noise.Noise
     predicted_step_s: float | None = None  # the median step, predicted before the run
     prediction_error: float | None = None  # its relative error bar
@@ -78,7 +78,7 @@ class Row(JsonRecord):
 
 
 def _measurement_columns() -> dict[str, tuple[tuple[str, ...], Any]]:
-    """Maps each column, such as ``measured_step_s_median``, to its path in a measurement and its type."""
+    """Map each column, such as ``measured_step_s_median``, to its path in a `Measurement` and its type."""
     columns: dict[str, tuple[tuple[str, ...], Any]] = {}
     for name, hint in get_type_hints(Measurement).items():
         inner = get_type_hints(hint) if hint in (Spread, StepParts) else {}
@@ -90,7 +90,7 @@ def _measurement_columns() -> dict[str, tuple[tuple[str, ...], Any]]:
 
 
 def _sql_type(hint: Any) -> str:
-    """The SQL type of a column for values of type ``hint``."""
+    """Return the SQL type of a column for values of type ``hint``."""
     text = str(hint)
     if _is_json(hint):
         return "TEXT"
@@ -98,7 +98,7 @@ def _sql_type(hint: Any) -> str:
 
 
 def _is_json(hint: Any) -> bool:
-    """Whether the column holds a table or a list, as JSON."""
+    """Return whether values of type ``hint`` (dicts and lists) are stored as JSON."""
     return "dict" in str(hint) or "list" in str(hint)
 
 
@@ -125,7 +125,7 @@ INSERT = f"INSERT OR REPLACE INTO rows ({', '.join(COLUMNS)}) VALUES ({', '.join
 
 
 def _by_column(row: Row) -> dict[str, Any]:
-    """The row by column, with tables and lists as JSON."""
+    """Convert a row to a dict of column values, with dicts and lists encoded as JSON."""
     table = row.as_dict()
     measured = table.pop("measurement")
     for column, (path, _) in _MEASURED.items():
@@ -140,7 +140,7 @@ def _read(value: Any, hint: Any) -> Any:
 
 
 def _row_of(values: tuple[Any, ...]) -> Row:
-    """The row that `_by_column` stored as ``values``."""
+    """Rebuild a row from the column values that `_by_column` produced."""
     table = {name: _read(value, hint) for (name, hint), value in zip(COLUMNS.items(), values, strict=True)}
     measured: dict[str, Any] = {}
     for column, (path, _) in _MEASURED.items():
@@ -156,12 +156,12 @@ def _row_of(values: tuple[Any, ...]) -> Row:
     return _build(Row, {**table, "measurement": _build(Measurement, measured)})
 
 
-#: A table of other figures, see `Rows.remember`; older folders get it when they are opened.
+#: A table of other values, see `Rows.remember`; older folders get it when they are opened.
 _CREATE_KNOWN = "CREATE TABLE IF NOT EXISTS known (name TEXT PRIMARY KEY, value REAL)"
 
 
 class Rows:
-    """The rows of one folder, open for writing; a context manager."""
+    """The database of a study's rows, locked and open for writing; a context manager."""
 
     def __init__(self, folder: Path, study: Study) -> None:
         self.folder = folder
@@ -183,7 +183,7 @@ class Rows:
             opened.pop_all()
 
     def _check_study(self, study: Study) -> None:
-        """Refuse a folder with rows of a study of another name. An edited study of the same name keeps its rows."""
+        """Reject a folder with rows of a study of another name. An edited study of the same name keeps its rows."""
         others = {row.study for row in self.all()} - {study.name}
         if others:
             raise BadInput(
@@ -205,7 +205,7 @@ class Rows:
             self._db.execute(_CREATE_KNOWN)
 
     def all(self) -> list[Row]:
-        """Every row, in the order of writing."""
+        """Return every row, in the order of writing."""
         return _select(self._db, self.folder / ROWS)
 
     def add(self, *rows: Row) -> None:
@@ -229,11 +229,11 @@ class Rows:
         return bool(statuses.fetchone() == ("done",))
 
     def done(self) -> set[tuple[str, int]]:
-        """(cell, repeat) of all measured runs; `finished` tells which of them need not run again."""
+        """Return the (cell, repeat) pairs of all successful runs; see `finished` for those that need not run again."""
         return set(self._db.execute("SELECT cell, repeat FROM rows WHERE status = ?", ("done",)))
 
     def recall(self, name: str) -> float | None:
-        """The figure that `remember` stored under ``name``, or None."""
+        """Return the value that `remember` stored under ``name``, or None."""
         try:
             stored = self._db.execute("SELECT value FROM known WHERE name = ?", (name,)).fetchone()
         except sqlite3.Error:
@@ -241,7 +241,7 @@ class Rows:
         return None if stored is None else float(stored[0])
 
     def remember(self, name: str, value: float) -> None:
-        """Store a figure that belongs to no row, for a later start of the study.
+        """Store a study-wide value for use when the study is resumed.
 
         A full disk is ignored here; it ends the study at its next row.
         """
@@ -261,7 +261,7 @@ class Rows:
 
 
 def lie_in(folder: Path) -> bool:
-    """Whether ``folder`` has rows of a study; raises `BadInput` without permission to look."""
+    """Return whether ``folder`` contains a study's rows; raise `BadInput` if it cannot be accessed."""
     try:
         return (folder / ROWS).is_file()
     except OSError as e:
@@ -269,7 +269,7 @@ def lie_in(folder: Path) -> bool:
 
 
 def read(folder: Path) -> list[Row]:
-    """The rows of a study's folder, also while the study runs."""
+    """Read the rows in a study's folder; this is safe while the study runs."""
     path = folder / ROWS
     if not lie_in(folder):
         raise BadInput(
@@ -291,9 +291,9 @@ def _read_as(path: Path, mode: str) -> list[Row]:
 
 
 def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]:
-    """(cell, repeat) of runs that need not run again: finished, and evaluated as often as ``cells`` now ask.
+    """Return the (cell, repeat) pairs that need not run again: successful, and evaluated as often as ``cells`` require.
 
-    Refused and failed runs are tried again, as the cause may be fixed.
+    Rejected and failed runs are tried again, as the cause may be fixed.
     """
     evaluations = {cell.id: cell.evaluate for cell in cells}
     return {
@@ -304,7 +304,7 @@ def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]
 
 
 def _evaluated_enough(row: Row, evaluate: str | int) -> bool:
-    """Whether the row was evaluated as often as ``evaluate`` asks.
+    """Return whether the row was evaluated as often as ``evaluate`` requires.
 
     Always true without any accuracy or test loss: there may be no test set, and another run would not change that.
     """
@@ -323,7 +323,7 @@ class _Unready(BadInput):
 
 
 def _unreadable(path: Path, e: Exception) -> BadInput:
-    """The error for a file of rows that SQLite cannot read."""
+    """Build the error for a database that SQLite cannot read."""
     damaged = not isinstance(e, sqlite3.Error) or any(word in str(e) for word in ("malformed", "decode"))
     if isinstance(e, sqlite3.OperationalError) and not damaged:
         return _Unready(
@@ -350,7 +350,7 @@ def _select(db: sqlite3.Connection, path: Path) -> list[Row]:
 
 
 def _columns(db: sqlite3.Connection, path: Path) -> set[str]:
-    """The columns of the rows; none if the file has no tables yet. Refuses a file that holds something else."""
+    """Return the column names of the rows table (empty for a new file); raise `BadInput` for an unrelated database."""
     try:
         if not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
             return set()
@@ -381,7 +381,7 @@ def _unwritable(folder: Path, reason: object) -> BadInput:
 
 
 def lost(folder: Path, e: Exception) -> ManyhandsError:
-    """The error that ends a study whose folder can no longer be written."""
+    """Build the error that ends a study whose folder can no longer be written."""
     return ManyhandsError(
         f"the study's folder {folder} cannot be written ({e}). The rows so far are kept: free some space and "
         f"continue with out={str(folder)!r} (--out {folder})."

@@ -14,7 +14,7 @@ from manyhands.studies.grid import Grid, Study, Value
 
 #: The name of each task's grids, by its key in `SETTINGS`.
 TASKS = {"cnn": "image", "gpt": "text"}
-#: How often a run is evaluated, in steps.
+#: Steps between evaluations.
 LOOK = {"cnn": 100, "gpt": 50}
 QUICK_LOOK = 20
 WORKERS = 2
@@ -25,8 +25,10 @@ def compression(most: int | None = None, *, quick: bool = False) -> Study:
 
     ``most`` is the number of workers. ``quick``: only 10,000 of the images.
     """
-    looks = {"cnn": QUICK_LOOK} if quick else LOOK
-    grids = [grid for name, look in looks.items() for grid in _grids(name, SETTINGS[name], most or WORKERS, look)]
+    intervals = {"cnn": QUICK_LOOK} if quick else LOOK
+    grids = [
+        grid for name, interval in intervals.items() for grid in _grids(name, SETTINGS[name], most or WORKERS, interval)
+    ]
     return Study(
         "compression",
         task={**SETTINGS["cnn"].task, **({"data": "mnist(limit=10000)"} if quick else {}), "seed": 1},
@@ -40,7 +42,7 @@ def compression(most: int | None = None, *, quick: bool = False) -> Study:
 
 
 def _grids(name: str, settings: Settings, workers: int, every: int) -> list[Grid]:
-    """A grid for each optimizer."""
+    """Build one grid per optimizer."""
     task_factors: dict[str, tuple[Value, ...]] = {}
     if name != "cnn":
         task_factors = {f"task.{key}": (value,) for key, value in settings.task.items()}

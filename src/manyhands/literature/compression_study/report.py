@@ -3,7 +3,7 @@
     a step on the link = compute + update + payloads + rounds · latency + sent bytes / bandwidth
 
 The times for computing, updating, and making and reading payloads are measured in the run (means of worker 0), and sent
-bytes are counted. Latency and bandwidth are the link's, priced as the planner does it. So these curves are computed,
+bytes are counted. Latency and bandwidth are the link's, with the planner's cost model. So these curves are computed,
 and drawn apart from measured ones.
 """
 
@@ -32,7 +32,7 @@ LINK = Link(
     bandwidth=Figure(100, "Mbit/s", "IEEE 802.3"),
 )
 LINK_NAME = "100 Mbit/s"
-#: A scheme counts as good if it ends within this accuracy, or this share of the test loss, of dense exchange.
+#: A scheme counts as good if it ends within this accuracy, or this fraction of the test loss, of dense exchange.
 POINTS, LOSS_SHARE = 0.005, 0.01
 #: Schemes that share a chart; dense exchange is in each.
 FAMILIES = {
@@ -44,7 +44,7 @@ FAMILIES = {
 
 @dataclass(frozen=True)
 class Run:
-    """One scheme on one task."""
+    """The result of one compressor on one task."""
 
     compress: str
     optimizer: str
@@ -68,21 +68,21 @@ class Run:
         return self.curve[-1][1]
 
     def on(self, link: Link) -> float:
-        """Seconds of a step on ``link``."""
+        """Estimate the step time on ``link``, in seconds."""
         parts = self.line.parts_s
-        here_s = (parts.compute + parts.update if parts is not None else 0.0) + (self.line.compression_s or 0.0)
-        return here_s + self.rounds * link.latency.si + self.sent_B / link.bandwidth_Bps()
+        local_s = (parts.compute + parts.update if parts is not None else 0.0) + (self.line.compression_s or 0.0)
+        return local_s + self.rounds * link.latency.si + self.sent_B / link.bandwidth_Bps()
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
     """Compare each task's schemes with dense exchange."""
     sentences, charts, tables = list[str](), list[Chart](), list[Listing]()
     by_task = by_key((f"{line.measured.model} on {line.measured.data}", line) for line in lines if line.measured)
-    for task, of_task in by_task.items():
-        scale = _scale(of_task, rows)
+    for task, task_lines in by_task.items():
+        scale = _scale(task_lines, rows)
         if scale is None:
             continue
-        runs = _runs(of_task, rows, scale)
+        runs = _runs(task_lines, rows, scale)
         dense = [run for run in runs if run.compress == "none" and math.isfinite(run.last)]
         if not dense:
             continue
@@ -98,7 +98,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
 
 
 def _scale(lines: Sequence[Line], rows: Sequence[Row]) -> Scale | None:
-    """The task's own metric; else accuracy or test loss, as `SETTINGS` judges the task."""
+    """Select the task's first metric, else accuracy or test loss as `SETTINGS` specifies for the task."""
     cells = {line.cell.id for line in lines}
     scale = scale_of(row for row in rows if row.cell in cells)
     by_loss = lines[0].cell.task.get("model") == SETTINGS["gpt"].task["model"]
@@ -119,7 +119,7 @@ def _runs(lines: Sequence[Line], rows: Sequence[Row], scale: Scale) -> list[Run]
 
 
 def _rounds(compress: str, line: Line) -> int:
-    """How many messages all workers wait for in a step: the scheme's collectives, and the agreements before them."""
+    """Count the blocking message rounds per step: the compressor's collectives and the synchronizations before them."""
     from manyhands.communication.compression.common.layout import Layout
     from manyhands.communication.compression.compressor import compressor_from
 
@@ -130,7 +130,7 @@ def _rounds(compress: str, line: Line) -> int:
 
 
 def _difference(run: Run, dense: Sequence[Run], scale: Scale) -> tuple[float, bool]:
-    """The distance from dense exchange, positive if better, and whether it is small enough.
+    """Return the difference from the uncompressed run (positive if better) and whether it is within the tolerance.
 
     The dense run is that of the same optimizer, or the first.
     """
@@ -152,10 +152,10 @@ def _sentences(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scal
     if good:
         least = min(good, key=lambda run: run.sent_B)
         fewer = dense[0].sent_B / least.sent_B if least.sent_B else float("inf")
-        quickest = min(good, key=lambda run: run.on(LINK))
+        fastest = min(good, key=lambda run: run.on(LINK))
         speed = (
-            f"on {LINK_NAME} a step would be quickest with {quickest.compress}, as computed: "
-            f"{in_ms(quickest.on(LINK))} ms against {in_ms(dense[0].on(LINK))} ms dense"
+            f"on {LINK_NAME} a step would be quickest with {fastest.compress}, as computed: "
+            f"{in_ms(fastest.on(LINK))} ms against {in_ms(dense[0].on(LINK))} ms dense"
         )
         if any(run.line.noisy for run in (dense[0], *good)):
             speed = "which is quickest is not known, as other work disturbed the runs"
@@ -189,7 +189,7 @@ def _listing(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scale)
 
 
 def _charts(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Iterator[Chart]:
-    """Learning against bytes, and against time on the link."""
+    """Plot the metric against bytes sent and against estimated time on the link."""
     goal, axis = f"{_tolerance(scale)} of dense exchange ({task})", axis_of(scale)[0]
     note = "All end after equal samples; further left is cheaper."
     series, first = _series(runs, scale, lambda run: run.sent_B / 1e6, "measured")
@@ -211,7 +211,7 @@ def _charts(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Iterat
 def _series(
     runs: Sequence[Run], scale: Scale, step_cost: Callable[[Run], float], role: Role
 ) -> tuple[tuple[Series, ...], str]:
-    """Each scheme's learning against its cost, and the scheme that first comes close to dense exchange."""
+    """Return each compressor's metric-versus-cost series, and the first compressor to reach the dense run's result."""
     _, unit = axis_of(scale)
     target = runs[0].last - signed(scale, POINTS if scale in IN_POINTS else LOSS_SHARE * abs(runs[0].last))
     series, reached = [], {}

@@ -9,7 +9,7 @@ optimizer:
   which is as good on the images; `dgc` has momentum inside.
 - Adam divides by the root of the mean square, which random compression makes larger: its steps shrink to 1/√(1 + ω),
   where ω is the variance that the scheme adds. So it needs the largest rate that dense exchange tolerates, or more.
-- Feedback and Adam do not go together here: values that arrive in spikes, or with the size of their neighbours, give
+- Feedback and Adam do not go together here: values that arrive in spikes, or with the size of their neighbors, give
   Adam wrong sizes. These schemes use SGD, and are compared with dense exchange with SGD.
 - Votes have no size, so that their learning rate is the size of a step; momentum then averages votes, as Adam does.
 
@@ -133,6 +133,6 @@ SETTINGS: Mapping[str, Settings] = {
 
 
 def recommended(name: str) -> list[tuple[str, Setting]]:
-    """The setting of one compressor on each task, as (task, setting); for ``none`` the best dense run."""
+    """Return (task, setting) pairs for one compressor; for ``none``, the best uncompressed setting of each task."""
     by_task = ((task, (*of.schemes, of.dense[0])) for task, of in SETTINGS.items())
     return [(task, next(s for s in of if s.compress.partition("(")[0] == name)) for task, of in by_task]

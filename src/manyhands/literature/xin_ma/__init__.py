@@ -1,4 +1,4 @@
-"""Repeats the experiments of 2018: parallel parameter update on MNIST (X. Ma, CSE 633, 3 May 2018).
+"""A reproduction of the experiments of 2018: parallel parameter update on MNIST (X. Ma, CSE 633, 3 May 2018).
 
 The slides train two networks with one process a node, MPI's Scatter and Allgather, and show four plots: time per
 iteration against nodes and against the batch size, accuracy against the batch size and against nodes. They conclude:
@@ -8,10 +8,10 @@ iteration against nodes and against the batch size, accuracy against the batch s
     (c) at a small batch more nodes help, with more overhead
     (d) more nodes smooth the gradient
 
-The slides leave out, and we inferred: the algorithm (five readings, `VARIANTS`), the data (images of 28 × 28 in ten
-classes: MNIST), and that an *iteration* is an epoch (a step of 50 images takes milliseconds, not 9 seconds).
+The slides leave out, and we inferred: the algorithm (five interpretations, `VARIANTS`), the data (28 × 28 images in
+ten classes: MNIST), and that an *iteration* is an epoch (a step of 50 images takes milliseconds, not 9 seconds).
 
-`design` defines the runs, `reading` sorts their rows, `conclusions` judges the four conclusions, `figures` draws.
+Start with `design`, which defines the runs; `conclusions` tests the four claims against them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LAMBDA = 5.0
 
 @dataclass(frozen=True)
 class Variant:
-    """One reading of the slides' update."""
+    """One interpretation of the parameter update that the slides describe."""
 
     name: str
     strategy: str
@@ -54,7 +54,7 @@ class Setting:
     lr: float
 
     def task(self, nodes: int, *, own_batch: bool) -> dict[str, str | float]:
-        """The model, loss and optimizer for ``nodes``.
+        """Return the model, loss and optimizer for a run on ``nodes`` nodes.
 
         The slides' loss is a sum over a node's batch, and U1 takes the mean over nodes. Our loss is added over nodes,
         so that the same update needs lr/P and Pλ.

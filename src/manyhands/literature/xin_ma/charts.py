@@ -1,4 +1,4 @@
-"""The slides' four plots, and three more: the noise of an update, the bytes sent, and the CNN trained to its end."""
+"""The slides' four plots, plus update variance, bytes sent, and the learning curve of a full CNN training."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _SEEDS = "Points are means over seeds, with the lowest and the highest."
 
 
 def figures(runs: Sequence[Trial]) -> tuple[Chart, ...]:
-    """All charts that the rows have data for."""
+    """Build every chart for which there is data."""
     charts: list[Chart | None] = [
         *(time_against_nodes(runs, setting) for setting in settings(runs, design.TIME_NODES)),
         time_against_batch(runs),
@@ -35,7 +35,7 @@ def figures(runs: Sequence[Trial]) -> tuple[Chart, ...]:
 
 
 def time_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
-    """Experiment 1: time of a step for each variant and transport with two nodes, beside one node."""
+    """Plot the step time of each variant and transport on two nodes, next to one node (experiment 1)."""
     cells = [t for t in of(runs, design.TIME_NODES, setting=setting) if not t.oversubscribed]
     single_s = [t.step_s for t in cells if t.nodes == 1]
     two_s = by_key(
@@ -68,7 +68,7 @@ def time_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
 
 
 def time_against_batch(runs: Sequence[Trial]) -> Chart | None:
-    """Experiment 2: time of an epoch over that at batch 50, beside the slides' values."""
+    """Plot the epoch time relative to batch size 50, next to the slides' values (experiment 2)."""
     series = []
     for setting in settings(runs, design.TIME_BATCH):
         for nodes in design.NODES_FOR_TIME:
@@ -98,7 +98,7 @@ def time_against_batch(runs: Sequence[Trial]) -> Chart | None:
 
 
 def accuracy_against_batch(runs: Sequence[Trial]) -> Chart:
-    """Experiment 3: accuracy against the batch size, after equally many samples."""
+    """Plot accuracy against batch size after the same number of samples (experiment 3)."""
     verbs = {"supported": "raises", "not supported": "lowers", "undecided": "does not clearly move"}
     signs: dict[str, list[str]] = {verb: [] for verb in verbs.values()}
     series = []
@@ -120,7 +120,7 @@ def accuracy_against_batch(runs: Sequence[Trial]) -> Chart:
 
 
 def accuracy_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
-    """Experiment 4: accuracy against nodes, after equally many updates."""
+    """Plot accuracy against the number of nodes after the same number of updates (experiment 4)."""
     cells = of(runs, design.ACCURACY_NODES, setting=setting)
     series = tuple(
         Series(f"batch {batch} a node", _accuracies([t for t in cells if t.batch == batch], "nodes"))
@@ -143,7 +143,7 @@ def accuracy_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
 
 
 def noise(runs: Sequence[Trial], setting: str) -> Chart | None:
-    """Conclusion (d): the variance of an update against nodes, for each variant."""
+    """Plot the variance of each variant's update against the number of nodes (conclusion d)."""
     series = []
     for variant in VARIANTS:
         points = variances(runs, setting, variant.name)
@@ -172,7 +172,7 @@ def noise(runs: Sequence[Trial], setting: str) -> Chart | None:
 
 
 def bytes_per_step(runs: Sequence[Trial]) -> Chart | None:
-    """The bytes that each variant sends in a step, as counted."""
+    """Plot the bytes that each variant sends per step."""
     cells = of(runs, design.TIME_NODES, nodes=2, transport="shared")
     names = settings(cells, design.TIME_NODES)
     series = []
@@ -199,7 +199,7 @@ def bytes_per_step(runs: Sequence[Trial]) -> Chart | None:
 
 
 def learning(runs: Sequence[Trial]) -> Chart:
-    """Accuracy of the CNN over a full training."""
+    """Plot the accuracy of the CNN over a full training run."""
     curves = by_key(
         (t.variant, (round(measured.epochs * record["step"] / measured.steps, 3), 100 * record["test_accuracy"]))
         for t in of(runs, design.LEARNING)
@@ -220,7 +220,7 @@ def learning(runs: Sequence[Trial]) -> Chart:
 
 
 def scale_sentence(runs: Sequence[Trial], setting: str) -> str:
-    """The gradient noise scale from U1's cells: up to which batch size a step improves."""
+    """Describe the gradient noise scale fitted to the runs of variant U1."""
     cells = [t for t in of(runs, design.NOISE, setting=setting, variant="U1") if t.row.noise is not None]
     fit = noise_scale([(t.row.noise["batch"], t.row.noise["mean_square"]) for t in cells if t.row.noise])
     return f"{setting}: {fit.sentence()}"
@@ -231,12 +231,12 @@ def _accuracies(cells: Sequence[Trial], factor: str) -> tuple[Point, ...]:
 
 
 def _means(pairs: Iterable[tuple[float, float]]) -> tuple[Point, ...]:
-    """A point for each x of the (x, y) pairs: the mean, the lowest and the highest y."""
+    """Return one point per distinct x, with the mean, minimum and maximum of its y values."""
     return tuple(Point(x, sum(ys) / len(ys), min(ys), max(ys)) for x, ys in sorted(by_key(pairs).items()))
 
 
 def _named_range(values: Mapping[str, float]) -> str:
-    """The smallest and the largest value, with their names."""
+    """Format the smallest and the largest value with their names."""
     least, most = min(values, key=values.__getitem__), max(values, key=values.__getitem__)
     text = f"{values[least]:.2f} ({least})"
     return text if least == most else f"{text} to {values[most]:.2f} ({most}) times"

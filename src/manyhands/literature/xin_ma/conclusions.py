@@ -1,4 +1,4 @@
-"""Judges the slides' four conclusions, each by a rule that was fixed before the runs.
+"""Tests of the slides' four conclusions, each with a rule that was fixed before the runs.
 
 Each network and loss is judged by itself. A conclusion is
 
@@ -24,8 +24,10 @@ from manyhands.studies.fits import Estimate, PowerLaw, power_law
 
 #: The largest gain in accuracy per doubling of the nodes that counts as "little": a quarter of a point.
 LITTLE = 0.0025
-#: The least ratio of times that counts, and the least number of repeats.
-MARGIN, LEAST = 1.1, 3
+#: The smallest overhead ratio that counts as a difference.
+MARGIN = 1.1
+#: The minimum number of undisturbed repeats for a verdict on overhead.
+LEAST = 3
 #: The largest distance from −1 of the exponent of the variance over nodes, including its interval.
 NEAR = 0.15
 _OPPOSITE: dict[Outcome, Outcome] = {"supported": "not supported", "not supported": "supported"}
@@ -33,7 +35,7 @@ _OPPOSITE: dict[Outcome, Outcome] = {"supported": "not supported", "not supporte
 
 @dataclass(frozen=True)
 class Finding:
-    """How one network and loss answer a conclusion."""
+    """Whether the runs of one network and loss support a conclusion, with the evidence."""
 
     setting: str
     outcome: Outcome
@@ -42,7 +44,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Judged:
-    """A verdict and the findings behind it."""
+    """The verdict on one conclusion, with the outcome for each network and loss."""
 
     verdict: Verdict
     findings: tuple[Finding, ...]
@@ -152,20 +154,20 @@ def _judged(findings: Sequence[Finding], claim: str, why: str, rule: str) -> Jud
 
 
 def variance_exponent(runs: Sequence[Trial], setting: str, variant: str) -> Estimate | None:
-    """The exponent of the power law by which the variance of an update falls with the nodes."""
+    """Fit a power law to the update variance over the number of nodes, and return its exponent."""
     fit = power_law(variances(runs, setting, variant))
     return fit.exponent if isinstance(fit, PowerLaw) else None
 
 
 def variances(runs: Sequence[Trial], setting: str, variant: str) -> list[tuple[int, float]]:
-    """Pairs (nodes, variance of one update); one node is the same under every variant."""
+    """Return (nodes, update variance) pairs for a variant; all variants share the single-node runs."""
     cells = of(runs, design.NOISE, setting=setting)
     chosen = [t for t in cells if t.variant == variant or t.nodes == 1]
     return sorted((t.nodes, t.row.noise["variance"]) for t in chosen if t.row.noise is not None)
 
 
 def overhead_ratio(runs: Sequence[Trial], setting: str) -> tuple[Estimate | None, bool]:
-    """With two nodes, the overhead's share of a step at the small batch over that at the large one, repeat by repeat.
+    """Estimate the ratio of communication overhead at the small batch to that at the large batch, on two nodes.
 
     The flag is True if at least `LEAST` pairs of undisturbed runs were used; else all runs were.
     """
@@ -179,14 +181,14 @@ def overhead_ratio(runs: Sequence[Trial], setting: str) -> tuple[Estimate | None
 
 
 def both(one: Outcome, other: Outcome) -> Outcome:
-    """The outcome of a claim with two parts."""
+    """Return the outcome of a claim that holds only if both of its parts hold."""
     if "not supported" in (one, other):
         return "not supported"
     return "supported" if one == other == "supported" else "undecided"
 
 
 def combined(findings: Iterable[Finding]) -> Outcome:
-    """One outcome from several, by the rule at the top of this file."""
+    """Combine the outcomes of several settings by the rule in the module docstring."""
     outcomes = {f.outcome for f in findings}
     if outcomes == {"supported"}:
         return "supported"
@@ -198,7 +200,7 @@ def _gain(runs: Sequence[Trial], setting: str, batch: int) -> Estimate | None:
 
 
 def outcome_of(estimate: Estimate | None, *, above: float = 0.0, below: float = 0.0) -> Outcome:
-    """Supported if the whole interval lies ``above``, contradicted if it lies ``below``."""
+    """Classify an interval: supported if it lies over ``above``, not supported if under ``below``, else undecided."""
     if estimate is None or estimate.ends is None:
         return "undecided"
     low, high = estimate.ends
@@ -206,7 +208,7 @@ def outcome_of(estimate: Estimate | None, *, above: float = 0.0, below: float = 
 
 
 def _points(slope: Estimate | None) -> str:
-    """A slope of accuracy in percentage points."""
+    """Format an accuracy slope in percentage points."""
     if slope is None:
         return "no slope (too few runs)"
     points = slope.map(lambda share: 100 * share)
@@ -214,12 +216,12 @@ def _points(slope: Estimate | None) -> str:
 
 
 def _joined(findings: Sequence[Finding]) -> str:
-    """One line for each finding."""
+    """Join the evidence of the findings, one per line."""
     return "\n".join(f"{f.evidence}." for f in findings) or "No runs answer this."
 
 
 def _other_exponents(runs: Sequence[Trial]) -> str:
-    """The exponents of the other variants, for the first setting."""
+    """Describe the variance exponents of the variants other than U1, for the first setting."""
     names = settings(runs, design.NOISE)
     if not names:
         return ""

@@ -1,14 +1,14 @@
-"""The runs of the study: one factor at a time is varied around a centre, instead of all combinations.
+"""The runs of the study: one factor at a time is varied around a center, instead of all combinations.
 
-    centre                   U1, two nodes, batch 100 a node, shared memory
-    time against nodes       each variant at 1 and 2 nodes; gloo and MPI at the centre; no evaluation, repeats
+    center                   U1, two nodes, batch 100 a node, shared memory
+    time against nodes       each variant at 1 and 2 nodes; gloo and MPI at the center; no evaluation, repeats
     time against batch       batch 50 … 200 a node at 1 and 2 nodes; repeats
     accuracy against batch   one node, batch 50 … 200: as many samples for each, and as many updates for each; seeds
     accuracy against nodes   U1 with 1 … 8 nodes at batch 50 and 200, as many updates for each; seeds
     noise                    variance of one update at 1 … 8 nodes under each variant
-    learning                 (full form) the CNN trained out on two nodes, by synchronous and by U1s
+    learning                 (full form) the CNN fully trained on two nodes, by synchronous and by U1s
 
-Times are measured only up to two nodes, as more nodes than cores would say nothing; accuracy does not depend on speed.
+Times are measured only up to two nodes, as more nodes than cores distort them; accuracy does not depend on speed.
 One node is plain SGD under every variant, so that it is measured once. Accuracy is repeated with other seeds, as equal
 seeds give equal bits.
 """
@@ -40,7 +40,7 @@ _PRIORITY = {SAMPLES: 4, NOISE: 3, ACCURACY_NODES: 2, TIME_BATCH: 1}
 
 @dataclass(frozen=True)
 class Size:
-    """The amount of data, steps and repeats of a form of the study."""
+    """The data set, steps, seeds and repeats of the quick or the full study."""
 
     data: str
     seeds: int
@@ -162,7 +162,7 @@ def _noise(size: Size) -> Iterator[Grid]:
 
 
 def _learning(size: Size) -> Iterator[Grid]:
-    """The runs that train the slides' CNN to its end; the learning rate falls over the run."""
+    """Yield the grids that train the slides' CNN fully, with a decaying learning rate."""
     task = {
         "optimizer": LEARNING_OPTIMIZER,
         "schedule": "cosine",

@@ -1,4 +1,4 @@
-"""The report on the slides' conclusions: five sentences, four verdicts, the figures."""
+"""The report on the slides' conclusions: five sentences, four verdicts, and the charts."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from manyhands.studies.store import Row
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
     """Judge the slides' four conclusions."""
     finished = trials(study, rows)
-    judgements = conclusions(finished)
+    results = conclusions(finished)
     scales = [scale_sentence(finished, setting) for setting in settings(finished, design.NOISE)]
     return Analysis(
-        (_summary([j.verdict.outcome for j in judgements]), *(j.brief for j in judgements)),
+        (_summary([j.verdict.outcome for j in results]), *(j.brief for j in results)),
         charts=figures(finished),
-        verdicts=tuple(j.verdict for j in judgements),
+        verdicts=tuple(j.verdict for j in results),
         notes=(*_full_trainings(finished), *scales, *trust(lines), *wrong(lines)),
     )
 

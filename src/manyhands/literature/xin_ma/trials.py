@@ -1,4 +1,4 @@
-"""Turns the study's rows into trials, and selects those that answer a question."""
+"""Conversion of the study's rows into trials, with helpers to filter them and compute statistics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from manyhands.studies.store import Row
 
 @dataclass(frozen=True)
 class Trial:
-    """One finished run in the slides' terms."""
+    """One finished run, described by the factors that the slides use: network, update variant, nodes and batch size."""
 
     grids: tuple[str, ...]
     setting: str  # a Setting's name
@@ -35,13 +35,13 @@ class Trial:
 
     @property
     def step_s(self) -> float:
-        """The median step."""
+        """The median step time in seconds."""
         assert self.row.measurement is not None
         return self.row.measurement.step_s.median
 
     @property
     def overhead(self) -> float:
-        """The share of a step spent communicating and waiting."""
+        """The fraction of a step spent communicating and waiting."""
         assert self.row.measurement is not None
         parts = self.row.measurement.step_parts_s
         total = parts.compute + parts.communicate + parts.wait + parts.update
@@ -49,12 +49,12 @@ class Trial:
 
     @property
     def oversubscribed(self) -> bool:
-        """Whether it uses more cores than there are, so that its times say nothing."""
+        """Whether the run needs more cores than the machine has, which invalidates its times."""
         return self.nodes * (self.row.threads or 1) > self.row.cores
 
 
 def trials(study: Study, rows: Iterable[Row]) -> list[Trial]:
-    """A trial for every finished run."""
+    """Return one trial per finished run."""
     cells = {cell.id: cell for cell in study.cells()}
     return [_trial(cells[row.cell], row) for row in rows if row.status == "done" and row.cell in cells]
 
@@ -72,29 +72,29 @@ def _trial(cell: Cell, row: Row) -> Trial:
     )
 
 
-def of(runs: Iterable[Trial], grid: str, **wanted: Any) -> list[Trial]:
-    """The trials of ``grid`` whose fields have the ``wanted`` values."""
-    return [t for t in runs if grid in t.grids and all(getattr(t, k) == v for k, v in wanted.items())]
+def of(runs: Iterable[Trial], grid: str, **filters: Any) -> list[Trial]:
+    """Return the trials of ``grid`` whose fields match ``filters``."""
+    return [t for t in runs if grid in t.grids and all(getattr(t, k) == v for k, v in filters.items())]
 
 
 def settings(runs: Sequence[Trial], grid: str) -> list[str]:
-    """The names of the settings that ran in ``grid``."""
+    """Return the names of the settings that ran in ``grid``."""
     return list(dict.fromkeys(t.setting for t in runs if grid in t.grids))
 
 
 def median(values: Sequence[float]) -> Estimate:
-    """The median over repeats with its 95 % bootstrap interval."""
+    """Estimate the median over repeats with its 95 % bootstrap interval."""
     estimate = bootstrap(list(values))
     return estimate if isinstance(estimate, Estimate) else Estimate(statistics.median(values))
 
 
 def ratio_of(pairs: Sequence[tuple[float, float]]) -> Estimate:
-    """The geometric mean of a/b with Student's 95 % interval on logarithms; no interval for fewer than three pairs."""
+    """Estimate the geometric mean of a/b, with Student's 95 % interval on logarithms given three or more pairs."""
     ratio = student_mean([math.log(a / b) for a, b in pairs]).map(math.exp)
     return ratio if len(pairs) >= 3 else Estimate(ratio.value)
 
 
 def per_doubling(runs: Iterable[Trial], factor: str) -> Estimate | None:
-    """The change of accuracy for each doubling of ``factor``, batch or nodes; None if there are too few runs."""
+    """Fit the change in accuracy per doubling of ``factor`` (batch or nodes); return None if there are too few runs."""
     fit = slope((math.log2(getattr(t, factor)), t.accuracy) for t in runs if t.accuracy is not None)
     return fit.slope if isinstance(fit, SlopeFit) else None

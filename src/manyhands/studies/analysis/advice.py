@@ -1,19 +1,19 @@
-"""Chooses the plan to use: the one that reaches a target soonest, if it is surely faster than one process.
+"""Plan recommendation: the plan that reaches a target soonest, if it is significantly faster than one process.
 
     target       the task's own target_accuracy; else what every run of one process had at its end, less one point
                  (with several batches: at the batch with which one process learns best)
     time         seconds of training until the target, interpolated between evaluations
     gain         time of the best single process / time of the plan, run by run, with Student's 95 % interval, widened
-                 for the number of plans that could have been the fastest (`contenders.mean_of`)
+                 for the number of plans that could have been the fastest (`plan_stats.mean_of`)
     it learns    its final accuracy is at least that of one process, or lower by no more than chance explains (at least
                  one point, `curves.margin`), or, with three seeds or more, not significantly lower; if the task has a
                  target: every run reached it
 
 The plan with the largest gain wins if its interval lies above 1. With three seeds or more this is an interval over the
 seeds' means; with fewer it is over runs, and each seed's own mean must lie above 1 too. If each plan ran once there is
-no interval, and the gain must exceed what noise makes of equal plans (`contenders.NOISY`). Learning is judged by the
-task's own metric (`scales`). A task without a test set is judged by samples per second; the advice then says that
-learning is unknown.
+no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.NOISY`). Learning is judged by the
+task's own metric (`primary_metric`). A task without a test set is judged by samples per second; the advice then says
+that learning is unknown.
 
 A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`headlines`).
 """
@@ -49,7 +49,7 @@ Learning = Literal["as much", "less", "unknown"]
 
 @dataclass(frozen=True)
 class Target:
-    """What counts as having learned enough."""
+    """The metric value that a run must reach."""
 
     value: float
     scale: Scale
@@ -61,7 +61,7 @@ class Target:
 
     @property
     def why(self) -> str:
-        """The reason for this value."""
+        """An explanation of how the target was chosen."""
         if self.from_task:
             return "the task's target_accuracy"
         allowance = "one point" if self.scale in IN_POINTS else f"{100 * LOSS_SHARE:.0f} %"
@@ -71,7 +71,7 @@ class Target:
 
 @dataclass(frozen=True)
 class Judged:
-    """A contender compared with the target and with the best single process."""
+    """One plan's results relative to the target and to the best single process."""
 
     plan: Contender
     samples: Mapping[Run, float] = field(default_factory=dict)  # until the target, for the runs that reached it
@@ -107,37 +107,42 @@ class Advice:
 
 
 def advise(plans: Sequence[Contender]) -> Advice:
-    """Choose a plan by the rules at the top of this file."""
+    """Choose a plan by the rules in the module docstring."""
     scale = final_scale(row for plan in plans for row in plan.rows.values())
     target = _target(plans, scale)
     finals = (plan.finals(scale) for plan in plans if plan.alone)
     singles = [final for final in finals if final and math.isfinite(sum(final.values()))]
-    standard = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
-    judged = [_against_target(plan, target, scale) for plan in plans]
-    judged = [replace(candidate, learns=_learns(candidate, standard, target, scale)) for candidate in judged]
-    if alone := min(_eligible(judged, alone=True), key=_quiet_cost, default=None):
-        rivals = len(_eligible(judged, alone=False))
-        judged = [replace(candidate, gain=_gain(candidate, alone, rivals)) for candidate in judged]
-        alone = min(_eligible(judged, alone=True), key=_quiet_cost)
-    many = _eligible(judged, alone=False)
-    fastest = max(many, key=lambda candidate: (not _disturbed(candidate), _rank(candidate)), default=None)
+    baseline_finals = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
+    assessments = [_against_target(plan, target, scale) for plan in plans]
+    assessments = [
+        replace(candidate, learns=_learns(candidate, baseline_finals, target, scale)) for candidate in assessments
+    ]
+    if alone := min(_eligible(assessments, alone=True), key=_quiet_cost, default=None):
+        rivals = len(_eligible(assessments, alone=False))
+        assessments = [replace(candidate, gain=_gain(candidate, alone, rivals)) for candidate in assessments]
+        alone = min(_eligible(assessments, alone=True), key=_quiet_cost)
+    parallel = _eligible(assessments, alone=False)
+    fastest = max(parallel, key=lambda candidate: (not _disturbed(candidate), _rank(candidate)), default=None)
     if objection := _objection(alone, fastest):
-        return Advice(target, scale, tuple(judged), alone, objection=objection)
-    unranked = sum(_disturbed(j) for j in (*many, *_eligible(judged, alone=True)) if j is not alone)
-    return Advice(target, scale, tuple(judged), alone, fastest, _chosen(alone, fastest), unranked=unranked)
+        return Advice(target, scale, tuple(assessments), alone, objection=objection)
+    unranked = sum(_disturbed(j) for j in (*parallel, *_eligible(assessments, alone=True)) if j is not alone)
+    return Advice(target, scale, tuple(assessments), alone, fastest, _chosen(alone, fastest), unranked=unranked)
 
 
-def _disturbed(judged: Judged) -> bool:
-    return judged.gain.disturbed if judged.gain else judged.plan.disturbed
+def _disturbed(assessment: Judged) -> bool:
+    return assessment.gain.disturbed if assessment.gain else assessment.plan.disturbed
 
 
-def _quiet_cost(judged: Judged) -> tuple[bool, float]:
-    return judged.plan.disturbed, _cost_s(judged)
+def _quiet_cost(assessment: Judged) -> tuple[bool, float]:
+    return assessment.plan.disturbed, _cost_s(assessment)
 
 
 def _objection(alone: Judged | None, fastest: Judged | None) -> str:
-    """Why their times are no ground for advice. A larger batch and fewer samples are gains that need no cores."""
-    if any(_disturbed(judged) for judged in (alone, fastest) if judged):
+    """Return why the measured times cannot support a recommendation, or an empty string.
+
+    Gains from a larger batch or from needing fewer samples may exceed the number of cores.
+    """
+    if any(_disturbed(assessment) for assessment in (alone, fastest) if assessment):
         return headlines.DISTURBED
     if alone is None or fastest is None:
         return ""
@@ -157,9 +162,9 @@ def _chosen(alone: Judged | None, fastest: Judged | None) -> Judged | None:
     return fastest if surely else alone
 
 
-def _eligible(judged: Sequence[Judged], *, alone: bool) -> list[Judged]:
-    """The plans that may be advised at all, of one process or of several."""
-    timed = [j for j in judged if j.plan.alone == alone and not j.plan.oversubscribed and j.plan.step_s > 0]
+def _eligible(assessments: Sequence[Judged], *, alone: bool) -> list[Judged]:
+    """Return the single-process (``alone``) or multi-worker plans that can be recommended."""
+    timed = [j for j in assessments if j.plan.alone == alone and not j.plan.oversubscribed and j.plan.step_s > 0]
     return [j for j in timed if j.learns != "less" and j.reached]
 
 
@@ -200,43 +205,49 @@ def _against_target(contender: Contender, target: Target | None, scale: Scale | 
 # -- what is learned ---------------------------------------------------------------------------------------------------
 
 
-def _learns(judged: Judged, standard: Mapping[Run, float], target: Target | None, scale: Scale | None) -> Learning:
-    """``standard`` has the final values of the single process that learns best."""
+def _learns(
+    assessment: Judged, baseline_finals: Mapping[Run, float], target: Target | None, scale: Scale | None
+) -> Learning:
+    """Classify a plan's final metric against ``baseline_finals``, the values of the best-learning single process."""
     if target is not None and target.from_task:
-        return "as much" if judged.reached else "less"
-    if scale is None or not judged.final or not standard:
+        return "as much" if assessment.reached else "less"
+    if scale is None or not assessment.final or not baseline_finals:
         return "unknown"
-    mean = statistics.fmean(judged.final.values())
-    if curves.no_worse(mean, statistics.fmean(standard.values()), scale, curves.tested(judged.plan.lines[0])):
+    mean = statistics.fmean(assessment.final.values())
+    if curves.no_worse(
+        mean, statistics.fmean(baseline_finals.values()), scale, curves.tested(assessment.plan.lines[0])
+    ):
         return "as much"
     if not math.isfinite(mean):
         return "less"
-    own, base = by_seed(judged.final), by_seed(standard)
-    apart = {(seed, 0): own[seed] - base[seed] for seed in own if seed in base}
-    return "as much" if len(apart) >= SEEDS and mean_of(apart).contains(0.0) else "less"
+    own, base = by_seed(assessment.final), by_seed(baseline_finals)
+    differences = {(seed, 0): own[seed] - base[seed] for seed in own if seed in base}
+    return "as much" if len(differences) >= SEEDS and mean_of(differences).contains(0.0) else "less"
 
 
 # -- speed -------------------------------------------------------------------------------------------------------------
 
 
-def _cost_s(judged: Judged) -> float:
-    """Seconds to the target, or seconds per sample without a target."""
-    return statistics.fmean(judged.quiet_seconds.values()) if judged.seconds else 1 / judged.plan.samples_per_s
+def _cost_s(assessment: Judged) -> float:
+    """Return the mean seconds to the target, or seconds per sample if there is no target."""
+    return (
+        statistics.fmean(assessment.quiet_seconds.values()) if assessment.seconds else 1 / assessment.plan.samples_per_s
+    )
 
 
-def _rank(judged: Judged) -> float:
-    if judged.gain is not None:
-        return judged.gain.value
+def _rank(assessment: Judged) -> float:
+    if assessment.gain is not None:
+        return assessment.gain.value
     # No gain: no single process reached the target.
-    return -_cost_s(judged) if judged.seconds else judged.plan.samples_per_s
+    return -_cost_s(assessment) if assessment.seconds else assessment.plan.samples_per_s
 
 
-def _gain(judged: Judged, alone: Judged, rivals: int) -> Ratio | None:
-    if judged.plan.oversubscribed or not judged.reached:
+def _gain(assessment: Judged, alone: Judged, rivals: int) -> Ratio | None:
+    if assessment.plan.oversubscribed or not assessment.reached:
         return None
     if not alone.seconds:  # there is no target
-        return judged.plan.speed_over(alone.plan, plans=rivals)
-    return judged.plan.ratio_to(alone.plan, alone.seconds, judged.seconds, plans=rivals)
+        return assessment.plan.speed_over(alone.plan, plans=rivals)
+    return assessment.plan.ratio_to(alone.plan, alone.seconds, assessment.seconds, plans=rivals)
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
@@ -248,27 +259,27 @@ _PLAN = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", 
 _PLAN_AS_GIVEN = ("compress", "tensor", "pipeline", "fetchers", "shares")
 
 
-def command(of: Contender) -> str:
-    """The shell command that trains by this plan.
+def command(stats: Contender) -> str:
+    """Format the ``manyhands train`` command that runs this plan.
 
     It names a seed only if the study has a single one that is not the default.
     """
-    line = of.lines[0]
+    line = stats.lines[0]
     task, plan, default = line.cell.task, line.cell.plan, Task()
     options: dict[str, object] = {key: task.get(key, getattr(default, key)) for key in ("model", "data", "optimizer")}
     options |= {key: task[key] for key in _TASK if key in task}
-    options |= {"strategy": line.strategy, "workers": of.workers, "threads": of.threads}
+    options |= {"strategy": line.strategy, "workers": stats.workers, "threads": stats.threads}
     options |= {key: plan[key] for key in _PLAN if key in plan and plan[key] != "auto"}
     options |= {key: plan[key] for key in _PLAN_AS_GIVEN if key in plan}
     if "timeout_s" in plan:
         options["timeout"] = plan["timeout_s"]
-    options["batch_size"] = of.batch
+    options["batch_size"] = stats.batch
     if "steps" in task:
         options["steps"] = task["steps"]
     else:
         options["epochs"] = task.get("epochs", DEFAULT_EPOCHS)
     options |= {key: task[key] for key in ("seconds", "target_accuracy") if key in task}
-    if len(of.lines) == 1 and task.get("seed"):
+    if len(stats.lines) == 1 and task.get("seed"):
         options["seed"] = task["seed"]
     words = [word for key, value in options.items() for word in (f"--{key.replace('_', '-')}", str(value))]
     return shlex.join(["manyhands", "train", *words, *(["--recompute"] if plan.get("recompute") else [])])

@@ -1,4 +1,4 @@
-"""Turns rows into one line per cell: medians over repeats, and a comparison with one worker.
+"""One summary per cell of a study: medians over repeats, and a comparison with one worker.
 
     step time     median over repeats of each run's median, tenth and ninetieth percentile
     samples/s     global batch / step time
@@ -46,7 +46,7 @@ _COMPARED = ("strategy", "workers", "threads", "transport", "mesh", "shard")
 
 @dataclass(frozen=True)
 class Line:
-    """One cell of a study, over all its repeats."""
+    """The measurements of one study cell, aggregated over its repeats."""
 
     cell: Cell
     status: Status  # done if any repeat is
@@ -73,7 +73,7 @@ class Line:
     peak_memory_B: float | None = None  # of the largest worker
     staleness_mean: float | None = None
     staleness_max: int | None = None
-    compression_ratio: float | None = None  # see `contract.Measurement`; None where nothing was compressed
+    compression_ratio: float | None = None  # see `Measurement`; None where nothing was compressed
     compression_error: float | None = None
     compression_kept: float | None = None
     compression_s: float | None = None
@@ -87,8 +87,8 @@ class Line:
     speed_up: float | None = None
     speed_up_interval: Estimate | None = None
     noise: tuple[Mapping[str, float], ...] = ()  # for a noise cell: a `gradient_noise.Noise` per repeat
-    scale: Scale | None = None  # by which its learning is judged
-    result: float | None = None  # on that scale, at the end
+    scale: Scale | None = None  # the primary metric
+    result: float | None = None  # the final value of that metric
 
     @property
     def cores_used(self) -> int:
@@ -121,19 +121,19 @@ class Line:
 
     @property
     def prediction_off(self) -> float | None:
-        """Predicted / measured step − 1."""
+        """The signed relative error of the predicted step time: predicted / measured − 1."""
         if self.predicted_step_s is None or self.step_s is None or not self.step_s.median:
             return None
         return self.predicted_step_s / self.step_s.median - 1
 
     @property
     def name(self) -> str:
-        """The name for sentences."""
+        """The cell's display name."""
         return cell_name(self.cell, self.workers, self.threads, self.transport)
 
 
 def cell_name(cell: Cell, workers: int | None, threads: int | None, transport: str | None) -> str:
-    """A cell in words, with the workers, threads and transport that were decided."""
+    """Format a cell's display name from its strategy and its resolved workers, threads and transport."""
     text = cell.strategy
     if workers is not None:
         text += f" with {counted(workers, 'worker')}"
@@ -145,12 +145,12 @@ def cell_name(cell: Cell, workers: int | None, threads: int | None, transport: s
 
 
 def summarize(cells: Sequence[Cell], rows: Iterable[Row]) -> tuple[Line, ...]:
-    """One line for each cell that has a row, in the order of the cells."""
+    """Return one summary per cell that has a row, in the order of ``cells``."""
     by_cell = group_by(rows, lambda row: row.cell)
     lines = [_line(cell, by_cell[cell.id]) for cell in cells if cell.id in by_cell]
     trained = [line for line in lines if line.measured is not None and line.cell.measure == "train"]
-    bases = group_by((line for line in trained if line.workers == 1 and not line.oversubscribed), _task)
-    return tuple(_with_speed_up(line, bases.get(_task(line), ())) for line in lines)
+    bases = group_by((line for line in trained if line.workers == 1 and not line.oversubscribed), _task_key)
+    return tuple(_with_speed_up(line, bases.get(_task_key(line), ())) for line in lines)
 
 
 def _line(cell: Cell, rows: list[Row]) -> Line:
@@ -229,7 +229,7 @@ def _base(line: Line, bases: Sequence[Line]) -> Line | None:
     return min(candidates, key=lambda other: _distance(line, other), default=None)
 
 
-def _task(line: Line) -> frozenset[tuple[str, object]]:
+def _task_key(line: Line) -> frozenset[tuple[str, object]]:
     return frozenset((k, v) for k, v in line.cell.task.items() if k != "batch_size")
 
 
@@ -240,7 +240,7 @@ def _distance(line: Line, other: Line) -> tuple[int, bool, bool, int]:
 
 
 def family(line: Line) -> str:
-    """The strategy without its options."""
+    """Return the strategy name without its options."""
     return line.strategy.partition("(")[0]
 
 
@@ -250,20 +250,20 @@ def _speed(line: Line, step_s: float) -> float:
 
 
 def paired_s(line: Line, base: Line) -> list[tuple[float, float]]:
-    """Median steps (line, base) of the rounds that both have."""
+    """Return the median step times of ``line`` and ``base``, paired by repeat."""
     line_s, base_s = dict(line.medians_s), dict(base.medians_s)
     both = [n for n, step_s in line_s.items() if n in base_s and min(step_s, base_s[n]) > 0]
     return [(line_s[n], base_s[n]) for n in quiet(both, line.noisy_repeats | base.noisy_repeats)]
 
 
 def quiet(runs: Sequence[_K], noisy: Collection[_K]) -> list[_K]:
-    """The undisturbed runs, if there are at least two; else all, as one run is no sample."""
+    """Return the undisturbed runs if there are at least two, else all runs."""
     undisturbed = [run for run in runs if run not in noisy]
     return undisturbed if len(undisturbed) >= 2 else list(runs)
 
 
 def _median(values: Iterable[float | None]) -> float | None:
-    """The median of the known values; NaN if any is, as NaN has no place in their order."""
+    """Return the median of the values that are not None, or NaN if any is NaN (which cannot be sorted)."""
     known = [value for value in values if value is not None]
     if any(map(math.isnan, known)):
         return math.nan
@@ -271,13 +271,13 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 def median_fields(records: Sequence[_Times]) -> _Times:
-    """A record with the median of each field."""
+    """Return a record that holds the median of each field."""
     columns = zip(*map(dataclasses.astuple, records), strict=True)
     return type(records[0])(*map(statistics.median, columns))
 
 
 def _medians(tables: Sequence[Mapping[str, float | None]]) -> dict[str, float]:
-    """The median of each metric that appears in any of the tables."""
+    """Return the median of each metric that appears in any of the tables."""
     medians = {name: _median(metrics.get(name) for metrics in tables) for metrics in tables for name in metrics}
     return {name: value for name, value in medians.items() if value is not None}
 

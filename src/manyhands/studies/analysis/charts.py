@@ -1,6 +1,6 @@
 """Charts shared by analyses: speed, cost, and learning over samples, seconds and batch sizes.
 
-Each function takes contenders and returns one chart for each task that has the data for it. A title states the finding,
+Each function takes plans and returns one chart for each task that has the data for it. A title states the finding,
 computed from the same numbers as the points; a note says how to read the chart. Plans that use more cores than there
 are appear in no chart of speed. `manyhands.reports.charts` draws the charts.
 """
@@ -28,7 +28,7 @@ from manyhands.studies.grid import PER_WORKER
 
 #: The largest number of bars in a chart; more cannot be read.
 MOST_BARS = 16
-#: The same for curves.
+#: The largest number of curves in a chart.
 MOST_CURVES = 6
 #: The parts of a step and their names in charts.
 _PARTS = {
@@ -43,23 +43,23 @@ _RUNS = "Means over runs; bars show the lowest and the highest run, not a confid
 
 
 def slug(*words: str) -> str:
-    """A chart's name, which is also its file name."""
+    """Join words into a chart name that is also a valid file name."""
     return re.sub(r"[^A-Za-z0-9]+", "-", " ".join(words)).strip("-").lower()
 
 
 def titled(text: str, group: str = "") -> str:
-    """The title with a capital, except before a name in code such as slice_update; ``group`` names the task."""
+    """Capitalize a title, unless it starts with an identifier such as slice_update, and append ``group``."""
     capital = text if "_" in text.partition(" ")[0] else text[:1].upper() + text[1:]
     return f"{capital} ({group})" if group else capital
 
 
 def left_out(plans: int, which: str) -> str:
-    """A sentence for a note: how many plans the chart leaves out."""
+    """Return a sentence stating how many plans a chart omits, or an empty string."""
     return f" {counted(plans, f'{which} plan')} {'is' if plans == 1 else 'are'} left out." if plans else ""
 
 
 def scaling_note(weak: bool) -> str:
-    """A sentence for a note: how the batch depends on the workers."""
+    """Return a sentence stating whether the global batch grows with the number of workers."""
     return "The batch grows with the workers (weak scaling)." if weak else "The batch is the same for all."
 
 
@@ -70,8 +70,8 @@ def _for_each_task(build: Callable[..., Chart | None]) -> Callable[..., tuple[Ch
     def charts(plans: Iterable[Contender], **options: Any) -> tuple[Chart, ...]:
         return tuple(
             replace(chart, name=slug(chart.name, group), title=titled(chart.title, group))
-            for group, of_task in by_task(plans).items()
-            if (chart := build(of_task, **options)) is not None
+            for group, task_plans in by_task(plans).items()
+            if (chart := build(task_plans, **options)) is not None
         )
 
     return charts
@@ -82,7 +82,7 @@ def _for_each_task(build: Callable[..., Chart | None]) -> Callable[..., tuple[Ch
 
 @_for_each_task
 def speed_up(plans: Sequence[Contender]) -> Chart | None:
-    """Speed-up against workers: samples/s over those of one worker of the same strategy, beside the ideal."""
+    """Plot the speed-up over one worker of the same strategy against the number of workers, with the ideal line."""
     lines: dict[str, list[tuple[Contender, Point]]] = {}
     for plan in plans:
         gain = fits.bootstrap(speed_ups_of(plan))
@@ -124,7 +124,7 @@ def _bases(plan: Contender, plans: Sequence[Contender]) -> list[Contender]:
 
 
 def _widened(gain: fits.Estimate, plan: Contender, plans: Sequence[Contender]) -> fits.Estimate:
-    """A speed-up whose interval covers what the machine's changing speed may have done to it."""
+    """Widen the interval of a speed-up to cover drift in the machine's speed."""
     speed = next((plan.speed_over(base) for base in _bases(plan, plans)), None)
     if speed is None or max(speed.drift) == 1:
         return gain
@@ -133,7 +133,7 @@ def _widened(gain: fits.Estimate, plan: Contender, plans: Sequence[Contender]) -
 
 
 def speed_ups_of(plan: Contender) -> list[float]:
-    """The speed-up of each run that the plan and its base both have; empty if their speeds do not compare."""
+    """Return the plan's speed-up over its baseline for each pair of runs; empty if they are not comparable."""
     ratios = []
     for line in plan.lines:
         if line.base is None or line.measured is None or line.base.measured is None or line.oversubscribed:
@@ -146,7 +146,7 @@ def speed_ups_of(plan: Contender) -> list[float]:
 
 
 def _without_workers(plan: Contender, plans: Iterable[Contender]) -> str:
-    """The name of a line over workers: the strategy, and the transport and options if there are several."""
+    """Name a speed-up series by its strategy, plus its transport and options where these vary."""
     if plan.alone:
         return plan.strategy + (f", {counted(plan.threads, 'thread')}" if plan.threads > 1 else "") + plan.options
     transports = {p.transport for p in plans if p.strategy == plan.strategy and not p.alone}
@@ -155,17 +155,17 @@ def _without_workers(plan: Contender, plans: Iterable[Contender]) -> str:
 
 @_for_each_task
 def parts(plans: Sequence[Contender]) -> Chart | None:
-    """The parts of each plan's step."""
-    able = [plan for plan in plans if not plan.oversubscribed and _step_s(plan) > 0]
-    if not able:
+    """Plot each plan's step time, broken down by phase."""
+    eligible = [plan for plan in plans if not plan.oversubscribed and _step_s(plan) > 0]
+    if not eligible:
         return None
-    ordered = sorted((plan for plan in able if not plan.alone), key=overhead, reverse=True) or able[:1]
+    ordered = sorted((plan for plan in eligible if not plan.alone), key=overhead, reverse=True) or eligible[:1]
     title = f"{ordered[0].short} spends {100 * overhead(ordered[0]):.0f} % of its step communicating and waiting"
     if len(ordered) > 1:
         title += f", {ordered[-1].short} {100 * overhead(ordered[-1]):.0f} %"
     title = headlines.title(title, "the parts of a step", [ordered[0], ordered[-1]])
-    named = [plan for plan in able if plan.alone or plan is ordered[0] or plan is ordered[-1]]
-    shown = sorted([*named, *(plan for plan in able if plan not in named)][:MOST_BARS], key=_step_s)
+    named = [plan for plan in eligible if plan.alone or plan is ordered[0] or plan is ordered[-1]]
+    shown = sorted([*named, *(plan for plan in eligible if plan not in named)][:MOST_BARS], key=_step_s)
     series = tuple(
         Series(name, tuple(Point(plan.short, 1e3 * getattr(plan.parts_s, part)) for plan in shown))
         for part, name in _PARTS.items()
@@ -173,13 +173,13 @@ def parts(plans: Sequence[Contender]) -> Chart | None:
     )
     note = (
         "Means over the steps of worker 0, medians over runs. Waiting is for slower workers, communicating is "
-        "moving and adding what they send." + left_out(len(able) - len(shown), "further")
+        "moving and adding what they send." + left_out(len(eligible) - len(shown), "further")
     )
     return Chart("step-parts", title, "plan", "time of a step, ms", series, "stack", note=note)
 
 
 def overhead(plan: Contender) -> float:
-    """The share of a step spent communicating and waiting, which one process does not need."""
+    """Return the fraction of a step spent communicating and waiting."""
     total = _step_s(plan)
     return (plan.parts_s.communicate + plan.parts_s.wait) / total if total else 0.0
 
@@ -190,14 +190,14 @@ def _step_s(plan: Contender) -> float:
 
 @_for_each_task
 def throughput(plans: Sequence[Contender]) -> Chart | None:
-    """Samples per second of every plan, the fastest first."""
-    able = sorted((p for p in plans if not p.oversubscribed and p.speeds), key=lambda p: -p.samples_per_s)
-    if len(able) < 2:
+    """Plot the samples per second of every plan, fastest first."""
+    eligible = sorted((p for p in plans if not p.oversubscribed and p.speeds), key=lambda p: -p.samples_per_s)
+    if len(eligible) < 2:
         return None
-    best, *others = able
+    best, *others = eligible
     second = next((plan for plan in others if plan.alone), others[0])
     points = []
-    for plan in able[:MOST_BARS] if second in able[:MOST_BARS] else [*able[: MOST_BARS - 1], second]:
+    for plan in eligible[:MOST_BARS] if second in eligible[:MOST_BARS] else [*eligible[: MOST_BARS - 1], second]:
         middle = fits.bootstrap(plan.speeds.values())
         assert isinstance(middle, fits.Estimate)
         points.append(Point.at(plan.short, middle))
@@ -205,13 +205,13 @@ def throughput(plans: Sequence[Contender]) -> Chart | None:
     title += f", {second.short} on {second.samples_per_s:,.0f}"
     title = headlines.title(title, "samples a second", [best, second], best.samples_per_s / second.samples_per_s)
     note = "Global batch over the median step, medians over runs with 95 % bootstrap intervals."
-    note += left_out(len(able) - len(points), "slower")
+    note += left_out(len(eligible) - len(points), "slower")
     return Chart("throughput", title, "plan", "samples/s", (Series("samples/s", tuple(points)),), "bars", note=note)
 
 
 @_for_each_task
 def sent(plans: Sequence[Contender]) -> Chart | None:
-    """Bytes that one worker sends in a step, for each strategy at the largest number of workers."""
+    """Plot the bytes that one worker sends per step, for each strategy at the largest number of workers."""
     most = max((plan.workers for plan in plans), default=1)
     sent_B = {plan.strategy + plan.options: plan.sent_B_per_step for plan in plans if plan.workers == most > 1}
     if not any(sent_B.values()):
@@ -231,7 +231,7 @@ def sent(plans: Sequence[Contender]) -> Chart | None:
 
 @_for_each_task
 def results(plans: Sequence[Contender]) -> Chart | None:
-    """What each strategy has learned at the end, if there are too many for curves or the runs have none."""
+    """Plot each strategy's final metric, if learning curves are unavailable or too many to draw."""
     rows = [row for plan in plans for row in plan.rows.values()]
     scale = final_scale(rows)
     shown = of_each_strategy([plan for plan in plans if plan.finals(scale)], _most_workers)
@@ -255,12 +255,12 @@ def _final_point(x: float | str, plan: Contender, scale: Scale) -> Point:
 
 
 def against_samples(contenders: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
-    """Accuracy or test loss against samples: for each strategy its plan with most workers, and one process."""
+    """Plot the metric against samples seen, for one process and each strategy's plan with the most workers."""
     return _curves(contenders, cost="samples", target=target)
 
 
 def against_seconds(contenders: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
-    """Accuracy or test loss against seconds of training: for each strategy its fastest plan, and one process."""
+    """Plot the metric against training time, for one process and each strategy's fastest plan."""
     return _curves([plan for plan in contenders if not plan.oversubscribed], cost="train_s", target=target)
 
 
@@ -272,9 +272,9 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
     by_samples = cost == "samples"
     rows = {plan.short: plan.rows if by_samples else plan.undisturbed(plan.rows) for plan in plans}
     curves = {name: mean_curve([row.history for row in runs.values()], scale) for name, runs in rows.items()}
-    able = [plan for plan in plans if len(curves[plan.short]) > 1]
+    eligible = [plan for plan in plans if len(curves[plan.short]) > 1]
     shown = of_each_strategy(
-        able,
+        eligible,
         _most_workers if by_samples else lambda p: -curves[p.short][-1].train_s / curves[p.short][-1].samples,
     )
     if not shown or (by_samples and len(shown) > MOST_CURVES and len(curves[shown[0].short]) < 3):
@@ -311,7 +311,7 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
 
 
 def _point(x: float | str, values: Sequence[float], runs: int) -> Point:
-    """A point with the lowest and highest of several runs, or the value of one."""
+    """Return a point with a min-max range for several runs, or without a range for one run."""
     return Point(x, *values) if runs > 1 else Point(x, values[0])
 
 
@@ -320,7 +320,7 @@ def _most_workers(plan: Contender) -> tuple[float, ...]:
 
 
 def _ends(curves: dict[str, tuple[Learned, ...]], scale: Scale, samples_tested: int | None) -> str:
-    """Which plan has learned most at the end, and which least."""
+    """Describe which plans have the best and the worst final metric."""
     ends = sorted(((curve[-1].value, name) for name, curve in curves.items()), key=lambda end: -signed(scale, end[0]))
     (most, best), (least, worst) = ends[0], ends[-1]
     after = f"after {max(curve[-1].samples for curve in curves.values()):,.0f} samples"
@@ -331,7 +331,7 @@ def _ends(curves: dict[str, tuple[Learned, ...]], scale: Scale, samples_tested: 
 
 
 def _first_there(curves: dict[str, tuple[Learned, ...]], scale: Scale, target: float | None) -> str:
-    """Which plan reaches the target first. The default target is the worst of the finite values at the end."""
+    """Describe which plan reaches the target first. The default target is the worst finite final value."""
     if target is None:
         ends = [curve[-1].value for curve in curves.values() if math.isfinite(curve[-1].value)]
         if not ends:
@@ -352,7 +352,7 @@ def _first_there(curves: dict[str, tuple[Learned, ...]], scale: Scale, target: f
 
 
 def against_batch(contenders: Sequence[Contender]) -> tuple[Chart, ...]:
-    """The final result against the global batch: for each strategy its plan with most workers, and one process."""
+    """Plot the final metric against the global batch size, for one process and each strategy's largest plan."""
     scale = final_scale(row for plan in contenders for row in plan.rows.values())
     if scale is None:
         return ()
@@ -381,7 +381,7 @@ def against_batch(contenders: Sequence[Contender]) -> tuple[Chart, ...]:
 
 
 def _length(plans: Sequence[Contender]) -> str:
-    """What ends a run, and how that treats larger batches."""
+    """Describe the runs' stopping criterion and its effect on larger batches."""
     tasks = [plan.task for plan in plans]
     if any(key in task for task in tasks for key in ("seconds", "target_accuracy")):
         return "Runs may differ in length, as a time or a target ends them too."

@@ -31,8 +31,8 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     """Compare all plans with one process, for your own model and data."""
     plans = contenders(lines, rows)
     advice = advise(plans)
-    drawn = scale_of(row for plan in plans for row in plan.rows.values())
-    target = advice.target.value if advice.target is not None and advice.target.scale == drawn else None
+    curve_metric = scale_of(row for plan in plans for row in plan.rows.values())
+    target = advice.target.value if advice.target is not None and advice.target.scale == curve_metric else None
     sentences = [
         recommendation(advice) + headlines.unranked(advice.unranked),
         *learning(advice),
@@ -40,7 +40,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         *trust(lines),
         *wrong(lines),
     ]
-    figures = (
+    all_charts = (
         *time_to_target(advice),
         *charts.against_seconds(plans, target=target),
         *charts.speed_up(plans),
@@ -54,7 +54,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     tables = (listing(advice, lines),) if lines else ()
     return Analysis(
         tuple(sentences[:5]),
-        figures,
+        all_charts,
         command=command(advice.use.plan) if advice.use is not None else "",
         notes=(*_method(advice), *sentences[5:]),
         tables=tables,
@@ -65,28 +65,28 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
 
 
 def recommendation(advice: Advice) -> str:
-    """Which plan to use, why, and how sure that is."""
-    use, alone, fastest = advice.use, advice.alone, advice.fastest
+    """Describe which plan to use, why, and with what confidence."""
+    chosen, alone, fastest = advice.use, advice.alone, advice.fastest
     if advice.objection:
         return f"No plan can be recommended: {advice.objection}. {headlines.AGAIN}"
-    if use is None:
+    if chosen is None:
         return f"No plan can be recommended: {_why_none(advice)}."
-    if use is fastest and alone is None:
-        return f"Use {use.plan.name}{_time_of_plan(use, advice)}; {_no_single(advice)}."
+    if chosen is fastest and alone is None:
+        return f"Use {chosen.plan.name}{_time_of_plan(chosen, advice)}; {_no_single(advice)}."
     assert alone is not None
-    if use is fastest:
+    if chosen is fastest:
         return (
-            f"Use {use.plan.name}{_time_of_plan(use, advice)}, {_gain_text(use)} as the best single process "
-            f"({alone.plan.name}{_time_alone(alone, advice)}), because {_reason(use, alone)}{_doubt(use)}."
+            f"Use {chosen.plan.name}{_time_of_plan(chosen, advice)}, {_gain_text(chosen)} as the best single process "
+            f"({alone.plan.name}{_time_alone(alone, advice)}), because {_reason(chosen, alone)}{_doubt(chosen)}."
         )
     name = alone.plan.name.removeprefix("one process with ").replace(" at ", ", ")
     return f"Stay with one process ({name}{_time_alone(alone, advice)}): {_why_stay(advice)}."
 
 
-def _time_of_plan(use: Judged, advice: Advice) -> str:
+def _time_of_plan(chosen: Judged, advice: Advice) -> str:
     if advice.target is None:
-        return f": {use.plan.samples_per_s:,.0f} samples a second"
-    return f": it reaches {advice.target} in {seconds(_mean(use.quiet_seconds))} of training"
+        return f": {chosen.plan.samples_per_s:,.0f} samples a second"
+    return f": it reaches {advice.target} in {seconds(_mean(chosen.quiet_seconds))} of training"
 
 
 def _time_alone(alone: Judged, advice: Advice) -> str:
@@ -95,32 +95,32 @@ def _time_alone(alone: Judged, advice: Advice) -> str:
     return f", {seconds(_mean(alone.quiet_seconds))} to {advice.target}"
 
 
-def _gain_text(judged: Judged) -> str:
-    """How many times as fast, with the interval if it is narrow enough to be useful."""
-    gain = judged.gain
+def _gain_text(assessment: Judged) -> str:
+    """Format the speed-up, with its interval if that is narrow enough to be useful."""
+    gain = assessment.gain
     assert gain is not None
-    cores = judged.plan.cores
+    cores = assessment.plan.cores
     if gain.value / gain.drift[0] > cores * (1 + ALIKE):  # through fewer samples or a larger batch; the table has it
         return f"at least {cores}× as fast" if (gain.low or 0) >= cores else f"probably at least {cores}× as fast"
     remark = f", 95 % over {gain.over}" if gain.pairs > 1 else ", as the machine's speed varied"
     return f"{headlines.times(gain, cores, interval=not useless(gain), remark=remark)} as fast"
 
 
-def _doubt(judged: Judged) -> str:
-    """A remark for a gain without a useful interval."""
-    gain = judged.gain
+def _doubt(assessment: Judged) -> str:
+    """Return a caveat for a speed-up that has no useful interval, else an empty string."""
+    gain = assessment.gain
     if gain is None or gain.low is None or gain.pairs == 1:
         return "; measured only once, so that its uncertainty is not known"
     return f"; its {gain.over} differ too much for a useful interval" if useless(gain) else ""
 
 
-def _reason(use: Judged, alone: Judged) -> str:
-    """Whether speed or learning makes the difference: time to target = samples to target / samples per second."""
-    speed = use.plan.speed_over(alone.plan)
-    fewer_samples = ratio(alone.samples, use.samples)
+def _reason(chosen: Judged, alone: Judged) -> str:
+    """Explain whether a plan reaches the target sooner through higher throughput or through needing fewer samples."""
+    speed = chosen.plan.speed_over(alone.plan)
+    fewer_samples = ratio(alone.samples, chosen.samples)
     reasons = []
     if speed is not None and abs(math.log(speed.value)) > math.log(1 + ALIKE):
-        more = f"{speed.value:.2f}× as many" if round(speed.value, 2) <= use.plan.cores else "more"
+        more = f"{speed.value:.2f}× as many" if round(speed.value, 2) <= chosen.plan.cores else "more"
         reasons.append(f"it trains on {more} samples a second")
     if fewer_samples is not None and abs(math.log(fewer_samples.value)) > math.log(1 + ALIKE):
         reasons.append(f"it needs {1 / fewer_samples.value:.2f}× as many samples")
@@ -150,22 +150,22 @@ def _why_stay(advice: Advice) -> str:
 
 
 def _why_none(advice: Advice) -> str:
-    """Why no plan of several workers can be advised."""
-    many = [candidate for candidate in advice.judged if not candidate.plan.alone]
-    if not many:
+    """Explain why no multi-worker plan can be recommended."""
+    parallel = [candidate for candidate in advice.judged if not candidate.plan.alone]
+    if not parallel:
         return "none was measured" if not advice.judged else "no plan of several workers was measured"
-    timed = [candidate for candidate in many if not candidate.plan.oversubscribed]
+    timed = [candidate for candidate in parallel if not candidate.plan.oversubscribed]
     less = sum(candidate.learns == "less" for candidate in timed)
     reasons = {
         f"of several workers {_falling_short(advice, less)}": less,
         _MISSED: sum(not j.reached and j.learns != "less" for j in timed),
-        "would need more cores than there are": len(many) - len(timed),
+        "would need more cores than there are": len(parallel) - len(timed),
     }
     return ", ".join(f"{counted(n, 'plan')} {reason}" for reason, n in reasons.items() if n) or "no time was measured"
 
 
 def _falling_short(advice: Advice, plans: int) -> str:
-    """What plans did whose learning counts as "less". A task's own target may be out of reach for one process too."""
+    """Describe how plans fell short: they missed the task's own target, or else learned less than one process."""
     if advice.target is not None and advice.target.from_task:
         return _MISSED
     return f"learn{'s' if plans == 1 else ''} less than one process"
@@ -178,40 +178,40 @@ def _no_single(advice: Advice) -> str:
 
 
 def learning(advice: Advice) -> list[str]:
-    """Whether the advised plan still learns, and which plans learn less."""
+    """Describe whether the recommended plan learns as well as one process, and which plans do not."""
     if not advice.judged:
         return []
     if advice.scale is None:
         return ["It is not known whether it still learns: the task has no test set, or was not evaluated."]
     parts = []
-    use, alone, scale = advice.use, advice.alone, advice.scale
-    if use is not None and alone is not None and use is not alone and use.learns == "as much":
+    best, alone, scale = advice.use, advice.alone, advice.scale
+    if best is not None and alone is not None and best is not alone and best.learns == "as much":
         parts.append(
-            f"It still learns: {_final(use, advice)} at the end against {_final(alone, advice)} of the single process"
+            f"It still learns: {_final(best, advice)} at the end against {_final(alone, advice)} of the single process"
         )
     less = [candidate for candidate in advice.judged if candidate.learns == "less"]
-    many = [candidate for candidate in advice.judged if not candidate.plan.alone]
+    parallel = [candidate for candidate in advice.judged if not candidate.plan.alone]
     to_target = advice.target is not None and advice.target.from_task
     if less:
         worst = min(less, key=lambda j: signed(scale, j.mean_final or 0.0))
         short = f"{counted(len(less), 'plan')} of {len(advice.judged)} {_falling_short(advice, len(less))}"
         least = f"; {worst.plan.name} learns least" if to_target else f", {worst.plan.name} least"
         parts.append(f"{short}{least} ({_final(worst, advice)})")
-    elif many and to_target:
+    elif parallel and to_target:
         parts.append("every plan reaches the target")
-    elif any(candidate.learns == "unknown" for candidate in many):
+    elif any(candidate.learns == "unknown" for candidate in parallel):
         parts.append("it is not known whether several workers learn as much as one process")
-    elif many:
+    elif parallel:
         parts.append("no plan learns less than one process")
     text = "; ".join(parts)
     return [f"{text[:1].upper()}{text[1:]}."] if text else []
 
 
-def _final(judged: Judged, advice: Advice) -> str:
+def _final(assessment: Judged, advice: Advice) -> str:
     assert advice.scale is not None
-    if judged.mean_final is None:
+    if assessment.mean_final is None:
         return "never evaluated"
-    return result_in_words(judged.mean_final, advice.scale)
+    return result_in_words(assessment.mean_final, advice.scale)
 
 
 def _method(advice: Advice) -> list[str]:
@@ -225,26 +225,28 @@ def _method(advice: Advice) -> list[str]:
             f"{counted(len(at_once), 'plan')} had already reached the target at the first evaluation, so that the "
             "time is an upper bound; a higher target would separate them better."
         )
-    able = [candidate for candidate in advice.judged if not candidate.plan.alone and candidate.gain is not None]
-    if len(able) > 1 and any(candidate.gain is not None and candidate.gain.low is not None for candidate in able):
+    comparable = [candidate for candidate in advice.judged if not candidate.plan.alone and candidate.gain is not None]
+    if len(comparable) > 1 and any(
+        candidate.gain is not None and candidate.gain.low is not None for candidate in comparable
+    ):
         notes.append(
             f"The interval of the gain is Student's, over runs of the same seed and round, or over the means of three "
-            f"or more seeds. It is widened, as the plan was chosen as the fastest of {len(able)}."
+            f"or more seeds. It is widened, as the plan was chosen as the fastest of {len(comparable)}."
         )
     return notes
 
 
-def _at_once(judged: Judged) -> bool:
-    """Whether a run had already reached the target at its first evaluation."""
-    firsts = {run: row.history[0]["samples"] for run, row in judged.plan.rows.items() if row.history}
-    return any(judged.samples.get(run) == samples for run, samples in firsts.items())
+def _at_once(assessment: Judged) -> bool:
+    """Return whether any run had already reached the target at its first evaluation."""
+    firsts = {run: row.history[0]["samples"] for run, row in assessment.plan.rows.items() if row.history}
+    return any(assessment.samples.get(run) == samples for run, samples in firsts.items())
 
 
 # -- the table ---------------------------------------------------------------------------------------------------------
 
 
 def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
-    """Every plan with its costs and final accuracy, the largest gain first."""
+    """Build the table of every plan's costs and final metric, largest gain first."""
     head = (
         "plan",
         "step, ms",
@@ -285,32 +287,33 @@ def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
     return Listing("Every plan against one process", head, tuple(body), note)
 
 
-def _table_row(judged: Judged, advice: Advice) -> tuple[str, ...]:
-    plan, alone, final = judged.plan, advice.alone, judged.mean_final
-    timed = judged.reached and not plan.oversubscribed
+def _table_row(assessment: Judged, advice: Advice) -> tuple[str, ...]:
+    plan, alone, final = assessment.plan, advice.alone, assessment.mean_final
+    timed = assessment.reached and not plan.oversubscribed
     return (
         plan.name,
         in_ms(plan.step_s),
         " + ".join(map(in_ms, dataclasses.astuple(plan.parts_s))),
         _interval(plan.speed_over(alone.plan), unit="×") if alone and not plan.oversubscribed else NONE,
-        _interval(geometric_mean(judged.samples), "{:,.0f}".format) if judged.reached else "not reached",
-        _interval(geometric_mean(judged.quiet_seconds), seconds) if timed else NONE,
-        _interval(judged.gain, unit="×"),
+        _interval(geometric_mean(assessment.samples), "{:,.0f}".format) if assessment.reached else "not reached",
+        _interval(geometric_mean(assessment.quiet_seconds), seconds) if timed else NONE,
+        _interval(assessment.gain, unit="×"),
         in_bytes(plan.sent_B_per_step),
         in_bytes(plan.peak_memory_B),
         NONE if final is None else value_text(final, advice.scale),
-        _remark(judged, advice),
+        _remark(assessment, advice),
     )
 
 
-def _remark(judged: Judged, advice: Advice) -> str:
-    plan = judged.plan
+def _remark(assessment: Judged, advice: Advice) -> str:
+    plan = assessment.plan
     remarks = {
-        "recommended": advice.use is judged,
-        "best single process": advice.alone is judged,
+        "recommended": advice.use is assessment,
+        "best single process": advice.alone is assessment,
         "oversubscribed: no speed": plan.oversubscribed,
-        "learns less": judged.learns == "less",
-        f"target in {len(judged.seconds)} of {len(plan.rows)} runs": judged.learns != "less" and not judged.reached,
+        "learns less": assessment.learns == "less",
+        f"target in {len(assessment.seconds)} of {len(plan.rows)} runs": assessment.learns != "less"
+        and not assessment.reached,
         f"{len(plan.noisy)} of {len(plan.rows)} disturbed": plan.noisy,
         f"{plan.failures} failed": plan.failures,
     }
@@ -335,7 +338,7 @@ def _mean(values: Mapping[Run, float]) -> float:
 
 
 def time_to_target(advice: Advice) -> tuple[Chart, ...]:
-    """Seconds of training until the target for each plan, the fastest first."""
+    """Plot each plan's training time to the target, fastest first."""
     target = advice.target
     if target is None:
         return ()

@@ -25,49 +25,49 @@ from manyhands.studies.analysis.primary_metric import (
 )
 from manyhands.studies.store import Row
 
-#: What learning costs.
+#: The x axis of a learning curve.
 Cost = Literal["samples", "train_s"]
 
 History = Sequence[Mapping[str, Any]]
 
-#: Accuracies closer than this are alike; a small test set needs a larger margin, see `margin`.
+#: Accuracies closer than this count as equal; a small test set needs a larger margin, see `margin`.
 POINT = 0.01
-#: Samples in the test sets of built-in data, as a measurement does not tell.
+#: Test set sizes of the built-in data sets, which measurements do not record.
 TESTED = {"digits": 360, "mnist": 10_000}
-#: Test losses and other metrics closer than this share are alike. Our estimate, from the spread between seeds.
+#: Test losses and other metrics closer than this fraction count as equal. Our estimate, from the spread between seeds.
 LOSS_SHARE = 0.02
 
 
 def default_target(finals: Sequence[float], scale: Scale) -> float:
-    """A target that all runs with these final values reach: the worst, relaxed by a point or `LOSS_SHARE`."""
+    """Return a target that all these runs reach: the worst final value, relaxed by one point or `LOSS_SHARE`."""
     worst = min(finals, key=lambda value: signed(scale, value))
     return worst - signed(scale, POINT if scale in IN_POINTS else LOSS_SHARE * abs(worst))
 
 
 def points(history: History, scale: Scale, cost: Cost) -> list[tuple[float, float]]:
-    """The (cost, value) pairs of all records that have both."""
+    """Return the (cost, value) pairs of all evaluation records that have both."""
     pairs = ((record.get(cost), value_in(record, scale)) for record in history)
     return [(float(x), float(y)) for x, y in pairs if x is not None and y is not None]
 
 
 def reached_at(history: History, target: float, scale: Scale, cost: Cost) -> float | None:
-    """The cost at which a run first reached the target, or None."""
+    """Return the samples or seconds at which a run first reached the target, or None."""
     return crossing(points(history, scale, cost), target, scale)
 
 
 def crossing(curve: Iterable[tuple[float, float]], target: float, scale: Scale) -> float | None:
-    """The cost at which a curve of (cost, value) points first reaches the target, or None."""
+    """Return the cost at which a curve of (cost, value) points first reaches the target, or None."""
     return Target(scale, target, higher=signed(scale, 1.0) > 0).find_crossing(curve)
 
 
 def last(history: History, scale: Scale) -> float | None:
-    """The value of the last evaluation, as a ground for a target: None if there is none, or it is not finite."""
+    """Return the metric at the last evaluation, or None if it is missing or not finite."""
     values = [y for _, y in points(history, scale, "samples")]
     return values[-1] if values and math.isfinite(values[-1]) else None
 
 
 def scale_of(rows: Iterable[Row]) -> Scale | None:
-    """The task's own metric if every evaluated run has a curve of it, else accuracy, else the test loss, else None."""
+    """Select the first of the task's metric, accuracy and test loss for which every evaluated run has a curve."""
     evaluated = [row for row in rows if row.history]
     for scale in (own_scale(evaluated[0]), ACCURACY, LOSS) if evaluated else ():
         if scale and all(points(row.history, scale, "samples") for row in evaluated):
@@ -77,7 +77,7 @@ def scale_of(rows: Iterable[Row]) -> Scale | None:
 
 @dataclass(frozen=True)
 class Learned:
-    """The mean over runs at one step at which all of them were evaluated."""
+    """One point of a learning curve averaged over runs."""
 
     samples: float
     train_s: float
@@ -88,7 +88,7 @@ class Learned:
 
 
 def mean_curve(histories: Sequence[History], scale: Scale) -> tuple[Learned, ...]:
-    """The mean curve, at each step for which every run has a record."""
+    """Average the learning curves at each step at which every run was evaluated."""
     by_step: dict[int, list[Mapping[str, Any]]] = {}
     for history in histories:
         for record in {r["step"]: r for r in history if value_in(r, scale) is not None}.values():
@@ -107,16 +107,16 @@ def mean_curve(histories: Sequence[History], scale: Scale) -> tuple[Learned, ...
     )
 
 
-def tested(of: Line) -> int | None:
-    """The number of samples in the test set, if known."""
-    return TESTED.get(of.measured.data.partition("(")[0]) if of.measured is not None else None
+def tested(line: Line) -> int | None:
+    """Return the number of samples in the test set, if known."""
+    return TESTED.get(line.measured.data.partition("(")[0]) if line.measured is not None else None
 
 
 def margin(a: float, b: float, samples: int | None) -> float:
-    """The largest difference of accuracies that chance explains: two standard errors, and at least one point.
+    """Return the largest accuracy difference attributable to chance: two standard errors, and at least one point.
 
-    The error is that of a difference of two independent shares: an upper bound, as both use the same test set. For 360
-    samples and 95 % it is 3.2 points.
+    The error is that of a difference of two independent proportions: an upper bound, as both use the same test set.
+    For 360 samples and 95 % it is 3.2 points.
     """
     if samples is None:
         return POINT
@@ -124,7 +124,7 @@ def margin(a: float, b: float, samples: int | None) -> float:
 
 
 def alike(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
-    """Whether chance explains the difference of two results, on a test set of ``samples``."""
+    """Return whether two metric values differ by no more than chance, on a test set of size ``samples``."""
     bound = POINT if scale in IN_POINTS else LOSS_SHARE * max(abs(a), abs(b))
     if not math.isfinite(a - b):
         return False
@@ -134,5 +134,5 @@ def alike(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
 
 
 def no_worse(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
-    """Whether ``a`` is at least as good as ``b``, or alike; never if it is NaN."""
+    """Return whether ``a`` is at least as good as ``b``, up to chance; False if ``a`` is NaN."""
     return not math.isnan(a) and (signed(scale, a) >= signed(scale, b) or alike(a, b, scale, samples))

@@ -16,7 +16,7 @@ from manyhands.studies.store import Row
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
-    """Analyse a study of any kind."""
+    """Analyze a study of any kind."""
     trained = [line for line in lines if line.cell.measure == "train"]
     plans = contenders(trained, rows)
     fastest = sentences.fastest(plans)
@@ -28,7 +28,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         *sentences.trust(trained),
         *sentences.wrong(trained),
     ]
-    figures = (
+    all_charts = (
         *charts.speed_up(plans),
         *simulated_cells.simulated_charts(lines),
         *charts.results(plans),
@@ -40,11 +40,11 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         *charts.sent(plans),
     )
     notes = (*fastest[1:], *sentences.surprises(trained), *laws(plans), *simulated_cells.simulated_sentences(lines))
-    return Analysis(tuple(summary[:5]), figures, notes=notes)
+    return Analysis(tuple(summary[:5]), all_charts, notes=notes)
 
 
 def laws(plans: Sequence[Contender]) -> list[str]:
-    """Fits of Amdahl's, Gustafson's and the universal scaling law to each strategy's speeds, or why there is no fit.
+    """Describe the fits of Amdahl's, Gustafson's and the universal scalability law for each strategy, or why they fail.
 
     Strategies with the same sentence share it.
     """
@@ -53,16 +53,18 @@ def laws(plans: Sequence[Contender]) -> list[str]:
 
 
 def _list_of_names(names: Sequence[str]) -> str:
-    """Up to three names, else the first and the number of others."""
+    """Join up to three names; for more, give the first and the number of others."""
     return ", ".join(names) if len(names) <= 3 else f"{names[0]} and {len(names) - 1} others"
 
 
 def _scalings(all_plans: Sequence[Contender]) -> dict[str, list[Contender]]:
-    """Plans that differ only in the number of workers, by name; at least one has several workers."""
-    able = [plan for plan in all_plans if not plan.oversubscribed and not plan.disturbed and charts.speed_ups_of(plan)]
-    alone = group_by((plan for plan in able if plan.alone), lambda p: (p.group, p.threads, p.strategy))
+    """Group plans that differ only in the number of workers, by series name. Each group has a multi-worker plan."""
+    eligible = [
+        plan for plan in all_plans if not plan.oversubscribed and not plan.disturbed and charts.speed_ups_of(plan)
+    ]
+    alone = group_by((plan for plan in eligible if plan.alone), lambda p: (p.group, p.threads, p.strategy))
     series = group_by(
-        (plan for plan in able if not plan.alone),
+        (plan for plan in eligible if not plan.alone),
         lambda p: (p.group, p.threads, p.strategy, all_but(p.lines[0].cell.plan, "workers", "threads", "mesh")),
     )
     transports = len({plan.transport for plans in series.values() for plan in plans}) > 1

@@ -1,6 +1,6 @@
-"""Decides whether speeds may stand in a headline: a report's first sentence, its advice, or the title of a chart.
+"""Checks of whether measured speeds are reliable enough for a report's first sentence, advice or chart titles.
 
-They may not if they rest on runs that other work disturbed, or if a plan seems more times as fast as one process than
+They are not if they rest on runs that other work disturbed, or if a plan seems more times as fast as one process than
 there are cores. If the machine's changing speed explains such a ratio, a headline gives a range that ends at the cores.
 Tables and charts always keep the measured values.
 """
@@ -17,7 +17,10 @@ AGAIN = "Measure again on a quiet machine (--again)."
 
 
 def objection(speed: Ratio | None, cores: int, explained: float = 1.0) -> str:
-    """Why a ratio of speeds is no headline, or an empty text. ``explained``: a factor in it that needs no cores."""
+    """Return why a speed ratio is unreliable, or an empty string.
+
+    ``explained`` is the factor of the ratio that does not come from additional cores, such as a larger batch.
+    """
     if speed is None:
         return ""
     if speed.disturbed:
@@ -28,7 +31,7 @@ def objection(speed: Ratio | None, cores: int, explained: float = 1.0) -> str:
 
 
 def times(gain: Ratio, cores: int, *, interval: bool = True, remark: str = "") -> str:
-    """A ratio without objection, with its interval; no figure exceeds the cores."""
+    """Format a reliable speed ratio with its interval, capping all values at the number of cores."""
     if round(gain.value, 2) > cores:
         return f"{gain.low:.2f} to {cores}×" if interval and gain.low and gain.low < cores else f"up to {cores}×"
     ends = gain.range_text(lambda end: f"{min(end, cores):.2f}") if interval else ""
@@ -36,14 +39,15 @@ def times(gain: Ratio, cores: int, *, interval: bool = True, remark: str = "") -
 
 
 def unranked(plans: int) -> str:
-    """A sentence that follows a headline for which disturbed plans were set aside."""
+    """Return a sentence stating how many disturbed plans were not ranked, or an empty string."""
     return f" Not ranked, as other work disturbed the runs: {counted(plans, 'plan')}." if plans else ""
 
 
 def title(
     finding: str, subject: str, named: Sequence[Contender], speed_up: float = 1.0, ratios: Sequence[Ratio] = ()
 ) -> str:
-    """The ``finding`` about the plans ``named``, or only the chart's ``subject`` if their times are doubtful.
+    """Return ``finding`` as a chart title, or the neutral ``subject`` if the times of the ``named`` plans are
+    unreliable.
 
     ``ratios``: those in the finding that pair runs. Most pairs can be disturbed where most runs of each plan are not.
     """

@@ -1,8 +1,8 @@
-"""A contender is a plan on a task, over all its seeds and repeats; charts and comparisons compare contenders.
+"""Statistics of one plan on one task over all its seeds and repeats, and paired comparisons between plans.
 
-Each cell of a study has one line, and another seed is another cell. A contender joins the lines that differ only in
-the seed, so that it has seeds × repeats runs. Two contenders are compared run by run, each with the other's run of the
-same seed and round, so that neither the seed nor a machine that drifts from round to round distorts the ratio.
+Each seed is a separate cell of a study. `Contender` joins the cells that differ only in the seed, so that it has seeds
+× repeats runs. Two plans are compared in pairs of runs of the same seed and round, so that neither the seed nor drift
+in the machine's speed distorts the ratio.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import PER_WORKER
 from manyhands.studies.store import Row
 
-#: One run of a contender: its seed and its round.
+#: Identifies one run of a plan: its seed and its round.
 Run = tuple[int, int]
 _V = TypeVar("_V")
 
@@ -45,7 +45,7 @@ NOISY = 1.25
 
 @dataclass(frozen=True)
 class Contender:
-    """One plan on one task, with at least one finished run. Unfinished runs count in no figure."""
+    """The finished runs (at least one) of one plan on one task, over all seeds and repeats."""
 
     lines: tuple[Line, ...]
     rows: Mapping[Run, Row] = field(repr=False)
@@ -81,12 +81,12 @@ class Contender:
 
     @property
     def oversubscribed(self) -> bool:
-        """Whether it uses more cores than there are: its results are right, but its times say nothing about speed."""
+        """Whether the plan needs more cores than the machine has, which invalidates its times but not its results."""
         return any(line.oversubscribed for line in self.lines)
 
     @property
     def alone(self) -> bool:
-        """Whether it is one process: plain SGD, whatever the strategy is called."""
+        """Whether the plan has a single worker, which is plain SGD under every strategy."""
         return self.workers == 1
 
     @property
@@ -116,7 +116,7 @@ class Contender:
 
     @property
     def peak_memory_B(self) -> int:
-        """The largest peak of any run."""
+        """The largest peak memory of any run, in bytes."""
         return max(m.peak_memory_B for m in (r.measurement for r in self.rows.values()) if m is not None)
 
     @property
@@ -125,7 +125,7 @@ class Contender:
         return self.finals(ACCURACY)
 
     def finals(self, scale: Scale | None) -> dict[Run, float]:
-        """The final value of each run that has one."""
+        """Return the final value of the metric for each run that has one."""
         return {run: value for run, row in self.rows.items() if scale and (value := final(row, scale)) is not None}
 
     @property
@@ -140,19 +140,19 @@ class Contender:
         return {run: m.global_batch / m.step_s.median for run, m in measured.items() if m.step_s.median > 0}
 
     def speed_over(self, base: Contender, *, plans: int = 1) -> Ratio | None:
-        """Its samples per second over those of ``base``, see `ratio`."""
+        """Estimate this plan's throughput relative to ``base``; see `ratio`."""
         return self.ratio_to(base, self.speeds, base.speeds, plans=plans)
 
     def ratio_to(
         self, base: Contender, of: Mapping[Run, float], to: Mapping[Run, float], *, plans: int
     ) -> Ratio | None:
-        """`ratio` for a figure that says how many times as fast as ``base`` it is, with the noise of their runs."""
+        """Estimate a speed-up over ``base`` as ``of`` / ``to``, allowing for disturbances in both plans' runs."""
         slowed = None if self is base else (self.slowed, base.slowed)
         return ratio(of, to, noisy=self.noisy | base.noisy, plans=plans, slowed=slowed)
 
     @property
     def slowed(self) -> dict[Run, float]:
-        """How many times slower than at its best the machine was around each run, where that is notable."""
+        """The machine's slowdown factor around each run for which it exceeds `NOISY`."""
         return {run: row.disturbance for run, row in self.rows.items() if row.disturbance and row.disturbance > NOISY}
 
     @property
@@ -161,7 +161,7 @@ class Contender:
         return frozenset(run for run, row in self.rows.items() if row.noisy)
 
     def undisturbed(self, values: Mapping[Run, _V]) -> dict[Run, _V]:
-        """The values of its undisturbed runs; all if fewer than two of these have one, as in a `ratio`."""
+        """Return the values of undisturbed runs, or all values if fewer than two would remain."""
         return {run: values[run] for run in quiet(list(values), self.noisy)}
 
     @property
@@ -176,7 +176,7 @@ class Contender:
 
 
 def contenders(lines: Sequence[Line], rows: Iterable[Row]) -> tuple[Contender, ...]:
-    """Join lines into contenders; those without a finished run are left out. The order of the lines is kept."""
+    """Merge the cell summaries that differ only in the seed, in order; skip those without a finished run."""
     trained = [row for row in rows if row.status == "done" and row.measurement is not None and row.measure == "train"]
     by_cell = group_by(sorted(trained, key=lambda row: row.repeat), lambda row: row.cell)
     measured = [line for line in lines if line.measured is not None and line.cell.id in by_cell]
@@ -193,12 +193,12 @@ def _seed(line: Line) -> int:
 
 
 def by_task(plans: Iterable[Contender]) -> dict[str, list[Contender]]:
-    """Contenders grouped by the name of their task."""
+    """Group plans by the name of their task."""
     return group_by(plans, lambda plan: plan.group)
 
 
 def of_each_strategy(plans: Sequence[Contender], key: Callable[[Contender], Any]) -> list[Contender]:
-    """The best single process by ``key``, then the best plan of each strategy."""
+    """Return the best single-process plan by ``key``, followed by the best plan of each strategy."""
     kinds = group_by(plans, lambda plan: "" if plan.alone else plan.strategy)
     return [max(kinds[kind], key=key) for kind in sorted(kinds, key=bool)]
 
@@ -207,7 +207,7 @@ def of_each_strategy(plans: Sequence[Contender], key: Callable[[Contender], Any]
 
 
 def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
-    """Give every contender the shortest name that tells it from the others."""
+    """Give every plan the shortest name that distinguishes it from the others."""
     task_keys = varying_keys([plan.task for plan in plans])
     plan_keys = [k for k in varying_keys([plan.lines[0].cell.plan for plan in plans]) if k not in _ALWAYS_NAMED]
     single_strategies = {plan.strategy for plan in plans if plan.alone}
@@ -244,7 +244,7 @@ def _setting_text(key: str, value: Any) -> str:
 
 @dataclass(frozen=True)
 class Ratio(Estimate):
-    """The ratio of two contenders, and the runs behind it."""
+    """The ratio of a measurement between two plans, estimated from paired runs."""
 
     pairs: int = 0  # number of pairs of runs
     seeds: Mapping[int, float] = field(default_factory=dict, hash=False)  # the mean ratio of each seed
@@ -265,9 +265,9 @@ class Ratio(Estimate):
         return self.low is not None and self.low > 1 and seeds_agree
 
 
-def useless(of: Estimate) -> bool:
-    """Whether the interval of a positive figure is too wide to say anything."""
-    return of.low is not None and of.high is not None and of.high > WIDE * of.low
+def useless(estimate: Estimate) -> bool:
+    """Return whether the interval of a positive estimate is too wide to be informative."""
+    return estimate.low is not None and estimate.high is not None and estimate.high > WIDE * estimate.low
 
 
 def ratio(
@@ -278,7 +278,7 @@ def ratio(
     plans: int = 1,
     slowed: tuple[Mapping[Run, float], Mapping[Run, float]] | None = None,
 ) -> Ratio | None:
-    """The geometric mean of of/to over the runs that both have, with Student's 95 % interval; None without such runs.
+    """Estimate the geometric mean of ``of`` / ``to`` over common runs, with Student's 95 % interval; None without any.
 
     The interval is computed on logarithms (see `mean_of`), so that a ratio and its inverse agree. ``noisy`` runs are
     left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
@@ -304,7 +304,7 @@ def ratio(
 
 
 def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:
-    """The mean with Student's 95 % interval. One value has no interval.
+    """Estimate the mean with Student's 95 % interval. A single value has no interval.
 
     With three seeds or more the interval is over the seeds' means. With fewer it is over runs, and runs of one seed
     count as independent: it then says how well times repeat, not what another seed would give.
@@ -323,6 +323,6 @@ def geometric_mean(values: Mapping[Run, float]) -> Estimate | None:
 
 
 def by_seed(values: Mapping[Run, float]) -> dict[int, float]:
-    """The mean of each seed's runs."""
+    """Return the mean of each seed's runs."""
     seeds = by_key((seed, value) for (seed, _), value in values.items())
     return {seed: statistics.fmean(runs) for seed, runs in seeds.items()}

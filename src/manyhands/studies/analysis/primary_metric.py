@@ -1,4 +1,4 @@
-"""The figure by which learning is judged: the first of the task's metrics, else accuracy, else the test loss.
+"""The primary metric of a task: the first of the task's metrics, else accuracy, else the test loss.
 
 A task with a ``target_accuracy`` is judged by accuracy. Rows store whether a metric should rise or fall, so that a
 report never imports the user's code.
@@ -18,33 +18,33 @@ from manyhands.training.evaluation.best import EMA, OWN, more_is_better
 #: ``test_accuracy``, ``test_loss`` or the name of a metric.
 Scale = str
 ACCURACY, LOSS = "test_accuracy", "test_loss"
-#: Shares of the test set, whose error follows from its size.
+#: Metrics that are proportions of the test set, whose error follows from its size.
 SHARES = (ACCURACY, "top5", "f1")
-#: Figures whose best value is 1. They are compared in points, all others in per cent of their value.
+#: Metrics whose best value is 1. They are compared in points, all others in percent of their value.
 IN_POINTS = (*SHARES, "r2")
 
 
 class Falling(str):
-    """The name of a metric of which less is better."""
+    """The name of a metric for which lower values are better."""
 
     __slots__ = ()
 
 
 def signed(scale: Scale | None, value: float) -> float:
-    """The value with a sign that makes more better. NaN is worse than any number."""
+    """Return the value with its sign chosen so that higher is better; NaN becomes -inf."""
     if math.isnan(value):
         return -math.inf
     return -value if scale in (None, LOSS) or isinstance(scale, Falling) else value
 
 
-def directions(spec: Any, figures: Iterable[str]) -> dict[str, bool]:
-    """Whether higher is better, for each of the ``figures`` that the metrics of ``spec`` computed."""
-    built = metrics.build(spec)
-    return {name: more_is_better(name, built) for name in figures if not name.endswith(EMA)}
+def directions(spec: Any, names: Iterable[str]) -> dict[str, bool]:
+    """Return whether higher is better for each of ``names``, as computed by the metrics of ``spec``."""
+    functions = metrics.build(spec)
+    return {name: more_is_better(name, functions) for name in names if not name.endswith(EMA)}
 
 
 def own_scale(row: Row) -> Scale | None:
-    """The first metric of the row's task that has a value and a known direction."""
+    """Return the first metric of the row's task that has a value and a known direction."""
     if row.measurement is None or "target_accuracy" in row.task:
         return None
     values = row.measurement.metrics
@@ -56,7 +56,7 @@ def own_scale(row: Row) -> Scale | None:
 
 
 def first_scale(spec: Any) -> Scale:
-    """The scale of the first metric in a task's ``metrics``."""
+    """Return the name of the first metric in a task's ``metrics``."""
     name, metric = next(iter(metrics.build(spec).items()))
     return _scale(name, metrics.higher_is_better(metric))
 
@@ -66,16 +66,17 @@ def _scale(metric: str, higher: bool) -> Scale:
 
 
 def value_in(record: Mapping[str, Any], scale: Scale) -> float | None:
-    """The figure in the record of an evaluation.
+    """Return the metric's value in an evaluation record.
 
-    Unlike `training.evaluation.best.figure_in` it keeps NaN: a run that ends in NaN must not be judged by an earlier record.
+    Unlike `training.evaluation.best.figure_in` this keeps NaN: a run that ends in NaN must not be judged by an earlier
+    record.
     """
     value = (record if scale in OWN else record.get("metrics", {})).get(scale)
     return None if value is None else float(value)
 
 
 def final(row: Row, scale: Scale) -> float | None:
-    """The figure at the end of a run."""
+    """Return the metric's value at the end of a run."""
     if row.measurement is None:
         return None
     if scale == LOSS:
@@ -84,27 +85,27 @@ def final(row: Row, scale: Scale) -> float | None:
 
 
 def final_scale(rows: Iterable[Row]) -> Scale | None:
-    """The first scale on which every evaluated run has a final value."""
+    """Select the first of the task's metric, accuracy and test loss for which every evaluated run has a final value."""
     evaluated = [row for row in rows if own_scale(row) or any(final(row, scale) is not None for scale in OWN)]
     scales = (own_scale(evaluated[0]), ACCURACY, LOSS) if evaluated else ()
     return next((s for s in scales if s and all(final(row, s) is not None for row in evaluated)), None)
 
 
 def name_of(scale: Scale | None) -> str:
-    """The scale's name in sentences and tables."""
+    """Return the metric's display name."""
     return {ACCURACY: "accuracy", LOSS: "test loss"}.get(scale or ACCURACY, str(scale))
 
 
 def axis_of(scale: Scale) -> tuple[str, float]:
-    """The scale's axis in charts, and the factor of its unit."""
+    """Return the metric's axis label and the factor that converts values to its unit."""
     return ("test accuracy, %", 100.0) if scale == ACCURACY else (f"test {scale.removeprefix('test_')}", 1.0)
 
 
 def value_text(value: float, scale: Scale | None) -> str:
-    """A value without the scale's name."""
+    """Format a metric value without the metric's name."""
     return percent(value) if scale == ACCURACY else number(value, 3)
 
 
 def result_in_words(value: float, scale: Scale) -> str:
-    """A value with the scale's name, for a sentence."""
+    """Format a metric value with the metric's name, for use in a sentence."""
     return f"{percent(value)} accuracy" if scale == ACCURACY else f"a {axis_of(scale)[0]} of {number(value, 3)}"

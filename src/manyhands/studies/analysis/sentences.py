@@ -1,4 +1,4 @@
-"""Sentences about what is remarkable in a study, computed from its lines and contenders."""
+"""The sentences of a study's report: fastest plan, learning, bottleneck, reliability and failures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from manyhands.studies.analysis.curves import no_worse, tested
 from manyhands.studies.analysis.plan_stats import ALIKE, NOISY, Contender, Ratio, by_task, useless
 from manyhands.studies.analysis.primary_metric import ACCURACY, name_of, result_in_words, signed, value_text
 
-#: An efficiency below this is worth a sentence.
+#: An efficiency below this is reported.
 EFFICIENT = 0.5
 #: An efficiency above this is suspicious.
 SUPERLINEAR = 1.1
@@ -27,17 +27,17 @@ SUPERLINEAR = 1.1
 
 
 def fastest(contenders: Sequence[Contender]) -> list[str]:
-    """For each task the fastest plan of several workers that learns, compared with the best single process."""
+    """Describe each task's fastest multi-worker plan that learns as well, relative to the best single process."""
     return [sentence for plans in by_task(contenders).values() for sentence in _fastest(plans)]
 
 
 def surprises(lines: Sequence[Line]) -> list[str]:
-    """A sentence for each line that is slower, faster or learns less than expected, or did not run."""
+    """Describe each cell that failed, or that is slower, faster or less accurate than expected."""
     return [sentence for line in lines for sentence in _sentences(line)]
 
 
 def learning(lines: Sequence[Line]) -> list[str]:
-    """Whether plans learn as much as one worker does."""
+    """Describe whether the plans learn as well as one worker."""
     scale = next((line.scale for line in lines if line.scale), None)
     if scale is None:
         return ["It is not known what was learned: no run was evaluated."] if any(x.measured for x in lines) else []
@@ -59,26 +59,26 @@ def learning(lines: Sequence[Line]) -> list[str]:
     return [f"Every plan learns as much as one worker: the {ends}." if len(compared) > 1 else f"The {ends}."]
 
 
-def limits(of: Contender | None) -> list[str]:
-    """The largest part of a plan's step, and the shares of the others."""
-    if of is None or of.disturbed:
+def limits(plan: Contender | None) -> list[str]:
+    """Describe the phase that dominates a plan's step, and the fractions of the other phases."""
+    if plan is None or plan.disturbed:
         return []
-    step = of.parts_s
-    shares = {
+    step = plan.parts_s
+    phases_s = {
         "computing": step.compute,
         "communicating and waiting": step.communicate + step.wait,
         "updating": step.update,
     }
-    total = sum(shares.values())
+    total = sum(phases_s.values())
     if not total:
         return []
-    (first, most), *rest = sorted(shares.items(), key=lambda x: -x[1])
+    (first, largest_s), *rest = sorted(phases_s.items(), key=lambda x: -x[1])
     others = ", ".join(f"{name} {100 * part / total:.0f} %" for name, part in rest)
-    return [f"What limits {of.name} is {first}, {100 * most / total:.0f} % of its step ({others})."]
+    return [f"What limits {plan.name} is {first}, {100 * largest_s / total:.0f} % of its step ({others})."]
 
 
 def trust(lines: Sequence[Line]) -> list[str]:
-    """How often plans were measured, and what disturbed them."""
+    """Describe how often the plans were measured and what disturbed the measurements."""
     done = [line for line in lines if line.repeats]
     if not done:
         return []
@@ -101,8 +101,10 @@ def trust(lines: Sequence[Line]) -> list[str]:
         parts.append(f"repeats differ by up to {_noise(worst):.1f}× ({worst.name})")
     over = [line for line in done if line.oversubscribed]
     if over:
-        crowded = f"{counted(len(over), 'cell')} with more workers × threads than the {counted(cores, 'core')}"
-        parts.append(f"no speed is given for {crowded}")
+        oversubscribed_text = (
+            f"{counted(len(over), 'cell')} with more workers × threads than the {counted(cores, 'core')}"
+        )
+        parts.append(f"no speed is given for {oversubscribed_text}")
     return ["; ".join(parts) + "."]
 
 
@@ -129,7 +131,7 @@ def _often(runs: Sequence[int]) -> str:
 
 
 def wrong(lines: Sequence[Line]) -> list[str]:
-    """How many plans were refused and how many runs failed, each with the first reason."""
+    """Describe how many plans were rejected and how many runs failed, each with the first reason."""
     refused = [line for line in lines if line.status == "refused"]
     failed = [line for line in lines if line.failures and line.status != "refused"]
     remarks = []
@@ -145,7 +147,7 @@ def wrong(lines: Sequence[Line]) -> list[str]:
 
 
 def _brief(line: Line) -> str:
-    """The first line of the reason, at most 160 characters, without its full stop."""
+    """Return the first line of the failure reason, limited to 160 characters and without its final period."""
     first = line.reason.strip().splitlines()[0] if line.reason.strip() else "no reason is known"
     return (first if len(first) <= 160 else first[:159].rstrip() + "…").rstrip(".")
 
@@ -154,17 +156,17 @@ def _brief(line: Line) -> str:
 
 
 def _fastest(plans: Sequence[Contender]) -> list[str]:
-    able = [plan for plan in plans if not plan.oversubscribed and plan.speeds and not _learns_less(*plan.lines)]
-    singles, many = ([plan for plan in able if plan.alone == alone] for alone in (True, False))
-    if not singles or len(able) == 1:
+    eligible = [plan for plan in plans if not plan.oversubscribed and plan.speeds and not _learns_less(*plan.lines)]
+    singles, parallel = ([plan for plan in eligible if plan.alone == alone] for alone in (True, False))
+    if not singles or len(eligible) == 1:
         return []
     single = max(singles, key=lambda plan: (not plan.disturbed, plan.samples_per_s))
     worse = any(_learns_less(*plan.lines) and plan.samples_per_s > single.samples_per_s for plan in plans)
     unbeaten = f"Nothing here {'that learns as much ' if worse else ''}is faster than {single.name}"
-    if not many:
+    if not parallel:
         remark = headlines.unranked(sum(plan.disturbed for plan in singles))
         return [_no_ranking(headlines.DISTURBED) if single.disturbed else f"{unbeaten}.{remark}"]
-    gains = [(plan, gain) for plan in many if (gain := plan.speed_over(single, plans=len(many)))]
+    gains = [(plan, gain) for plan in parallel if (gain := plan.speed_over(single, plans=len(parallel)))]
     if not gains:
         return []
     (best, gain), *others = sorted(gains, key=lambda pair: (pair[1].disturbed, -pair[1].value))
@@ -180,7 +182,7 @@ def _no_ranking(objection: str) -> str:
 
 
 def _ranking(best: Contender, single: Contender, gain: Ratio, others: Sequence[Contender], unbeaten: str) -> str:
-    """``unbeaten`` begins the sentence if the single process is the fastest."""
+    """Compare the best plan with the single process; ``unbeaten`` opens the sentence if the latter wins."""
     times = headlines.times(gain, best.cores, interval=not useless(gain))
     if useless(gain) or (_alike(gain) and max(*gain.drift, gain.value, 1 / gain.value) > NOISY):
         why = "the machine's speed varied" if max(gain.drift) > 1 else f"its {gain.over} differ"
@@ -201,7 +203,7 @@ def _ranking(best: Contender, single: Contender, gain: Ratio, others: Sequence[C
 
 
 def _alike(gain: Ratio) -> bool:
-    """Whether there is no clear difference: the interval contains 1, or, without one, the ratio is near 1."""
+    """Return whether a ratio shows no clear difference: its interval contains 1 or, without one, it is near 1."""
     within = gain.contains(1.0)
     return abs(gain.value - 1) <= ALIKE if within is None else within
 
@@ -239,7 +241,7 @@ def _factors_text(line: Line) -> str:
 
 
 def _cause(line: Line) -> str:
-    """The most likely cause of a low speed, from the parts of the step."""
+    """Describe the most likely cause of a low speed-up, judging by the step's phases."""
     if _whole_batch(line):
         return "every worker computes the whole batch, by design; only the update is divided"
     parts = line.parts_s or StepParts()
@@ -266,7 +268,7 @@ def _whole_batch(line: Line) -> bool:
 
 
 def _results(*lines: Line) -> tuple[float, float] | None:
-    """The mean result of the lines and that of their bases, over those that compare: on one scale, with a number."""
+    """Return the mean final metric of the cells and of their baselines, over the pairs that are comparable."""
     pairs = [
         (line.result, base.result)
         for line in lines
@@ -290,13 +292,13 @@ def _against_base(*lines: Line) -> str:
 
 
 def _learns_less(*lines: Line) -> bool:
-    """Whether the mean result of the lines is worse than that of their bases by more than chance explains."""
+    """Return whether the cells' mean final metric is worse than their baselines' by more than chance."""
     results = _results(*lines)
     return results is not None and not no_worse(*results, lines[0].scale or ACCURACY, tested(lines[0]))
 
 
 def _noise(line: Line) -> float:
-    """The slowest repeat over the fastest; 1 for oversubscribed lines, whose times mean nothing."""
+    """Return the step time of the slowest repeat over that of the fastest; 1 for oversubscribed cells."""
     medians = [step for _, step in line.medians_s]
     unknown = line.oversubscribed or len(medians) < 2 or min(medians) <= 0
     return 1.0 if unknown else max(medians) / min(medians)

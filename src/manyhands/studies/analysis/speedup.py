@@ -2,7 +2,7 @@
 
     time       seconds of training until the target, interpolated between evaluations; geometric mean over runs
     speed-up   time of the baseline / time of the plan, for each pair of runs of one seed and round; geometric mean
-               with Student's 95 % interval (`contenders.ratio`)
+               with Student's 95 % interval (`plan_stats.ratio`)
 
 The baseline is the study's first plan. Plans differ in their engine, so a speed-up may exceed the number of cores.
 `manyhands.studies.analysis.advice` chooses the target.

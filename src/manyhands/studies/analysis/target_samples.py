@@ -27,7 +27,7 @@ _SAME = ("model", "data", "loss", "optimizer", "schedule", "clip", "batch_size")
 
 @dataclass(frozen=True)
 class Reached:
-    """Samples until ``target``: strategy → workers → samples."""
+    """The samples needed to reach ``target``, by strategy and number of workers."""
 
     samples: dict[str, dict[int, float]]
     target: float
@@ -35,27 +35,27 @@ class Reached:
 
 
 def samples_to_target(folder: str | os.PathLike[str], task: Task) -> Reached:
-    """How many samples each plan of the study in ``folder`` needs to reach the target of ``task``.
+    """Compute how many samples each plan of the study in ``folder`` needs to reach the target of ``task``.
 
     The target is ``task.target_accuracy``; without one, what every run of one worker had at its end, relaxed by one
-    point or 2 %, in the task's first metric if it has one (else see `scales`).
+    point or 2 %, in the task's first metric if it has one (else see `primary_metric`).
 
     Raises `BadInput` if the study has no such runs, or none that reached the target.
     """
-    asked = task.as_table()
+    task_table = task.as_table()
     trained = [row for row in read(Path(folder)) if row.status == "done" and row.measure == "train" and row.measurement]
-    rows = [row for row in trained if all(_task_of(row).get(name) == asked.get(name) for name in _SAME)]
+    rows = [row for row in trained if all(_task_of(row).get(name) == task_table.get(name) for name in _SAME)]
     if not rows:
         others = "; ".join(sorted({_in_words(_task_of(row)) for row in trained})[:3]) or "no finished runs"
         raise BadInput(
-            f"{folder} has no finished run of {_in_words(asked)}; it has {others}. Name a study of this task, or "
+            f"{folder} has no finished run of {_in_words(task_table)}; it has {others}. Name a study of this task, or "
             "leave study out."
         )
     target, scale = _target(rows, task, folder)
     runs = by_key(((row.measurement.strategy, row.measurement.workers), row) for row in rows if row.measurement)
     samples: dict[str, dict[int, float]] = {}
-    for (strategy, workers), of_plan in runs.items():
-        needed = [reached_at(row.history, target, scale, "samples") for row in of_plan]
+    for (strategy, workers), plan_rows in runs.items():
+        needed = [reached_at(row.history, target, scale, "samples") for row in plan_rows]
         reached = [at for at in needed if at is not None]
         if len(reached) == len(needed):
             samples.setdefault(strategy, {})[workers] = statistics.fmean(reached)
@@ -85,7 +85,7 @@ def _target(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> 
 
 
 def _asked_scale(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> Scale | None:
-    """The task's first metric; None if it has none, or the same ones as the study."""
+    """Return the task's first metric, or None if the task has no metrics or the same ones as the study."""
     if not task.metrics or all(row.task.get("metrics") == task.as_table().get("metrics") for row in rows):
         return None
     scale = first_scale(task.metrics)

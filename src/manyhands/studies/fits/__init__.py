@@ -12,7 +12,7 @@ A fit never raises because of its data: it returns a `CannotFit`, which says wha
 
 - Each law needs one more distinct worker count or batch than it has unknowns, since a curve through every point does
   not test the law.
-- A law is refused if it does not follow the data: its typical error exceeds a stated factor, or the mean of the data
+- A law is rejected if it does not follow the data: its typical error exceeds a stated factor, or the mean of the data
   would describe them better (`manyhands.studies.fits.points.follows`).
 
 Example:

@@ -34,7 +34,7 @@ class NoiseScale:
     miss: float  # typical relative error
 
     def sentence(self) -> str:
-        """The result and how well it fits, as a sentence."""
+        """Describe the result and the quality of the fit in one sentence."""
         return (
             f"The gradient noise scale is {self.scale} samples, from batches of {self.batches[0]:g} to "
             f"{self.batches[-1]:g}, off by {rounded_percent(self.miss)} typically; a batch of that size has as much "
@@ -43,7 +43,7 @@ class NoiseScale:
 
 
 def noise_scale(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) -> NoiseScale | CannotFit:
-    """The gradient noise scale from points (batch, mean squared norm of gradients at one state of the model).
+    """Fit the gradient noise scale to (batch size, mean squared gradient norm) points taken at one model state.
 
     It needs at least three distinct batches: two for the unknowns and one to test the law. Batches must be drawn
     independently; a batch that is most of the data set has less noise than the law says. The interval is a bootstrap
@@ -73,9 +73,9 @@ def noise_scale(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) ->
 
 
 def _lines(groups: Groups, means: Array) -> Array:
-    """(a, b) of a + b/B for each row of ``means``, by least squares on relative residuals.
+    """Fit (a, b) of a + b/B to each row of ``means``, by least squares on relative residuals.
 
-    The weights are 1/fitted²; 1/measured² would favour values that happened to be measured low.
+    The weights are 1/fitted²; 1/measured² would favor values that happened to be measured low.
     """
     x = 1 / groups.x
     fitted = np.broadcast_to(means, means.shape)
@@ -90,7 +90,7 @@ def _lines(groups: Groups, means: Array) -> Array:
 
 
 def _with_ratio(groups: Groups, a: float, b: float, draws: int) -> tuple[Estimate, Estimate, Estimate]:
-    """Intervals of a, b and b/a. The ratio is infinite for a draw with a ≤ 0."""
+    """Bootstrap the intervals of a, b and b/a. The ratio is infinite for a draw with a ≤ 0."""
     means = groups.redrawn(draws)
     if means is None:
         return Estimate(a), Estimate(b), Estimate(b / a)

@@ -1,4 +1,4 @@
-"""The steps that all fits share: check the points, group repeats, bootstrap them, and test whether the law follows.
+"""The steps that all fits share: check the points, group repeats, bootstrap them, and test the goodness of fit.
 
 Repeats at the same worker count or batch are averaged: least squares on the means, weighted by their number, finds the
 same parameters as least squares on all points.
@@ -26,8 +26,8 @@ from manyhands._internal.grouping import by_key
 from manyhands._internal.statistics import Array, CannotFit, portions, short, student_t
 from manyhands.reports.formatting import counted, rounded_percent
 
-#: A law is refused if its typical error exceeds this factor. Our estimate: speeds on an ordinary machine repeat to 5 or
-#: 10 %, and their means better.
+#: A law is rejected if its typical error exceeds this factor. Our estimate: speeds on an ordinary machine repeat to
+#: 5 or 10 %, and their means better.
 FAR = 1.25
 #: The same for noise: steps to a target and norms of gradients vary more than times do. Our estimate.
 FAR_FOR_NOISE = 1.5
@@ -57,7 +57,7 @@ class Groups:
         return np.array([values.size for values in self.y], dtype=np.float64)
 
     def redrawn(self, draws: int) -> Array | None:
-        """Bootstrapped means for each draw and x, by the method above; None if any x has only one measurement."""
+        """Return bootstrapped means for each draw and x, or None if any x has only one measurement."""
         if any(values.size < 2 for values in self.y):
             return None
         rng = np.random.default_rng(0)
@@ -83,7 +83,7 @@ def group_points(
     beyond: float = 0.0,
     measure: Callable[[float], float] = float,
 ) -> Groups | CannotFit:
-    """Group the points by ascending x, or say why they do not suffice.
+    """Group the points by ascending x, or report why they do not suffice.
 
     ``x`` and ``y`` are the names of one value each; ``least`` is the smallest possible x; only points with x above
     ``beyond`` are kept; ``measure`` transforms y before the fit.
@@ -107,7 +107,7 @@ def group_points(
 
 
 def follows(law: str, groups: Groups, fitted: Array, *, x: str, far: float = FAR) -> float | CannotFit:
-    """The typical relative error of ``fitted``, or a `CannotFit` if it is too large for the law.
+    """Return the typical relative error of ``fitted``, or a `CannotFit` if it is too large to accept the law.
 
     It is the root mean square of log(fitted/measured), which is the same for a quantity and its inverse. If it exceeds
     ``CLOSE``, the law must also have R² ≥ 0 on this scale: describe the data better than one number does.

@@ -1,4 +1,4 @@
-"""Serial fractions: the share of the work that more workers do not speed up.
+"""Serial fractions: the fraction of the work that more workers do not speed up.
 
     Amdahl 1967      S = 1 / (s + (1 − s)/p)     s: share of one worker's time; the work is fixed (strong scaling)
     Gustafson 1988   S = p − s (p − 1)           s: share of the p workers' time; the work grows with p (weak scaling)
@@ -24,7 +24,7 @@ _AMDAHL, _GUSTAFSON = "Amdahl's law", "Gustafson's law"
 
 @dataclass(frozen=True)
 class SerialFraction:
-    """The serial fraction that fits one of the laws best."""
+    """The best-fitting serial fraction of Amdahl's or Gustafson's law."""
 
     law: str
     serial: Estimate
@@ -32,22 +32,23 @@ class SerialFraction:
     miss: float  # typical relative error
 
     def sentence(self) -> str:
-        """The fraction, how well it fits, and what follows from it, as a sentence."""
+        """Describe the fraction, the quality of the fit and its consequence in one sentence."""
         s = self.serial.value
         if self.law == _GUSTAFSON:
-            follows = f"each further worker adds {1 - s:.2f} of one"
+            consequence = f"each further worker adds {1 - s:.2f} of one"
         else:
-            follows = f"more workers gain at most {short(1 / s)}×" if s else "no limit is in sight"
+            consequence = f"more workers gain at most {short(1 / s)}×" if s else "no limit is in sight"
         return (
             f"{self.law} explains the speed-ups with {self.workers[0]:g} to {self.workers[-1]:g} workers by a serial "
-            f"fraction of {self.serial}, off by {rounded_percent(self.miss)} typically; {follows}."
+            f"fraction of {self.serial}, off by {rounded_percent(self.miss)} typically; {consequence}."
         )
 
 
 def amdahl(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
-    """Amdahl's serial fraction from points (workers, speed-up); a count may have several.
+    """Fit Amdahl's serial fraction to (workers, speed-up) points; a worker count may occur several times.
 
-    Least squares on 1/S, which is linear in s:  1/S = 1/p + s (1 − 1/p). One worker says nothing and is left out. At
+    Least squares on 1/S, which is linear in s:  1/S = 1/p + s (1 − 1/p). One worker is uninformative and is left out.
+    At
     least two other counts are needed, one of them to test the law. The interval is a bootstrap within each count.
 
         amdahl([(2, 1.6), (4, 2.3)]).serial.value    # 0.25
@@ -56,10 +57,11 @@ def amdahl(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
 
 
 def gustafson(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
-    """Gustafson's serial fraction from points (workers, scaled speed-up): samples/s over those of one worker.
+    """Fit Gustafson's serial fraction to (workers, scaled speed-up) points, where speed-up is relative throughput.
 
     Least squares on the efficiency S/p, which is linear in s:  S/p = 1 + s (1/p − 1); on S itself the largest count
-    would decide alone. One worker says nothing and is left out. At least two other counts are needed, one of them to
+    would decide alone. One worker is uninformative and is left out. At least two other counts are needed, one of them
+    to
     test the law. The interval is a bootstrap within each count.
 
         gustafson([(2, 1.9), (4, 3.7)]).serial.value    # 0.1
@@ -92,6 +94,6 @@ def _fraction(
 
 
 def _serial(means: Array, divided: Array, weights: Array) -> Array:
-    """The serial fraction along the last axis, limited to 0 … 1."""
+    """Solve for the serial fraction along the last axis, clipped to [0, 1]."""
     lost = 1 - divided
     return np.clip((means - divided) @ (weights * lost) / (weights @ lost**2), 0.0, 1.0)

@@ -44,7 +44,7 @@ class PowerLaw:
 
 
 def slope(points: Iterable[tuple[float, float]]) -> SlopeFit | CannotFit:
-    """The slope of y on x by least squares, from points (x, y) of any sign, with Student's interval.
+    """Fit the slope of y on x by least squares to (x, y) points of any sign, with Student's interval.
 
     It needs at least three points, as two leave no residuals to estimate the spread from, at two or more different x.
 
@@ -70,7 +70,7 @@ def slope(points: Iterable[tuple[float, float]]) -> SlopeFit | CannotFit:
 
 
 def power_law(points: Iterable[tuple[float, float]]) -> PowerLaw | CannotFit:
-    """The exponent of y = a x^b by least squares on logarithms, from points (x, y) above 0, with Student's interval.
+    """Fit y = a x^b to positive (x, y) points by least squares on logarithms, with Student's interval for b.
 
     It needs at least three distinct x, one of them to test the law. The variance of averages over P should give b = −1.
 

@@ -36,7 +36,7 @@ class UniversalFit:
     miss: float  # typical relative error
 
     def sentence(self) -> str:
-        """The result and how well it fits, as a sentence."""
+        """Describe the result and the quality of the fit in one sentence."""
         if self.peak.value == math.inf:
             peak = "throughput never falls"
         elif self.peak.value > self.workers[-1]:
@@ -51,7 +51,7 @@ class UniversalFit:
 
 
 def usl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) -> UniversalFit | CannotFit:
-    """The universal scalability law from points (workers, throughput), several for a count where it was repeated.
+    """Fit the universal scalability law to (workers, throughput) points; a worker count may occur several times.
 
     Least squares in X by Gauss-Newton with Marquardt's damping, λ > 0, σ ≥ 0, κ ≥ 0; from the start where the law is
     linear:  p/X = 1/λ + σ/λ (p − 1) + κ/λ p (p − 1). At least four distinct counts: three unknowns, one to contradict.
@@ -79,14 +79,16 @@ def _throughput(parameters: Array, p: Array) -> Array:
 
 
 def _peak(parameters: Array) -> Array:
-    """The number of workers where the derivative vanishes: 1 − σ = κ p². At least 1; infinite if κ = 0 and σ < 1."""
+    """Return the worker count of peak throughput, where 1 − σ = κ p². It is at least 1, and infinite if κ = 0 and σ <
+    1.
+    """
     σ, κ = parameters[:, 1], parameters[:, 2]
     with np.errstate(divide="ignore", invalid="ignore"):
         return np.where(σ >= 1, 1.0, np.maximum(np.sqrt(np.maximum(1 - σ, 0) / κ), 1.0))
 
 
 def _least_squares(p: Array, x: Array, counts: Array) -> Array:
-    """(λ, σ, κ) for each row of throughputs ``x``, weighted by ``counts``."""
+    """Fit (λ, σ, κ) to each row of throughputs ``x``, weighted by ``counts``."""
     unit = x.max(axis=-1, keepdims=True)
     x = x / unit
     parameters = _start(p, x, counts)
@@ -108,7 +110,7 @@ def _least_squares(p: Array, x: Array, counts: Array) -> Array:
 
 
 def _start(p: Array, x: Array, counts: Array) -> Array:
-    """Starting values from the linear form of p/X, with weights X²/p that turn its residuals into those of X."""
+    """Return initial values from the linear form of p/X, with weights X²/p that turn its residuals into those of X."""
     columns = np.stack([np.ones_like(p), p - 1, p * (p - 1)], axis=-1)
     size = columns.max(axis=0)
     weights = x**2 / p * np.sqrt(counts)
@@ -124,7 +126,7 @@ def _cost(parameters: Array, p: Array, x: Array, counts: Array) -> Array:
 
 
 def _step(parameters: Array, p: Array, x: Array, counts: Array, damping: Array) -> Array:
-    """One damped Gauss-Newton step; a parameter at 0 that would become negative stays at 0."""
+    """Take one damped Gauss-Newton step; a parameter at 0 that would become negative stays at 0."""
     fitted = _throughput(parameters, p)
     by_σ = -(fitted**2) * (p - 1) / (parameters[:, :1] * p)
     jacobian = np.stack([fitted / parameters[:, :1], by_σ, by_σ * p], axis=-1)

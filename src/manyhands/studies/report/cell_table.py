@@ -52,7 +52,7 @@ def listed(listing: Listing) -> Table:
 
 
 def table(lines: Sequence[Line]) -> Table:
-    """Build a row for each line that trained, with a column for each factor that varies."""
+    """Build the table with one row per trained cell and one column per varying factor."""
     lines = [line for line in lines if line.cell.measure == "train"]
     compressed = any(line.compression_s is not None for line in lines)
     predicted = any(line.predicted_step_s is not None for line in lines)

@@ -1,4 +1,4 @@
-"""The facts behind a study's figures, as (name, text): design, machine, versions, and disturbance."""
+"""Provenance of a study's results as (name, text) pairs: design, machine, versions and disturbance."""
 
 from __future__ import annotations
 
@@ -42,19 +42,19 @@ COLUMNS: Facts = (
 
 
 def subject(rows: Sequence[Row]) -> str:
-    """What was trained, e.g. ``cnn on mnist``; empty unless all rows agree."""
+    """Describe what was trained, e.g. ``cnn on mnist``; return an empty string if the rows differ."""
     measured = [row.measurement for row in rows if row.measurement is not None]
     tasks = {f"{m.model.partition('(')[0]} on {m.data.partition('(')[0]}" for m in measured}
     return tasks.pop() if len(tasks) == 1 else ""
 
 
 def machine(rows: Sequence[Row]) -> str:
-    """Cores and processor."""
+    """Describe the core count and the processor."""
     return _all(f"{counted(row.cores, 'core')} of {row.processor}" for row in rows)
 
 
 def design(study: Study) -> Facts:
-    """The number of cells, repeats and evaluations, and the time limit."""
+    """Describe the number of cells and repeats, the evaluation interval and the time limit."""
     cells = study.cells()
     when = {"end": "at the end", "epoch": "after every epoch", "never": "never"}
     head = [
@@ -70,7 +70,7 @@ def design(study: Study) -> Facts:
 
 
 def grids(study: Study) -> tuple[tuple[str, Facts], ...]:
-    """The factors of each grid; grids of one name are joined, as an analysis sees them."""
+    """Describe the factors of each grid; grids with the same name are merged, as in analyses."""
     named = by_key((f"Grid: {grid.name}" if grid.name else f"Grid {i}", grid) for i, grid in enumerate(study.grids, 1))
     return tuple((name, _grid_facts(study, group)) for name, group in named.items())
 
@@ -93,7 +93,7 @@ def _grid_facts(study: Study, same_name: Sequence[Grid]) -> Facts:
 
 
 def circumstances(rows: Sequence[Row], command: str) -> Facts:
-    """Command, machine, versions and time; values that differ between rows are listed."""
+    """Describe the command, machine, versions and time, listing all values where rows differ."""
     measured = [row.measurement for row in rows if row.measurement is not None]
     versions = by_key(pair for m in measured for pair in m.versions.items())
     facts = {
@@ -113,7 +113,7 @@ def circumstances(rows: Sequence[Row], command: str) -> Facts:
 
 
 def span(rows: Sequence[Row]) -> str:
-    """The time from the first run's start to the last one's."""
+    """Format the time span from the start of the first run to the start of the last."""
     if not rows:
         return ""
     first, last = (_clock(f(row.started_at for row in rows)) for f in (min, max))
@@ -125,13 +125,13 @@ def span(rows: Sequence[Row]) -> str:
 
 
 def _clock(iso: str) -> str:
-    """A time such as 2030-01-01T10:20:30+00:00 without its seconds."""
+    """Format an ISO timestamp such as 2030-01-01T10:20:30+00:00 without its seconds."""
     day, _, time = iso.partition("T")
     return f"{day} {time[:5]} UTC" if iso.endswith("+00:00") and len(time) >= 5 else iso
 
 
 def runs(rows: Sequence[Row]) -> str:
-    """The number of runs by status, and their total time."""
+    """Describe the number of runs by status and their total time."""
     if not rows:
         return "none"
     counts = {status: sum(row.status == status for row in rows) for status in ("done", "failed", "refused")}
@@ -151,7 +151,7 @@ def _between(values: Sequence[float]) -> str:
 
 
 def disturbance(rows: Sequence[Row]) -> str:
-    """How much other work the calibration loop around each run detected."""
+    """Describe the background load that the calibration loop detected around the runs."""
     factors = [row.disturbance for row in rows if row.disturbance is not None]
     if not factors:
         return ""

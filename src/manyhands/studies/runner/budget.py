@@ -1,4 +1,4 @@
-"""Keeps a study within ``budget_s`` by running fewer cells, the most telling first.
+"""Scheduling of a study's runs within ``budget_s``: the most informative cells run first, and the rest may be skipped.
 
 1. Cells run once, in the order of `most_telling_first`. If they are to be repeated, they get half of the time: a few
    plans with intervals say more than many without.
@@ -27,13 +27,13 @@ from manyhands.studies.store import Row
 #: The budget of every short form, and of the default study, whose process then starts and ends within 90 s.
 QUICK_S, DEFAULT_S = 60, 85
 LEAST = 2
-#: Work beside the runs.
+#: Kinds of optional work besides the runs.
 Extra = Literal["prediction", "retry"]
 #: A run may take this many times as long as expected and still end in time.
 MARGIN = 1.5
-#: Predictions may take this share of the budget.
+#: Predictions may take this fraction of the budget.
 MAX_PREDICTION_SHARE = 1 / 3
-#: Second attempts may take this share of the time so far.
+#: Second attempts may take this fraction of the time so far.
 MAX_RETRY_SHARE = 0.1
 #: Until the first runs are done, they also need this much time left: a first prediction took 20 s on busy cores.
 FIRST_EXTRA_S = 40
@@ -48,27 +48,27 @@ TELLING = {
 
 
 def most_telling_first(cells: Sequence[Cell]) -> list[Cell]:
-    """Cells by their grid's priority, then seed by seed; the fewest and most workers, and `TELLING` values, first.
+    """Sort cells by grid priority, then by seed, with the fewest and most workers and `TELLING` values first.
 
-    Among equals, one process and several workers take turns, task by task, so that the first two cells are a
+    Among equals, one process and several workers alternate, task by task, so that the first two cells are a
     comparison.
     """
     seeds = list(dict.fromkeys(cell.task.get("seed", 0) for cell in cells))
     most = max(map(_workers, cells), default=1)
 
-    unusual = {cell.id: _unusual(cell, most) for cell in cells}
-    for of_task in group_by(cells, lambda cell: all_but(cell.task)).values():
+    penalties = {cell.id: _unusual(cell, most) for cell in cells}
+    for task_cells in group_by(cells, lambda cell: all_but(cell.task)).values():
         # One process is the base of all other plans of its task, under whatever strategy or transport it is listed.
-        if singles := [cell.id for cell in of_task if _workers(cell) == 1]:
-            unusual[min(singles, key=unusual.__getitem__)] = min(unusual[cell.id] for cell in of_task)
+        if singles := [cell.id for cell in task_cells if _workers(cell) == 1]:
+            penalties[min(singles, key=penalties.__getitem__)] = min(penalties[cell.id] for cell in task_cells)
 
     def rank(cell: Cell) -> tuple[int, ...]:
-        return -cell.priority, seeds.index(cell.task.get("seed", 0)), unusual[cell.id]
+        return -cell.priority, seeds.index(cell.task.get("seed", 0)), penalties[cell.id]
 
-    alike = group_by(cells, lambda cell: (rank(cell), all_but(cell.task), _workers(cell) == 1))
-    turn = {cell.id: i for group in alike.values() for i, cell in enumerate(group)}
+    equal_rank = group_by(cells, lambda cell: (rank(cell), all_but(cell.task), _workers(cell) == 1))
+    position = {cell.id: i for group in equal_rank.values() for i, cell in enumerate(group)}
     tasks = {task: i for i, task in enumerate(group_by(cells, lambda cell: all_but(cell.task)))}
-    return sorted(cells, key=lambda cell: (rank(cell), turn[cell.id], tasks[all_but(cell.task)]))
+    return sorted(cells, key=lambda cell: (rank(cell), position[cell.id], tasks[all_but(cell.task)]))
 
 
 def _unusual(cell: Cell, most_workers: int) -> int:
@@ -96,23 +96,24 @@ class Deadline:
     clock: Callable[[], float]
 
     def passed(self, _: object = None) -> bool:
-        """Whether the time is up."""
+        """Return whether the deadline has passed."""
         return self.clock() > self.end_s
 
     on_step = passed
 
 
 class Budget:
-    """Chooses the runs that fit into ``seconds`` from now; None allows everything."""
+    """A scheduler that selects the runs that fit into ``seconds`` from now; None means no limit."""
 
     def __init__(self, seconds: float | None, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._began = clock, clock()
+        self._clock = clock
+        self._began = clock()
         self._end = math.inf if seconds is None else self._began + seconds
         self._took: list[tuple[Cell, float]] = []
         self._extras_s = {"prediction": 0.0, "retry": 0.0}
 
     def runs(self, remaining: Sequence[tuple[int, Cell]]) -> Iterator[tuple[int, Cell]]:
-        """Those of the (repeat, cell) that fit. A run is timed until the next one is asked for."""
+        """Yield the (repeat, cell) pairs that fit the budget. Each run is timed until the next one is requested."""
         by_cell = group_by(remaining, lambda run: run[1].id)
         cells = most_telling_first([runs[0][1] for runs in by_cell.values()])
         queues = sorted((by_cell[cell.id] for cell in cells), key=lambda runs: runs[0][0])
@@ -133,15 +134,15 @@ class Budget:
                     yield from self._timed(queue.pop(0))
 
     def _timed(self, run: tuple[int, Cell]) -> Iterator[tuple[int, Cell]]:
-        began = self._clock() - sum(self._extras_s.values())
+        start_s = self._clock() - sum(self._extras_s.values())
         yield run
-        self._took.append((run[1], self._clock() - sum(self._extras_s.values()) - began))
+        self._took.append((run[1], self._clock() - sum(self._extras_s.values()) - start_s))
 
     def _fits(self, cell: Cell, end_s: float) -> bool:
         return len(self._took) < LEAST or self._clock() + MARGIN * self.expected_s(cell) <= end_s
 
     def expected_s(self, cell: Cell) -> float:
-        """The cell's last run; for a new cell the median of the last five runs, longer if it has more workers."""
+        """Estimate a run's duration: the cell's last run, else the median of the last five runs scaled by workers."""
         if own := [seconds for other, seconds in self._took if other.id == cell.id]:
             return own[-1]
         recent: list[float] = [
@@ -150,7 +151,7 @@ class Budget:
         return statistics.median(recent or [0.0])
 
     def allows_extra(self, kind: Extra, run_s: float) -> bool:
-        """Whether there is time for a prediction or a second attempt, beside a run of ``run_s``."""
+        """Return whether there is time for a prediction or a retry in addition to a run of ``run_s`` seconds."""
         now = self._clock()
         limit_s = (
             MAX_RETRY_SHARE * (now - self._began)
@@ -162,14 +163,15 @@ class Budget:
 
     @contextlib.contextmanager
     def extra(self, kind: Extra) -> Iterator[None]:
-        """Count the time as a prediction's or a second attempt's, not as the run's."""
-        began = self._clock()
+        """Attribute the time in this context to predictions or retries instead of the current run."""
+        start_s = self._clock()
         yield
-        self._extras_s[kind] += self._clock() - began
+        self._extras_s[kind] += self._clock() - start_s
 
     def deadline(self, cell: Cell) -> Deadline | None:
-        """When the cell's next run has used half of the time that is left, or the time with which it fitted if that is
-        more; None if it must run to its end.
+        """Return the deadline of the cell's next run, or None if it must run to completion.
+
+        The run gets half of the remaining time, or its expected duration times `MARGIN` if that is more.
         """
         if math.isinf(self._end) or len(self._took) < LEAST:
             return None
@@ -179,7 +181,7 @@ class Budget:
 
 
 def left_out(study: Study, rows: Sequence[Row]) -> str:
-    """A sentence on the cells and repeats of a study with a budget that have no row; empty if there are none."""
+    """Describe the cells and repeats that were skipped to stay in budget; return an empty string if none were."""
     if study.budget_s is None:
         return ""
     by_cell = group_by(rows, lambda row: row.cell)
@@ -196,7 +198,7 @@ def left_out(study: Study, rows: Sequence[Row]) -> str:
 
 
 def _novelty(cell: Cell, measured: Sequence[Cell]) -> str:
-    """The first of the cell's values that no measured cell has."""
+    """Describe the cell's first factor value that no measured cell has."""
     for factor in sorted(cell.factors, key=lambda factor: factor not in TELLING):
         value = cell.value(factor)
         if all(other.value(factor) != value for other in measured):

@@ -1,14 +1,14 @@
 """Estimates what a study would run and how long it would take: ``manyhands study --dry-run``.
 
     run   = start of the workers + preparation + steps · step + evaluations · evaluation / min(workers, cores)
-    step  = one process's step on a worker's share · max(1, workers · threads / cores)
+    step  = one process's step on a worker's local batch · max(1, workers · threads / cores)
 
 Each kind of step is timed by two short trainings in this process, on the smallest and the largest share of a batch that
 the study's workers have; between the two it is interpolated linearly. The workers of each transport are started to see
 how long that takes. The study's time limit and finished rows are taken into account.
 
 `predict` is not asked: it measures each plan by itself, which made the estimate of the built-in studies four times
-slower on 2 cores, and it prices neither the start of workers nor evaluations.
+slower on 2 cores, and it models neither the start of workers nor evaluations.
 
 Assumed: communication and predictions take no time, cores do not slow each other down, no run is repeated after a
 disturbance, and none ends early at its target.
@@ -43,7 +43,8 @@ from manyhands.studies.runner.rounds import Rounds, order
 from manyhands.training.sampling.sampler import steps_per_epoch
 
 #: A short training ends after this time or number of steps.
-SECONDS, STEPS = 0.25, 20
+SECONDS = 0.25
+STEPS = 20
 #: Time to simulate a cell: it builds the model and times steps for a quarter of a second.
 SIMULATED_S = 1.0
 #: Fields of a plan on which the step of one process depends.
@@ -67,7 +68,7 @@ class Timing:
 
 @dataclass(frozen=True)
 class Expected:
-    """A cell and the expected time of one run; None if it is refused or could not be timed."""
+    """A cell and the expected time of one run; None if it is rejected or could not be timed."""
 
     planned: Planned
     seconds: float | None = None
@@ -88,7 +89,7 @@ class Expected:
 
 @dataclass(frozen=True)
 class DryRun:
-    """What the study would run, and how long that takes."""
+    """The runs that a study would perform, and their estimated duration."""
 
     study: Study
     cells: tuple[Expected, ...]
@@ -106,7 +107,7 @@ class DryRun:
         return 0 if any(not cell.refused for cell in self.cells) else 2
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
+        """Return the estimate as JSON-compatible values."""
         return {
             "study": self.study.name,
             "runs": self.runs,
@@ -136,7 +137,7 @@ class DryRun:
         }
 
     def lines(self) -> list[str]:
-        """A line for each cell, by grid, then the total."""
+        """Format one line per cell, grouped by grid, followed by the total."""
         lines = [f"Study {self.study.name}: {counted(len(self.cells), 'cell')}"]
         cell_names = names([expected.planned for expected in self.cells])
         grids = group_by(self.cells, lambda expected: (expected.cell.grids or ("",))[0])
@@ -206,7 +207,7 @@ def _expected(planned: Planned, timings: _Timings) -> Expected:
 
 
 class _Timings:
-    """Times each kind of step once, and the start of each transport's workers."""
+    """A cache of measured times: one per kind of step, and the worker start-up time of each transport."""
 
     def __init__(self, cells: Sequence[Planned], data_dir: str | os.PathLike[str] | None) -> None:
         self._data_dir = data_dir
@@ -221,7 +222,7 @@ class _Timings:
             self.first_start_s += max(0.0, first - second)
 
     def of(self, planned: Planned) -> Timing:
-        """The times of this cell's kind of step; raises what the model raised."""
+        """Return the timing of this cell's kind of step; re-raise the model's error if timing failed."""
         kind = _kind(planned)
         if kind not in self._timings:
             try:
@@ -234,7 +235,7 @@ class _Timings:
         return timing
 
     def run_s(self, planned: Planned) -> float:
-        """Seconds of one run, by the formula at the top of this file."""
+        """Estimate the seconds of one run by the formula in the module docstring."""
         task, plan = planned.decided()
         timing, workers, cores = self.of(planned), plan.workers, cpus.cores()
         step_s: float = timing.step.compute(planned.share())
@@ -259,25 +260,25 @@ class _Timings:
 
 
 def _kind(planned: Planned) -> tuple[Any, ...]:
-    """What the time of one process's step depends on, besides the share. A learning rate does not matter."""
+    """Return the settings, other than the local batch size, that determine a single-process step time."""
     task, plan = planned.decided()
     loss, optimizer = (str(part).partition("(")[0] for part in (task.loss, task.optimizer))
     return task.model, task.data, loss, optimizer, task.clip is None, *(getattr(plan, name) for name in _OF_A_STEP)
 
 
 def _start_s(transport: str, workers: int) -> float:
-    """Seconds until workers have started; 0 if they cannot, as the study's own runs will show the reason."""
-    began = time.perf_counter()
+    """Time the start of the workers; return 0 if it fails, as the study's runs will report the reason."""
+    start_time = time.perf_counter()
     try:
-        with team(transport, workers, threads=1) as crew:
-            crew.run(SUM_RANKS)
+        with team(transport, workers, threads=1) as group:
+            group.run(SUM_RANKS)
     except ManyhandsError:
         return 0.0
-    return time.perf_counter() - began
+    return time.perf_counter() - start_time
 
 
 def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[str] | None) -> Timing:
-    """Time two short trainings of one worker: on the smallest share, and on the largest with an evaluation."""
+    """Time two short single-worker runs: with the smallest local batch, and with the largest plus an evaluation."""
     task, plan = planned.decided()
     single = Plan(workers=1, transport=ALONE, allocator="plain", **{name: getattr(plan, name) for name in _OF_A_STEP})
     limits: Any = {"steps": STEPS, "epochs": None, "seconds": SECONDS, "target_accuracy": None, "schedule": None}
@@ -285,12 +286,14 @@ def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[
     others_s = []
     samples = 0
     for share, evaluate in ((shares[0], "never"), (shares[-1], "end")):
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         task = dataclasses.replace(task, batch_size=share, **limits)
         summary = api.train(task, single, data_dir=data_dir, evaluate=evaluate, progress=False).summary
         assert summary is not None
         step_s.setdefault(share, summary.step_s.median)
-        others_s.append(time.perf_counter() - began - summary.steps * sum(dataclasses.astuple(summary.step_parts_s)))
+        others_s.append(
+            time.perf_counter() - start_time - summary.steps * sum(dataclasses.astuple(summary.step_parts_s))
+        )
         samples = round(summary.steps * summary.global_batch / summary.epochs)
     prepare_s, with_evaluation_s = others_s
     return Timing(samples, max(0.0, prepare_s), StepCost.from_points(step_s), max(0.0, with_evaluation_s - prepare_s))

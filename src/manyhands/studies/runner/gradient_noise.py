@@ -76,7 +76,7 @@ def measure(task: Task, plan: Plan, *, draws: int = DRAWS, data_dir: str | os.Pa
     Raises `BadInput` if the plan is not valid, and for a live model, which all ranks would share.
     """
     if not is_whole(draws, 2):
-        raise BadInput(f"draws={draws!r}: a variance needs a whole number of at least 2 draws. E.g. draws={DRAWS}.")
+        raise BadInput(f"draws={draws!r}: a variance needs an integer of at least 2 draws. E.g. draws={DRAWS}.")
     if isinstance(task.model, torch.nn.Module):
         raise BadInput(
             "the noise of a live model cannot be measured, as every worker builds its own. Name a factory, e.g. "
@@ -95,8 +95,8 @@ def measure(task: Task, plan: Plan, *, draws: int = DRAWS, data_dir: str | os.Pa
         task, model=model, optimizer="sgd(lr=1.0)", schedule=None, clip=None, seconds=None, target_accuracy=None
     )
     simulated = dataclasses.replace(decided, transport=SIMULATED, device="cpu")
-    with team(SIMULATED, decided.workers, threads=decided.threads, live=(measured, simulated)) as crew:
-        noise = crew.run(JOB, draws, folder)[0]
+    with team(SIMULATED, decided.workers, threads=decided.threads, live=(measured, simulated)) as group:
+        noise = group.run(JOB, draws, folder)[0]
     assert isinstance(noise, Noise)
     return noise
 
@@ -115,7 +115,7 @@ def _trained(fields: tuple[tuple[str, Any], ...], data_dir: str | None) -> Mappi
 
 
 def job(member: Member, draws: int, data_dir: str | None) -> Noise | None:
-    """The job of each rank; rank 0 returns the result."""
+    """Measure the update noise on one rank; only rank 0 returns the result."""
     task, plan = member.live
     run = prepare(member, task, plan, Options(data_dir=data_dir, evaluate="never", progress=False))
     comm, full = run.comm, min(run.sampler.batch_size, run.sampler.n)
@@ -131,8 +131,8 @@ def job(member: Member, draws: int, data_dir: str | None) -> Noise | None:
         inputs, target = to_device(run.splits.train.rows(share.indices), device_of(plan, comm))
         run.worker.step(Batch(inputs, target, len(share.indices)))
         with comm.counting("consensus"):
-            agreed = run.worker.consensus()
-        moments.add(torch.cat([a.double() - b.double() for a, b in zip(parameters, agreed, strict=True)]).cpu())
+            updated = run.worker.consensus()
+        moments.add(torch.cat([a.double() - b.double() for a, b in zip(parameters, updated, strict=True)]).cpu())
         if moments.count == draws:
             break
     comm.step = None

@@ -1,12 +1,12 @@
 """Detects other work on the machine by a short loop on every core, run between a study's runs.
 
     contention of a run  = the loop's time by the clock / the processor time that it got
-    disturbance of a run = the loop's time / the quickest loop of the study so far
+    disturbance of a run = the loop's time / the fastest loop of the study so far
 
 Each is the worse of the values before and after the run. Contention is 1 on a free core of any speed and 2 on a core
 shared with one busy process. A virtual machine can halve its speed without any contention; this only widens the
-intervals of ratios (`contenders.ratio`). A run with contention beyond `BOUND` or disturbance beyond `SLOWEST` is
-repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The quickest loop
+intervals of ratios (`plan_stats.ratio`). A run with contention beyond `BOUND` or disturbance beyond `SLOWEST` is
+repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The fastest loop
 is kept in the study's folder, so that a continued study compares with the same one.
 
 The loop misses other work that begins and ends within a run.
@@ -46,7 +46,7 @@ FIRST = 5
 
 
 def watched_cores() -> int:
-    """The number of cores that this process may keep busy all the time.
+    """Return the number of cores that this process may use continuously.
 
     A quota is rounded down: a part of a core would be stopped now and then, which looks like noise.
     """
@@ -54,12 +54,12 @@ def watched_cores() -> int:
 
 
 def loop_s() -> float:
-    """Seconds of a fixed piece of work on the slowest core, with all cores working."""
+    """Time a fixed workload on all cores at once, and return the seconds of the slowest core."""
     return max(seconds for seconds, _ in _loops())
 
 
 def contention() -> float:
-    """Time by the clock over processor time on the most contested core, with all cores working."""
+    """Measure wall time divided by CPU time on the most contended core, with all cores busy."""
     least = math.inf
     for _ in range(LOOKS):
         least = min(least, max(ratio for _, ratio in _loops()))
@@ -69,7 +69,7 @@ def contention() -> float:
 
 
 def _loops() -> list[tuple[float, float]]:
-    """(seconds of a stretch, contention) for each core."""
+    """Run the calibration loop on all cores at once, and return (seconds, contention) for each."""
     cores = watched_cores()
     allowed = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
     results = [(0.0, 1.0)] * cores
@@ -84,9 +84,9 @@ def _loops() -> list[tuple[float, float]]:
         multiply = functools.partial(torch.mm, factor, factor, out=torch.empty_like(factor))
         multiply()
         ready.wait()
-        processor_began = time.thread_time()
+        processor_start_s = time.thread_time()
         stretches = [PRODUCTS * timing.time_call(multiply, PRODUCTS) for _ in range(STRETCHES)]
-        processor_s = time.thread_time() - processor_began
+        processor_s = time.thread_time() - processor_start_s
         results[core] = statistics.median(stretches), sum(stretches) / processor_s if processor_s else 1.0
 
     workers = [threading.Thread(target=work, args=(core,), daemon=True) for core in range(cores)]
@@ -99,7 +99,7 @@ def _loops() -> list[tuple[float, float]]:
 
 
 class Calibration:
-    """Keeps the study's quickest loop and the last one; ``quickest_s`` is the quickest of an earlier start."""
+    """A monitor of background load around a study's runs; ``quickest_s`` is the fastest loop time before a resume."""
 
     def __init__(self, loop: Callable[[], float] | None = None, *, quickest_s: float | None = None) -> None:
         self._speed = timing.HostSpeed(loop or loop_s)
@@ -110,18 +110,18 @@ class Calibration:
 
     @property
     def quickest_s(self) -> float:
-        """The study's quickest loop so far."""
+        """The study's fastest loop so far."""
         return min(self._speed.fastest_s, self._earlier_quickest_s)
 
     def begins(self) -> None:
-        """Call before a run. The last loop is reused unless it was disturbed, as the disturbance may be over."""
+        """Measure the load before a run, reusing the last measurement unless it was disturbed."""
         if self.last_s > BOUND * self.quickest_s:
             self.last_s = self._speed.measure()
         if self._last_contention > BOUND:
             self._last_contention = contention()
 
     def ends(self) -> float:
-        """Call after a run; returns its disturbance, by the slower of the loops before and after it."""
+        """Measure the load after a run, and return the slower of the two surrounding loops relative to the fastest."""
         after = contention()
         self.contention, self._last_contention = max(self._last_contention, after), after
         before = self.last_s

@@ -31,17 +31,17 @@ class TimeLeft:
         self._end = math.inf if most_s is None else self._began + most_s
 
     def starts(self) -> None:
-        """Call when a run begins."""
+        """Record the start of a run."""
         self._began = self._clock()
 
     def ends(self, cell: str) -> None:
-        """Call when a run of ``cell`` has ended, including a second attempt."""
+        """Record the end of a run of ``cell``, including any retry."""
         self._took.setdefault(cell, []).append(self._clock() - self._began)
         self._left[cell] -= 1
         self.starts()
 
     def seconds(self) -> float | None:
-        """Seconds until all runs have ended, or None before the first has."""
+        """Estimate the seconds until all runs have ended; return None until the first one has."""
         if not self._took:
             return None
         means = {cell: statistics.fmean(times) for cell, times in self._took.items()}
@@ -83,15 +83,15 @@ class StudyProgress:
             )
             self._bar.add_task("", total=self._runs)
 
-    def starts(self, what: str) -> None:
-        """Call when a run begins; ``what`` is its name."""
+    def starts(self, name: str) -> None:
+        """Show that the run ``name`` has started."""
         self._left.starts()
         if self._bar is not None:
             failed = f"{self._failed} failed · " if self._failed else ""
-            self._bar.update(self._bar.task_ids[0], description=escape_controls(failed + what))
+            self._bar.update(self._bar.task_ids[0], description=escape_controls(failed + name))
 
-    def ends(self, what: str, row: Row) -> None:
-        """Call when it has ended."""
+    def ends(self, name: str, row: Row) -> None:
+        """Show that the run ``name`` has ended with the result ``row``."""
         self._left.ends(row.cell)
         self._ended += 1
         self._failed += row.status == "failed"
@@ -99,7 +99,7 @@ class StudyProgress:
             self._bar.update(self._bar.task_ids[0], completed=self._ended)
         elif self._console is not None:
             width = len(str(self._runs))
-            line = f"[{self._ended:{width}}/{self._runs}] {what}: {_outcome(row)}"
+            line = f"[{self._ended:{width}}/{self._runs}] {name}: {_outcome(row)}"
             self._console.print(Text(escape_controls(line)), soft_wrap=True)
 
     def __enter__(self) -> StudyProgress:

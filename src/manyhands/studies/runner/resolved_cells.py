@@ -32,7 +32,7 @@ ALWAYS_NAMED = ("plan.strategy", "plan.workers", "plan.threads", "plan.transport
 
 @dataclass(frozen=True)
 class Planned:
-    """A cell with its decided task and plan, or the reason why it is refused."""
+    """A cell with its resolved task and plan, or the reason why it was rejected."""
 
     cell: Cell
     task: Task | None = None
@@ -40,19 +40,19 @@ class Planned:
     refused: str = ""
 
     def decided(self) -> tuple[Task, Decided]:
-        """The task and the plan; raises `BadInput` with the reason if the cell is refused."""
+        """Return the resolved task and plan; raise `BadInput` if the cell was rejected."""
         if self.task is None or self.plan is None:
             raise BadInput(self.refused)
         return self.task, self.plan
 
     def share(self) -> int:
-        """The largest share of a batch that one worker computes."""
+        """Return the largest number of samples that one worker processes per step."""
         task, plan = self.decided()
         return task.batch_size if plan.strategy.whole_batch else -(-task.batch_size // plan.workers)
 
 
 def decide(cell: Cell, cluster: Cluster | None = None) -> Planned:
-    """Decide every ``auto`` of a cell, for this machine or for the ``cluster`` that it is simulated on."""
+    """Resolve every ``auto`` setting of a cell, for this machine or for the simulated ``cluster``."""
     try:
         task, plan = cell.make()
         nodes = None if cluster is None else cluster.nodes_for(plan.workers or 1)
@@ -62,7 +62,7 @@ def decide(cell: Cell, cluster: Cluster | None = None) -> Planned:
 
 
 def names(cells: Sequence[Planned]) -> dict[str, str]:
-    """The name of each cell for progress and estimates, by cell id: its plan, and what else varies in its grid."""
+    """Return display names by cell id, made of each cell's plan and the other factors that vary in its grid."""
     grids = group_by(cells, lambda plan: plan.cell.grids[:1])
     varying = {name: _varying(grid) for name, grid in grids.items()}
     labels = plan_labels([plan.cell for plan in cells])
@@ -107,14 +107,14 @@ def stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, 
 def predict_step(planned: Planned, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
     """Predict a cell's step on this machine; return the fields of `Row` that hold the result, or the reason."""
     try:
-        guess = api.predict(*planned.decided(), compute="measured", memory=False, fresh=True, data_dir=data_dir)
+        prediction = api.predict(*planned.decided(), compute="measured", memory=False, fresh=True, data_dir=data_dir)
     except Exception as e:
         return {"unpredicted": str(e) or type(e).__name__}
-    return {"predicted_step_s": guess.summary.step_s.median, "prediction_error": guess.error}
+    return {"predicted_step_s": prediction.summary.step_s.median, "prediction_error": prediction.error}
 
 
 def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
-    """How far predictions were off, and which cells could not be predicted."""
+    """Describe the prediction errors, and the cells that could not be predicted."""
     known = [line for line in lines if line.prediction_off is not None]
     sentences = []
     if known:
@@ -141,7 +141,7 @@ def _short(line: Line) -> str:
 
 
 def _prediction_dots(lines: Mapping[str, Line], title: str) -> Chart:
-    """A row for each plan, for more strategies than a legend can tell apart."""
+    """Plot predicted over measured step time with one row per plan, for more strategies than a legend can show."""
     ratios = sorted(
         (1 + (line.prediction_off or 0.0), line.prediction_error or 0.0, name) for name, line in lines.items()
     )
@@ -153,7 +153,7 @@ def _prediction_dots(lines: Mapping[str, Line], title: str) -> Chart:
 
 
 def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
-    """Predicted against measured steps, with a series for each strategy or named plan, and the diagonal."""
+    """Plot predicted against measured step time, with one series per strategy or named plan and the diagonal."""
     series: dict[str, list[Point]] = {}
     labels = plan_labels([line.cell for line in lines])
     for line in lines:

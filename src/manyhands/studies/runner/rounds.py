@@ -1,8 +1,8 @@
 """Runs a study in rounds: every cell once, then every cell again, until each has its repeats.
 
 Rounds help on a noisy host: a disturbance of a minute then hits one repeat of every cell rather than every repeat of
-one, and ratios within a round hardly change. A cell that is refused or fails becomes a row with the reason and does not
-stop the others. A run that other work disturbed is repeated once, and marked if that was no better
+one, and ratios within a round hardly change. A cell that is rejected or fails becomes a row with the reason and does
+not stop the others. A run that other work disturbed is repeated once, and marked if that was no better
 (`manyhands.studies.runner.machine_noise`).
 """
 
@@ -76,8 +76,8 @@ def run(
     - ``quick``: the short form of a built-in study, with a budget of 60 s.
     - ``task``: replaces the study's ``[task]``, key by key.
     - ``console``: gets a progress bar, or a line for each run if it is no terminal.
-    - ``predict``: predict each plan's step before it runs (`planned`).
-    - ``simulate``: e.g. ``"2..1024"``: continue with so many simulated workers on ``cluster`` (`simulating`).
+    - ``predict``: predict each plan's step before it runs (`resolved_cells`).
+    - ``simulate``: e.g. ``"2..1024"``: continue with so many simulated workers on ``cluster`` (`simulated_cells`).
     - ``trace``: write ``trace.json`` into each run's folder.
     - ``budget_s``: end in this time, with fewer cells if necessary (`budget`); ``spent_s`` of it are already used.
 
@@ -142,7 +142,7 @@ def asked(
     budget_s: float | None = None,
     data_dir: str | os.PathLike[str] | None = None,
 ) -> Study:
-    """The study that `run` would run with these arguments."""
+    """Return the study that `run` would execute with these arguments."""
     study = find(name_or_file, workers=workers, quick=quick, task=task, data_dir=data_dir)
     if budget_s is not None:
         if not is_positive(budget_s):
@@ -159,9 +159,9 @@ def asked(
 
 
 class Rounds:
-    """Decides whether there is time for another round: always for the first, later if it would end before the limit.
+    """A time limit on rounds of repeats: the first always runs, and later ones only if they would end in time.
 
-    A round is expected to take as long as the longest so far. Rounds are never cut short: all cells are measured
+    A round is expected to take as long as the longest so far. Rounds always finish: all cells are measured
     equally often.
     """
 
@@ -172,7 +172,7 @@ class Rounds:
         self._longest_s = 0.0
 
     def may_run(self, repeat: int) -> bool:
-        """Whether a run of round ``repeat`` may start; call it before each run."""
+        """Return whether a run of round ``repeat`` may start; call this before each run."""
         if repeat == self._repeat:
             return True
         now = self._clock()
@@ -185,7 +185,7 @@ class Rounds:
 
 
 def order(cells: Sequence[Cell]) -> Iterator[tuple[int, Cell]]:
-    """Pairs (repeat, cell) in the order of running: all cells once, then again those with more repeats."""
+    """Yield (repeat, cell) pairs in execution order: every cell once, then again those with more repeats."""
     most = max((cell.repeats for cell in cells), default=0)
     return ((repeat, cell) for repeat in range(1, most + 1) for cell in cells if repeat <= cell.repeats)
 
@@ -197,16 +197,16 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
     if refused := [runner.train(plan, 1) for plan in decided.values() if plan.refused]:
         rows.add(*refused)
     plan_names = names(list(decided.values()))
-    before = [] if again else [row for row in rows.all() if row.cell in decided]
-    measured, done = rows.done(), finished(before, cells)
+    earlier_rows = [] if again else [row for row in rows.all() if row.cell in decided]
+    measured, done = rows.done(), finished(earlier_rows, cells)
     runs = order([cell for cell in cells if not decided[cell.id].refused])
     remaining = [(repeat, cell) for repeat, cell in runs if (cell.id, repeat) not in done]
     if not remaining:
         return
-    predicted = stored_predictions(cells, before) if predicts else {}
-    data_before = by_key((_data_name(row), row.measurement.data) for row in before if row.measurement)
-    quickest = f"calibration loop on {watched_cores()} cores of {processor()}, s"
-    calibration = Calibration(quickest_s=rows.recall(quickest))
+    predicted = stored_predictions(cells, earlier_rows) if predicts else {}
+    data_before = by_key((_data_name(row), row.measurement.data) for row in earlier_rows if row.measurement)
+    calibration_key = f"calibration loop on {watched_cores()} cores of {processor()}, s"
+    calibration = Calibration(quickest_s=rows.recall(calibration_key))
     budget_s = runner.study.budget_s
     rounds = Rounds(None if budget_s else runner.study.limit_s)
     left_s = None
@@ -236,7 +236,7 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
             row = dataclasses.replace(row, **predicted.get(cell.plan_key, {}))
             _check_data(row, data_before.get(_data_name(row), ()), rows.folder)
             rows.add(row)
-            rows.remember(quickest, calibration.quickest_s)
+            rows.remember(calibration_key, calibration.quickest_s)
             progress.ends(run_name, row)
             if row.status != "done" and (row.cell, row.repeat) in measured:
                 log.warning("%s %s, and its earlier measurement is kept: %s", run_name, row.status, row.reason)
@@ -254,7 +254,7 @@ def _data_name(row: Row) -> str:
 
 
 def _check_data(row: Row, data_before: Sequence[str], folder: Path) -> None:
-    """Refuse different data under one name: ``auto`` is MNIST only where its files are found, else digits."""
+    """Reject a row whose data differs from earlier rows of the same name: ``auto`` may resolve to MNIST or digits."""
     if row.measurement is not None and (others := sorted(set(data_before) - {row.measurement.data})):
         raise BadInput(
             f"data={_data_name(row)} is {row.measurement.data} now, but the rows in {folder} were measured on "
@@ -264,7 +264,7 @@ def _check_data(row: Row, data_before: Sequence[str], folder: Path) -> None:
 
 
 def _folder(study: Study, out: str | os.PathLike[str] | None) -> Path:
-    """``out``, or a new folder at each start, so that rows of an older version are not taken for today's."""
+    """Return ``out``, or else a new timestamped folder, so that rows of an earlier invocation are not reused."""
     if out is not None:
         return Path(out)
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", study.name).strip("-.") or "study"
@@ -276,15 +276,15 @@ def _without_repeated_notes() -> Iterator[None]:
     """Log each note that `api.train` makes about a plan once for the study, not for each run."""
     logged: set[str] = set()
 
-    def new(record: logging.LogRecord) -> bool:
+    def is_first_occurrence(record: logging.LogRecord) -> bool:
         message = record.getMessage()
         is_known = message in logged
         logged.add(message)
         return not is_known
 
     logger = logging.getLogger(api.__name__)
-    logger.addFilter(new)
+    logger.addFilter(is_first_occurrence)
     try:
         yield
     finally:
-        logger.removeFilter(new)
+        logger.removeFilter(is_first_occurrence)

@@ -51,7 +51,7 @@ _PLACES = ("plan.workers", "plan.transport", "plan.threads")
 
 
 def counts(text: str) -> tuple[int, ...]:
-    """The numbers of workers in a range: ``2..1024`` is 2, 4, 8 … 1024."""
+    """Parse a range of worker counts: ``2..1024`` gives 2, 4, 8 … 1024."""
     first, dots, last = text.partition("..")
     if last.isdecimal() and float(last) > MAX_WORKERS:  # `int` rejects more than 4,300 digits
         raise BadInput(f"simulate={text!r}: the limit is {MAX_WORKERS:,} workers. E.g. --simulate 2..1024.")
@@ -63,7 +63,7 @@ def counts(text: str) -> tuple[int, ...]:
 
 
 def extended(study: Study, workers: str, cluster: str = "") -> Study:
-    """The study with simulated cells for ``workers``, which replace any that it had."""
+    """Return the study with simulated cells for the range ``workers``, replacing any existing ones."""
     if study.analysis not in ("general", "speedup"):
         raise BadInput(
             f"simulate={workers!r} for study {study.name}: its analysis {study.analysis} cannot show simulated plans. "
@@ -86,7 +86,7 @@ def extended(study: Study, workers: str, cluster: str = "") -> Study:
 
 
 def cluster_of(name: str) -> Cluster:
-    """The cluster of that name or file; by default nodes like this machine, as calibrated or with assumed figures."""
+    """Load a cluster by name or file; by default, build one of nodes like this machine, calibrated if possible."""
     if name:
         return load(name)
     from manyhands.prediction import calibration
@@ -108,7 +108,7 @@ def cluster_of(name: str) -> Cluster:
 
 
 def rows(study: Study, measured: Iterable[Row], *, data_dir: str | os.PathLike[str] | None = None) -> Iterator[Row]:
-    """A row for each simulated cell. They are always simulated again: it is cheap, and the measured rows may be new."""
+    """Yield one row per simulated cell. Nothing is reused: simulation is cheap, and measured rows may be new."""
     cells = [cell for cell in study.cells() if cell.measure == "simulate"]
     if not cells:
         return
@@ -133,7 +133,7 @@ class Simulator:
         self._costs_here: dict[tuple[str, int, str], StepCost] = {}
 
     def run(self, planned: Planned) -> Outcome:
-        """Simulate one cell; raises `BadInput` if it is refused, or without a measured step of one worker."""
+        """Simulate one cell; raise `BadInput` if it is invalid or has no measured single-worker baseline."""
         share = planned.share()
         task, plan = planned.cell.make()
         base = self._base(planned.cell)
@@ -166,7 +166,7 @@ class Simulator:
         return decided, {"measurement": simulation.summary, "simulated_on": source}
 
     def _base(self, cell: Cell) -> Line:
-        """The measured line of one worker on the same task."""
+        """Return the summary of the measured single-worker cell with the same task."""
         alone = [line for line in self._lines if line.workers == 1 and dict(line.cell.task) == dict(cell.task)]
         if not alone:
             raise BadInput(
@@ -188,17 +188,17 @@ class Simulator:
         return self._costs_here[key]
 
 
-#: The least part of the ideal speed-up at which workers still count as worthwhile.
+#: The smallest fraction of the ideal speed-up at which workers still count as worthwhile.
 WORTH = 0.5
 
 
 def simulated_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
-    """Speed-up against workers, one chart for each task; simulated points are hollow, with dashed lines."""
+    """Plot measured and simulated speed-up against workers, one chart per task."""
     return tuple(_simulated_chart(name, group) for name, group in _tasks(lines).items())
 
 
 def simulated_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
-    """What was simulated, the speed-up, and how it compares with what was measured."""
+    """Describe the simulated speed-ups and compare them with the measured ones."""
     sentences = []
     for name, group in _tasks(lines).items():
         for strategy, simulated in _by_strategy(group, "simulate").items():
@@ -213,7 +213,7 @@ def simulated_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
 
 
 def _tasks(lines: Sequence[Line]) -> dict[str, list[Line]]:
-    """The lines with a speed-up for each task that was simulated, by the task's name."""
+    """Group the cells that have a speed-up by task name, for the tasks that were simulated."""
     groups = group_by((line for line in lines if line.speed_up is not None), lambda line: all_but(line.cell.task))
     simulated = [group for group in groups.values() if any(line.cell.measure == "simulate" for line in group)]
     tables = [dict(group[0].cell.task) for group in simulated]
@@ -247,14 +247,14 @@ def _simulated_chart(name: str, lines: Sequence[Line]) -> Chart:
 
 
 def _simulated_series(lines: Sequence[Line], measure: str) -> list[Series]:
-    """A series for each strategy and measured transport; the point of one worker is in all series of its strategy."""
-    wanted = [line for line in lines if line.cell.measure == measure]
-    parallel = [line for line in wanted if measure == "simulate" or line.workers != 1]
+    """Build one series per strategy and transport; each includes its strategy's single-worker point."""
+    selected = [line for line in lines if line.cell.measure == measure]
+    parallel = [line for line in selected if measure == "simulate" or line.workers != 1]
     groups = group_by(parallel, lambda line: (line.strategy, line.transport or ""))
     several = len({transport for _, transport in groups}) > 1
     series = []
     for (strategy, transport), group in groups.items():
-        alone = [line for line in wanted if line.workers == 1 and line.strategy == strategy and line not in group]
+        alone = [line for line in selected if line.workers == 1 and line.strategy == strategy and line not in group]
         points = sorted((_speed_up_point(line) for line in (*alone, *group)), key=lambda p: float(p.x))
         if measure == "simulate":
             series.append(Series(f"{strategy}, simulated", tuple(points), "simulated"))
@@ -272,18 +272,18 @@ def _by_strategy(lines: Sequence[Line], measure: str) -> dict[str, list[Line]]:
 
 
 def _largest(lines: Sequence[Line]) -> Line:
-    """The last line with most workers."""
+    """Return the cell with the most workers; the last one in case of a tie."""
     return max(reversed(lines), key=lambda line: line.workers or 1)
 
 
 def _knee(lines: Sequence[Line]) -> int | None:
-    """The largest number of workers with at least half of the ideal speed-up."""
+    """Return the largest number of workers that achieves at least half of the ideal speed-up."""
     worthwhile = [line for line in lines if (line.speed_up or 0.0) >= WORTH * (line.workers or 1)]
     return _largest(worthwhile).workers if worthwhile else None
 
 
 def _comparisons(simulated: Sequence[Line], measured: Sequence[Line]) -> list[str]:
-    """A comparison for each number of workers that was both simulated and measured."""
+    """Compare the speed-ups for each number of workers that was both simulated and measured."""
     by_workers = {line.workers: line for line in measured if (line.workers or 1) > 1}
     return [
         f"With {line.workers} workers it is {_times(line)} simulated and {_times(real)} measured on {real.transport}."
@@ -293,5 +293,5 @@ def _comparisons(simulated: Sequence[Line], measured: Sequence[Line]) -> list[st
 
 
 def _times(line: Line) -> str:
-    gained = line.speed_up or 0.0
-    return f"{gained:,.0f}×" if gained >= 100 else f"{gained:.3g}×"
+    speed_up = line.speed_up or 0.0
+    return f"{speed_up:,.0f}×" if speed_up >= 100 else f"{speed_up:.3g}×"

@@ -1,4 +1,4 @@
-"""One run of a study: it trains or measures noise in its own folder, and becomes a row whatever happens."""
+"""Execution of one run of a study, which always produces a row, even if it fails."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ Outcome = tuple[Plan, dict[str, Any]]
 
 
 def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned], Outcome]) -> Row:
-    """Do ``work`` for a cell and return its row: done, refused for bad input, or failed for any other error."""
-    started_at, load, began = datetime.now(UTC).isoformat(timespec="seconds"), cpus.load_average(), time.monotonic()
+    """Call ``work`` for a cell and return its row, with status ``done``, ``refused`` (bad input) or ``failed``."""
+    started_at = datetime.now(UTC).isoformat(timespec="seconds")
+    load = cpus.load_average()
+    start_s = time.monotonic()
     plan: Plan | None = planned.plan
     try:
         plan, measured = work(planned)
@@ -69,7 +71,7 @@ def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned]
         host=socket.gethostname(),
         processor=processor(),
         started_at=started_at,
-        seconds=time.monotonic() - began,
+        seconds=time.monotonic() - start_s,
         load_average=load,
         measure=planned.cell.measure,
         **outcome,
@@ -95,7 +97,7 @@ class Runner:
             self._data.clear()
             try:
                 self._data[spec] = preload(spec, folder=None if self.data_dir is None else Path(self.data_dir))
-            except ManyhandsError:  # the run meets it again, and makes it the row's reason
+            except ManyhandsError:  # the run raises it again, and stores it as the row's reason
                 return planned
         return dataclasses.replace(planned, task=dataclasses.replace(planned.task, data=self._data[spec]))
 
@@ -112,7 +114,7 @@ class Runner:
         def once(out: Path | None) -> Row:
             calibration.begins()
             # Threads that wait for each other on busy cores can be many times slower than any run before. Only one
-            # process is watched: a callback would make several workers meet, and change their times.
+            # process is watched: a callback would make several workers synchronize, and change their times.
             _, plan = planned.decided()
             watched = plan.workers == 1 and plan.threads > 1 and plan.transport == ALONE
             deadline = budget.deadline(planned.cell) if watched else None
@@ -137,7 +139,7 @@ class Runner:
         return dataclasses.replace(better, attempts=2)
 
     def train(self, planned: Planned, repeat: int, out: Path | None = None, callbacks: Sequence[Any] = ()) -> Row:
-        """Train once. A cell that is refused gives its row at once."""
+        """Train once. A cell that is rejected gives its row at once."""
         return record(self.study, planned, repeat, functools.partial(self._train, out=out, callbacks=callbacks))
 
     def _train(self, planned: Planned, out: Path | None, callbacks: Sequence[Any]) -> Outcome:
@@ -165,7 +167,7 @@ class Runner:
 
 
 def _disturbance(row: Row) -> float:
-    """The larger of contention and disturbance, each over its bound."""
+    """Return the larger of contention and disturbance, each divided by its limit."""
     return max((row.contention or 0.0) / BOUND, (row.disturbance or 0.0) / SLOWEST)
 
 
@@ -202,7 +204,7 @@ class RunFolder:
         return self.path
 
     def keep(self, *, first: bool) -> None:
-        """Keep only the attempt that counts."""
+        """Keep the folder of the first or the second attempt, and delete the other."""
         with self._writable():
             if first:
                 shutil.rmtree(self.path)
