@@ -1,4 +1,4 @@
-"""What every test of studies goes without: a prediction starts workers and measures, which its own tests do."""
+"""Fixtures that replace load measurement and step prediction, which are slow and have their own tests."""
 
 import types
 
@@ -11,18 +11,18 @@ from tests.studies.made import measurement
 
 @pytest.fixture(autouse=True)
 def free_cores(monkeypatch):
-    """No test depends on what else the machine does."""
+    """Report idle cores, so that no test depends on the machine's load."""
     monkeypatch.setattr(machine_noise, "contention", lambda: 1.0)
 
 
 @pytest.fixture(autouse=True)
 def predicted(monkeypatch):
-    """Every step is predicted to take 11 ms, ± 5 %; lists for what it was asked."""
-    asked = []
+    """Predict 11 ms ± 5 % for every step, and return the list of (strategy, workers) requests."""
+    requests = []
 
     def predict(task, plan, **_):
-        asked.append((plan.strategy.name, plan.workers))
+        requests.append((plan.strategy.name, plan.workers))
         return types.SimpleNamespace(summary=measurement(plan.workers, step_s=0.011), error=0.05)
 
     monkeypatch.setattr(api, "predict", predict)
-    return asked
+    return requests

@@ -1,4 +1,4 @@
-"""Rows and cells as a study would make them, and factories that its cells may name."""
+"""Builders of fake studies, cells, measurements and rows, and a model that fails."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""Rows of runs that learned: histories along a line, with seeds."""
+"""Builders of fake rows with learning curves, for several seeds and repeats."""
 
 import dataclasses
 
@@ -12,7 +12,7 @@ EPOCH = 1000
 
 
 def history(values, *, epoch_s=1.0, scale="test_accuracy"):
-    """A record an epoch."""
+    """Build one evaluation record per epoch."""
     return [
         {
             "epoch": i,
@@ -74,9 +74,11 @@ class Runs:
                     if self.scale == "test_accuracy"
                     else values or (3 * ends, 2 * ends, ends)
                 )
-                found = row(of, repeat, done, cores=self.cores, threads=threads)
+                new_row = row(of, repeat, done, cores=self.cores, threads=threads)
                 epoch_s = EPOCH / batch * step_s
-                self.rows.append(dataclasses.replace(found, history=history(curve, epoch_s=epoch_s, scale=self.scale)))
+                self.rows.append(
+                    dataclasses.replace(new_row, history=history(curve, epoch_s=epoch_s, scale=self.scale))
+                )
         return self
 
     def fail(self, strategy="synchronous", workers=1, *, status="failed", reason="it broke"):

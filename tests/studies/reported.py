@@ -1,4 +1,4 @@
-"""A study with something of everything that a report shows, made up."""
+"""A fake study that contains every element that a report can show."""
 
 import dataclasses
 import math
@@ -171,21 +171,21 @@ STUDY = Study(
 
 
 def rows_of(study=STUDY):
-    found = []
+    rows = []
     for cell in study.cells():
         strategy, workers = cell.plan["strategy"], cell.plan["workers"]
         for repeat in range(1, cell.repeats + 1):
             if (strategy, workers) == ("slice_update", 4):
                 reason = f"slice_update divides by 4, and {EVIL} is not divisible.\nWhat would fit: 2."
-                found.append(row(cell, repeat, status="refused", reason=reason, cores=4))
+                rows.append(row(cell, repeat, status="refused", reason=reason, cores=4))
             elif (strategy, workers) == ("asynchronous", 4):
                 failed = row(cell, repeat, status="failed", reason=f"rank 2: {EVIL}", cores=4)
                 trace = f"Traceback (most recent call last):\n  raise {EVIL}\n{'x' * 300}"
-                found.append(dataclasses.replace(failed, traceback=trace))
+                rows.append(dataclasses.replace(failed, traceback=trace))
             else:
                 done = measurement(workers, 0.01 / workers**0.8 * (1 + 0.02 * repeat))
-                found.append(dataclasses.replace(row(cell, repeat, done, cores=4), disturbance=1 + 0.01 * repeat))
-    return tuple(found)
+                rows.append(dataclasses.replace(row(cell, repeat, done, cores=4), disturbance=1 + 0.01 * repeat))
+    return tuple(rows)
 
 
 def result(folder, study=STUDY, rows=None, analysis=ANALYSIS):
@@ -196,6 +196,6 @@ def result(folder, study=STUDY, rows=None, analysis=ANALYSIS):
 
 def written(folder, **fields):
     """The report's text."""
-    found = result(folder, **fields)
-    reporting.write_page(found)
-    return found.report.read_text()
+    study_result = result(folder, **fields)
+    reporting.write_page(study_result)
+    return study_result.report.read_text()

@@ -1,4 +1,4 @@
-"""A budget takes fewer cells, the most telling first. All clocks here are made up."""
+"""Tests of scheduling within a time budget. All clocks are fake."""
 
 import dataclasses
 import types
@@ -33,7 +33,7 @@ def chosen(of, run_s):
 
 
 @pytest.mark.parametrize("name", SHORT)
-def test_a_short_form_keeps_its_minute_at_any_speed(name):
+def test_quick_study_stays_within_its_budget_at_any_speed(name):
     short = find(name, quick=True)
     assert parse(short.to_toml()) == short
     assert len(chosen(short, 0.01)) == sum(cell.repeats for cell in short.cells())
@@ -63,7 +63,7 @@ def test_the_default_study_runs_every_plan_before_a_second_seed():
     assert runs[8].plan["engine"] == "eager"
 
 
-def test_predictions_get_a_share_of_the_budget_and_retries_a_share_of_the_time_so_far():
+def test_predictions_and_retries_get_a_limited_fraction_of_the_time():
     now = [0.0]
     assert not Budget(20, lambda: now[0]).allows_extra("prediction", 1)
     budget = Budget(300, lambda: now[0])
@@ -93,8 +93,8 @@ def test_every_report_works_wherever_the_budget_ends(name, tmp_path):
     noise = {"batch": 50, "workers": 1, "draws": 64, "variance": 0.4, "mean_square": 0.5, "square_of_mean": 0.1}
     rows = []
     for cell in most_telling_first(short.cells())[:-1][:60]:
-        found = {"noise": noise, "measurement": None} if cell.measure == "noise" else {"history": history}
-        rows.append(dataclasses.replace(row(cell), measure=cell.measure, **found))
+        fields = {"noise": noise, "measurement": None} if cell.measure == "noise" else {"history": history}
+        rows.append(dataclasses.replace(row(cell), measure=cell.measure, **fields))
         assert f"{len(short.cells()) - len(rows)} of " in reporting.result_of(short, tmp_path, rows).analysis.left_out
 
 
@@ -116,7 +116,7 @@ def clock(monkeypatch, undrawn):
     return now
 
 
-def test_what_is_left_out_is_named_and_a_second_start_adds_it(tmp_path, clock):
+def test_skipped_runs_are_reported_and_run_on_resume(tmp_path, clock):
     grid = {"plan.strategy": ["elastic", "gossip", "local", "synchronous"], "plan.workers": [2]}
     result = studies.run(study(grid, repeats=1), out=tmp_path, budget_s=110)
     sentence = "Left out within the budget of 110 s: 1 of 4 cells (elastic)."
@@ -126,7 +126,7 @@ def test_what_is_left_out_is_named_and_a_second_start_adds_it(tmp_path, clock):
     assert not studies.run(tmp_path / "study.toml", out=tmp_path).analysis.left_out
 
 
-def test_threads_that_crawl_are_stopped_and_leave_no_row(tmp_path, clock):
+def test_very_slow_threaded_run_is_stopped_without_a_row(tmp_path, clock):
     grids = (Grid({"plan.workers": (1,), "plan.threads": (1, 2)}), Grid({"plan.workers": (2,)}))
     result = studies.run(study(grids=grids, repeats=1), out=tmp_path, budget_s=110)
     assert [(r.workers, r.threads) for r in result.rows] == [(1, 1), (2, 1)]
@@ -142,7 +142,7 @@ def test_a_deadline_ends_a_real_run(now_s, steps):
     assert result.summary.steps == steps
 
 
-def test_bad_budgets_and_priorities_are_refused():
+def test_invalid_budgets_and_priorities_are_rejected():
     with pytest.raises(BadInput, match="--budget 300"):
         rounds.asked(budget_s=0)
     for text in ("[study]\nbudget_s = nan", "[grid]\npriority = 'high'"):
@@ -168,6 +168,6 @@ def test_a_run_that_fits_is_not_stopped_before_its_expected_end():
         "[[grid]]\nplan.workers = 2\nplan.strategy = ['synchronous', 'local']",
     ],
 )
-def test_the_first_two_runs_of_ones_own_grid_are_a_comparison(grids):
+def test_first_two_runs_of_a_user_grid_form_a_comparison(grids):
     first, second, *_ = most_telling_first(parse(grids).cells())
     assert ({first.plan["workers"], second.plan["workers"]}, first.task) == ({1, 2}, second.task)

@@ -1,4 +1,4 @@
-"""Charts say what they show: titles computed from the points, nothing oversubscribed in charts of speed."""
+"""Tests of charts: titles match the points, and speed charts exclude oversubscribed plans."""
 
 import dataclasses
 
@@ -27,7 +27,7 @@ def without_history(runs):
     return runs
 
 
-def test_speed_up_says_how_much_workers_gain_and_draws_the_ideal():
+def test_speed_up_chart_reports_the_gain_and_draws_the_ideal():
     (chart,) = charts.speed_up(both(speed=1.7))
     assert chart.title == "Synchronous with 2 workers does 1.70× the work of one worker"
     assert [(p.x, round(p.y, 1)) for p in series(chart, "synchronous")] == [(1, 1.0), (2, 1.7)]
@@ -44,31 +44,31 @@ def test_strategies_that_differ_are_both_in_the_title():
     assert chart.title == "Synchronous with 2 workers does 1.70× the work of one worker, slice_update 0.90×"
 
 
-def test_oversubscribed_plans_stand_in_no_chart_of_speed():
-    found = Runs().add().add(workers=4, speed=9).contenders
+def test_oversubscribed_plans_are_excluded_from_speed_charts():
+    plans = Runs().add().add(workers=4, speed=9).contenders
     drawn = [
-        *charts.speed_up(found),
-        *charts.parts(found),
-        *charts.throughput(found),
-        *charts.against_seconds(found),
+        *charts.speed_up(plans),
+        *charts.parts(plans),
+        *charts.throughput(plans),
+        *charts.against_seconds(plans),
     ]
     for chart in drawn:
         assert not any("4 workers" in f"{s.name} {p.x}" for s in chart.series for p in s.points)
-    assert charts.speed_up(found) == ()
+    assert charts.speed_up(plans) == ()
 
 
 def test_without_one_worker_there_is_no_speed_up():
     assert charts.speed_up(Runs().add(workers=2).contenders) == ()
 
 
-def test_workers_of_more_threads_than_the_base_are_no_point_of_speed_up():
-    found = Runs(cores=4).add().add(workers=2, threads=2, speed=3.0).contenders
-    assert charts.speed_up(found) == ()
+def test_speed_up_excludes_plans_with_more_threads_than_the_baseline():
+    plans = Runs(cores=4).add().add(workers=2, threads=2, speed=3.0).contenders
+    assert charts.speed_up(plans) == ()
 
 
-def test_parts_add_up_to_the_step_and_the_title_names_the_largest_overhead():
-    found = Runs().add().add(workers=2, speed=1.7).contenders
-    (chart,) = charts.parts(found)
+def test_phases_sum_to_the_step_and_title_names_the_largest_overhead():
+    plans = Runs().add().add(workers=2, speed=1.7).contenders
+    (chart,) = charts.parts(plans)
     assert chart.kind == "stack"
     assert [s.name for s in chart.series] == ["computing", "communicating", "waiting", "updating"]
     total = sum(series(chart, s.name)[0].y for s in chart.series)  # the shortest step comes first
@@ -84,18 +84,18 @@ def test_each_task_has_its_own_chart():
         (charts.throughput, "throughput"),
         (charts.sent, "bytes-per-step"),
     ):
-        found = build(runs.contenders)
-        assert [chart.name for chart in found] == [f"{name}-batch-50", f"{name}-batch-400"]
-        assert found[0].title.endswith(" (batch 50)")
+        built_charts = build(runs.contenders)
+        assert [chart.name for chart in built_charts] == [f"{name}-batch-50", f"{name}-batch-400"]
+        assert built_charts[0].title.endswith(" (batch 50)")
 
 
-def test_throughput_is_in_order():
+def test_throughput_bars_are_sorted():
     (chart,) = charts.throughput(both(speed=1.6))
     assert [p.x for p in chart.series[0].points] == ["synchronous with 2 workers", "one process with 1 thread"]
     assert chart.title.startswith("Synchronous with 2 workers trains on 16,")
 
 
-def test_bytes_are_of_the_same_number_of_workers():
+def test_bytes_chart_compares_equal_worker_counts():
     runs = Runs().add().add(workers=2, sent_B_per_step=2e6).add("slice_update", 2, sent_B_per_step=1e6)
     (chart,) = charts.sent(runs.contenders)
     assert [(p.x, p.y) for p in chart.series[0].points] == [("synchronous", 2.0), ("slice_update", 1.0)]
@@ -103,21 +103,21 @@ def test_bytes_are_of_the_same_number_of_workers():
     assert chart.y.endswith("MB")
 
 
-def test_alike_strategies_are_said_to_learn_alike():
+def test_title_reports_equal_learning():
     (chart,) = charts.against_samples(both(ends=0.948))
     assert chart.title == "All plans learn equally well: 94.8 % accuracy or better after 3,000 samples"
     assert [p.x for p in chart.series[0].points] == [1000, 2000, 3000]
     assert chart.series[0].points[-1].y == pytest.approx(95)
 
 
-def test_who_learns_less_is_in_the_title_by_how_much():
+def test_title_names_the_worst_plan_and_its_result():
     (chart,) = charts.against_samples(both(ends=0.90))
     assert chart.title == (
         "One process with 1 thread has 95.0 % accuracy after 3,000 samples, synchronous with 2 workers 90.0 % accuracy"
     )
 
 
-def test_against_seconds_the_first_at_the_target_is_named():
+def test_time_chart_names_the_first_plan_to_reach_the_target():
     (chart,) = charts.against_seconds(both(speed=2.0), target=0.94)
     assert chart.title.startswith("Synchronous with 2 workers reaches 94.0 % accuracy first, after 147 ms; one process")
     assert series(chart, "target")[0].y == 94.0
@@ -125,7 +125,7 @@ def test_against_seconds_the_first_at_the_target_is_named():
     assert none.title == "No plan reaches 99.0 % accuracy"
 
 
-def test_the_spread_between_runs_is_no_interval_and_says_so():
+def test_note_states_that_run_spread_is_not_a_confidence_interval():
     runs = Runs().add(seeds=(0,), ends=0.95).add(seeds=(1,), ends=0.93).add(workers=2, seeds=(0, 1))
     (chart,) = charts.against_samples(runs.contenders)
     last = series(chart, "one process with 1 thread")[-1]
@@ -134,21 +134,21 @@ def test_the_spread_between_runs_is_no_interval_and_says_so():
 
 
 def test_a_task_without_accuracy_is_drawn_by_its_loss():
-    found = Runs(scale="test_loss").add(ends=0.4).add(workers=2, ends=0.4).contenders
-    (chart,) = charts.against_samples(found)
+    plans = Runs(scale="test_loss").add(ends=0.4).add(workers=2, ends=0.4).contenders
+    (chart,) = charts.against_samples(plans)
     assert chart.name == "test-loss-by-samples"
     assert chart.y == "test loss"
     assert "0.4" in chart.title
 
 
-def test_accuracy_against_batch_says_what_a_larger_one_costs():
+def test_batch_chart_reports_the_accuracy_cost_of_a_larger_batch():
     runs = Runs().add(ends=0.95).add(ends=0.90, task=BATCH, global_batch=400)
     (chart,) = charts.against_batch(runs.contenders)
     assert chart.title == "One process with 1 thread: 95.0 % accuracy at batch 100, 90.0 % accuracy at batch 400"
     assert chart.log_x
 
 
-def test_the_note_on_batches_says_what_ends_a_run():
+def test_batch_chart_note_states_the_stopping_criterion():
     def note(**task):
         runs = Runs().add(task=task).add(ends=0.90, task={**BATCH, **task}, global_batch=400)
         return charts.against_batch(runs.contenders)[0].note
@@ -171,7 +171,7 @@ def test_strong_and_weak_scaling_are_two_lines():
     assert drawn == {name: [(100, 95), (400, 90)], f"{name}, batch per worker": [(200, 85), (800, 80)]}
 
 
-def test_parts_are_titled_over_all_plans_and_say_how_many_are_not_drawn():
+def test_phase_chart_title_covers_all_plans_and_counts_omitted_ones():
     runs = Runs().add()
     for period in range(2, 20):
         runs.add(f"replica_average(period={period})", 2)
@@ -204,20 +204,20 @@ def test_rows_without_records_draw_no_curve():
         charts.against_batch,
     ],
 )
-def test_nothing_is_drawn_of_nothing(build):
+def test_empty_study_has_no_charts(build):
     assert build(()) == ()
     failed = Runs().fail().fail(workers=2)
     assert build(failed.contenders) == ()
 
 
-def test_names_are_those_of_files_and_every_chart_is_a_table():
+def test_chart_names_are_file_names_and_charts_convert_to_tables():
     runs = Runs().add().add(workers=2, task=None).add(task=BATCH, global_batch=400)
-    found = runs.contenders
+    plans = runs.contenders
     for chart in (
-        *charts.speed_up(found),
-        *charts.parts(found),
-        *charts.against_samples(found),
-        *charts.sent(found),
+        *charts.speed_up(plans),
+        *charts.parts(plans),
+        *charts.against_samples(plans),
+        *charts.sent(plans),
     ):
         assert all(c.isalnum() or c == "-" for c in chart.name)
         head, body = chart.table()
@@ -225,13 +225,13 @@ def test_names_are_those_of_files_and_every_chart_is_a_table():
         assert chart.note
 
 
-def test_a_step_of_no_time_is_no_speed():
+def test_zero_step_time_gives_no_speed():
     runs = Runs().add()
     runs.rows = [dataclasses.replace(r, measurement=measurement(1, 0.0)) for r in runs.rows]
     assert charts.throughput(runs.contenders) == ()
 
 
-def test_a_point_less_is_alike_and_names_of_code_keep_their_letters():
+def test_one_point_less_is_a_tie_and_identifiers_keep_their_case():
     assert alike(0.95, 0.94, "test_accuracy")
     assert not alike(0.95, 0.93, "test_accuracy")
     assert alike(0.95, 0.93, "test_accuracy", 360)

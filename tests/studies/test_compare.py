@@ -1,4 +1,4 @@
-"""Which plan to use: the target, the choice, and what is said of it."""
+"""Tests of plan recommendation: the target, the choice and the report's sentences."""
 
 import dataclasses
 import math
@@ -21,7 +21,7 @@ from tests.studies.made import cell, row, study
 from tests.studies.made_curves import EPOCH, Runs, history
 
 
-def analysed(runs):
+def analyze_runs(runs):
     return compare.analyse(study(analysis="compare"), runs.rows, runs.lines)
 
 
@@ -35,7 +35,7 @@ values = st.lists(st.floats(0, 1), min_size=1, max_size=12)
 
 
 @given(values, st.floats(0, 1))
-def test_a_target_is_reached_between_the_records_about_it_and_not_at_all_if_no_record_does(ys, target):
+def test_target_crossing_lies_between_the_surrounding_records(ys, target):
     at = reached_at(history(ys), target, "test_accuracy", "samples")
     first = next((i for i, y in enumerate(ys) if y >= target), None)
     if first is None:
@@ -52,26 +52,26 @@ def test_a_higher_target_is_never_reached_earlier(ys, a, b):
 
 
 @given(values, st.floats(0, 1))
-def test_a_loss_that_falls_is_an_accuracy_that_rises(ys, target):
+def test_falling_loss_behaves_like_rising_accuracy(ys, target):
     losses = [-y for y in ys]
     assert reached_at(history(losses, scale="test_loss"), -target, "test_loss", "samples") == reached_at(
         history(ys), target, "test_accuracy", "samples"
     )
 
 
-def test_between_records_it_is_linear():
+def test_target_crossing_is_interpolated_linearly():
     assert crossing([(0, 0.0), (10, 0.5), (20, 1.0)], 0.75, "test_accuracy") == 15
     assert crossing([(5, 0.9), (10, 1.0)], 0.5, "test_accuracy") == 5
 
 
-def test_records_without_an_evaluation_are_passed_over():
-    found = [{**history([0.1])[0], "test_accuracy": None}, *history([0.0, 1.0])[1:]]
-    assert reached_at(found, 0.5, "test_accuracy", "samples") == 2 * EPOCH
+def test_records_without_an_evaluation_are_skipped():
+    records = [{**history([0.1])[0], "test_accuracy": None}, *history([0.0, 1.0])[1:]]
+    assert reached_at(records, 0.5, "test_accuracy", "samples") == 2 * EPOCH
 
 
 def test_a_mean_curve_has_the_steps_that_every_run_has():
-    found = mean_curve([history([0.1, 0.3, 0.5]), history([0.3, 0.5])], "test_accuracy")
-    assert [(at.samples, pytest.approx(at.value), at.low, at.high) for at in found] == [
+    curve = mean_curve([history([0.1, 0.3, 0.5]), history([0.3, 0.5])], "test_accuracy")
+    assert [(at.samples, pytest.approx(at.value), at.low, at.high) for at in curve] == [
         (1000, 0.2, 0.1, 0.3),
         (2000, 0.4, 0.3, 0.5),
     ]
@@ -80,108 +80,112 @@ def test_a_mean_curve_has_the_steps_that_every_run_has():
 # -- the choice --------------------------------------------------------------------------------------------------------
 
 
-def test_the_target_is_what_every_run_of_one_process_had_at_its_end_less_a_point():
+def test_default_target_is_worst_single_process_result_minus_a_point():
     advice = advise(Runs().add(ends=0.95, seeds=(0, 1)).add(workers=2, ends=0.99).contenders)
     assert advice.target.value == pytest.approx(0.94)
     assert "minus one point" in advice.target.why
 
 
-def test_of_two_batches_the_one_counts_with_which_one_process_learns_best():
+def test_target_uses_the_batch_size_at_which_one_process_learns_best():
     runs = Runs().add(ends=0.95).add(ends=0.60, task={"batch_size": 400}, global_batch=400)
     advice = advise(runs.contenders)
     assert advice.target.value == pytest.approx(0.94)
     assert [each.learns for each in advice.judged] == ["as much", "less"]
 
 
-def test_the_task_may_say_its_target():
+def test_task_can_set_the_target():
     task = {"target_accuracy": 0.9}
     advice = advise(Runs().add(task=task).add(workers=2, task=task, speed=1.8, ends=0.91).contenders)
     assert (advice.target.value, advice.target.from_task) == (0.9, True)
     assert advice.use.plan.workers == 2
 
 
-def test_faster_and_as_good_is_recommended_with_reason_interval_and_command():
-    found = analysed(one().add(workers=2, speed=1.7).add("slice_update", 2, speed=0.9))
-    first = found.sentences[0]
+def test_faster_plan_is_recommended_with_reason_interval_and_command():
+    analysis = analyze_runs(one().add(workers=2, speed=1.7).add("slice_update", 2, speed=0.9))
+    first = analysis.sentences[0]
     assert first.startswith("Use synchronous with 2 workers: it reaches 94.0 % accuracy in ")
     assert "1.71× [" in first  # the mean of ratios that differ a little
     assert "95 % over 3 pairs of runs] as fast as the best single process (one process with 1 thread" in first
     assert "because it trains on 1.71× as many samples a second" in first
-    assert "--strategy synchronous --workers 2 --threads 1 " in found.command
-    assert found.tables[0].body[0][0] == "synchronous with 2 workers"
-    assert "recommended" in found.tables[0].body[0][-1]
-    assert 2 <= len(found.sentences) <= 5
+    assert "--strategy synchronous --workers 2 --threads 1 " in analysis.command
+    assert analysis.tables[0].body[0][0] == "synchronous with 2 workers"
+    assert "recommended" in analysis.tables[0].body[0][-1]
+    assert 2 <= len(analysis.sentences) <= 5
 
 
 def test_faster_but_learning_less_is_not_recommended():
-    found = analysed(one().add("slice_own_batch", 2, speed=1.9, ends=0.90))
-    assert found.sentences[0].startswith("Stay with one process (1 thread")
-    assert "1 plan of several workers learns less than one process" in found.sentences[0]
-    assert "slice_own_batch with 2 workers least (90.0 % accuracy)" in found.sentences[1]
-    assert "--workers 1 " in found.command
+    analysis = analyze_runs(one().add("slice_own_batch", 2, speed=1.9, ends=0.90))
+    assert analysis.sentences[0].startswith("Stay with one process (1 thread")
+    assert "1 plan of several workers learns less than one process" in analysis.sentences[0]
+    assert "slice_own_batch with 2 workers least (90.0 % accuracy)" in analysis.sentences[1]
+    assert "--workers 1 " in analysis.command
 
 
-def test_a_tie_means_one_process():
-    found = analysed(one().add(workers=2, speed=1.02, spread=0.2))
-    assert found.sentences[0].startswith("Stay with one process")
-    assert "these runs show no clear difference" in found.sentences[0]
+def test_tie_recommends_one_process():
+    analysis = analyze_runs(one().add(workers=2, speed=1.02, spread=0.2))
+    assert analysis.sentences[0].startswith("Stay with one process")
+    assert "these runs show no clear difference" in analysis.sentences[0]
 
 
-def test_slower_means_one_process():
-    found = analysed(one().add(workers=2, speed=0.5))
-    assert "clearly slower" in found.sentences[0]
-    assert "communication and waiting are 30 % of its step" in found.sentences[0]
+def test_slower_plan_recommends_one_process():
+    analysis = analyze_runs(one().add(workers=2, speed=0.5))
+    assert "clearly slower" in analysis.sentences[0]
+    assert "communication and waiting are 30 % of its step" in analysis.sentences[0]
 
 
 def test_an_oversubscribed_plan_is_never_recommended_however_fast():
-    found = analysed(one().add(workers=4, speed=9.0))
-    assert found.sentences[0].startswith("Stay with one process")
-    assert "would need more cores than there are" in found.sentences[0]
-    listed = found.tables[0].body[-1]
+    analysis = analyze_runs(one().add(workers=4, speed=9.0))
+    assert analysis.sentences[0].startswith("Stay with one process")
+    assert "would need more cores than there are" in analysis.sentences[0]
+    listed = analysis.tables[0].body[-1]
     assert "oversubscribed" in listed[-1]
-    assert [listed[found.tables[0].head.index(k)] for k in ("speed-up", "time to target", "gain")] == ["–"] * 3
+    assert [listed[analysis.tables[0].head.index(k)] for k in ("speed-up", "time to target", "gain")] == ["–"] * 3
     shown = {
-        p.x for c in found.charts if c.kind == "bars" and c.name != "bytes-per-step" for s in c.series for p in s.points
+        p.x
+        for c in analysis.charts
+        if c.kind == "bars" and c.name != "bytes-per-step"
+        for s in c.series
+        for p in s.points
     }
     assert not any("4 workers" in str(x) for x in shown)
 
 
-def test_one_run_each_must_gain_much_and_says_that_nobody_knows():
-    little = analysed(Runs().add(runs=1).add(workers=2, speed=1.1, runs=1))
+def test_single_runs_need_a_large_gain_and_report_unknown_uncertainty():
+    little = analyze_runs(Runs().add(runs=1).add(workers=2, speed=1.1, runs=1))
     assert little.sentences[0].startswith("Stay with one process")
     assert "too small a gain to rely on after one run" in little.sentences[0]
-    much = analysed(Runs().add(runs=1).add(workers=2, speed=1.6, runs=1))
+    much = analyze_runs(Runs().add(runs=1).add(workers=2, speed=1.6, runs=1))
     assert much.sentences[0].startswith("Use synchronous with 2 workers")
     assert "measured only once" in much.sentences[0]
 
 
-def test_the_best_single_process_is_over_threads():
+def test_best_single_process_is_chosen_across_thread_counts():
     runs = one().add(threads=2, speed=1.9).add(workers=2, speed=1.7)
     advice = advise(runs.contenders)
     assert advice.alone.plan.threads == 2
     assert advice.use is advice.alone
-    assert analysed(runs).sentences[0].startswith("Stay with one process (2 threads")
+    assert analyze_runs(runs).sentences[0].startswith("Stay with one process (2 threads")
 
 
-def test_few_samples_count_as_well_as_fast_steps():
+def test_fewer_samples_count_as_a_gain_like_faster_steps():
     early = (0.94, 0.95, 0.95)
-    found = analysed(one().add("slice_own_batch", 2, speed=1.0, values=early))
-    assert found.sentences[0].startswith("Use slice_own_batch with 2 workers")
-    assert "because it needs 0.3" in found.sentences[0]
+    analysis = analyze_runs(one().add("slice_own_batch", 2, speed=1.0, values=early))
+    assert analysis.sentences[0].startswith("Use slice_own_batch with 2 workers")
+    assert "because it needs 0.3" in analysis.sentences[0]
 
 
-def test_what_does_not_reach_the_target_in_every_run_has_no_time():
+def test_plan_that_misses_the_target_once_has_no_time():
     runs = one().add(workers=2, speed=1.9, values=(0.1, 0.2, 0.3), ends=0.945)
     advice = advise(runs.contenders)
     late = next(each for each in advice.judged if each.plan.workers == 2)
     assert (late.learns, late.reached, late.gain) == ("as much", False, None)
-    found = analysed(runs)
-    assert found.sentences[0].startswith("Stay with one process")
-    assert "did not reach the target in every run" in found.sentences[0]
-    assert "not reached" in found.tables[0].body[-1]
+    analysis = analyze_runs(runs)
+    assert analysis.sentences[0].startswith("Stay with one process")
+    assert "did not reach the target in every run" in analysis.sentences[0]
+    assert "not reached" in analysis.tables[0].body[-1]
 
 
-def test_with_three_seeds_a_difference_that_chance_may_have_made_is_none():
+def test_insignificant_difference_over_three_seeds_is_ignored():
     """0.90, 0.95 and 1.00 against 0.97 each: two points lower, by 9 to 0 … too uncertain to say."""
     runs = Runs()
     for seed, right in enumerate((0.90, 0.95, 1.00)):
@@ -195,13 +199,13 @@ def test_with_three_seeds_a_difference_that_chance_may_have_made_is_none():
     assert [each.learns for each in advise(two.contenders).judged] == ["as much", "less"]
 
 
-def test_seeds_of_one_plan_are_one_contender():
-    found = Runs().add(seeds=(0, 1), runs=2).add(workers=2, seeds=(0, 1), runs=2, speed=1.5).contenders
-    assert [len(each.rows) for each in found] == [4, 4]
-    assert advise(found).use.gain.value == pytest.approx(1.5, rel=0.05)
+def test_seeds_of_one_plan_are_merged():
+    plans = Runs().add(seeds=(0, 1), runs=2).add(workers=2, seeds=(0, 1), runs=2, speed=1.5).contenders
+    assert [len(each.rows) for each in plans] == [4, 4]
+    assert advise(plans).use.gain.value == pytest.approx(1.5, rel=0.05)
 
 
-def test_three_seeds_are_three_values_however_often_each_was_repeated():
+def test_interval_is_over_seed_means_regardless_of_repeats():
     logs = {0: math.log(1.0), 1: math.log(1.5), 2: math.log(2.0)}
     once = ratio({(seed, 1): math.exp(log) for seed, log in logs.items()}, {(seed, 1): 1.0 for seed in logs})
     runs = {(seed, repeat): math.exp(log) for seed, log in logs.items() for repeat in range(1, 6)}
@@ -212,11 +216,11 @@ def test_three_seeds_are_three_values_however_often_each_was_repeated():
     assert often.high == pytest.approx(often.value * math.exp(half))
 
 
-def test_of_two_seeds_each_must_gain_by_itself():
+def test_with_two_seeds_each_must_show_a_gain():
     def advised(second):
         runs = Runs().add(seeds=(0, 1), runs=8)
         runs.add(workers=2, seeds=(0,), speed=2.5, runs=8).add(workers=2, seeds=(1,), speed=second, runs=8)
-        return analysed(runs).sentences[0]
+        return analyze_runs(runs).sentences[0]
 
     assert advised(1.5).startswith("Use synchronous with 2 workers")
     assert advised(0.95).startswith("Stay with one process")
@@ -233,10 +237,10 @@ def test_the_best_of_many_plans_must_gain_more_than_the_only_one():
     assert same.value == pytest.approx(alone.value)
     wider = math.log(same.high / same.low) / math.log(alone.high / alone.low)
     assert wider == pytest.approx(student_t(2, 1 - 0.025 / 11) / student_t(2))
-    assert "the fastest of 11" in " ".join(analysed(runs).notes)
+    assert "the fastest of 11" in " ".join(analyze_runs(runs).notes)
 
 
-def test_disturbed_runs_are_marked_and_count_in_no_ratio_where_two_others_remain():
+def test_disturbed_runs_are_marked_and_excluded_if_two_others_remain():
     runs = Runs().add(runs=4, spread=0).add(workers=2, speed=1.6, runs=4, spread=0)
     rows = []
     for each in runs.rows:
@@ -246,44 +250,44 @@ def test_disturbed_runs_are_marked_and_count_in_no_ratio_where_two_others_remain
     runs.rows = rows
     gain = advise(runs.contenders).use.gain
     assert (gain.value, gain.pairs) == (pytest.approx(1.6), 2)
-    found = analysed(runs)
-    assert "2 of 4 disturbed" in found.tables[0].body[0][-1]
-    assert "over 2 pairs of runs" in found.sentences[0]
+    analysis = analyze_runs(runs)
+    assert "2 of 4 disturbed" in analysis.tables[0].body[0][-1]
+    assert "over 2 pairs of runs" in analysis.sentences[0]
 
 
 # -- where something is missing ----------------------------------------------------------------------------------------
 
 
 def test_everything_failed():
-    found = analysed(Runs().fail().fail(workers=2))
-    assert found.sentences[0].startswith("No plan can be recommended")
-    assert any("2 runs failed" in x and "it broke" in x for x in found.sentences)
-    assert (found.charts, found.command) == ((), "")
-    assert [listed[-1] for listed in found.tables[0].body] == ["failed", "failed"]
+    analysis = analyze_runs(Runs().fail().fail(workers=2))
+    assert analysis.sentences[0].startswith("No plan can be recommended")
+    assert any("2 runs failed" in x and "it broke" in x for x in analysis.sentences)
+    assert (analysis.charts, analysis.command) == ((), "")
+    assert [listed[-1] for listed in analysis.tables[0].body] == ["failed", "failed"]
 
 
 def test_nothing_measured_yet():
-    found = compare.analyse(study(analysis="compare"), [], [])
-    assert found.sentences[0].startswith("No plan can be recommended")
-    assert (found.charts, found.tables) == ((), ())
+    analysis = compare.analyse(study(analysis="compare"), [], [])
+    assert analysis.sentences[0].startswith("No plan can be recommended")
+    assert (analysis.charts, analysis.tables) == ((), ())
 
 
 def test_the_single_process_failed():
-    found = analysed(Runs().fail().add(workers=2))
-    assert found.sentences[0].startswith("Use synchronous with 2 workers")
-    assert "there is no single process to compare it with" in found.sentences[0]
+    analysis = analyze_runs(Runs().fail().add(workers=2))
+    assert analysis.sentences[0].startswith("Use synchronous with 2 workers")
+    assert "there is no single process to compare it with" in analysis.sentences[0]
 
 
-def test_a_task_without_accuracy_goes_by_its_test_loss():
+def test_task_without_accuracy_is_judged_by_test_loss():
     runs = Runs(scale="test_loss").add(ends=0.40).add(workers=2, speed=1.6, ends=0.40)
     runs.add("slice_own_batch", 2, speed=2.0, ends=0.60)
-    found = analysed(runs)
-    assert found.sentences[0].startswith("Use synchronous with 2 workers: it reaches a test loss of 0.408")
-    assert "slice_own_batch with 2 workers least (a test loss of 0.6)" in found.sentences[1]
-    assert "test loss" in found.tables[0].head
+    analysis = analyze_runs(runs)
+    assert analysis.sentences[0].startswith("Use synchronous with 2 workers: it reaches a test loss of 0.408")
+    assert "slice_own_batch with 2 workers least (a test loss of 0.6)" in analysis.sentences[1]
+    assert "test loss" in analysis.tables[0].head
 
 
-def test_without_a_test_set_speed_decides_and_nobody_knows_what_is_learned():
+def test_without_a_test_set_speed_decides_and_learning_is_unknown():
     runs = Runs().add().add(workers=2, speed=1.6)
     rows = []
     for each in runs.rows:
@@ -291,50 +295,50 @@ def test_without_a_test_set_speed_decides_and_nobody_knows_what_is_learned():
         object.__setattr__(done, "test_accuracy", None)
         object.__setattr__(each, "history", [])
         rows.append(each)
-    found = analysed(runs)
-    assert "samples a second" in found.sentences[0]
-    assert "1.61×" in found.sentences[0]
-    assert "is not known" in found.sentences[1]
-    assert any("no target" in note for note in found.notes)
+    analysis = analyze_runs(runs)
+    assert "samples a second" in analysis.sentences[0]
+    assert "1.61×" in analysis.sentences[0]
+    assert "is not known" in analysis.sentences[1]
+    assert any("no target" in note for note in analysis.notes)
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
 
 
-def test_the_command_is_one_that_train_understands():
+def test_recommended_command_is_accepted_by_train():
     task = {"optimizer": "adamw(lr=1e-3)", "model": "my_pkg:make", "data": "my pkg:data", "schedule": "cosine"}
-    (found,) = Runs().add("replica_average(what='parameters')", 2, task=task).contenders
-    words = shlex.split(command(found))
+    (analysis,) = Runs().add("replica_average(what='parameters')", 2, task=task).contenders
+    words = shlex.split(command(analysis))
     assert words[:2] == ["manyhands", "train"]
-    said = vars(options.parse(words[1:]))
-    assert (said["model"], said["data"], said["optimizer"]) == ("my_pkg:make", "my pkg:data", "adamw(lr=1e-3)")
-    assert (said["workers"], said["threads"], said["batch_size"], said["epochs"]) == (2, 1, 100, 5)
+    parsed = vars(options.parse(words[1:]))
+    assert (parsed["model"], parsed["data"], parsed["optimizer"]) == ("my_pkg:make", "my pkg:data", "adamw(lr=1e-3)")
+    assert (parsed["workers"], parsed["threads"], parsed["batch_size"], parsed["epochs"]) == (2, 1, 100, 5)
     made, plan, _ = requested(options.parse(words[1:]))
     assert (plan.strategy.what, made.schedule) == ("parameters", "cosine")
 
 
-def test_a_gain_of_times_is_no_less_sure_than_its_inverse():
+def test_ratio_interval_is_consistent_with_its_inverse():
     runs = Runs().add().add(workers=2, speed=2.0)
     forth = next(j.gain for j in advise(runs.contenders).judged if j.plan.workers == 2)
     assert math.sqrt(forth.low * forth.high) == pytest.approx(forth.value)
 
 
-def test_a_target_that_nobody_reaches_is_not_learning_less_than_one_process():
+def test_unreachable_target_is_not_reported_as_learning_less():
     task = {"target_accuracy": 0.99}
-    assert analysed(Runs().add(task=task).add(workers=2, task=task, ends=0.97)).sentences[:2] == (
+    assert analyze_runs(Runs().add(task=task).add(workers=2, task=task, ends=0.97)).sentences[:2] == (
         "No plan can be recommended: 1 plan of several workers did not reach the target in every run.",
         "2 plans of 2 did not reach the target in every run; one process with 1 thread learns least (95.0 % accuracy).",
     )
 
 
-def test_without_a_single_process_nobody_knows_who_learns_less():
-    learning = analysed(Runs().fail().add(workers=2)).sentences[1]
+def test_learning_is_unknown_without_a_single_process():
+    learning = analyze_runs(Runs().fail().add(workers=2)).sentences[1]
     assert learning == "It is not known whether several workers learn as much as one process."
 
 
-def test_a_plan_that_is_first_but_learns_less_is_not_called_no_clear_difference():
+def test_fastest_plan_that_learns_less_is_not_reported_as_a_tie():
     runs = one().add("local", 2, speed=1.9, ends=0.5, values=(0.95, 0.7, 0.5))
-    title = analysed(runs).charts[0].title
+    title = analyze_runs(runs).charts[0].title
     assert title.startswith("Local with 2 workers reaches 94.0 % accuracy first")
     assert "no clear difference" not in title
 
@@ -346,7 +350,7 @@ def test_a_plan_that_is_first_but_learns_less_is_not_called_no_clear_difference(
         {"mesh": "pipeline=2", "pipeline": "gpipe", "micro_batches": 2, "recompute": True},
     ],
 )
-def test_the_command_trains_the_very_plan_that_was_measured(fields):
+def test_recommended_command_reproduces_the_measured_plan(fields):
     of = cell(workers=2, task={"ema": 0.9, "nonfinite": "skip", "batch_size": 100}, threads=1, **fields)
     (plan,) = contenders(summarize([of], [row(of)]), [row(of)])
     task, asked, _ = requested(options.parse(shlex.split(command(plan))[1:]))
@@ -355,12 +359,14 @@ def test_the_command_trains_the_very_plan_that_was_measured(fields):
 
 
 def test_a_target_accuracy_is_not_drawn_as_a_loss():
-    found = analysed(Runs(scale="test_loss").add(task={"target_accuracy": 0.9}))
-    curves = [chart for chart in found.charts if chart.name.startswith("test-loss")]
+    analysis = analyze_runs(Runs(scale="test_loss").add(task={"target_accuracy": 0.9}))
+    curves = [chart for chart in analysis.charts if chart.name.startswith("test-loss")]
     assert [[s.name for s in chart.series] for chart in curves] == [["one process with 1 thread"]] * 2
 
 
-def test_plans_without_a_round_in_common_are_not_said_to_have_no_time():
+def test_plans_without_a_common_round_are_not_reported_as_untimed():
     runs = Runs().add(runs=2).add(workers=2, runs=2)
     runs.rows = [run for run in runs.rows if run.repeat == run.workers]
-    assert analysed(runs).sentences[0].endswith("2 workers has no run of the same seed and round to compare with it.")
+    assert (
+        analyze_runs(runs).sentences[0].endswith("2 workers has no run of the same seed and round to compare with it.")
+    )

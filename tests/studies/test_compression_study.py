@@ -1,4 +1,4 @@
-"""The study of compressors: which runs it makes, and what it makes of their rows."""
+"""Tests of the compression study's design and analysis."""
 
 import dataclasses
 import math
@@ -37,7 +37,7 @@ def rows_of(cells):
             }
             for s in (100, 300, 600)
         ]
-        found = measurement(
+        measured = measurement(
             2,
             parameters=N,
             model=str(cell.task["model"]),
@@ -49,7 +49,7 @@ def rows_of(cells):
             compression_kept=None if none else 0.25,
             compression_s=None if none else 0.002,
         )
-        yield dataclasses.replace(row(cell, measured=found), history=history)
+        yield dataclasses.replace(row(cell, measured=measured), history=history)
 
 
 @pytest.fixture(scope="module")
@@ -60,17 +60,17 @@ def analysis():
 
 
 @pytest.mark.parametrize("task", SETTINGS)
-def test_every_compressor_has_one_recommended_setting_and_a_dense_run_to_be_held_against(task):
+def test_every_compressor_has_one_setting_and_a_dense_baseline(task):
     of = SETTINGS[task]
     assert sorted(compressor_from(setting.compress).name for setting in of.schemes) == sorted({*compressors} - {"none"})
     assert {setting.base for setting in of.schemes} <= {setting.optimizer for setting in of.dense}
 
 
-def test_what_is_recommended_is_listed():
+def test_recommended_settings_are_listed():
     entry = next(e for e in details("compressors") if e.name == "top_k")
-    said = [f"{setting.compress} with {setting.optimizer} on {task}" for task, setting in recommended("top_k")]
-    assert entry.facts["recommended"] == "; ".join(said)
-    assert len(said) == len(SETTINGS)
+    expected = [f"{setting.compress} with {setting.optimizer} on {task}" for task, setting in recommended("top_k")]
+    assert entry.facts["recommended"] == "; ".join(expected)
+    assert len(expected) == len(SETTINGS)
 
 
 def test_every_run_can_be_planned():
@@ -79,12 +79,12 @@ def test_every_run_can_be_planned():
         cell.make()
 
 
-def test_the_short_form_has_the_images_only():
+def test_quick_study_uses_only_the_image_task():
     assert {cell.task["model"] for cell in find("compression", quick=True).cells()} == {"cnn"}
     assert {cell.grids for cell in find("compression").cells()} == {("image",), ("text",)}
 
 
-def test_it_says_who_is_as_good_as_dense_and_who_sends_least(analysis):
+def test_report_names_accurate_compressors_and_the_one_that_sends_least(analysis):
     schemes = len(SETTINGS["cnn"].schemes)
     assert f"{schemes - 1} of {schemes} schemes end within 0.5 points of dense exchange" in analysis.sentences[0]
     assert f"{4 * N / 1000:,.3g} times fewer bytes" in analysis.sentences[1]
@@ -93,7 +93,7 @@ def test_it_says_who_is_as_good_as_dense_and_who_sends_least(analysis):
     assert [name for name, text in verdict.items() if "too far" in text] == [n for n in verdict if "two_bit" in n]
 
 
-def test_a_step_on_the_link_is_what_was_measured_plus_rounds_and_bytes(analysis):
+def test_link_step_time_is_measured_time_plus_latency_and_transfer(analysis):
     chart = next(c for c in analysis.charts if c.name.startswith("by-link-sparsifiers"))
     assert {series.role for series in chart.series} == {"computed"}
     top_k = next(s for s in chart.series if s.name.startswith("top_k"))
@@ -113,14 +113,14 @@ def test_bytes_are_drawn_as_measured_in_every_family(analysis):
         assert [p.x for p in chart.series[0].points] == pytest.approx([4e-6 * N * s for s in (100, 300, 600)])
 
 
-def test_the_table_of_cells_has_columns_for_it_where_something_was_compressed():
+def test_cell_table_has_compression_columns_only_if_compressed():
     study = compression(quick=True)
     rows = list(rows_of(study.cells()))
     lines = summarize(study.cells(), rows)
     head, body = table(lines).head, table(lines).body
     at = head.index("fewer bytes")
     assert head[at : at + 4] == tuple(COMPRESSION)
-    told = {row[at : at + 4] for row in body}
-    assert told == {("–", "–", "–", "–"), ("115.8×", "0.5", "0.25", "2.00")}
+    printed = {row[at : at + 4] for row in body}
+    assert printed == {("–", "–", "–", "–"), ("115.8×", "0.5", "0.25", "2.00")}
     dense = [line for line in lines if line.cell.plan["compress"] == "none"]
     assert not set(COMPRESSION) & set(table(dense).head)

@@ -1,4 +1,4 @@
-"""Fits find what they are given, know how well they know it, and say so when the data cannot carry them."""
+"""Tests of fits: they recover known parameters, give valid intervals, and reject insufficient data."""
 
 import math
 import random
@@ -47,9 +47,9 @@ def everything(answer):
 
 def covered(fit, truth, simulations=100):
     """How often the interval of a fit of new data contains the truth."""
-    found = [fit(np.random.default_rng(i)) for i in range(simulations)]
-    assert not any(isinstance(each, CannotFit) for each in found)
-    return sum(each.contains(truth) for each in found)
+    result = [fit(np.random.default_rng(i)) for i in range(simulations)]
+    assert not any(isinstance(each, CannotFit) for each in result)
+    return sum(each.contains(truth) for each in result)
 
 
 # -- an estimate -------------------------------------------------------------------------------------------------------
@@ -62,7 +62,7 @@ def test_an_estimate_prints_with_its_interval():
     assert str(Estimate(2.0)) == "2 [interval not known]"
 
 
-def test_an_estimate_knows_what_it_contains_or_that_it_does_not_know():
+def test_estimate_contains_is_unknown_without_an_interval():
     assert Estimate(1.0, 0.5, 2.0).contains(2.0) is True
     assert Estimate(1.0, 0.5, 2.0).contains(2.1) is False
     assert Estimate(1.0).contains(1.0) is None
@@ -77,24 +77,24 @@ def test_one_value_has_no_interval():
 
 @given(st.lists(st.floats(0.1, 10), min_size=2, max_size=12), st.randoms(use_true_random=False))
 def test_a_median_lies_in_its_interval_whatever_the_order(values, chance):
-    found = fits.bootstrap(values, draws=200)
-    assert found.low <= found.value <= found.high
-    assert min(values) <= found.low
-    assert found.high <= max(values)
+    result = fits.bootstrap(values, draws=200)
+    assert result.low <= result.value <= result.high
+    assert min(values) <= result.low
+    assert result.high <= max(values)
     chance.shuffle(values)
-    assert fits.bootstrap(values, draws=200) == found
+    assert fits.bootstrap(values, draws=200) == result
 
 
-def test_the_same_seed_draws_the_same():
+def test_bootstrap_is_deterministic_for_a_seed():
     values = list(np.random.default_rng(0).standard_normal(20))
     assert fits.bootstrap(values, np.mean) == fits.bootstrap(values, np.mean)
     assert fits.bootstrap(values, np.mean) != fits.bootstrap(values, np.mean, seed=1)
 
 
-def test_many_repeats_are_drawn_in_portions():
+def test_large_bootstrap_is_drawn_in_chunks():
     values = np.random.default_rng(0).standard_normal(3001)
-    found = fits.bootstrap(values, np.mean)
-    assert found.high - found.low == pytest.approx(2 * 1.96 * values.std() / math.sqrt(3001), rel=0.1)
+    result = fits.bootstrap(values, np.mean)
+    assert result.high - result.low == pytest.approx(2 * 1.96 * values.std() / math.sqrt(3001), rel=0.1)
 
 
 @pytest.mark.parametrize("statistic", [np.median, np.mean])
@@ -102,12 +102,12 @@ def test_the_interval_of_a_statistic_covers_the_truth(statistic):
     assert covered(lambda rng: fits.bootstrap(7 + rng.standard_normal(15), statistic), 7.0) >= 85
 
 
-def test_a_ratio_within_repeats_does_not_see_the_machine_drift():
-    found = fits.bootstrap_ratio([(10.0, 5.0), (30.0, 15.0), (2.0, 1.0)])
-    assert found == Estimate(2.0, 2.0, 2.0)
+def test_paired_ratio_is_unaffected_by_machine_drift():
+    result = fits.bootstrap_ratio([(10.0, 5.0), (30.0, 15.0), (2.0, 1.0)])
+    assert result == Estimate(2.0, 2.0, 2.0)
 
 
-def test_a_bootstrap_of_nothing_says_so():
+def test_bootstrap_of_no_values_cannot_fit():
     assert "there is none" in fits.bootstrap([]).sentence()
     assert "there is none" in fits.bootstrap_ratio([]).sentence()
     assert "1 of 2 are not" in fits.bootstrap([1.0, math.nan]).sentence()
@@ -119,48 +119,48 @@ def test_a_bootstrap_of_nothing_says_so():
 
 @given(st.floats(0, 1))
 def test_amdahl_round_trip(s):
-    found = fits.amdahl((p, amdahl(p, s)) for p in WORKERS)
-    assert found.serial.value == near(s)
-    assert found.miss < EXACT
+    result = fits.amdahl((p, amdahl(p, s)) for p in WORKERS)
+    assert result.serial.value == near(s)
+    assert result.miss < EXACT
 
 
 @given(st.floats(0, 1))
 def test_gustafson_round_trip(s):
-    found = fits.gustafson((p, gustafson(p, s)) for p in WORKERS)
-    assert found.serial.value == near(s)
-    assert found.miss < EXACT
+    result = fits.gustafson((p, gustafson(p, s)) for p in WORKERS)
+    assert result.serial.value == near(s)
+    assert result.miss < EXACT
 
 
 @given(st.floats(1e-3, 1e6), st.floats(0, 0.9), st.floats(0, 0.1))
 def test_usl_round_trip(alone, contention, coherency):
-    found = fits.usl((p, usl(p, alone, contention, coherency)) for p in WORKERS)
-    assert found.alone.value == pytest.approx(alone, rel=EXACT)
-    assert found.contention.value == near(contention)
-    assert found.coherency.value == near(coherency)
+    result = fits.usl((p, usl(p, alone, contention, coherency)) for p in WORKERS)
+    assert result.alone.value == pytest.approx(alone, rel=EXACT)
+    assert result.contention.value == near(contention)
+    assert result.coherency.value == near(coherency)
     if coherency > 1e-3:
-        assert found.peak.value == pytest.approx(max(1, math.sqrt((1 - contention) / coherency)), rel=1e-4)
+        assert result.peak.value == pytest.approx(max(1, math.sqrt((1 - contention) / coherency)), rel=1e-4)
 
 
 @given(st.floats(1e-3, 1e3), st.floats(0.5, 5000))
 def test_noise_scale_round_trip(signal, scale):
-    found = fits.noise_scale((b, signal * (1 + scale / b)) for b in BATCHES)
-    assert found.signal.value == pytest.approx(signal, rel=EXACT)
-    assert found.noise.value == pytest.approx(signal * scale, rel=EXACT)
-    assert found.scale.value == pytest.approx(scale, rel=EXACT)
+    result = fits.noise_scale((b, signal * (1 + scale / b)) for b in BATCHES)
+    assert result.signal.value == pytest.approx(signal, rel=EXACT)
+    assert result.noise.value == pytest.approx(signal * scale, rel=EXACT)
+    assert result.scale.value == pytest.approx(scale, rel=EXACT)
 
 
 @given(st.floats(1e-3, 1e3), st.floats(-3, 3))
 def test_power_law_round_trip(factor, exponent):
-    found = fits.power_law((x, factor * x**exponent) for x in WORKERS)
-    assert found.exponent.value == near(exponent)
-    assert found.factor == pytest.approx(factor, rel=EXACT)
+    result = fits.power_law((x, factor * x**exponent) for x in WORKERS)
+    assert result.exponent.value == near(exponent)
+    assert result.factor == pytest.approx(factor, rel=EXACT)
 
 
 @given(st.floats(-100, 100), st.floats(-100, 100))
 def test_slope_round_trip(a, b):
-    found = fits.slope((x, a + b * x) for x in (-2, 0, 1, 5))
-    assert found.slope.value == near(b)
-    assert found.intercept == near(a)
+    result = fits.slope((x, a + b * x) for x in (-2, 0, 1, 5))
+    assert result.slope.value == near(b)
+    assert result.intercept == near(a)
 
 
 # -- published results -------------------------------------------------------------------------------------------------
@@ -169,18 +169,18 @@ def test_slope_round_trip(a, b):
 def test_usl_gives_the_published_parameters_of_the_spec_sdm91_benchmark():
     """Gunther 2007's example; the parameters are those that the R package usl 3.0 prints in its README."""
     points = [(1, 64.9), (18, 995.9), (36, 1652.4), (72, 1853.2), (108, 1828.9), (144, 1775.0), (216, 1702.2)]
-    found = fits.usl(points)
-    assert found.contention.value == pytest.approx(0.0277285, abs=5e-8)
-    assert found.coherency.value == pytest.approx(0.0001044, abs=5e-8)
-    assert found.alone.value == pytest.approx(89.9952330, abs=5e-5)
-    assert found.peak.value == pytest.approx(96.5, abs=0.05)
+    result = fits.usl(points)
+    assert result.contention.value == pytest.approx(0.0277285, abs=5e-8)
+    assert result.coherency.value == pytest.approx(0.0001044, abs=5e-8)
+    assert result.alone.value == pytest.approx(89.9952330, abs=5e-5)
+    assert result.peak.value == pytest.approx(96.5, abs=0.05)
 
 
 @pytest.mark.parametrize(
     ("freedom", "quantile"),
     [(1, 12.7062), (2, 4.3027), (3, 3.1824), (4, 2.7764), (5, 2.5706), (10, 2.2281), (30, 2.0423), (100, 1.9840)],
 )
-def test_students_t_is_that_of_the_tables(freedom, quantile):
+def test_students_t_matches_published_tables(freedom, quantile):
     assert fits.student_t(freedom) == pytest.approx(quantile, abs=1e-4)
 
 
@@ -194,21 +194,21 @@ def test_students_t_has_other_quantiles_and_becomes_normal():
 def test_a_slope_has_the_interval_of_the_textbook():
     """By hand: x = 1 … 4, residuals −0.1, 0.2, −0.1, 0 about 1 + 2x after fitting; the formula written out."""
     x, y = np.array([1.0, 2.0, 3.0, 4.0]), np.array([2.9, 5.2, 6.9, 9.0])
-    found = fits.slope(zip(x, y, strict=True))
+    result = fits.slope(zip(x, y, strict=True))
     b, a = np.polyfit(x, y, 1)
     error = math.sqrt(((y - a - b * x) ** 2).sum() / 2 / ((x - 2.5) ** 2).sum())
-    assert found.slope.value == pytest.approx(b)
-    assert found.slope.high - found.slope.value == pytest.approx(4.30265 * error, rel=1e-5)
+    assert result.slope.value == pytest.approx(b)
+    assert result.slope.high - result.slope.value == pytest.approx(4.30265 * error, rel=1e-5)
 
 
 # -- least squares -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("truth", [(10.0, 0.1, 0.01), (10.0, 0.0, 0.02), (10.0, 0.3, 0.0), (10.0, 0.0, 0.0)])
-def test_no_neighbour_fits_usl_better(truth):
+def test_usl_fit_is_a_local_minimum(truth):
     points = noisy(np.random.default_rng(3), [(p, usl(p, *truth)) for p in WORKERS], 0.05)
-    found = fits.usl(points)
-    best = np.array([found.alone.value, found.contention.value, found.coherency.value])
+    result = fits.usl(points)
+    best = np.array([result.alone.value, result.contention.value, result.coherency.value])
 
     def cost(parameters):
         return sum((x - usl(p, *parameters)) ** 2 for p, x in points)
@@ -222,8 +222,8 @@ def test_no_neighbour_fits_usl_better(truth):
 
 def test_a_parameter_that_would_be_negative_is_zero():
     assert fits.amdahl([(2, 2.02), (4, 4.1)]).serial.value == 0
-    found = fits.usl([(p, p**1.02) for p in WORKERS])
-    assert (found.contention.value, found.coherency.value, found.peak.value) == (0, 0, math.inf)
+    result = fits.usl([(p, p**1.02) for p in WORKERS])
+    assert (result.contention.value, result.coherency.value, result.peak.value) == (0, 0, math.inf)
 
 
 def test_throughput_that_falls_from_the_start_peaks_at_one_worker():
@@ -275,9 +275,9 @@ def test_without_repeats_there_is_no_interval_of_a_law():
 
 def test_an_interval_without_signal_in_some_draws_reaches_infinity():
     rng = np.random.default_rng(0)
-    found = fits.noise_scale(noisy(rng, [(b, 1 + 1000 / b) for b in (1, 8, 64)], 0.05))
-    assert found.scale.high == math.inf
-    assert "∞" in found.sentence()
+    result = fits.noise_scale(noisy(rng, [(b, 1 + 1000 / b) for b in (1, 8, 64)], 0.05))
+    assert result.scale.high == math.inf
+    assert "∞" in result.sentence()
 
 
 # -- what must not matter ----------------------------------------------------------------------------------------------
@@ -303,24 +303,24 @@ def test_the_order_of_points_does_not_matter(name):
 @pytest.mark.parametrize("unit", [1e-3, 60.0, 1e9])
 def test_the_unit_of_throughput_changes_only_that_of_one_worker(unit):
     points = noisy(np.random.default_rng(1), [(p, usl(p, 9, 0.2, 0.01)) for p in WORKERS], 0.03)
-    found, other = fits.usl(points), fits.usl((p, unit * x) for p, x in points)
-    assert other.alone.value == pytest.approx(unit * found.alone.value, rel=EXACT)
+    result, other = fits.usl(points), fits.usl((p, unit * x) for p, x in points)
+    assert other.alone.value == pytest.approx(unit * result.alone.value, rel=EXACT)
     for name in ("contention", "coherency", "peak"):
-        assert everything(getattr(other, name)) == pytest.approx(everything(getattr(found, name)), rel=1e-4)
+        assert everything(getattr(other, name)) == pytest.approx(everything(getattr(result, name)), rel=1e-4)
 
 
 @pytest.mark.parametrize("unit", [1e-3, 60.0, 1e9])
 def test_the_unit_of_a_gradient_does_not_change_the_noise_scale(unit):
     points = noisy(np.random.default_rng(1), [(b, 2 + 10 / b) for b in BATCHES], 0.1)
-    found, other = fits.noise_scale(points), fits.noise_scale((b, unit * y) for b, y in points)
-    assert everything(other.scale) == pytest.approx(everything(found.scale))
+    result, other = fits.noise_scale(points), fits.noise_scale((b, unit * y) for b, y in points)
+    assert everything(other.scale) == pytest.approx(everything(result.scale))
 
 
 @pytest.mark.parametrize("unit", [1e-3, 60.0])
 def test_the_units_of_a_power_law_do_not_change_its_exponent(unit):
     points = noisy(np.random.default_rng(1), [(x, 5 / x) for x in WORKERS], 0.1)
-    found, other = fits.power_law(points), fits.power_law((unit * x, y / unit) for x, y in points)
-    assert everything(other.exponent) == pytest.approx(everything(found.exponent))
+    result, other = fits.power_law(points), fits.power_law((unit * x, y / unit) for x, y in points)
+    assert everything(other.exponent) == pytest.approx(everything(result.exponent))
 
 
 # -- refusals ----------------------------------------------------------------------------------------------------------
@@ -330,11 +330,11 @@ BAD_PAIRS = [(2, 0.0), (2, -1.0), (2, math.nan), (2, math.inf), (0, 1.0), (math.
 
 @pytest.mark.parametrize("bad", BAD_PAIRS)
 @pytest.mark.parametrize("name", sorted(FITS.keys() - {"slope"}))
-def test_what_is_not_a_number_above_zero_is_refused(name, bad):
+def test_non_positive_or_non_finite_points_are_rejected(name, bad):
     fit, law = FITS[name]
-    found = fit([*((x, law(x)) for x in WORKERS), bad])
-    assert isinstance(found, CannotFit)
-    assert "finite and above 0" in found.reason
+    result = fit([*((x, law(x)) for x in WORKERS), bad])
+    assert isinstance(result, CannotFit)
+    assert "finite and above 0" in result.reason
 
 
 @pytest.mark.parametrize(
@@ -345,9 +345,9 @@ def test_one_more_distinct_point_than_unknowns_is_needed(name, needed):
     fit, law = FITS[name]
     points = [(x, law(x)) for x in WORKERS[1:] for _ in range(3)]
     assert not isinstance(fit(points[: 3 * needed]), CannotFit)
-    found = fit(points[: 3 * needed - 3])
-    assert isinstance(found, CannotFit)
-    assert found.reason.startswith(f"{needed} distinct ")
+    result = fit(points[: 3 * needed - 3])
+    assert isinstance(result, CannotFit)
+    assert result.reason.startswith(f"{needed} distinct ")
     assert "there is none" in fit([]).reason
 
 
@@ -379,18 +379,18 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("name", REFUSALS)
-def test_what_the_data_cannot_carry_is_refused_in_a_sentence(name):
-    found, words = REFUSALS[name]
-    assert isinstance(found, CannotFit)
-    assert words in found.sentence()
-    assert found.sentence().endswith(".")
+def test_insufficient_data_is_rejected_with_a_reason(name):
+    result, words = REFUSALS[name]
+    assert isinstance(result, CannotFit)
+    assert words in result.sentence()
+    assert result.sentence().endswith(".")
 
 
 @given(st.lists(st.tuples(st.sampled_from([1, 2, 3, 4, 8, 16, 1024]), st.floats(1e-9, 1e9)), max_size=9))
-def test_no_points_raise_or_warn(points):
+def test_fits_never_raise_or_warn_for_any_points(points):
     for fit, _ in FITS.values():
-        found = fit(points)
-        assert not hasattr(found, "sentence") or found.sentence().endswith(".")
+        result = fit(points)
+        assert not hasattr(result, "sentence") or result.sentence().endswith(".")
 
 
 def test_the_examples_of_the_docstrings_hold():
@@ -402,10 +402,10 @@ def test_the_examples_of_the_docstrings_hold():
     assert fits.student_t(10) == pytest.approx(2.228, abs=1e-3)
 
 
-def test_a_law_that_nothing_contradicts_is_not_refused_for_its_noise():
+def test_consistent_law_is_not_rejected_for_noise():
     """Nothing is gained by any count, s = 1; R² is below 0 and means nothing."""
-    found = fits.amdahl([(2, 0.98), (4, 1.01), (8, 0.99)])
-    assert found.serial.value == pytest.approx(1, abs=0.02)
+    result = fits.amdahl([(2, 0.98), (4, 1.01), (8, 0.99)])
+    assert result.serial.value == pytest.approx(1, abs=0.02)
 
 
 # -- sentences ---------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The noise of an update, against what averaging promises and against plain torch by hand."""
+"""Tests of update noise against theory and against plain PyTorch."""
 
 import math
 
@@ -19,11 +19,11 @@ WORKERS = (1, 2, 4, 8)
 
 def variances(strategy, batch):
     """Of one update with 1 … 8 workers; ``batch`` is a function of how many."""
-    found = [
+    result = [
         measure(mh.Task(**TASK, batch_size=batch(p)), mh.Plan(strategy=strategy, workers=p, threads=1)) for p in WORKERS
     ]
-    assert [(each.batch, each.workers, each.parameters) for each in found] == [(batch(p), p, 650) for p in WORKERS]
-    return [each.variance for each in found]
+    assert [(each.batch, each.workers, each.parameters) for each in result] == [(batch(p), p, 650) for p in WORKERS]
+    return [each.variance for each in result]
 
 
 def slope(values):
@@ -39,14 +39,14 @@ def one_of(strategy, *alike):
 
 
 @pytest.mark.parametrize("strategy", one_of("synchronous", "synchronous(update='replicated')", "replica_average"))
-def test_with_a_batch_a_worker_the_variance_of_an_average_falls_as_one_over_the_workers(strategy):
+def test_variance_falls_as_one_over_workers_under_weak_scaling(strategy):
     assert slope(variances(strategy, lambda p: 8 * p)) == pytest.approx(-1, abs=0.15)
 
 
 @pytest.mark.parametrize("strategy", one_of("slice_update", "synchronous", "replica_average(what='parameters')"))
-def test_with_one_batch_in_all_the_workers_change_nothing(strategy):
-    found = variances(strategy, lambda p: 32)
-    assert found == pytest.approx(found[:1] * 4, rel=1e-5)
+def test_variance_is_independent_of_workers_at_a_fixed_global_batch(strategy):
+    result = variances(strategy, lambda p: 32)
+    assert result == pytest.approx(result[:1] * 4, rel=1e-5)
 
 
 @pytest.mark.slow
@@ -59,8 +59,8 @@ def test_slices_from_own_batches_are_as_noisy_as_one_workers_batch():
 @pytest.mark.slow  # that one worker is plain SGD, bit for bit, the contract test says at every commit
 @pytest.mark.parametrize("strategy", [str(each) for each in verify.variants() if each.plain_alone])
 def test_one_worker_has_the_noise_of_plain_sgd(strategy):
-    found = measure(mh.Task(**TASK, batch_size=30), mh.Plan(strategy=strategy, workers=1), draws=40)
-    assert found.as_dict() == pytest.approx(by_hand(batch=30, draws=40), rel=1e-5)
+    result = measure(mh.Task(**TASK, batch_size=30), mh.Plan(strategy=strategy, workers=1), draws=40)
+    assert result.as_dict() == pytest.approx(by_hand(batch=30, draws=40), rel=1e-5)
 
 
 def by_hand(batch, draws):
@@ -89,13 +89,13 @@ def by_hand(batch, draws):
     }
 
 
-def test_the_parts_add_up():
+def test_mean_square_decomposes_into_signal_and_variance():
     """E|u|² = |E u|² + tr Cov u, for the unbiased estimates exactly."""
-    found = measure(mh.Task(**TASK, batch_size=16), mh.Plan(workers=2, threads=1), draws=10)
-    assert found.mean_square == pytest.approx(found.square_of_mean + found.variance, rel=1e-12)
+    result = measure(mh.Task(**TASK, batch_size=16), mh.Plan(workers=2, threads=1), draws=10)
+    assert result.mean_square == pytest.approx(result.square_of_mean + result.variance, rel=1e-12)
 
 
-def test_moments_are_those_of_all_vectors_at_once():
+def test_running_moments_match_batch_computation():
     vectors = torch.randn(20, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(0)) + 1000
     moments = Moments(5)
     for vector in vectors:
@@ -105,18 +105,18 @@ def test_moments_are_those_of_all_vectors_at_once():
     assert moments.mean_square == pytest.approx(float(vectors.square().sum(1).mean()))
 
 
-def test_the_same_question_has_the_same_answer():
+def test_measurement_is_deterministic():
     task, plan = mh.Task(**TASK, batch_size=16), mh.Plan(workers=3, threads=1)
     before = torch.get_rng_state()
     assert measure(task, plan, draws=4) == measure(task, plan, draws=4)
     assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_further_on_the_way_the_place_is_another():
-    found = [
+def test_longer_training_changes_the_measured_noise():
+    result = [
         measure(mh.Task(**{**TASK, "steps": steps}, batch_size=50), mh.Plan(workers=1), draws=10) for steps in (1, 200)
     ]
-    assert found[1].square_of_mean < found[0].square_of_mean / 2
+    assert result[1].square_of_mean < result[0].square_of_mean / 2
 
 
 class Normed(nn.Sequential):
@@ -126,13 +126,13 @@ class Normed(nn.Sequential):
         super().__init__(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 10))
 
 
-def test_buffers_and_random_numbers_do_no_harm():
+def test_models_with_buffers_and_randomness_can_be_measured():
     task = mh.Task(**{**TASK, "model": "tests.studies.test_gradient_noise:Normed"}, batch_size=40)
-    found = measure(task, mh.Plan(workers=2, threads=1), draws=8)
-    assert found.variance > 0
+    result = measure(task, mh.Plan(workers=2, threads=1), draws=8)
+    assert result.variance > 0
 
 
-def test_what_cannot_be_measured_is_refused():
+def test_invalid_measurement_is_rejected():
     with pytest.raises(BadInput, match="draws=1: a variance needs"):
         measure(mh.Task(**TASK), mh.Plan(workers=1), draws=1)
     with pytest.raises(BadInput, match="live model"):

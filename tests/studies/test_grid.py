@@ -1,4 +1,4 @@
-"""A study as data: what a file may say, and which cells it means."""
+"""Tests of the study file format and of its expansion into cells."""
 
 import pytest
 from hypothesis import given
@@ -51,7 +51,7 @@ def any_study(draw):
 
 
 @given(any_study())
-def test_what_is_written_reads_back(one):
+def test_study_round_trips_through_toml(one):
     assert parse(one.to_toml()) == one
 
 
@@ -75,7 +75,7 @@ def _product(numbers):
     return total
 
 
-def test_a_file_means_its_cells_in_the_order_written():
+def test_cells_follow_the_order_of_the_file():
     one = parse(FILE)
     assert (one.name, one.repeats) == ("scaling", 2)
     assert [(c.plan["strategy"], c.plan["workers"]) for c in one.cells()] == [
@@ -87,7 +87,7 @@ def test_a_file_means_its_cells_in_the_order_written():
     assert all(c.plan["threads"] == 1 and c.task["model"] == "cnn" for c in one.cells())
 
 
-def test_several_grids_stand_one_after_the_other_and_a_cell_counts_once():
+def test_grids_are_concatenated_and_duplicate_cells_merged():
     one = parse(
         '[[grid]]\n"plan.workers" = [1, 2]\n[[grid]]\n"plan.workers" = [2, 3]\n"plan.transport" = "gloo"\n'
         '[[grid]]\n"plan.workers" = 1'
@@ -104,7 +104,7 @@ def test_without_a_grid_there_is_one_cell():
     assert len(parse("[task]\nsteps = 3").cells()) == 1
 
 
-def test_a_factor_takes_the_place_of_its_alternative():
+def test_factor_replaces_its_mutually_exclusive_key():
     cells = study({"task.batch_per_worker": [10], "task.steps": [5], "plan.workers": [3]}).cells()
     task, _ = cells[0].make()
     assert (task.batch_size, task.steps, task.epochs) == (30, 5, None)
@@ -119,12 +119,12 @@ def test_weak_scaling_is_a_batch_per_worker():
     ("task", "plan", "says"),
     [
         ({"batch_per_worker": 10}, {}, "Give plan.workers"),
-        ({"batch_per_worker": 0}, {"workers": 2}, "whole number from 1"),
+        ({"batch_per_worker": 0}, {"workers": 2}, "integer of at least 1"),
         ({"batch_per_worker": 10, "batch_size": 20}, {"workers": 2}, "both set the global batch"),
         ({}, {"strategy": "synchronos"}, "Did you mean 'synchronous'"),
     ],
 )
-def test_a_cell_that_cannot_be_made_says_why(task, plan, says):
+def test_invalid_cell_raises_with_the_reason(task, plan, says):
     with pytest.raises(BadInput, match=says):
         Cell(task, plan).make()
 
@@ -140,7 +140,7 @@ def test_a_cell_that_cannot_be_made_says_why(task, plan, says):
         ("[grids]\n", "Did you mean 'grid'"),
     ],
 )
-def test_an_unknown_key_is_refused_with_the_nearest(text, says):
+def test_unknown_key_is_rejected_with_a_suggestion(text, says):
     with pytest.raises(UnknownName, match=says):
         parse(text)
 
@@ -150,8 +150,8 @@ def test_an_unknown_key_is_refused_with_the_nearest(text, says):
     [
         ("[study\n", "line 1"),
         ("grid = 3", "where a table must be"),
-        ("[study]\nrepeats = 0", "whole number from 1"),
-        ("[study]\nrepeats = true", "whole number from 1"),
+        ("[study]\nrepeats = 0", "integer of at least 1"),
+        ("[study]\nrepeats = true", "integer of at least 1"),
         ("[study]\nname = 3", "it must be a text"),
         ("[study]\nlimit_s = -1", "positive number of seconds"),
         ("[grid]\nplan.workers = []", "at least one value"),
@@ -160,12 +160,12 @@ def test_an_unknown_key_is_refused_with_the_nearest(text, says):
         ("[grid]\nplan.workers = [1]\n'plan.workers' = [2]", "appears twice"),
     ],
 )
-def test_what_is_no_study_is_refused_with_the_rule(text, says):
+def test_invalid_study_is_rejected_with_the_rule(text, says):
     with pytest.raises(BadInput, match=says):
         parse(text)
 
 
-def test_a_study_is_found_by_name_by_file_or_as_it_is(tmp_path):
+def test_study_is_found_by_name_file_or_object(tmp_path):
     file = tmp_path / "mine.toml"
     file.write_text("[grid]\nplan.workers = [1, 2, 4]")
     assert find(file).name == "mine"
@@ -191,14 +191,14 @@ def test_every_cell_of_a_built_in_study_can_be_made(name, most):
         api.resolved(*cell.make())
 
 
-def test_an_id_names_the_cell_and_tells_apart_what_differs():
+def test_cell_id_is_readable_and_distinguishes_cells():
     one, other = study({"plan.strategy": ["synchronous(update='sharded')"], "task.seed": [0, 1]}).cells()
     assert one.id.startswith("synchronous-update-sharded-")
     assert one.id != other.id
     assert one.id == study({"task.seed": [0], "plan.strategy": ["synchronous(update='sharded')"]}).cells()[0].id
 
 
-def test_workers_said_once_for_all_plans_are_limited_too():
+def test_worker_limit_applies_to_the_shared_plan_table():
     eight = study({"plan.strategy": ["synchronous"]}, plan={"workers": 8})
     assert find(eight, workers=8) == eight
     for one in (eight, study(plan={"workers": 8})):
@@ -208,7 +208,7 @@ def test_workers_said_once_for_all_plans_are_limited_too():
     assert [cell.plan["workers"] for cell in find(varied, workers=2).cells()] == [1, 2]
 
 
-def test_a_study_that_answers_one_question_takes_no_other_task():
+def test_fixed_design_study_rejects_task_overrides():
     for key, value in (("model", "cnn"), ("batch_size", 10), ("seed", 3), ("clip", 1.0)):
         with pytest.raises(BadInput, match=rf"{key}=.* for study xin-ma.* Only data can be changed.*study compare"):
             find("xin-ma", task={key: value})

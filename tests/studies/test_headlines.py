@@ -12,7 +12,7 @@ from tests.studies.made_curves import Runs
 pytestmark = pytest.mark.parametrize("kind", [general, compare], ids=["general", "compare"])
 
 
-def analysed(kind, runs, where=lambda row: True, **fields):
+def analyze_runs(kind, runs, where=lambda row: True, **fields):
     runs.rows = [dataclasses.replace(row, **fields) if where(row) else row for row in runs.rows]
     return kind.analyse(study(), runs.rows, runs.lines)
 
@@ -23,33 +23,33 @@ def ratios(analysis):
 
 
 def test_a_ratio_above_the_cores_is_no_headline(kind):
-    analysis = analysed(kind, Runs().add().add(workers=2, speed=64.9))
+    analysis = analyze_runs(kind, Runs().add().add(workers=2, speed=64.9))
     assert "faster than 2 cores can explain" in analysis.sentences[0]
     assert (ratios(analysis), analysis.command) == ([], "")
 
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_disturbed_runs_are_no_headline(kind, workers):
-    analysis = analysed(kind, Runs().add().add(workers=2, speed=1.6), lambda r: r.workers == workers, noisy=True)
+    analysis = analyze_runs(kind, Runs().add().add(workers=2, speed=1.6), lambda r: r.workers == workers, noisy=True)
     assert "disturbed the runs" in analysis.sentences[0]
     assert (ratios(analysis), analysis.command) == ([], "")
 
 
 def test_a_disturbed_plan_is_set_aside_and_the_others_are_ranked(kind):
     runs = Runs().add().add(workers=2, speed=1.5).add("local", 2, speed=1.9)
-    headline = analysed(kind, runs, lambda r: r.plan["strategy"] == "local", noisy=True).sentences[0]
+    headline = analyze_runs(kind, runs, lambda r: r.plan["strategy"] == "local", noisy=True).sentences[0]
     assert re.match(r"(Use|Fastest:) synchronous with 2 .* Not ranked.*: 1 plan\.$", headline)
 
 
 def test_changing_speed_widens_the_range_and_keeps_the_headline(kind):
     runs = Runs().add(spread=0).add(workers=2, speed=1.8, spread=0)
-    assert "1.80× [1.80 … 1.80" in analysed(kind, runs).sentences[0]
-    assert re.match(r"(Use|Fastest).* 1.80× \[1.21 … 2.00", analysed(kind, runs, disturbance=2.0).sentences[0])
+    assert "1.80× [1.80 … 1.80" in analyze_runs(kind, runs).sentences[0]
+    assert re.match(r"(Use|Fastest).* 1.80× \[1.21 … 2.00", analyze_runs(kind, runs, disturbance=2.0).sentences[0])
 
 
-def test_a_ratio_that_a_slow_moment_explains_is_a_range_up_to_the_cores(kind):
+def test_ratio_explained_by_drift_is_a_range_capped_at_the_cores(kind):
     runs = Runs().add(runs=1, spread=0).add(workers=2, speed=3.0, runs=1, spread=0)
-    analysis = analysed(kind, runs, lambda r: r.workers == 1, disturbance=2.0)
+    analysis = analyze_runs(kind, runs, lambda r: r.workers == 1, disturbance=2.0)
     assert "1.20 to 2× as fast" in analysis.sentences[0]
     assert max(ratios(analysis)) == 2
 
@@ -61,14 +61,14 @@ def test_one_disturbed_run_of_three_changes_no_headline(kind):
             if (row.threads, row.repeat) == (2, 1):
                 history = [record | {"train_s": slower * record["train_s"]} for record in row.history]
                 runs.rows[i] = dataclasses.replace(row, noisy=True, history=history)
-        analysis = analysed(kind, runs)
+        analysis = analyze_runs(kind, runs)
         return analysis.sentences[0], analysis.command, [chart.title for chart in analysis.charts]
 
     assert headlines(30) == headlines(1)
 
 
-def test_plans_that_were_disturbed_in_different_rounds_have_no_speed_up_in_a_title(kind):
+def test_plans_disturbed_in_different_rounds_have_no_speed_up_title(kind):
     runs = Runs().add().add(workers=2, speed=1.6)
-    analysis = analysed(kind, runs, lambda r: r.repeat == r.workers, noisy=True)
+    analysis = analyze_runs(kind, runs, lambda r: r.repeat == r.workers, noisy=True)
     assert "disturbed the runs" in analysis.sentences[0]
     assert ratios(analysis) == []

@@ -24,9 +24,9 @@ def test_the_loop_runs_on_every_core_and_restores_the_thread_count(monkeypatch):
     monkeypatch.setattr(
         timing, "time", SimpleNamespace(perf_counter=lambda: next(vars(clock).setdefault("ticks", itertools.count())))
     )
-    began = []
+    started_threads = []
     start = threading.Thread.start
-    monkeypatch.setattr(threading.Thread, "start", lambda self: (began.append(self), start(self))[1])
+    monkeypatch.setattr(threading.Thread, "start", lambda self: (started_threads.append(self), start(self))[1])
     before = torch.get_num_threads()
     torch.set_num_threads(3)
     try:
@@ -35,7 +35,7 @@ def test_the_loop_runs_on_every_core_and_restores_the_thread_count(monkeypatch):
     finally:
         torch.set_num_threads(before)
     assert seconds == pytest.approx(1.0)
-    assert len(began) == machine_noise.watched_cores()
+    assert len(started_threads) == machine_noise.watched_cores()
 
 
 @pytest.mark.parametrize(("quota", "watched"), [(None, 8), (16.0, 8), (2.5, 2), (0.5, 1)])
@@ -46,7 +46,7 @@ def test_a_containers_quota_is_not_exceeded(monkeypatch, quota, watched):
 
 
 @pytest.mark.parametrize(("quota", "cores"), [(None, 8), (16.0, 8), (2.5, 3), (2.0, 2), (0.5, 1)])
-def test_the_cores_of_a_container_are_those_its_quota_pays_for(monkeypatch, quota, cores):
+def test_container_core_count_follows_its_quota(monkeypatch, quota, cores):
     monkeypatch.setattr(cpus, "affinity", lambda: 8)
     monkeypatch.setattr(cpus, "own_quota", lambda: quota)
     assert cpus.cores() == cores
@@ -59,21 +59,21 @@ def test_contention_is_that_of_the_worst_core_and_must_last(monkeypatch, seen, e
     assert contention() == expected
 
 
-def test_the_loop_leaves_the_process_its_cores():
+def test_loop_preserves_the_process_affinity():
     before = os.sched_getaffinity(0)
     assert contention() > 0
     assert os.sched_getaffinity(0) == before
 
 
-def test_the_disturbance_is_the_worse_of_before_and_after_over_the_quickest():
+def test_disturbance_is_the_slower_adjacent_loop_over_the_fastest():
     loops = iter([*[3.0] * (FIRST - 1), 2.0, 2.2, 4.0, 2.4, 2.0, 1.0])
     watch = Calibration(lambda: next(loops))
     assert watch.quickest_s == 2
-    found = []
+    disturbances = []
     for _ in range(4):
         watch.begins()  # takes a loop of its own only in the third round, after the 4.0
-        found.append(watch.ends())
-    assert found == [1.1, 2.0, 1.2, 2.0]
+        disturbances.append(watch.ends())
+    assert disturbances == [1.1, 2.0, 1.2, 2.0]
 
 
 @pytest.fixture
@@ -137,7 +137,7 @@ def test_a_disturbed_run_is_repeated_and_the_quieter_one_kept(tmp_path, loops, s
     assert kept_run(tmp_path) == {"took": "0.011"}
 
 
-def test_a_run_whose_times_nobody_reads_is_done_once_however_busy_the_machine(tmp_path, loops, steps):
+def test_untimed_run_is_not_repeated_on_a_busy_machine(tmp_path, loops, steps):
     loops += [5.0, 5.0, 5.0]
     untimed = dataclasses.replace(study({"plan.workers": [1]}, repeats=1).grids[0], timed=False)
     asked = dataclasses.replace(study({"plan.workers": [1]}, repeats=1), grids=(untimed,))
@@ -171,7 +171,7 @@ def test_a_run_that_fails_is_not_repeated(tmp_path, loops, steps):
     assert steps == []
 
 
-def test_a_study_that_goes_on_compares_with_its_own_quickest_loop(tmp_path, monkeypatch, steps):
+def test_resumed_study_reuses_its_fastest_loop(tmp_path, monkeypatch, steps):
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
     assert one_run(tmp_path).disturbance == 1.0
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 3.8)  # the machine is busy, and stays so

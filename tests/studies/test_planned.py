@@ -1,4 +1,4 @@
-"""Studies of many cells: what is done for each of them does not depend on how many there are."""
+"""Tests that the work per cell does not grow with the number of cells."""
 
 import pytest
 
@@ -9,12 +9,12 @@ from manyhands.studies.runner.resolved_cells import Planned, names
 from tests.studies.made import row, study
 
 
-def counted(monkeypatch, module, name, work, *given) -> int:
-    """How often ``work`` calls a function."""
+def count_calls(monkeypatch, module, name, work, *arguments) -> int:
+    """Count how often ``work`` calls a function."""
     calls, function = [], getattr(module, name)
     with monkeypatch.context() as patch:
         patch.setattr(module, name, lambda *args: calls.append(None) or function(*args))
-        work(*given)
+        work(*arguments)
     return len(calls)
 
 
@@ -26,10 +26,10 @@ def cells(n):
     ("module", "function", "work"),
     [
         (Cell, "value", lambda some: names([Planned(cell) for cell in some])),
-        (cell_summary, "_task", lambda some: summarize(some, [row(cell) for cell in some])),
+        (cell_summary, "_task_key", lambda some: summarize(some, [row(cell) for cell in some])),
     ],
     ids=["names", "summary"],
 )
 def test_twice_as_many_cells_are_twice_the_work(monkeypatch, module, function, work):
-    few, many = (counted(monkeypatch, module, function, work, cells(n)) for n in (20, 40))
+    few, many = (count_calls(monkeypatch, module, function, work, cells(n)) for n in (20, 40))
     assert 0 < many == 2 * few

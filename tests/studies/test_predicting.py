@@ -50,7 +50,7 @@ def test_a_study_prints_its_engine(tmp_path):
     assert "Engine: eager." in result.lines()
 
 
-def test_a_prediction_that_cannot_be_made_leaves_its_reason(tmp_path, monkeypatch):
+def test_failed_prediction_stores_its_reason(tmp_path, monkeypatch):
     def predict(task, plan, **_):
         raise BadInput("pipelines are not priced.\nUse another.")
 
@@ -62,7 +62,7 @@ def test_a_prediction_that_cannot_be_made_leaves_its_reason(tmp_path, monkeypatc
     assert "predicted ms" not in result.table
 
 
-def test_a_study_that_is_to_predict_nothing_does_not(tmp_path, predicted):
+def test_prediction_can_be_disabled(tmp_path, predicted):
     result = studies.run(study({"plan.workers": [1]}, repeats=1), out=tmp_path, predict=False)
     assert predicted == []
     assert result.rows[0].predicted_step_s is None
@@ -89,7 +89,7 @@ def test_the_chart_has_the_diagonal_and_the_bars():
     assert resolved_cells.prediction_charts(lines[:1]) == ()
 
 
-def test_a_report_of_rows_without_predictions_says_nothing_of_them():
+def test_report_omits_predictions_if_rows_have_none():
     one = study({"plan.workers": [1]}, repeats=1)
     (only,) = one.cells()
     result = result_of(one, None, [row(only)])

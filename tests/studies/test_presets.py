@@ -1,4 +1,4 @@
-"""The built-in studies: cells that can be made on every machine, and what a user says of the task goes before them."""
+"""Tests of the built-in studies and of the user's task overrides."""
 
 import inspect
 
@@ -44,7 +44,7 @@ def test_the_largest_number_of_workers_is_kept(preset):
     assert {cell.plan["workers"] for cell in preset(1).cells()} == {1}
 
 
-def test_the_default_study_sets_each_family_beside_eager_torch_on_all_cores(on):
+def test_default_study_compares_each_family_with_eager_pytorch(on):
     on(4)
     baseline, *others = (cell.plan for cell in presets.default(quick=True).cells())
     assert baseline == {"workers": 1, "threads": 4, "engine": "eager"}
@@ -54,7 +54,7 @@ def test_the_default_study_sets_each_family_beside_eager_torch_on_all_cores(on):
     assert {"compress", "mesh"} <= {key for plan in others for key in plan}
 
 
-def test_the_default_study_of_many_cores_limits_its_workers_and_not_its_baseline(on):
+def test_default_study_caps_workers_but_not_baseline_threads(on):
     on(64)
     cells = presets.default().cells()
     assert {c.plan["workers"] for c in cells} == {1, 2, 4}
@@ -62,10 +62,10 @@ def test_the_default_study_of_many_cores_limits_its_workers_and_not_its_baseline
 
 
 @pytest.mark.parametrize(
-    ("found", "data", "target"), [(True, "mnist(normalize=True, test_every=5)", 0.97), (False, "digits", 0.95)]
+    ("has_mnist", "data", "target"), [(True, "mnist(normalize=True, test_every=5)", 0.97), (False, "digits", 0.95)]
 )
-def test_the_default_study_takes_its_target_from_the_data_that_it_finds(found, data, target, tmp_path, monkeypatch):
-    monkeypatch.setattr(presets.mnist, "at_hand", lambda folder: folder if found else None)
+def test_the_default_study_takes_its_target_from_the_data_that_it_finds(has_mnist, data, target, tmp_path, monkeypatch):
+    monkeypatch.setattr(presets.mnist, "at_hand", lambda folder: folder if has_mnist else None)
     task = find(data_dir=tmp_path).task
     assert (task["data"], task["target_accuracy"]) == (data, target)
 
@@ -78,7 +78,7 @@ def test_the_default_study_of_another_task_has_no_fixed_target(task):
         cell.make()[0].check()
 
 
-def test_the_default_study_asks_for_no_native_engine_where_there_is_none(monkeypatch):
+def test_default_study_does_not_request_an_unavailable_native_engine(monkeypatch):
     monkeypatch.setattr(presets.library, "load", lambda: None)
     assert all(cell.plan.get("engine") != "native" for cell in presets.default().cells())
 
@@ -109,7 +109,7 @@ def test_quick_spectrum_has_one_seed_and_less_of_everything():
     assert quick.task["epochs"] < full.task["epochs"]
 
 
-def test_compare_sets_every_strategy_beside_one_process_of_all_threads(on):
+def test_compare_runs_every_strategy_and_a_single_process(on):
     on(4)
     study = presets.compare()
     cells = study.cells()
@@ -126,21 +126,21 @@ def test_quick_compare_has_one_batch_one_seed_and_one_round():
     assert study.repeats == 1
 
 
-def test_what_the_user_says_of_the_task_goes_before_the_grid():
-    said = {"model": "my_pkg:make", "data": "mnist", "batch_size": 64, "epochs": 12, "seed": 5}
-    for cell in presets.compare(task=said).cells():
-        assert said.items() <= cell.task.items()
+def test_task_overrides_take_precedence_over_the_grid():
+    overrides = {"model": "my_pkg:make", "data": "mnist", "batch_size": 64, "epochs": 12, "seed": 5}
+    for cell in presets.compare(task=overrides).cells():
+        assert overrides.items() <= cell.task.items()
     weak = presets.compare(task={"batch_per_worker": 32}).cells()
     assert all("batch_size" not in c.task and c.task["batch_per_worker"] == 32 for c in weak)
 
 
-def test_steps_take_the_place_of_epochs_and_are_looked_at_ten_times():
+def test_steps_replace_epochs_and_are_evaluated_ten_times():
     cells = presets.compare(task={"steps": 300}).cells()
     assert {c.evaluate for c in cells} == {30}
     assert all("epochs" not in c.task for c in cells)
 
 
-def test_few_epochs_are_divided_and_many_are_not():
+def test_short_runs_are_evaluated_within_epochs():
     few = presets.compare(task={"epochs": 2, "batch_size": 50}).cells()
     (every,) = {c.evaluate for c in few}
     assert 1 <= every < 1797 / 50
@@ -148,7 +148,7 @@ def test_few_epochs_are_divided_and_many_are_not():
 
 
 @pytest.mark.parametrize("task", [{"data": "no_such_pkg:data", "epochs": 1}, {"epochs": "many"}, {"batch_size": 0}])
-def test_what_cannot_be_is_left_for_the_runs_to_refuse(task):
+def test_invalid_task_is_left_for_the_runs_to_reject(task):
     study = presets.compare(task=task)
     for cell in study.cells()[:1]:
         if "data" not in task:
@@ -168,5 +168,5 @@ def test_the_curves_of_learning_are_recorded():
     assert presets.default(task={"data": "digits"}).evaluate == 16
 
 
-def test_the_presets_are_in_the_catalogue():
+def test_presets_are_registered():
     assert {"default", "quick", "compare", "scaling", "spectrum"} <= set(studies)

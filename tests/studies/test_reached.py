@@ -25,25 +25,25 @@ def folder(tmp_path):
     runs.add("ssp", 2, task={"optimizer": "adam"}, ends=0.99)
     with Rows(tmp_path, study()) as rows:
         for row in runs.rows:
-            said = dataclasses.replace(row.measurement, strategy=row.plan["strategy"])
-            rows.add(dataclasses.replace(row, measurement=said))
+            measured = dataclasses.replace(row.measurement, strategy=row.plan["strategy"])
+            rows.add(dataclasses.replace(row, measurement=measured))
     return tmp_path
 
 
-def test_of_plans_that_always_got_there_by_strategy_and_workers(folder):
-    found = samples_to_target(folder, TASK)
-    assert (found.scale, found.target) == ("test_accuracy", pytest.approx(0.94))
-    assert set(found.samples) == {"synchronous", "local"}  # gossip did not, and ssp learned another task
-    assert found.samples["synchronous"] == {n: pytest.approx(2000 + 1000 * 14 / 15) for n in (1, 2)}
-    assert found.samples["local"] == {2: pytest.approx(1000 + 1000 * 44 / 45)}
+def test_samples_are_listed_for_plans_that_always_reach_the_target(folder):
+    result = samples_to_target(folder, TASK)
+    assert (result.scale, result.target) == ("test_accuracy", pytest.approx(0.94))
+    assert set(result.samples) == {"synchronous", "local"}  # gossip did not, and ssp learned another task
+    assert result.samples["synchronous"] == {n: pytest.approx(2000 + 1000 * 14 / 15) for n in (1, 2)}
+    assert result.samples["local"] == {2: pytest.approx(1000 + 1000 * 44 / 45)}
 
 
-def test_the_tasks_own_target_goes_first(folder):
-    found = samples_to_target(folder, mh.Task(**(TINY | {"batch_size": 100, "target_accuracy": 0.8})))
-    assert found.samples["synchronous"][1] == pytest.approx(2000)
+def test_task_target_takes_precedence(folder):
+    result = samples_to_target(folder, mh.Task(**(TINY | {"batch_size": 100, "target_accuracy": 0.8})))
+    assert result.samples["synchronous"][1] == pytest.approx(2000)
 
 
-def test_a_study_that_says_nothing_is_refused_with_what_it_has(folder):
+def test_unusable_study_is_rejected_with_its_contents(folder):
     with pytest.raises(BadInput, match=r"no finished run of cnn on .*it has logistic on digits\(limit=200\)"):
         samples_to_target(folder, mh.Task(**(TINY | {"model": "cnn", "batch_size": 100})))
     with pytest.raises(BadInput, match=r"no plan reached test_accuracy 0\.999"):

@@ -1,4 +1,4 @@
-"""The report as a file: one, strict, escaped, the same every time, with every number in it."""
+"""Tests of the HTML report: self-contained, escaped, deterministic and complete."""
 
 import base64
 import csv
@@ -76,7 +76,7 @@ def tables_of(text):
     return found
 
 
-def test_nothing_runs_and_nothing_is_loaded(page, parsed):
+def test_page_has_no_scripts_or_external_resources(page, parsed):
     tags = {tag for tag, _ in parsed.elements}
     assert not tags & {"script", "img", "iframe", "object", "embed", "form", "base", "video", "audio"}
     assert [a for t, a in parsed.elements if t == "link"] == [{"rel": "icon", "href": "data:,"}]
@@ -140,7 +140,7 @@ def test_every_chart_has_its_numbers_as_a_table_and_as_csv(page, folder):
         assert [r[2] for r in shown] == [number(r[2], 5) for r in rows][: len(shown)]
 
 
-def test_a_long_table_ends_and_names_the_csv(tmp_path):
+def test_long_table_is_truncated_and_names_the_csv(tmp_path):
     many = Chart("many", "t", "x", "y", (Series("a", tuple(Point(i, float(i)) for i in range(300))),))
     text = written(tmp_path, analysis=Analysis((), (many,)))
     assert len(tables_of(text)[0]) == 201
@@ -148,7 +148,7 @@ def test_a_long_table_ends_and_names_the_csv(tmp_path):
     assert len((tmp_path / "figures/many.csv").read_text().splitlines()) == 301
 
 
-def test_what_stands_in_the_report(parsed):
+def test_report_contains_every_section(parsed):
     text = " ".join("".join(parsed.texts).split())
     said = [
         *ANALYSIS.sentences,
@@ -173,7 +173,7 @@ def test_what_stands_in_the_report(parsed):
     assert [x for x in said if " ".join(x.split()) not in text] == []
 
 
-def test_alike_failures_stand_once_and_tracebacks_have_a_limit(tmp_path):
+def test_identical_failures_are_grouped_and_tracebacks_are_limited(tmp_path):
     study = Study("s", task=TINY, grids=(Grid({"plan.workers": tuple(range(1, 101))}),), repeats=1)
     alike = [row(cell, status="failed", reason="the same") for cell in study.cells()]
     text = written(tmp_path, study=study, rows=alike, analysis=Analysis(()))
@@ -187,7 +187,7 @@ def test_alike_failures_stand_once_and_tracebacks_have_a_limit(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["nothing", "one row", "all refused"])
-def test_poor_studies_have_a_report_too(tmp_path, kind):
+def test_sparse_studies_still_have_a_report(tmp_path, kind):
     study = Study("poor", task=TINY, grids=(Grid({"plan.workers": (1, 2)}),))
     rows = {
         "nothing": [],
@@ -203,7 +203,7 @@ def test_poor_studies_have_a_report_too(tmp_path, kind):
     json.dumps(found.as_dict())
 
 
-def test_what_is_no_unicode_is_written_out(tmp_path):
+def test_invalid_unicode_is_escaped(tmp_path):
     study = Study("s", task=TINY, plan={"workers": 1})
     lost = [row(c, status="failed", reason="file \udcff\x00") for c in study.cells()]
     chart = Chart("c", "\udcff", "x", "y", (Series("\udcff", (Point(1, 1.0),)),))
@@ -211,7 +211,7 @@ def test_what_is_no_unicode_is_written_out(tmp_path):
     assert "file \\udcff" in text
 
 
-def test_a_cell_of_noise_is_in_no_row_of_the_table_and_shifts_none(tmp_path):
+def test_noise_cell_is_omitted_from_the_table(tmp_path):
     grids = (Grid({"plan.workers": (1,)}, measure="noise"), Grid({"plan.workers": (1, 2)}))
     study = Study("s", task=TINY, grids=grids, repeats=1)
     noise, one, two = study.cells()
@@ -249,7 +249,7 @@ def test_a_thousand_rows_are_below_a_megabyte(tmp_path):
     assert size < 1_000_000
 
 
-def test_the_result_tells_the_same_as_the_report(tmp_path):
+def test_result_matches_the_report(tmp_path):
     found = result(tmp_path)
     assert found.findings == (*ANALYSIS.sentences, *ANALYSIS.notes)
     told = found.as_dict()
@@ -264,7 +264,7 @@ def test_the_result_tells_the_same_as_the_report(tmp_path):
     assert shown.endswith(f"Report: {tmp_path / 'report.html'}")
 
 
-def test_a_terminal_and_a_pipe_get_the_tables_of_the_analysis_in_place_of_the_general_one(tmp_path):
+def test_analysis_tables_replace_the_cell_table_in_text_output(tmp_path):
     found = result(tmp_path)
     drawn = io.StringIO()
     found.show(Console(file=drawn, force_terminal=True, color_system=None, width=100))

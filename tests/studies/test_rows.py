@@ -1,4 +1,4 @@
-"""Rows on disk: kept one by one, read back as they were, safe from a second writer and a foreign file."""
+"""Tests of row storage: round trips, locking, other versions and damaged files."""
 
 import dataclasses
 import errno
@@ -38,17 +38,17 @@ def test_rows_read_back_as_they_were(tmp_path):
     assert lines == [json.loads(json.dumps(one.as_dict())) for one in written]
 
 
-def test_every_figure_has_a_column(tmp_path):
+def test_every_field_has_a_column(tmp_path):
     with Rows(tmp_path, study()) as rows:
         rows.add(row(TWO))
     with sqlite3.connect(tmp_path / ROWS) as db:
-        asked = "SELECT workers, measured_step_s_p90, measured_step_parts_s_compute, measured_test_accuracy FROM rows"
-        found = db.execute(asked).fetchone()
+        query = "SELECT workers, measured_step_s_p90, measured_step_parts_s_compute, measured_test_accuracy FROM rows"
+        record = db.execute(query).fetchone()
     db.close()
-    assert found == (2, 0.012, 0.009, 0.95)
+    assert record == (2, 0.012, 0.009, 0.95)
 
 
-def test_a_row_takes_the_place_of_an_earlier_one_of_the_same_run(tmp_path):
+def test_row_replaces_an_earlier_row_of_the_same_run(tmp_path):
     with Rows(tmp_path, study()) as rows:
         rows.add(row(ONE, status="failed"))
         assert rows.done() == set()
@@ -57,7 +57,7 @@ def test_a_row_takes_the_place_of_an_earlier_one_of_the_same_run(tmp_path):
         assert [r.status for r in rows.all()] == ["done"]
 
 
-def test_lines_follow_the_database_when_a_kill_cut_the_last_one(tmp_path):
+def test_truncated_jsonl_is_rebuilt_from_the_database(tmp_path):
     with Rows(tmp_path, study()) as rows:
         rows.add(row(ONE))
     with open(tmp_path / LINES, "a") as file:
@@ -67,14 +67,14 @@ def test_lines_follow_the_database_when_a_kill_cut_the_last_one(tmp_path):
     assert [json.loads(line)["cell"] for line in (tmp_path / LINES).read_text().splitlines()] == [ONE.id, TWO.id]
 
 
-def test_a_second_writer_is_refused_and_told_who_writes(tmp_path):
+def test_second_writer_is_rejected_and_the_owner_is_named(tmp_path):
     with Rows(tmp_path, study()), pytest.raises(BadInput, match=f"in use by process {os.getpid()}"):
         Rows(tmp_path, study())
     Rows(tmp_path, study()).close()
 
 
 @pytest.mark.parametrize("content", [b"not a database at all" * 100, None])
-def test_a_foreign_file_is_refused(tmp_path, content):
+def test_unrelated_file_is_rejected(tmp_path, content):
     if content is None:
         with sqlite3.connect(tmp_path / ROWS) as db:
             db.execute("CREATE TABLE rows (cell TEXT)")
@@ -89,7 +89,7 @@ def test_a_foreign_file_is_refused(tmp_path, content):
     Rows(tmp_path, study()).close()  # the refusal let go of the folder
 
 
-def test_rows_of_another_version_are_read_and_gone_on_with(tmp_path):
+def test_rows_of_another_version_can_be_read_and_resumed(tmp_path):
     """One that lacks columns, of which the default is taken, and has one that is not known here."""
     with Rows(tmp_path, study()) as rows:
         rows.add(dataclasses.replace(row(ONE), attempts=2, engine="eager"))
@@ -137,7 +137,7 @@ def test_a_disk_that_fills_up_before_the_line_keeps_the_row(tmp_path, monkeypatc
     assert len((tmp_path / LINES).read_text().splitlines()) == 1
 
 
-def test_a_folder_that_cannot_be_written_is_refused(tmp_path):
+def test_unwritable_folder_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(BadInput, match="cannot be written"):
         Rows(tmp_path / "file", study())
@@ -148,7 +148,7 @@ def test_a_folder_without_rows_is_not_read(tmp_path):
         read(tmp_path)
 
 
-def test_the_description_lies_beside_the_rows(tmp_path):
+def test_study_file_is_stored_with_the_rows(tmp_path):
     from manyhands.studies.grid import parse
 
     one = study({"plan.workers": [1, 2]})
@@ -156,7 +156,7 @@ def test_the_description_lies_beside_the_rows(tmp_path):
     assert parse((tmp_path / STUDY).read_text()) == one
 
 
-def test_another_study_does_not_move_into_a_folder(tmp_path):
+def test_folder_of_another_study_is_rejected(tmp_path):
     one = study()
     with Rows(tmp_path, one) as rows:
         rows.add(row(cell()))
@@ -167,7 +167,7 @@ def test_another_study_does_not_move_into_a_folder(tmp_path):
 
 
 @pytest.mark.parametrize("status", ["failed", "refused"])
-def test_a_measurement_is_replaced_by_no_failure(tmp_path, status):
+def test_failure_does_not_replace_a_measurement(tmp_path, status):
     with Rows(tmp_path, study()) as rows:
         rows.add(row(ONE))
         rows.add(row(ONE, status=status))
@@ -176,7 +176,7 @@ def test_a_measurement_is_replaced_by_no_failure(tmp_path, status):
 
 
 @pytest.mark.parametrize("version", [None, 0, 2])
-def test_a_file_whose_maker_was_killed_at_once_is_made_anew(tmp_path, version):
+def test_database_left_empty_by_a_kill_is_recreated(tmp_path, version):
     if version is None:
         (tmp_path / ROWS).touch()
     else:
@@ -189,7 +189,7 @@ def test_a_file_whose_maker_was_killed_at_once_is_made_anew(tmp_path, version):
     assert read(tmp_path) == [row(ONE)]
 
 
-def test_a_disk_that_is_full_at_the_start_is_refused_plainly(tmp_path, monkeypatch):
+def test_full_disk_at_the_start_gives_a_clear_error(tmp_path, monkeypatch):
     connect = sqlite3.connect
 
     def full(*where, **how):
@@ -225,7 +225,7 @@ def test_rows_whose_writer_was_killed_are_read(tmp_path):
     assert read(tmp_path) == [row(ONE)]
 
 
-def test_rows_that_another_process_holds_are_not_called_something_else(tmp_path, monkeypatch):
+def test_locked_database_is_reported_as_busy(tmp_path, monkeypatch):
     connect = sqlite3.connect
     monkeypatch.setattr(sqlite3, "connect", lambda *where, **how: connect(*where, timeout=0.01, **how))
     with Rows(tmp_path, study()) as rows:
@@ -241,7 +241,7 @@ def test_rows_that_another_process_holds_are_not_called_something_else(tmp_path,
     assert read(tmp_path) == [row(ONE)]
 
 
-def test_a_damaged_page_is_said_plainly(tmp_path):
+def test_damaged_database_gives_a_clear_error(tmp_path):
     with Rows(tmp_path, study()) as rows:
         for repeat in range(1, 40):
             rows.add(row(ONE, repeat=repeat))
@@ -253,7 +253,7 @@ def test_a_damaged_page_is_said_plainly(tmp_path):
     assert len((tmp_path / LINES).read_text().splitlines()) == 39
 
 
-def test_on_a_file_system_that_cannot_lock_a_study_goes_on_with_a_warning(tmp_path, monkeypatch, caplog):
+def test_file_system_without_locks_only_warns(tmp_path, monkeypatch, caplog):
     def refuse(*_):
         raise OSError(errno.ENOLCK, "No locks available")
 
@@ -264,7 +264,7 @@ def test_on_a_file_system_that_cannot_lock_a_study_goes_on_with_a_warning(tmp_pa
     assert read(tmp_path) == [row(ONE)]
 
 
-def test_a_folder_keeps_a_figure_beside_its_rows(tmp_path):
+def test_named_values_are_stored_with_the_rows(tmp_path):
     with Rows(tmp_path, study()) as rows:
         assert rows.recall("quickest") is None
         rows.remember("quickest", 2.5)
@@ -273,7 +273,7 @@ def test_a_folder_keeps_a_figure_beside_its_rows(tmp_path):
         assert rows.recall("quickest") == 1.5
 
 
-def test_a_folder_from_before_there_were_such_figures_goes_on(tmp_path):
+def test_older_folder_without_named_values_can_be_resumed(tmp_path):
     with Rows(tmp_path, study()) as rows:
         rows.add(row(ONE))
         rows._db.execute("DROP TABLE known")
@@ -302,13 +302,13 @@ def records(*steps, seen=True):
         (records(8), 10, True),
     ],
 )
-def test_a_row_counts_if_it_was_looked_at_as_often_as_asked(history, evaluate, counts):
-    asked = dataclasses.replace(ONE, evaluate=evaluate)
+def test_row_is_finished_if_evaluated_often_enough(history, evaluate, counts):
+    query = dataclasses.replace(ONE, evaluate=evaluate)
     held = dataclasses.replace(row(ONE), history=history)
-    assert finished([held], [asked]) == ({(ONE.id, 1)} if counts else set())
+    assert finished([held], [query]) == ({(ONE.id, 1)} if counts else set())
 
 
-def test_a_row_without_a_test_set_is_not_run_for_ever():
+def test_row_without_a_test_set_is_not_rerun():
     held = row(ONE, measured=measurement(1, test_accuracy=None))
     assert finished([held], [dataclasses.replace(ONE, evaluate="epoch")]) == {(ONE.id, 1)}
     assert finished([row(ONE, status="failed")], [ONE]) == set()

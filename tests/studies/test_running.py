@@ -48,7 +48,7 @@ def trained(monkeypatch):
     return calls
 
 
-def test_repeats_take_turns():
+def test_repeats_are_interleaved():
     a, b, c = (Cell({"steps": n}, {}, repeats=n) for n in (2, 1, 3))
     assert list(order([a, b, c])) == [(1, a), (1, b), (1, c), (2, a), (2, c), (3, c)]
 
@@ -61,7 +61,7 @@ def test_rows_come_in_rounds(tmp_path, trained):
 
 
 @pytest.mark.parametrize("killed_at", [1, 3, 6, 8])
-def test_a_study_that_was_ended_goes_on_where_it_was(tmp_path, trained, killed_at):
+def test_interrupted_study_resumes(tmp_path, trained, killed_at):
     trained.at = {killed_at: KeyboardInterrupt()}
     with pytest.raises(KeyboardInterrupt):
         studies.run(study(GRID), out=tmp_path)
@@ -96,7 +96,7 @@ def test_an_impossible_cell_is_a_row_with_the_reason_and_the_rest_runs(tmp_path,
     assert result.exit_code == 0
 
 
-def test_a_misspelt_strategy_in_a_grid_is_refused_with_the_nearest(tmp_path, trained):
+def test_misspelled_strategy_is_rejected_with_a_suggestion(tmp_path, trained):
     result = studies.run(study({"plan.strategy": ["synchronos"]}), out=tmp_path)
     assert "Did you mean 'synchronous'" in result.rows[0].reason
     assert result.exit_code == 2
@@ -130,7 +130,7 @@ def test_without_a_limit_every_round_runs():
     assert all(rounds.may_run(repeat) for repeat in range(1, 9))
 
 
-def test_what_is_left_out_for_time_is_said_and_can_be_had(tmp_path, trained, caplog):
+def test_skipped_round_is_reported_and_can_be_resumed(tmp_path, trained, caplog):
     hasty = study(GRID, limit_s=1e-9)
     assert len(studies.run(hasty, out=tmp_path).rows) == 4
     assert "repeat 2" in caplog.text
@@ -151,14 +151,14 @@ def test_again_runs_everything_anew_and_replaces_the_rows(tmp_path, trained):
     assert [r.cell for r in result.rows] == [r.cell for r in first.rows]
 
 
-def test_a_task_takes_the_place_of_the_studys_own(tmp_path, trained):
+def test_task_argument_overrides_the_study_task(tmp_path, trained):
     one = study({"plan.workers": [1]}, repeats=1)
     (row,) = studies.run(one, out=tmp_path, task={"steps": 7, "model": "perceptron"}).rows
     assert row.task == {**{k: v for k, v in TINY.items() if k != "epochs"}, "model": "perceptron", "steps": 7}
     assert find(tmp_path / "study.toml").task == row.task
 
 
-def test_a_disk_that_is_full_ends_the_study_and_it_goes_on_later(tmp_path, trained, monkeypatch):
+def test_study_stopped_by_a_full_disk_can_be_resumed(tmp_path, trained, monkeypatch):
     add = Rows.add
 
     def full(self, row):
@@ -196,14 +196,14 @@ def test_without_a_folder_each_start_has_its_own(tmp_path, trained, monkeypatch)
     assert result.folder.name.startswith("my-study-1-")
 
 
-def test_under_a_launcher_it_is_refused(tmp_path, monkeypatch):
+def test_study_is_rejected_under_a_launcher(tmp_path, monkeypatch):
     for name, value in (("RANK", "0"), ("WORLD_SIZE", "2"), ("MASTER_ADDR", "localhost"), ("LOCAL_RANK", "0")):
         monkeypatch.setenv(name, value)
     with pytest.raises(BadInput, match="Run it without a launcher"):
         studies.run(study(), out=tmp_path)
 
 
-def test_a_note_about_a_plan_is_said_once(tmp_path, monkeypatch, caplog):
+def test_plan_note_is_logged_once(tmp_path, monkeypatch, caplog):
     def train(task, plan, **_):
         for note in api.resolved(task, plan).notes:
             api.log.warning("%s", note)
@@ -283,7 +283,7 @@ def test_a_run_of_a_study_can_be_trained_further(tmp_path):
     assert further.summary.steps > row.measurement.steps
 
 
-def test_a_run_that_was_cut_off_leaves_nothing_to_the_next(tmp_path):
+def test_interrupted_run_leaves_no_files_for_the_next(tmp_path):
     one = study({"plan.workers": [1]}, repeats=1)
     (cell,) = one.cells()
     left = tmp_path / "runs" / f"{cell.id}-1" / "checkpoints" / "step-00000003"
@@ -292,14 +292,14 @@ def test_a_run_that_was_cut_off_leaves_nothing_to_the_next(tmp_path):
     assert not left.exists()
 
 
-def test_rows_only_where_the_disk_is_short(tmp_path):
+def test_keep_rows_writes_no_run_folders(tmp_path):
     studies.run(study({"plan.workers": [1]}, repeats=1, keep="rows"), out=tmp_path)
     assert not (tmp_path / "runs").exists()
     with pytest.raises(BadInput, match=r"keep in \[study\].*'rows'"):
         study(keep="row")
 
 
-def test_a_model_that_could_not_be_kept_costs_no_row(tmp_path, trained, caplog):
+def test_failed_checkpoint_write_keeps_the_row(tmp_path, trained, caplog):
     kept = api.Result(None, None, measurement(1), [], tmp_path)
     trained.at = {1: api.LastCheckpointNotWritten("No space left.", kept)}
     result = studies.run(study({"plan.workers": [1]}, repeats=1), out=tmp_path)
@@ -315,14 +315,14 @@ def test_a_model_that_breaks_is_a_failed_row_with_its_traceback(tmp_path):
     assert "in forward" in result.rows[0].traceback
 
 
-def test_data_that_is_not_there_is_refused(tmp_path):
+def test_missing_data_is_rejected(tmp_path):
     lost = study(task={**TINY, "data": "no_such_data"}, repeats=1, plan={"workers": 1})
     result = studies.run(lost, out=tmp_path)
     assert [row.status for row in result.rows] == ["refused"]
     assert "data set named 'no_such_data'" in result.rows[0].reason
 
 
-def test_a_cell_that_is_refused_now_keeps_what_it_measured(tmp_path, trained, monkeypatch):
+def test_newly_rejected_cell_keeps_its_measurements(tmp_path, trained, monkeypatch):
     first = studies.run(study(GRID), out=tmp_path)
     trained.clear()
 
@@ -335,7 +335,7 @@ def test_a_cell_that_is_refused_now_keeps_what_it_measured(tmp_path, trained, mo
     assert trained == []
 
 
-def test_again_keeps_a_measurement_when_the_new_run_fails_and_says_so(tmp_path, trained, caplog):
+def test_again_keeps_the_old_row_and_warns_if_the_new_run_fails(tmp_path, trained, caplog):
     first = studies.run(study(GRID, repeats=1), out=tmp_path)
     trained.clear()
     trained.at = {2: RuntimeError("mine")}
@@ -345,7 +345,7 @@ def test_again_keeps_a_measurement_when_the_new_run_fails_and_says_so(tmp_path, 
     assert "repeat 1 failed, and its earlier measurement is kept: mine" in caplog.text
 
 
-def test_what_was_looked_at_less_often_than_asked_runs_again(tmp_path, trained):
+def test_run_with_too_few_evaluations_is_repeated(tmp_path, trained):
     studies.run(study(GRID), out=tmp_path)
     trained.clear()
     finer = study(GRID, evaluate="epoch")
@@ -370,14 +370,14 @@ def test_other_data_of_the_same_name_is_not_mixed_with_the_rows(tmp_path, traine
     assert {row.measurement.data for row in rows} == {"mnist"}
 
 
-def test_going_on_is_told_with_the_folder_of_the_data(tmp_path, trained, caplog):
+def test_resume_command_includes_the_data_folder(tmp_path, trained, caplog):
     trained.at = {1: KeyboardInterrupt()}
     with pytest.raises(KeyboardInterrupt):
         studies.run(study(GRID), out=tmp_path, data_dir="my data")
     assert "--data-dir 'my data'" in caplog.text
 
 
-def test_a_grid_that_says_its_repeats_keeps_them():
+def test_grid_repeats_override_the_repeats_argument():
     grids = (Grid({"plan.workers": (1,)}), Grid({"plan.workers": (2,)}, repeats=1))
     one = asked(Study("two", TINY, grids=grids, repeats=3), repeats=5)
     assert [cell.repeats for cell in one.cells()] == [5, 1]

@@ -79,7 +79,7 @@ worst.higher_is_better = False
 
 
 @pytest.mark.slow
-def test_a_real_regression_with_a_metric_of_ones_own(tmp_path, undrawn):
+def test_real_regression_with_a_custom_metric(tmp_path, undrawn):
     task = {"model": f"{__name__}:line_model", "data": f"{__name__}:line_data", "loss": "torch.nn.functional:mse_loss"}
     task |= {"optimizer": "sgd(lr=0.1)", "batch_size": 10, "epochs": 4, "metrics": f"{__name__}:worst, r2"}
     result = studies.run(study({"plan.workers": [1]}, task=task, repeats=1, evaluate="epoch"), out=tmp_path)
@@ -122,7 +122,7 @@ def test_a_metric_that_begins_with_nan_has_a_time_to_its_target():
 
 
 @pytest.mark.parametrize("kind", [general, compare])
-def test_a_single_process_that_ends_in_nan_is_no_standard_and_sets_no_target(kind):
+def test_single_process_ending_in_nan_sets_no_baseline_or_target(kind):
     runs = Runs().add().add(workers=2, speed=1.5)
     with_curves(runs, lambda of: (0.1, 0.5, math.nan if of.workers == 1 else 0.8))
     analysis = kind.analyse(study(), runs.rows, runs.lines)
@@ -130,7 +130,7 @@ def test_a_single_process_that_ends_in_nan_is_no_standard_and_sets_no_target(kin
     assert not any("reaches a test mine of nan" in chart.title for chart in analysis.charts)
 
 
-def test_dense_exchange_that_ends_in_nan_is_no_standard():
+def test_dense_run_ending_in_nan_is_not_a_baseline():
     runs = Runs()
     for compress, value in {"none": math.nan, "int8": 1.9}.items():
         runs.cells[compress] = cell(workers=2, compress=compress)

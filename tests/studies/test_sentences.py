@@ -9,14 +9,14 @@ from tests.studies.made import measurement
 from tests.studies.made_curves import Runs
 
 
-def test_all_learn_as_much():
+def test_equal_learning_is_reported():
     lines = Runs().add(ends=0.95).add(workers=2, ends=0.948).lines
     assert sentences.learning(lines) == [
         "Every plan learns as much as one worker: the accuracy at the end is 94.8 % to 95.0 %."
     ]
 
 
-def test_without_evaluation_nobody_knows():
+def test_learning_is_unknown_without_evaluation():
     lines = Runs(scale="train_loss").add().lines
     assert sentences.learning(lines) == ["It is not known what was learned: no run was evaluated."]
 
@@ -42,24 +42,24 @@ def test_without_one_worker_there_is_no_comparison():
         ),
     ],
 )
-def test_how_often_is_said(runs, says):
+def test_repeat_count_is_reported(runs, says):
     assert sentences.trust(runs.lines) == [says]
 
 
-def test_disturbances_and_differences_are_said():
+def test_disturbances_and_spread_are_reported():
     lines = [dataclasses.replace(line, noisy=2) for line in Runs().add(spread=0.9).lines]
     (said,) = sentences.trust(lines)
     assert "2 of 3 runs were disturbed" in said
     assert "repeats differ by up to" in said
 
 
-def test_the_load_that_the_study_makes_itself_is_not_called_other_work():
+def test_load_from_the_study_itself_is_not_a_disturbance():
     runs = Runs().add(spread=0).add(workers=2, spread=0)
     runs.rows = [dataclasses.replace(row, load_average=9.0) for row in runs.rows]
     assert sentences.trust(runs.lines) == ["Every plan ran 3 times."]
 
 
-def test_times_of_oversubscribed_plans_are_no_noise():
+def test_oversubscribed_times_do_not_count_as_noise():
     (said,) = sentences.trust(Runs().add(spread=0).add(workers=4, spread=0.9).lines)
     assert "repeats differ" not in said
 
@@ -76,7 +76,7 @@ def test_oversubscribed_cells_are_counted():
     )
 
 
-def test_what_went_wrong_has_its_reason():
+def test_failures_are_reported_with_a_reason():
     runs = Runs().add().fail(workers=2, reason="RuntimeError: no\nmore").fail("slice_update", 2, status="refused")
     assert sentences.wrong(runs.lines) == [
         "1 plan was refused (strategy=slice_update, workers=2: it broke); "
@@ -85,12 +85,12 @@ def test_what_went_wrong_has_its_reason():
     assert sentences.wrong(Runs().add().lines) == []
 
 
-def test_a_long_reason_is_cut():
+def test_long_reason_is_truncated():
     (said,) = sentences.wrong(Runs().fail(reason="x" * 1000).lines)
     assert len(said) < 260
 
 
-def test_nothing_is_said_of_nothing():
+def test_empty_study_has_no_sentences():
     for each in (sentences.trust, sentences.wrong, sentences.learning, sentences.fastest, sentences.surprises):
         assert each(()) == []
 
@@ -113,7 +113,7 @@ def test_the_fastest_plan_is_compared_run_by_run_with_the_best_single_process():
     ]
 
 
-def test_plans_whose_runs_show_no_difference_are_alike_and_none_wins():
+def test_plans_without_a_clear_difference_are_a_tie():
     (said,) = sentences.fastest(Runs().add().add(workers=2, speed=1.02, spread=0.3).contenders)
     assert said.startswith("synchronous with 2 workers and one process with 1 thread are equally fast: 1.1")
     assert "Fastest" not in said
@@ -125,7 +125,7 @@ def test_plans_whose_runs_show_no_difference_are_alike_and_none_wins():
     assert two.endswith("slice_update with 2 workers is as fast.")
 
 
-def test_what_learns_less_or_has_too_few_cores_is_not_the_fastest():
+def test_worse_or_oversubscribed_plan_is_not_the_fastest():
     runs = Runs().add().add(workers=2, speed=1.5).add("slice_own_batch", 2, speed=1.9, ends=0.8).add(workers=4, speed=9)
     (said,) = sentences.fastest(runs.contenders)
     assert said.startswith("Fastest: synchronous with 2 workers, 1.5")
@@ -160,7 +160,7 @@ def test_learning_less_depends_on_the_size_of_the_test_set(data, ends, less):
     assert any("learns less" in said for said in sentences.surprises(lines)) == less
 
 
-def test_an_interval_that_says_nothing_is_not_said():
+def test_overly_wide_interval_is_omitted():
     gain = plan_stats.Ratio(1.15, 0.03, 44.52, 2)
     assert plan_stats.useless(gain)
     assert not plan_stats.useless(plan_stats.Ratio(1.15, 1.05, 1.25, 3))
@@ -170,14 +170,14 @@ def test_one_plan_is_not_compared_with_itself():
     assert sentences.learning(Runs().add().lines) == ["The accuracy at the end is 95.0 %."]
 
 
-def test_a_plan_without_its_single_worker_is_not_said_to_learn_as_much():
+def test_plan_without_a_baseline_gets_no_learning_claim():
     runs = Runs().add().add(workers=2).add(workers=2, ends=0.2, task={"batch_size": 400}, global_batch=400)
     assert sentences.learning(runs.lines) == [
         "The accuracy at the end is 20.0 % to 95.0 %; for 1 plan there is no single worker to compare with."
     ]
 
 
-def test_a_faster_plan_that_learns_less_is_not_denied():
+def test_headline_is_qualified_if_a_faster_plan_learns_less():
     runs = Runs().add().add(threads=2, speed=1.2).add("local", 2, speed=1.9, ends=0.5)
     unbeaten = "Nothing here that learns as much is faster than one process with 2 threads"
     assert sentences.fastest(runs.contenders) == [f"{unbeaten}."]

@@ -1,4 +1,4 @@
-"""A study goes on with simulated workers: from what one was measured to take, and apart from what was measured."""
+"""Tests of simulated cells: their costs come from a measured worker, and their rows stay separate."""
 
 import dataclasses
 
@@ -30,12 +30,12 @@ def trained(monkeypatch):
     ("text", "counts"), [("2..16", (2, 4, 8, 16)), ("1..1", (1,)), ("3..20", (3, 6, 12, 20)), ("2..1000", None)]
 )
 def test_counts_double_up_to_the_last(text, counts):
-    found = simulated_cells.counts(text)
-    assert found[-1] == 1000 if counts is None else found == counts
+    worker_counts = simulated_cells.counts(text)
+    assert worker_counts[-1] == 1000 if counts is None else worker_counts == counts
 
 
 @pytest.mark.parametrize("text", ["", "2", "8..2", "0..4", "2...8", "a..b"])
-def test_what_are_no_counts_is_refused(text):
+def test_invalid_worker_range_is_rejected(text):
     with pytest.raises(BadInput, match=r"FIRST\.\.LAST"):
         simulated_cells.counts(text)
 
@@ -52,14 +52,14 @@ def test_an_extended_study_has_simulated_cells_beside_its_own():
     assert find(more, workers=1).cells()[-1].plan["workers"] == 8  # the limit is one of real workers
 
 
-def test_only_studies_that_can_show_it_are_extended():
+def test_only_analyses_that_show_simulations_can_be_extended():
     with pytest.raises(BadInput, match="analysis compare cannot show simulated plans"):
         simulated_cells.extended(study(analysis="compare"), "2..8")
     with pytest.raises(BadInput, match="without simulate"):
         studies.run(study(), cluster="ethernet_1g")
 
 
-def test_workers_that_compute_what_one_did_take_as_long_as_it(tmp_path):
+def test_equal_local_batch_uses_the_measured_compute_time(tmp_path):
     task = {k: v for k, v in TINY.items() if k not in ("batch_size", "epochs")} | {"steps": 4}
     weak = dataclasses.replace(study(task=task, repeats=1), grids=(WEAK,))
     result = studies.run(weak, out=tmp_path, simulate="1..64", cluster="ethernet_1g", predict=False)
@@ -83,18 +83,18 @@ def test_workers_that_compute_what_one_did_take_as_long_as_it(tmp_path):
     assert [r.measurement.step_s for r in again.rows] == [r.measurement.step_s for r in result.rows]
 
 
-def test_a_smaller_share_is_measured_here_as_a_ratio(tmp_path, monkeypatch):
+def test_smaller_local_batch_is_scaled_by_a_timed_ratio(tmp_path, monkeypatch):
     def cost_here(task, plan, splits):
         return simulated_cells.StepCost(0.001 + 0.0001 * task.batch_size, 0.0005, task.batch_size, 650)
 
-    monkeypatch.setattr(simulated_cells.values, "cost_here", cost_here)
+    monkeypatch.setattr(simulated_cells.with_gradients, "cost_here", cost_here)
     strong = study({"task.batch_size": [100], "plan.workers": [1]}, repeats=1)
     result = studies.run(strong, out=tmp_path, simulate="2..4", cluster="ethernet_1g", predict=False)
     compute = [r.measurement.step_parts_s.compute for r in result.rows if r.measure == "simulate"]
     assert compute == pytest.approx([0.009 * 6 / 11, 0.009 * 3.5 / 11])
 
 
-def test_without_a_single_worker_there_is_nothing_to_go_on_from(tmp_path):
+def test_simulation_requires_a_measured_single_worker(tmp_path):
     result = studies.run(study({"plan.workers": [2]}, repeats=1), out=tmp_path, simulate="4..4", predict=False)
     assert [r.status for r in result.rows] == ["done", "refused"]
     assert "Add plan.workers=1 to the grid" in result.rows[1].reason
@@ -107,7 +107,7 @@ def test_nodes_like_this_machine_have_its_cores():
     assert cluster.nodes_for(1024) == -(-1024 // cluster.devices_per_node)
 
 
-def test_a_simulated_row_is_no_base_of_a_measured_one():
+def test_simulated_row_is_never_a_baseline():
     one, two = (Cell(TINY, {"strategy": "synchronous", "workers": n, "threads": 1}) for n in (1, 2))
     simulated = dataclasses.replace(one, measure="simulate")
     asked = dataclasses.replace(

@@ -61,7 +61,7 @@ def test_headline_is_the_time_to_the_target_against_the_baseline(tmp_path):
     assert "--strategy gossip --workers 2" in result.analysis.command
 
 
-def test_first_figure_is_accuracy_over_time_of_each_median_run(tmp_path):
+def test_first_chart_is_accuracy_over_time_of_each_median_run(tmp_path):
     chart = make_result(tmp_path, {"gossip": [4.0, 1.0, 2.0]}).analysis.charts[0]
     curves = {series.name: [(p.x, p.y) for p in series.points] for series in chart.series}
     assert len(curves) == 9

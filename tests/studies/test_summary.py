@@ -1,4 +1,4 @@
-"""From rows to lines: medians over repeats, and a base that is chosen as said."""
+"""Tests of cell summaries: medians over repeats and the choice of baseline."""
 
 import dataclasses
 
@@ -16,13 +16,13 @@ def lines_of(*rows_of):
     return summarize(cells, [r for _, r in rows_of])
 
 
-def test_a_line_has_medians_over_repeats():
-    found = lines_of(*((ONE, row(ONE, i, measurement(step_s=s))) for i, s in enumerate([0.030, 0.010, 0.020], 1)))
-    assert [line.repeats for line in found] == [3]
-    assert found[0].step_s.median == 0.020
-    assert found[0].step_s.p90 == pytest.approx(0.024)
-    assert found[0].samples_per_s == pytest.approx(5000)
-    assert found[0].speed_up == 1
+def test_summary_has_medians_over_repeats():
+    summaries = lines_of(*((ONE, row(ONE, i, measurement(step_s=s))) for i, s in enumerate([0.030, 0.010, 0.020], 1)))
+    assert [line.repeats for line in summaries] == [3]
+    assert summaries[0].step_s.median == 0.020
+    assert summaries[0].step_s.p90 == pytest.approx(0.024)
+    assert summaries[0].samples_per_s == pytest.approx(5000)
+    assert summaries[0].speed_up == 1
 
 
 def test_speed_up_compares_runs_of_the_same_round():
@@ -37,33 +37,33 @@ def test_speed_up_compares_runs_of_the_same_round():
     assert two.efficiency == pytest.approx(10 / 12)
 
 
-def test_the_base_is_one_worker_of_the_same_strategy_with_the_fewest_threads():
+def test_baseline_is_one_worker_of_the_same_strategy_with_fewest_threads():
     own, threaded, foreign, two = cell("replica_average"), cell("replica_average", threads=2), ONE, TWO
     other = cell("replica_average", 2)
-    found = lines_of(
+    summaries = lines_of(
         (threaded, row(threaded, threads=2)),
         (foreign, row(foreign)),
         (own, row(own)),
         (other, row(other)),
         (two, row(two)),
     )
-    assert [line.base.cell for line in found] == [own, foreign, own, own, foreign]
+    assert [line.base.cell for line in summaries] == [own, foreign, own, own, foreign]
 
 
-def test_one_worker_of_another_strategy_will_do_as_base():
+def test_baseline_falls_back_to_another_strategy():
     own = cell("slice_update", 2)
     _, line = lines_of((ONE, row(ONE)), (own, row(own)))
     assert line.base.cell == ONE
 
 
-def test_another_task_is_no_base():
+def test_baseline_must_have_the_same_task():
     other = cell(workers=2, task={"model": "perceptron"})
     _, line = lines_of((ONE, row(ONE)), (other, row(other)))
     assert line.base is None
     assert line.speed_up is None
 
 
-def test_another_batch_is_no_base():
+def test_baseline_must_have_the_same_batch_size():
     large = cell(workers=2, task={"batch_size": 200})
     _, line = lines_of((ONE, row(ONE)), (large, row(large, measured=measurement(2, global_batch=200))))
     assert line.base is None
@@ -92,7 +92,7 @@ def test_a_cell_with_one_good_run_is_done_and_counts_its_failures():
     assert (line.status, line.repeats, line.failures, line.reason) == ("done", 1, 1, "it broke")
 
 
-def test_a_refused_cell_is_a_line_without_figures():
+def test_rejected_cell_has_no_measurements():
     (line,) = lines_of((ONE, row(ONE, status="refused", reason="it cannot be")))
     assert (line.status, line.step_s, line.samples_per_s, line.efficiency) == ("refused", None, None, None)
 
@@ -126,7 +126,7 @@ def test_bytes_moved_and_memory_are_medians_too():
     assert (line.moved_B_per_step, line.peak_memory_B) == (20.0, 2)
 
 
-def test_noisy_runs_are_counted_and_the_worst_disturbance_told():
+def test_noisy_runs_are_counted_with_the_worst_disturbance():
     rows = [
         (ONE, dataclasses.replace(row(ONE, i), disturbance=d, noisy=d > 1.5)) for i, d in enumerate([1.1, 2.0, 1.7])
     ]
@@ -136,17 +136,17 @@ def test_noisy_runs_are_counted_and_the_worst_disturbance_told():
     assert (unwatched.noisy, unwatched.disturbance) == (0, None)
 
 
-def test_a_noise_cell_is_a_done_line_without_times_and_not_in_the_table():
+def test_noise_cell_is_done_without_times_or_a_table_row():
     noise = cell(measure="noise")
-    found = lines_of((noise, noise_row(noise)), (noise, noise_row(noise, 2, variance=0.5)), (ONE, row(ONE)))
-    line = found[0]
+    summaries = lines_of((noise, noise_row(noise)), (noise, noise_row(noise, 2, variance=0.5)), (ONE, row(ONE)))
+    line = summaries[0]
     assert (line.status, line.repeats, line.failures) == ("done", 2, 0)
     assert (line.step_s, line.samples_per_s, line.speed_up, line.efficiency) == (None, None, None, None)
     assert [each["variance"] for each in line.noise] == [0.4, 0.5]
-    assert len(table(found).body) == 1
+    assert len(table(summaries).body) == 1
 
 
-def test_disturbed_rounds_count_in_no_ratio_where_two_others_remain():
+def test_disturbed_rounds_are_excluded_if_two_others_remain():
     def two_lines(disturbed):
         rows = []
         for repeat, (one_s, two_s) in enumerate([(0.010, 0.005), (0.010, 0.005), (0.010, 0.050), (0.010, 0.050)], 1):

@@ -1,4 +1,4 @@
-"""The experiments of 2018: which runs are made, and what is concluded from made-up ones."""
+"""Tests of the 2018 study's design, and of its conclusions on fake rows."""
 
 import dataclasses
 import math
@@ -37,12 +37,12 @@ def test_the_design_is_not_the_product_of_all_factors():
     assert all(c.plan["workers"] <= 2 for c in cells if {design.TIME_NODES, design.TIME_BATCH} & set(c.grids))
 
 
-def test_it_is_found_by_name_and_has_at_most_so_many_nodes():
+def test_study_is_found_by_name_and_respects_the_node_limit():
     assert studies.load("xin-ma") is xin_ma
     assert {c.plan["workers"] for c in xin_ma(2, quick=True).cells()} == {1, 2}
 
 
-def test_the_mean_over_nodes_of_a_sum_is_a_smaller_rate_and_a_larger_lambda():
+def test_averaging_over_nodes_scales_learning_rate_and_lambda():
     assert ANN_50.task(4, own_batch=True) == {
         "model": "perceptron(hidden=50)",
         "loss": "squared_error(l2=20.0)",
@@ -74,13 +74,13 @@ def made_rows(study, *, accuracy=accuracy, exponent=-1.0, overhead=lambda batch:
                 rows.append(dataclasses.replace(row(cell, repeat), noise=noise, measurement=None))
                 continue
             share = overhead(batch) * (1 + 0.01 * repeat)
-            found = measurement(
+            result = measurement(
                 nodes,
                 1e-4 * batch,
                 test_accuracy=accuracy(setting, nodes, batch, seed),
                 step_parts_s=StepParts(1 - share, share / 2, share / 2, 0.0),
             )
-            rows.append(row(cell, repeat, found))
+            rows.append(row(cell, repeat, result))
     return rows
 
 
@@ -97,7 +97,7 @@ def test_each_conclusion_is_judged_by_its_rule():
     assert all(v.test and v.why for v in verdicts.values())
 
 
-def test_the_opposite_world_contradicts_each():
+def test_opposite_data_contradicts_each_conclusion():
     verdicts = judged(
         accuracy=lambda s, nodes, batch, seed: (
             0.9
@@ -111,19 +111,19 @@ def test_the_opposite_world_contradicts_each():
     assert {v.outcome for v in verdicts.values()} == {"not supported"}
 
 
-def test_a_world_without_differences_supports_little_and_decides_nothing_else():
+def test_flat_data_supports_only_the_little_gain_conclusion():
     verdicts = judged(accuracy=lambda s, nodes, batch, seed: 0.9 + 0.001 * (seed % 2), overhead=lambda batch: 0.2)
     assert verdicts["(a)"].outcome == "undecided"
     assert verdicts["(b)"].outcome == "supported"
     assert verdicts["(c)"].outcome == "undecided"
 
 
-def test_without_rows_nothing_is_decided_and_nothing_breaks():
+def test_empty_study_leaves_all_conclusions_undecided():
     study = xin_ma(quick=True)
-    found = analyse(study, [], [])
-    assert {v.outcome for v in found.verdicts} == {"undecided"}
-    assert found.charts == ()
-    assert len(found.sentences) == 5
+    result = analyse(study, [], [])
+    assert {v.outcome for v in result.verdicts} == {"undecided"}
+    assert result.charts == ()
+    assert len(result.sentences) == 5
 
 
 @pytest.mark.parametrize(
@@ -136,15 +136,15 @@ def test_without_rows_nothing_is_decided_and_nothing_breaks():
         ([], "undecided"),
     ],
 )
-def test_networks_that_differ_decide_nothing(outcomes, one):
+def test_conflicting_networks_leave_a_conclusion_undecided(outcomes, one):
     assert combined(Finding("", o, "") for o in outcomes) == one
 
 
 def test_the_report_draws_the_slides_plots_beside_the_published_times():
     study = xin_ma(quick=True)
     rows = made_rows(study)
-    found = analyse(study, rows, summarize(study.cells(), rows))
-    names = [chart.name for chart in found.charts]
+    result = analyse(study, rows, summarize(study.cells(), rows))
+    names = [chart.name for chart in result.charts]
     assert len(set(names)) == len(names)
     for start in (
         "time-against-nodes",
@@ -154,14 +154,14 @@ def test_the_report_draws_the_slides_plots_beside_the_published_times():
         "noise",
     ):
         assert any(name.startswith(start) for name in names), start
-    shape = next(c for c in found.charts if c.name == "time-against-batch")
+    shape = next(c for c in result.charts if c.name == "time-against-batch")
     published = next(s for s in shape.series if s.role == "published")
     assert [p.y for p in published.points] == pytest.approx([1.0, 1.3018, 1.4159, 1.2737], abs=1e-4)
     assert [p.x for p in published.points] == list(PUBLISHED_S)
-    assert found.sentences[0].startswith("Of the slides' 4 conclusions")
+    assert result.sentences[0].startswith("Of the slides' 4 conclusions")
 
 
-def test_oversubscribed_runs_say_nothing_about_time():
+def test_oversubscribed_runs_are_excluded_from_time_results():
     study = xin_ma(quick=True)
     rows = [r if r.plan["workers"] == 1 else row_on_one_core(r) for r in made_rows(study)]
     assert not [c for c in figures(trials(study, rows)) if c.name.startswith("time-against-nodes")]
@@ -178,7 +178,7 @@ def test_sizes_name_the_networks_they_need():
         assert CNN.model in size.timed_steps
 
 
-def test_a_claim_of_two_halves_needs_both_and_falls_with_one():
+def test_two_part_claim_needs_both_parts():
     assert both("supported", "supported") == "supported"
     assert both("supported", "not supported") == "not supported"
     assert both("undecided", "supported") == "undecided"
