@@ -68,7 +68,7 @@ def check_strategy(
     - Replicas are bit-identical, where it says ``identical``.
     - Bytes counted equal bytes declared.
 
-    The batches used do not divide by the number of workers. Raises AssertionError that says which guarantee is broken
+    The batches used do not divide by the number of workers. Raises AssertionError stating which guarantee is broken
     and by how much. A script that defines the strategy calls this under ``if __name__ == "__main__":``.
 
         check_strategy("synchronous(update='replicated')", workers=3, on="gloo")
