@@ -1,4 +1,4 @@
-"""Engines that stand in for others where only the choice between them is tested."""
+"""Fake engines, for tests of the choice between engines."""
 
 from typing import Any, ClassVar
 
@@ -8,31 +8,31 @@ from manyhands.engines.engine import Engine, Program
 
 
 class Alike(Engine):
-    """Torch as it is, by another name."""
+    """An engine that runs the model eagerly under another name."""
 
     name: ClassVar[str] = "alike"
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Nothing, but for a model without layers."""
+        """Accept every model that has layers."""
         return "" if list(model.children()) else "it has no layers."
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """The model itself."""
+        """Return the model itself."""
         return Program(model)
 
 
 class Refusing(Alike):
-    """Computes nothing."""
+    """An engine that rejects every model."""
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Always."""
+        """Reject the model."""
         return "it computes nothing."
 
 
 class Calling(Alike):
-    """Calls the model to know."""
+    """An engine that calls the model to check whether it is supported."""
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Nothing."""
+        """Call the model, then accept it."""
         model(inputs)
         return ""

@@ -1,4 +1,4 @@
-"""Calibration: knots go where a curve bends, time counts from the last arrival, noise widens, files go stale."""
+"""Tests of calibration: choice of sizes, timing from timestamps, handling of noise, and the cache."""
 
 import dataclasses
 import hashlib
@@ -41,8 +41,8 @@ from tests.cluster.measured_tables import calibrated, curve
 # -- knots -------------------------------------------------------------------------------------------------------------
 
 
-def refined(seconds, noise=0.0):
-    """The knots that a curve without noise gets."""
+def refine_knots(seconds, noise=0.0):
+    """Return the knots that are chosen for a noise-free curve."""
     knots = {n: (seconds(n), noise) for n in first_sizes(MOST_B)}
     confirmed = set()
     while (size := next_size(knots, confirmed)) is not None:
@@ -53,9 +53,9 @@ def refined(seconds, noise=0.0):
     return knots
 
 
-def worst(seconds, knots):
-    found = curve(seconds=tuple(knots[n][0] for n in sorted(knots)), sizes_B=tuple(sorted(knots)))
-    return max(abs(found.at(n) / seconds(n) - 1) for n in (64 * int(1.1**i) for i in range(140)) if n <= MOST_B)
+def compute_worst_error(seconds, knots):
+    result = curve(seconds=tuple(knots[n][0] for n in sorted(knots)), sizes_B=tuple(sorted(knots)))
+    return max(abs(result.at(n) / seconds(n) - 1) for n in (64 * int(1.1**i) for i in range(140)) if n <= MOST_B)
 
 
 def alpha_beta(n):
@@ -63,30 +63,30 @@ def alpha_beta(n):
 
 
 def switching(n):
-    """A transport that takes another algorithm beyond 100 kB."""
+    """Model a transport that switches to another algorithm beyond 100 kB."""
     return 1e-5 + n / 1e9 if n < 100_000 else 2e-4 + n / 8e9
 
 
 @pytest.mark.parametrize("seconds", [alpha_beta, switching])
 def test_a_curve_has_sixteen_to_twenty_four_knots(seconds):
-    knots = refined(seconds)
+    knots = refine_knots(seconds)
     assert FEWEST <= len(knots) <= MOST
     assert {64, MOST_B} <= set(knots)
     assert all(n % 64 == 0 for n in knots)
 
 
-def test_where_it_is_smooth_straight_lines_are_within_the_tolerance():
-    assert worst(alpha_beta, refined(alpha_beta)) < TOLERANCE
+def test_smooth_curve_is_interpolated_within_the_tolerance():
+    assert compute_worst_error(alpha_beta, refine_knots(alpha_beta)) < TOLERANCE
 
 
 def test_knots_gather_where_the_curve_bends():
-    knots = sorted(refined(switching))
+    knots = sorted(refine_knots(switching))
     below, above = max(n for n in knots if n < 100_000), min(n for n in knots if n >= 100_000)
     assert above / below <= GAP
     assert max(b / a for a, b in itertools.pairwise(knots)) > 2
 
 
-def test_a_disturbed_knot_is_measured_again_and_gets_no_others_beside_it():
+def test_outlier_knot_is_remeasured_instead_of_refined():
     knots = {n: (alpha_beta(n), 0.01) for n in first_sizes(MOST_B)}
     knots[16384] = 5 * alpha_beta(16384), 0.01
     again = set()
@@ -99,19 +99,19 @@ def test_a_disturbed_knot_is_measured_again_and_gets_no_others_beside_it():
     assert _lower((0.0, 0.0), (1e-5, 0.0)) == (0.0, 0.0)
 
 
-def test_what_is_within_the_spread_is_no_misfit():
-    assert len(refined(switching, noise=3.0)) == FEWEST
+def test_misfit_within_the_spread_is_ignored():
+    assert len(refine_knots(switching, noise=3.0)) == FEWEST
 
 
 @given(st.integers(64, MOST_B), st.booleans())
-def test_sizes_to_begin_with_grow_to_the_most(most_B, few):
+def test_initial_sizes_grow_to_the_maximum(most_B, few):
     sizes = first_sizes(most_B, few=few)
     assert sizes == sorted(set(sizes))
     assert (sizes[0], sizes[-1]) == (min(64, most_B), most_B)
 
 
 @given(st.floats(1e-6, 1.0), st.integers(64, MOST_B))
-def test_a_larger_size_is_expected_to_take_no_less_and_at_most_in_proportion(round_s, size):
+def test_expected_time_grows_at_most_in_proportion_to_size(round_s, size):
     expected = expected_s({64: round_s}, size)
     assert round_s <= expected <= round_s * size / 64 * (1 + 1e-9)
     assert expected_s({}, size) == 0
@@ -125,62 +125,66 @@ TIMES = st.lists(st.floats(0, 10), min_size=3, max_size=3)
 
 
 @given(TIMES, st.floats(1e-6, 1))
-def test_waiting_for_the_last_is_no_part_of_the_time(arrivals, taken):
+def test_duration_excludes_waiting_for_the_last_rank(arrivals, taken):
     arrived = np.array(arrivals)[:, None]
     left = np.full((3, 1), max(arrivals) + taken)
     assert timestamps.since_last_arrival(arrived, left)[0] == pytest.approx(taken, rel=1e-6, abs=1e-12)
 
 
-def test_who_needs_nobody_may_leave_before_the_last_has_come():
+def test_rank_may_finish_before_the_last_rank_arrives():
     assert timestamps.since_last_arrival(np.array([[0.0], [5.0]]), np.array([[1.0], [5.0]]))[0] == 0
 
 
-def test_a_message_counts_from_when_both_ends_are_there():
+def test_message_is_timed_from_the_arrival_of_both_ranks():
     arrived, left = np.array([[0.0], [2.0], [7.0], [1.0]]), np.array([[0.1], [2.5], [7.1], [7.7]])
     assert timestamps.of_pairs(arrived, left)[0] == pytest.approx((0.5 + 0.7) / 2)
 
 
-def test_who_took_no_part_does_not_count():
+def test_nonparticipating_ranks_are_ignored():
     nan = float("nan")
     assert timestamps.own(np.array([[1.0], [nan]]), np.array([[1.5], [nan]]))[0] == 0.5
 
 
-def test_the_spread_is_that_of_the_median():
+def test_spread_is_the_standard_error_of_the_median():
     rng = np.random.default_rng(0)
     medians = [np.median(1 + 0.1 * rng.standard_normal(50)) for _ in range(500)]
-    told = [timestamps.median_and_spread(1 + 0.1 * rng.standard_normal(50))[1] for _ in range(500)]
-    assert np.mean(told) == pytest.approx(np.std(medians), rel=0.15)
+    reported = [timestamps.median_and_spread(1 + 0.1 * rng.standard_normal(50))[1] for _ in range(500)]
+    assert np.mean(reported) == pytest.approx(np.std(medians), rel=0.15)
     assert timestamps.median_and_spread(np.zeros(3)) == (0.0, 0.0)
 
 
 # -- repeating ---------------------------------------------------------------------------------------------------------
 
 
-def tried(seconds, noise=0.01, before=2.4e-7, after=2.4e-7, **more):
-    found = {"sizes_B": [64, 128], "noise": noise, "series": {"send": {"seconds": seconds, "spread": [noise, noise]}}}
-    return Try(found, before, after, **more)
+def make_attempt(seconds, noise=0.01, before=2.4e-7, after=2.4e-7, **more):
+    result = {"sizes_B": [64, 128], "noise": noise, "series": {"send": {"seconds": seconds, "spread": [noise, noise]}}}
+    return Try(result, before, after, **more)
 
 
-def test_a_flip_of_the_host_is_seen_and_drift_is_none():
+def test_host_state_change_is_detected_but_drift_is_not():
     assert probe.flipped(0.24e-6, 0.89e-6)
     assert probe.flipped(0.89e-6, 0.24e-6)
     assert not probe.flipped(0.24e-6, 0.3e-6)
     assert not probe.flipped(None, 0.3e-6)
 
 
-def test_the_calm_try_counts():
-    calm, flipped, noisy = tried([1.0, 2.0]), tried([5.0, 6.0], after=9e-7), tried([7.0, 8.0], noise=0.4)
+def test_stable_attempt_is_chosen():
+    calm, flipped, noisy = (
+        make_attempt([1.0, 2.0]),
+        make_attempt([5.0, 6.0], after=9e-7),
+        make_attempt([7.0, 8.0], noise=0.4),
+    )
     assert [t.calm for t in (calm, flipped, noisy)] == [True, False, False]
     assert best([flipped, noisy, calm]) is calm
     assert best([flipped, noisy]) is noisy
     assert best_curves([flipped, calm], "shared", 2) == calm.curves("shared", 2)
-    assert tried([1.0, 2.0], noise=0.2, oversubscribed=True).calm
+    assert make_attempt([1.0, 2.0], noise=0.2, oversubscribed=True).calm
 
 
-def test_none_calm_is_as_wide_as_they_differ():
-    (found,) = best_curves([tried([1.0, 2.0], noise=0.2), tried([1.5, 2.0], noise=0.3)], "shared", 2)
-    assert found.seconds == (1.0, 2.0)
-    assert found.spread == (pytest.approx(math.hypot(0.2, 0.5), abs=0.01), 0.2)
+def test_unstable_attempts_widen_the_spread_by_their_difference():
+    (result,) = best_curves([make_attempt([1.0, 2.0], noise=0.2), make_attempt([1.5, 2.0], noise=0.3)], "shared", 2)
+    assert result.seconds == (1.0, 2.0)
+    assert result.spread == (pytest.approx(math.hypot(0.2, 0.5), abs=0.01), 0.2)
     assert widen(curve(spread=0.02), []).spread == (0.04,) * 3
     assert widen(curve(spread=8.0), []).spread == (retries.WIDEST,) * 3
 
@@ -189,14 +193,14 @@ def test_none_calm_is_as_wide_as_they_differ():
 
 
 @given(st.floats(1e-7, 1e-3), st.floats(1e-12, 1e-7))
-def test_alpha_and_beta_come_back(alpha, beta):
+def test_fit_recovers_alpha_and_beta(alpha, beta):
     sizes = (64, 4096, 2**18, 2**24)
-    found = host.alpha_beta(curve(operation="send", seconds=tuple(alpha + beta * n for n in sizes), sizes_B=sizes))
-    assert found[2] < 1e-6
-    assert found[0] + found[1] * 2**20 == pytest.approx(alpha + beta * 2**20, rel=1e-6)
+    result = host.alpha_beta(curve(operation="send", seconds=tuple(alpha + beta * n for n in sizes), sizes_B=sizes))
+    assert result[2] < 1e-6
+    assert result[0] + result[1] * 2**20 == pytest.approx(alpha + beta * 2**20, rel=1e-6)
 
 
-def test_neither_is_below_nothing():
+def test_fitted_alpha_and_beta_are_nonnegative():
     alpha, beta, error = host.alpha_beta(curve(seconds=(5e-5, 4e-5, 3e-5)))
     assert alpha > 0
     assert beta >= 0
@@ -217,7 +221,7 @@ def own(**host):
     return dataclasses.replace(calibrated(curve(), host=cache.machine() | host), versions=versions())
 
 
-def test_the_cache_gives_back_what_holds(home):
+def test_cache_returns_a_valid_calibration(home):
     assert calibration.cached() is None
     assert "not been measured" in calibration.look().reason
     cache.check_writable(cache.place())
@@ -226,7 +230,7 @@ def test_the_cache_gives_back_what_holds(home):
     assert calibration.look().reason == ""
 
 
-def test_another_machine_and_other_versions_are_refused_with_the_reason(home):
+def test_other_machine_or_versions_are_rejected_with_a_reason(home):
     assert calibration.stale(own()) is None
     assert "cores 999 there" in calibration.stale(own(cores=999))
     older = dataclasses.replace(own(), versions={**versions(), "torch": "1.0"})
@@ -234,7 +238,7 @@ def test_another_machine_and_other_versions_are_refused_with_the_reason(home):
     assert "a specification" in calibration.stale(load("laptop"))
 
 
-def test_a_calibration_of_other_versions_is_no_calibration_and_is_named(home):
+def test_calibration_of_other_versions_is_reported_and_not_used(home):
     cache.check_writable(cache.place())
     older = dataclasses.replace(own(), versions={**versions(), "torch": "1.0"})
     write(older, cache.place().with_name("older.toml"))
@@ -259,7 +263,7 @@ def no_workers(monkeypatch):
 
 
 @pytest.mark.usefixtures("no_workers")
-def test_what_cannot_be_measured_or_written_is_refused_before_anything(tmp_path, monkeypatch):
+def test_bad_transport_or_path_is_rejected_before_workers_start(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("")
     os.mkfifo(tmp_path / "pipe")
     for out in (tmp_path / "file" / "x.toml", tmp_path, tmp_path / "pipe"):
@@ -279,7 +283,7 @@ def test_what_cannot_be_measured_or_written_is_refused_before_anything(tmp_path,
 
 
 @pytest.mark.usefixtures("no_workers")
-def test_an_unwritable_cache_is_told_before_anything(home):
+def test_unwritable_cache_is_reported_before_workers_start(home):
     (home / ".cache").write_text("in the way")
     with pytest.raises(BadInput, match=r"cannot be written.*\.cache.*--out"):
         calibration.calibrate()
@@ -289,11 +293,11 @@ def test_an_unwritable_cache_is_told_before_anything(home):
 
 
 @pytest.mark.parametrize("on", ["threads", pytest.param("shared", marks=pytest.mark.slow)])
-def test_every_pattern_of_common_memory_gives_its_curves(on):
-    with team(on, 3, threads=1, timeout_s=20) as crew:
+def test_every_shared_memory_pattern_yields_curves(on):
+    with team(on, 3, threads=1, timeout_s=20) as workers:
         for name in patterns.patterns_of(shares_memory=True, one_sided=False, ranks=2):
             start = time.perf_counter()
-            first, *others = measure(crew, collectives.job, 2, name, 0.02, 4096, True)
+            first, *others = measure(workers, collectives.job, 2, name, 0.02, 4096, True)
             job_s = time.perf_counter() - start
             assert others == [None, None]
             wanted = [s for s in patterns.PATTERNS[name].series if s != patterns.OWN_READ]
@@ -308,39 +312,39 @@ def test_every_pattern_of_common_memory_gives_its_curves(on):
 @pytest.mark.slow
 @pytest.mark.parametrize("on", ["gloo", "mpi"])
 def test_every_pattern_between_processes_gives_its_curves(on):
-    with team(on, 3, threads=1, timeout_s=20) as crew:
+    with team(on, 3, threads=1, timeout_s=20) as workers:
         for name in patterns.patterns_of(shares_memory=False, one_sided=on == "mpi", ranks=2):
-            first = measure(crew, collectives.job, 2, name, 0.02, 4096, True)[0]
+            first = measure(workers, collectives.job, 2, name, 0.02, 4096, True)[0]
             assert all(s > 0 for series in first["series"].values() for s in series["seconds"])
 
 
 def test_two_processes_pass_a_cache_line():
-    with probe.Probe() as found:
-        seconds = [found.seconds() for _ in range(2)]
+    with probe.Probe() as result:
+        seconds = [result.seconds() for _ in range(2)]
     assert all(s is None or 1e-9 < s < probe.SLOWEST_S for s in seconds)
 
 
-def test_a_probe_whose_process_is_killed_says_nothing_more():
-    with probe.Probe() as found:
-        os.kill(found._team.pids[1], signal.SIGKILL)
-        assert found.seconds() is None
-        assert found.seconds() is None
+def test_probe_returns_none_after_its_process_is_killed():
+    with probe.Probe() as result:
+        os.kill(result._team.pids[1], signal.SIGKILL)
+        assert result.seconds() is None
+        assert result.seconds() is None
 
 
 def test_a_calibration_on_threads_is_a_cluster_file_that_reads_back(tmp_path, monkeypatch):
     monkeypatch.setattr(host, "QUICK_EACH_S", 0.01)
     monkeypatch.setattr(host, "TRIAD", 2**12)
     path = tmp_path / "mine.toml"
-    found = calibration.calibrate(out=path, quick=True, wanted=["threads"], total_s=0.5)
+    result = calibration.calibrate(out=path, quick=True, wanted=["threads"], total_s=0.5)
     assert [p.name for p in tmp_path.iterdir()] == ["mine.toml"]
-    assert read(path) == found.cluster
-    assert calibration.stale(found.cluster) is None
-    assert found.cluster.link("within").latency.si > 0
-    measured = found.cluster.measured
+    assert read(path) == result.cluster
+    assert calibration.stale(result.cluster) is None
+    assert result.cluster.link("within").latency.si > 0
+    measured = result.cluster.measured
     assert {c.operation for c in measured.curves} >= {"all_reduce", "reread", "all_gather_common", "pull", "barrier"}
     assert {(c.transport, c.ranks) for c in measured.curves} == {("threads", 2)}
     assert any("quick" in note for note in measured.notes)
-    assert json.loads(json.dumps(found.as_dict()))["path"] == str(path)
+    assert json.loads(json.dumps(result.as_dict()))["path"] == str(path)
 
 
 def test_an_interrupted_calibration_leaves_nothing(tmp_path, monkeypatch):
@@ -365,10 +369,10 @@ def test_a_quick_calibration_from_the_command_line(tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    said = json.loads(done.stdout)
-    cluster = read(said["path"])
-    assert said["path"].startswith(str(tmp_path / ".cache" / "manyhands" / "calibration"))
-    assert {c["transport"] for c in said["curves"]} >= {"shared", "threads", "gloo"}
+    document = json.loads(done.stdout)
+    cluster = read(document["path"])
+    assert document["path"].startswith(str(tmp_path / ".cache" / "manyhands" / "calibration"))
+    assert {c["transport"] for c in document["curves"]} >= {"shared", "threads", "gloo"}
     assert cluster.measured.curve("shared", "all_reduce", 2) is not None
     assert "shared, 2 ranks: all_reduce" in done.stderr
 

@@ -1,4 +1,4 @@
-"""``compress=auto``: what pays is taken, what does not is left out, and the note says by how much."""
+"""Tests of ``compress=auto``: a compressor is chosen only if it saves time, and the note reports how much."""
 
 import dataclasses
 
@@ -28,7 +28,7 @@ def link(Bps: float):
     return lambda operation: 1e-5 + operation.payload_B / Bps
 
 
-def test_on_common_memory_none_is_taken_and_how_much_would_be_lost_is_said():
+def test_shared_memory_gets_no_compressor_and_the_note_says_why():
     choice = choose(SHAPES, 2, link(50e9), "on shared")
     assert choice.compress == "none"
     assert choice.note.startswith("compress=auto takes none: on shared an exchange takes ")
@@ -38,7 +38,7 @@ def test_on_common_memory_none_is_taken_and_how_much_would_be_lost_is_said():
     assert choice.options[0].compress in choice.note
 
 
-def test_on_a_slow_link_the_quickest_is_taken_with_its_bytes_and_its_route():
+def test_slow_link_gets_the_fastest_compressor():
     choice = choose(SHAPES, 2, link(1e5), "on a modem")
     cost = compressor_from(choice.compress).cost(Layout(SHAPES), 2)
     assert choice.compress != "none"
@@ -47,7 +47,7 @@ def test_on_a_slow_link_the_quickest_is_taken_with_its_bytes_and_its_route():
     assert f"{cost.sent_B:,} bytes instead of {4 * N:,} (payloads: {cost.route})" in choice.note
 
 
-def test_the_link_is_priced_by_the_operations_of_an_exchange():
+def test_link_cost_sums_the_operations_of_an_exchange():
     asked = []
     choose(
         [(64, 64)], 4, lambda x: asked.append((x.name, x.payload_B)) or 1.0, "here", ["top_k", "one_bit", "powersgd"]
@@ -64,19 +64,19 @@ def test_the_link_is_priced_by_the_operations_of_an_exchange():
     assert {name for name, _ in rounds} == {"all_gather", "all_to_all", "all_reduce"}
 
 
-def test_what_is_alone_or_cannot_compress_takes_none():
+def test_single_worker_or_no_candidates_gets_no_compressor():
     assert "a single worker sends nothing" in choose(SHAPES, 1, link(1e3), "").note
     assert "no compressor works with this plan" in choose(SHAPES, 2, link(1e3), "", among=()).note
 
 
 @pytest.mark.parametrize("text", CANDIDATES)
 @pytest.mark.parametrize("size", [2, 3])
-def test_coding_is_measured_of_every_candidate(text, size):
+def test_coding_time_is_measured_for_every_candidate(text, size):
     assert 0 < exchange_s(compressor_from(text), Layout(((50, 40), (50,))), size, 0.0) < 10
 
 
 @given(st.lists(st.lists(st.integers(0, 2000), max_size=3).map(tuple), min_size=1, max_size=5))
-def test_a_part_of_a_model_is_no_larger_than_asked_nor_than_the_model(shapes):
+def test_model_subset_is_bounded_by_the_request_and_the_model(shapes):
     part, whole = part_of(Layout(shapes)), Layout(shapes)
     assert part.numel <= min(SAMPLE, whole.numel)
     assert (part.numel == 0) == (whole.numel == 0)
@@ -96,15 +96,15 @@ def test_collectives_are_measured_up_to_the_models_size_or_four_megabytes(shapes
 @pytest.mark.parametrize(
     ("text", "pushed", "pulled"), [("gossip(graph='ring')", 2, 0), ("asynchronous(servers=2)", 1, 1), ("ssp", 1, None)]
 )
-def test_parcels_are_priced_by_what_the_strategy_sends(text, pushed, pulled):
+def test_payload_cost_follows_the_strategys_messages(text, pushed, pulled):
     asked = []
     price = lambda x: asked.append(x) or x.payload_B / 1e9  # noqa: E731
     choice = choose(SHAPES, 4, price, "here", ["bfloat16"], strategy=strategy_from(text))
     assert {x.name for x in asked} == ({"send"} if pulled == 0 else {"push", "pull"})
     (option,) = choice.options
-    if pulled is None:  # how often it pulls is decided by who is late
+    if pulled is None:  # the number of pulls depends on which worker is late
         assert option.link_s < choice.dense.link_s
-    else:  # neighbours tell each other a word besides
+    else:  # neighbors also exchange a small control message
         assert choice.dense.link_s == pytest.approx((pushed + pulled) * 4 * N / 1e9, rel=1e-4)
         assert option.link_s == pytest.approx((pushed / 2 + pulled) * 4 * N / 1e9, rel=1e-4)
         assert option.sent_B == pytest.approx((pushed / 2 + pulled) * 4 * N, rel=1e-4)
@@ -120,7 +120,7 @@ def test_a_dense_pull_leaves_less_to_save_than_a_mean():
     assert served.note.endswith("(payloads: server)")
 
 
-def test_beside_adam_no_scheme_is_taken_that_leaves_most_for_later():
+def test_adam_excludes_compressors_that_delay_most_of_a_gradient():
     assert {text for text in CANDIDATES if spiky(compressor_from(text), N)} == {"one_bit", "top_k", "powersgd"}
     choice = choose(SHAPES, 2, link(1e5), "on a modem", adaptive="AdamW")
     assert {option.compress for option in choice.options} == {"bfloat16", "int8", "qsgd"}
@@ -143,7 +143,7 @@ def test_beside_adam_no_scheme_is_taken_that_leaves_most_for_later():
         ("sgd(lr=0.1)", "downpour(server='adagrad(lr=0.1)')", "Adagrad"),
     ],
 )
-def test_who_scales_steps_by_what_was_compressed_is_told(optimizer, strategy, named):
+def test_adaptive_optimizer_of_compressed_gradients_is_named(optimizer, strategy, named):
     task = mh.Task(model="logistic", data="digits", optimizer=optimizer)
     assert compressor_choice.adaptive(task, strategy_from(strategy)) == named
 
@@ -154,7 +154,7 @@ def trying(comm: Communicator) -> list:
 
 
 @pytest.mark.slow
-def test_ranks_try_what_a_strategy_sends():
+def test_running_ranks_time_the_strategys_messages():
     first, second = run_ranks(trying, 2, on="threads")
     assert first == second
     assert all(0 < s < 1 for s in first)
@@ -165,7 +165,7 @@ def test_ranks_try_what_a_strategy_sends():
 TASK = mh.Task(model="perceptron(hidden=12)", data="digits", steps=4, batch_size=32)
 
 
-def test_a_run_says_what_it_took_and_a_resume_goes_on_with_it(tmp_path):
+def test_run_reports_its_compressor_and_resume_keeps_it(tmp_path):
     plan = mh.Plan(workers=2, transport="threads", threads=1, compress="auto")
     first = mh.train(TASK, plan, progress=False, evaluate="never", out=tmp_path)
     (note,) = [n for n in first.notes if n.startswith("compress=auto takes ")]
@@ -177,11 +177,11 @@ def test_a_run_says_what_it_took_and_a_resume_goes_on_with_it(tmp_path):
     assert f"compress=auto: {first.plan.compress}, as at the beginning of this run" in again.notes
 
 
-def test_a_cluster_is_asked_for_its_links(monkeypatch):
+def test_choice_uses_the_links_of_a_given_cluster(monkeypatch):
     mean_option = compressor_choice._mean_option
 
     def with_fixed_coding(*arguments):
-        """A measured time would decide the near case, where a fast processor gains by bfloat16."""
+        """Fix the coding time, since a measured one would let a fast processor decide the close case."""
         option = mean_option(*arguments)
         return dataclasses.replace(option, coding_s=0.0 if option.compress == "none" else 1e-3)
 
@@ -193,12 +193,12 @@ def test_a_cluster_is_asked_for_its_links(monkeypatch):
     assert "compress" in far.summary.strategy
 
 
-def test_what_contradicts_auto_is_refused():
+def test_options_that_contradict_auto_are_rejected():
     with pytest.raises(BadInput, match="contradict"):
         mh.train(TASK, mh.Plan(workers=2, strategy="synchronous(compress=int8)", compress="auto"), progress=False)
 
 
-def test_nothing_was_chosen_before_where_there_is_no_run(tmp_path):
+def test_missing_run_has_no_earlier_choice(tmp_path):
     assert chosen_before(tmp_path, "compress", str, "none") is None
     (tmp_path / "plan.toml").write_text("[plan]\nworkers = 2\n")
     assert chosen_before(tmp_path, "compress", str, "none") == "none"

@@ -1,4 +1,4 @@
-"""The rule of ``engine=auto``: native for every float32 model, and nothing of the user's is touched."""
+"""Tests of ``engine=auto``: native for every float32 model, without side effects on the user's objects."""
 
 import dataclasses
 import logging
@@ -125,7 +125,7 @@ def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, m
     assert f"{gain:.1f} times as fast as eager" in native.notes[0]
 
 
-def test_advise_leaves_out_the_steps_that_torch_checks(monkeypatch):
+def test_advise_excludes_steps_verified_against_torch(monkeypatch):
     now_s = 0.0
     monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: now_s))
     watch = Stopwatch(lambda: None)
@@ -145,7 +145,7 @@ def test_auto_does_not_depend_on_the_length_of_the_run(length):
     assert decided(Task(model=SMALL.model, data="digits", **length), Plan(workers=2)).plan.engine == FASTEST
 
 
-def test_without_a_library_auto_is_eager_and_one_note_names_what_is_missing(monkeypatch, caplog):
+def test_auto_is_eager_with_one_note_if_the_library_is_missing(monkeypatch, caplog):
     monkeypatch.setattr(library, "search", lambda: library.Search(reason="it was not compiled"))
     with caplog.at_level(logging.WARNING):
         result = api.train(Task(model=SMALL.model, data="digits", steps=2), Plan(workers=1), progress=False)
@@ -175,7 +175,7 @@ class Drawing(torch.nn.Module):
         return self.layers(x) + random.random() + float(np.random.rand()) + torch.rand(())
 
 
-def test_the_choice_leaves_the_model_and_all_generators_as_they_were():
+def test_choice_preserves_the_model_and_random_state():
     model = Drawing()
     task = Task(model=model, data="digits", epochs=20)
     plan = resolved(task, Plan(workers=1)).plan
@@ -194,7 +194,7 @@ def test_the_choice_leaves_the_model_and_all_generators_as_they_were():
 
 
 @pytest.mark.parametrize("engine", ["auto", pytest.param("native", marks=needs_library)])
-def test_the_choice_and_the_check_leave_weights_that_forward_edits(engine):
+def test_choice_and_check_preserve_weights_that_forward_edits(engine):
     model = build_perceptron(16, Decaying(16, 16))
     task = Task(model=model, data="digits")
     _, splits = built(task, None)
@@ -222,13 +222,13 @@ def test_only_graphs_skip_a_users_model_or_loss():
 
 
 class Failing(torch.nn.Linear):
-    """Cannot compute."""
+    """Raises in forward."""
 
     def forward(self, x):
         raise ValueError("not today")
 
 
-def test_a_model_that_fails_is_left_for_a_worker_to_tell():
+def test_failing_model_is_left_for_a_worker_to_report():
     model = Failing(64, 10)
     task = Task(model=model, data="digits", epochs=20)
     _, splits = built(task, None)
@@ -236,7 +236,7 @@ def test_a_model_that_fails_is_left_for_a_worker_to_tell():
     assert "ValueError: not today" in engine_choice.refusal("tests.prediction.fakes:Calling", task, model, splits)
 
 
-def test_an_engine_that_calls_the_model_to_find_out_leaves_it_as_it_was():
+def test_engine_check_that_calls_the_model_leaves_it_unchanged():
     model = Drawing()
     task = Task(model=model, data="digits", epochs=20)
     _, splits = built(task, None)
@@ -255,15 +255,15 @@ def test_hooks_are_not_called_by_the_choice():
     assert not called
 
 
-def test_an_engine_that_was_asked_for_and_refuses_the_model_is_bad_input():
+def test_requested_engine_that_rejects_the_model_is_bad_input():
     with pytest.raises(BadInput, match=r"it computes nothing\. Use engine=auto or eager"):
         api.train(SMALL, Plan(workers=1, engine=REFUSING))
 
 
-def test_a_run_keeps_its_engine_and_one_of_before_there_were_engines_has_eager(tmp_path):
+def test_run_keeps_its_engine_and_legacy_run_uses_eager(tmp_path):
     for text, engine in (("", "eager"), (f'engine = "{ALIKE}"', ALIKE), (f'engine = "{REFUSING}"', "eager")):
         (tmp_path / "plan.toml").write_text(f"[plan]\nworkers = 1\n{text}\n")
-        found = decided(SMALL, Plan(workers=1), resumed=tmp_path)
-        assert found.plan.engine == engine
-        assert any("continues with eager" in note for note in found.notes) == (REFUSING in text)
+        result = decided(SMALL, Plan(workers=1), resumed=tmp_path)
+        assert result.plan.engine == engine
+        assert any("continues with eager" in note for note in result.notes) == (REFUSING in text)
     assert decided(SMALL, Plan(workers=1), resumed=tmp_path / "none").plan.engine == FASTEST, "nothing is there yet"

@@ -1,4 +1,4 @@
-"""A plan's own exchanges, measured beside its profile: which patterns they are, and whose prices then hold."""
+"""Tests of timing a plan's own exchanges: which patterns are measured, and which curves take precedence."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def asked(name, n=400, *, size=2, common=False, purpose="step"):
     return Operation(name, n, size, tuple(range(size)), None, None, common, purpose)
 
 
-def test_a_sharded_step_is_one_pattern_where_memory_is_shared_and_another_where_it_is_not():
+def test_pattern_of_a_sharded_step_depends_on_shared_memory():
     step = [asked("reduce_scatter"), asked("all_gather", common=True)]
     assert patterns_for(step, 2, **MEMORY) == {"sharded": [400]}
     step = [asked("reduce_scatter"), asked("all_gather")]
@@ -49,35 +49,35 @@ def test_each_operation_has_its_pattern(operation, kind, pattern):
     assert patterns_for([operation], 2, **kind) == pattern
 
 
-def test_what_a_server_takes_may_be_known_already_but_not_how_late_who_waits_is_woken():
+def test_lock_handover_is_measured_even_if_server_visits_are_known():
     assert patterns_for([asked("push")], 2, **MEMORY, visited=True) == {"handed": [0]}
 
 
-def test_of_many_sizes_the_ends_are_kept():
+def test_subsampled_sizes_include_both_ends():
     (sizes,) = patterns_for([asked("all_reduce", 4 * n) for n in range(1, 100)], 2, **MEMORY).values()
     assert len(sizes) == MOST_SIZES
     assert (sizes[0], sizes[-1]) == (4, 396)
 
 
-def test_knots_lie_at_the_sizes_that_were_asked_for():
+def test_knots_lie_at_the_requested_sizes():
     step = [asked("reduce_scatter"), asked("all_gather", common=True), asked("send", 64)]
-    with team("threads", 2, threads=1) as crew:
-        found = {curve.operation: curve for curve in curves_here(crew, "threads", step, 1e-4)}
-        assert curves_here(crew, "threads", [asked("recv")], 1e-4) == ()
-    assert found.keys() == {"reduce_scatter", COMMON_GATHER, REREAD, "send"}
-    assert {name: curve.sizes_B for name, curve in found.items()} == {
+    with team("threads", 2, threads=1) as workers:
+        result = {curve.operation: curve for curve in curves_here(workers, "threads", step, 1e-4)}
+        assert curves_here(workers, "threads", [asked("recv")], 1e-4) == ()
+    assert result.keys() == {"reduce_scatter", COMMON_GATHER, REREAD, "send"}
+    assert {name: curve.sizes_B for name, curve in result.items()} == {
         **dict.fromkeys(("reduce_scatter", COMMON_GATHER, REREAD), (400,)),
         "send": (64,),
     }
-    assert all(curve.ranks == 2 and curve.transport == "threads" for curve in found.values())
-    assert found["reduce_scatter"].seconds[0] > 0
+    assert all(curve.ranks == 2 and curve.transport == "threads" for curve in result.values())
+    assert result["reduce_scatter"].seconds[0] > 0
 
 
 def curve(operation, seconds):
     return Curve(transport="gloo", operation=operation, ranks=2, sizes_B=(400,), seconds=(seconds,), spread=(0.01,))
 
 
-def test_what_was_measured_just_now_goes_before_the_clusters_curves():
+def test_fresh_curves_take_precedence_over_calibrated_ones():
     calibrated = Measured(when="2026-01-01", curves=(curve("all_reduce", 0.5), curve("broadcast", 0.125)))
     cluster = dataclasses.replace(load("laptop"), measured=calibrated)
     prices = Prices(cluster, 2, "gloo", [curve("all_reduce", 0.25)])

@@ -1,4 +1,4 @@
-"""Memory in parts: closed forms, schedules, and what a heap and a liveness replay promise whatever they are given."""
+"""Tests of memory prediction: closed forms, pipeline schedules, and invariants of the heap and liveness models."""
 
 import dataclasses
 import itertools
@@ -38,7 +38,7 @@ def of(optimizer: str = "sgd(lr=0.1)", batch_size: int = 32, **plan: object) -> 
     return footprint(task, decided.plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never")
 
 
-def test_the_parts_of_a_perceptron_are_those_of_paper_and_pencil() -> None:
+def test_perceptron_memory_matches_a_hand_calculation() -> None:
     alone = of("adam(lr=0.1)", workers=1, transport="shared").largest
     assert (alone.parameters_B, alone.gradients_B, alone.optimizer_B) == (PARAMETERS_B, PARAMETERS_B, 2 * PARAMETERS_B)
     assert of("sgd(lr=0.1,momentum=0.9)", workers=1, transport="shared").largest.optimizer_B == PARAMETERS_B
@@ -60,30 +60,30 @@ def test_the_native_engine_adds_checked_gradients_and_a_small_arena(batch_size: 
     assert native.activations_B == pytest.approx(arenas * eager.activations_B, rel=0.01)  # the batch is there once
 
 
-def test_what_stands_between_forward_and_backward_is_what_backward_reads() -> None:
+def test_activations_are_the_tensors_saved_for_backward() -> None:
     n = 32
     model = nn.Sequential(nn.Linear(100, 50), nn.ReLU(), nn.Linear(50, 10))
     loss = nn.functional.cross_entropy
-    (found,) = passes([model], torch.zeros(n, 100), torch.zeros(n, dtype=torch.int64), loss)
+    (result,) = passes([model], torch.zeros(n, 100), torch.zeros(n, dtype=torch.int64), loss)
     # The hidden layer after its ReLU (its sum before is gone), log-softmax, the loss and what it divides by.
-    assert found.kept_B == 4 * (n * 50 + n * 10 + 1 + 1)
-    assert left_B((*found.forward, *found.backward)) == 0
+    assert result.kept_B == 4 * (n * 50 + n * 10 + 1 + 1)
+    assert left_B((*result.forward, *result.backward)) == 0
     # At the most the gradient of the first weight is made, while the hidden layer's gradient is there.
-    assert peak_B((*found.forward, *found.backward)) >= 4 * (100 * 50 + n * 50)
-    assert {name for name, size in found.backward if size == 0} == {name for name, _ in model.named_parameters()}
+    assert peak_B((*result.forward, *result.backward)) >= 4 * (100 * 50 + n * 50)
+    assert {name for name, size in result.backward if size == 0} == {name for name, _ in model.named_parameters()}
 
 
-def test_views_and_changes_in_place_are_no_blocks() -> None:
+def test_views_and_in_place_operators_allocate_nothing() -> None:
     class Views(nn.Module):
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             y = x * 2.0
             return y.view(-1).relu_().unflatten(0, (4, 6)).transpose(0, 1)[1:]
 
-    (found,) = passes([Views()], torch.zeros(4, 6), None, lambda y, _: y.sum(), learning=False)
-    assert peak_B(found.forward) == 4 * 24 + 4
+    (result,) = passes([Views()], torch.zeros(4, 6), None, lambda y, _: y.sum(), learning=False)
+    assert peak_B(result.forward) == 4 * 24 + 4
 
 
-def test_a_model_that_cannot_be_traced_is_watched_while_it_runs() -> None:
+def test_untraceable_model_is_tracked_in_a_real_run() -> None:
     class Depends(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -92,12 +92,12 @@ def test_a_model_that_cannot_be_traced_is_watched_while_it_runs() -> None:
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return self.layer(x) if float(x.sum()) < 1 else x
 
-    (found,) = passes([Depends()], torch.zeros(4, 8), torch.zeros(4, 8), nn.functional.mse_loss)
-    assert left_B((*found.forward, *found.backward)) == 0
-    assert found.kept_B >= 4 * 32
+    (result,) = passes([Depends()], torch.zeros(4, 8), torch.zeros(4, 8), nn.functional.mse_loss)
+    assert left_B((*result.forward, *result.backward)) == 0
+    assert result.kept_B >= 4 * 32
 
 
-def test_shares_of_zero_add_up_to_the_whole() -> None:
+def test_zero_stage_shards_add_up_to_the_whole() -> None:
     whole = of("adam(lr=0.1)", workers=1, transport="shared").largest
     for stage, names in ((2, ("gradients_B", "optimizer_B")), (3, ("parameters_B", "gradients_B", "optimizer_B"))):
         part = of("adam(lr=0.1)", workers=2, transport="gloo", shard=stage).largest
@@ -109,7 +109,7 @@ def test_shares_of_zero_add_up_to_the_whole() -> None:
 
 
 @pytest.mark.parametrize(("schedule", "most"), [(one_f_one_b, (3, 2, 1)), (gpipe, (6, 6, 6))])
-def test_a_stage_holds_as_many_activations_as_it_has_micro_batches_in_flight(schedule, most) -> None:  # type: ignore[no-untyped-def]
+def test_stage_holds_activations_for_each_micro_batch_in_flight(schedule, most) -> None:  # type: ignore[no-untyped-def]
     kept = 1 << 20
     each = Pass(forward=(("a", kept),), backward=(("a", -kept),))
     made = schedule(3, 6)
@@ -120,14 +120,14 @@ def test_a_stage_holds_as_many_activations_as_it_has_micro_batches_in_flight(sch
         assert replay_run(again).live_B == kept
 
 
-def test_a_larger_batch_takes_more() -> None:
-    found = [of(batch_size=n, workers=1, transport="shared").largest.activations_B for n in (8, 64, 512)]
-    assert found == sorted(found)
-    assert found[0] < found[2]
+def test_larger_batch_needs_more_memory() -> None:
+    result = [of(batch_size=n, workers=1, transport="shared").largest.activations_B for n in (8, 64, 512)]
+    assert result == sorted(result)
+    assert result[0] < result[2]
 
 
 @pytest.mark.slow
-def test_optimizers_and_strategies_are_asked_what_they_keep() -> None:
+def test_optimizer_state_and_strategy_copies_are_measured() -> None:
     assert update("sgd(lr=0.1)") == update("sgd(lr=0.2)")
     assert update("sgd(lr=0.1,momentum=0.9)").kept == 1
     assert update("adam(lr=0.1)").kept == 2
@@ -137,7 +137,7 @@ def test_optimizers_and_strategies_are_asked_what_they_keep() -> None:
     assert copies(strategy_from("hogwild"), 2).kept == 0
 
 
-def test_what_does_not_fit_is_told_with_what_would() -> None:
+def test_shortfall_is_reported_with_changes_that_would_fit() -> None:
     cluster = load("dgx_a100")
     task = mh.Task(model="perceptron", data="digits", optimizer="adam(lr=0.1)", batch_size=1024)
     decided = api.resolved(task, mh.Plan(workers=2, transport="gloo")).plan
@@ -157,7 +157,7 @@ def test_what_does_not_fit_is_told_with_what_would() -> None:
     assert would_fit(task, decided, model, splits, small, 0.0, **known) is None  # type: ignore[arg-type]
 
 
-def test_a_hole_is_too_small_for_its_like_until_the_threads_cache_is_full() -> None:
+def test_hole_is_not_reused_for_equal_size_until_tcache_is_full() -> None:
     size, heap, reached = 1 << 20, Heap(), list[int]()
     for k in range(60):  # a step: three blocks, of which the third could lie where the first was
         heap.take((k, 1), size)
@@ -171,7 +171,7 @@ def test_a_hole_is_too_small_for_its_like_until_the_threads_cache_is_full() -> N
     assert reached[20] == reached[-1]
 
 
-def test_an_evaluation_gathers_what_a_step_gathers_and_carries_what_is_agreed_on() -> None:
+def test_evaluation_counts_gathered_and_consensus_parameters() -> None:
     chunk = (("a", 1 << 10), ("a", -(1 << 10)))
     held = Held(0, [], {}, {}, update("sgd(lr=0.1)"), answers=[chunk], chunk_B=1)
     assert replay_run(held).live_B == (1 << 10) + 1
@@ -179,7 +179,7 @@ def test_an_evaluation_gathers_what_a_step_gathers_and_carries_what_is_agreed_on
     assert replay_run(dataclasses.replace(held, agreed_B=1 << 20, carried_B=1 << 20)).live_B == 2 << 20
 
 
-def test_loading_comes_before_most_of_the_code() -> None:
+def test_data_loading_peak_precedes_loading_most_code() -> None:
     started = Process(idle_B=100 << 20, kernels_B={}, started_B=80 << 20)
     task = mh.Task(model="perceptron", data="digits", batch_size=8)
     decided = api.resolved(task, mh.Plan(workers=1, transport="shared")).plan
@@ -194,7 +194,7 @@ orders = st.lists(st.tuples(st.integers(0, 9), st.integers(1, 200_000)), max_siz
 
 
 def _events(order: list[tuple[int, int]]) -> list[tuple[object, int]]:
-    """Blocks that come, and go when their number comes again."""
+    """Build events in which a block is allocated when its number first appears, and freed when it appears again."""
     there: dict[int, tuple[object, int]] = {}
     events = list[tuple[object, int]]()
     for i, (number, size) in enumerate(order):
@@ -209,7 +209,7 @@ def _events(order: list[tuple[int, int]]) -> list[tuple[object, int]]:
 
 @given(orders)
 @settings(deadline=None)
-def test_a_peak_is_no_less_than_any_moment(order: list[tuple[int, int]]) -> None:
+def test_peak_bounds_the_live_bytes_at_every_moment(order: list[tuple[int, int]]) -> None:
     events = _events(order)
     moments = [left_B(events[: i + 1]) for i in range(len(events))]
     assert peak_B(events) == max(moments, default=0)
@@ -217,7 +217,7 @@ def test_a_peak_is_no_less_than_any_moment(order: list[tuple[int, int]]) -> None
 
 @given(orders, st.sets(st.integers(0, 59), max_size=3))
 @settings(deadline=None)
-def test_a_heap_never_overlaps_blocks_and_reaches_what_is_live(order: list[tuple[int, int]], ends: set[int]) -> None:
+def test_heap_blocks_never_overlap_and_heap_covers_live_bytes(order: list[tuple[int, int]], ends: set[int]) -> None:
     heap, live = Heap(), dict[object, int]()
     for i, (block, size) in enumerate(_events(order)):
         if size > 0:
@@ -239,6 +239,6 @@ def test_activations_of_a_batch_grow_in_proportion(width: int, times: int) -> No
     model = nn.Sequential(nn.Linear(16, width), nn.Tanh(), nn.Linear(width, 4))
     kept = []
     for n in (8, 8 * times):
-        (found,) = passes([model], torch.zeros(n, 16), torch.zeros(n, 4), lambda y, t: (y - t).abs().sum())
-        kept.append(found.kept_B - 4)  # but for the loss
+        (result,) = passes([model], torch.zeros(n, 16), torch.zeros(n, 4), lambda y, t: (y - t).abs().sum())
+        kept.append(result.kept_B - 4)  # but for the loss
     assert kept[1] == times * kept[0]

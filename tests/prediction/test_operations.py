@@ -1,4 +1,4 @@
-"""Operations and bytes of a step are those counted by hand, and nothing runs."""
+"""Tests that traced FLOPs and bytes match hand calculations, and that tracing computes nothing."""
 
 import pytest
 import torch
@@ -22,7 +22,7 @@ def products(step, phase):
     return sum(x.flops for x in step if x.name in PRODUCTS and x.phase == phase)
 
 
-def test_a_perceptron_by_hand():
+def test_perceptron_counts_match_a_hand_calculation():
     step = count(
         models.build("perceptron(hidden=50)", inputs=(1, 28, 28), classes=10), *batch(100, 1, 28, 28), F.cross_entropy
     )
@@ -33,7 +33,7 @@ def test_a_perceptron_by_hand():
     assert not step.untraced
 
 
-def test_a_linear_layers_bytes_by_hand():
+def test_linear_layer_bytes_match_a_hand_calculation():
     step = count(nn.Linear(30, 20), torch.zeros(7, 30), torch.zeros(7, 20), F.mse_loss)
     (forward,) = (x for x in step if x.name == "addmm")
     assert (forward.read_B, forward.written_B) == (4 * (20 + 7 * 30 + 30 * 20), 4 * 7 * 20)
@@ -42,7 +42,7 @@ def test_a_linear_layers_bytes_by_hand():
     assert set(weights.parameters) == {"bias", "weight"}
 
 
-def test_the_convolutional_network_by_hand():
+def test_cnn_counts_match_a_hand_calculation():
     """2.84 million multiplications an image forward, 16.4 million operations with backward."""
     step = count(models.build("cnn", inputs=(1, 28, 28), classes=10), *batch(5, 1, 28, 28), F.cross_entropy)
     conv1, conv2, dense = 16 * 25 * 28**2, 32 * 16 * 25 * 14**2, 1568 * 10
@@ -51,7 +51,7 @@ def test_the_convolutional_network_by_hand():
     assert (products(step, "forward") + products(step, "backward")) / 5 == pytest.approx(16.4e6, rel=0.01)
 
 
-def test_alexnet_by_hand_without_its_memory():
+def test_alexnet_counts_match_without_allocating_it():
     with torch.device("meta"):
         step = count(
             models.build("alexnet", inputs=(3, 224, 224), classes=1000), *batch(64, 3, 224, 224), F.cross_entropy
@@ -70,7 +70,7 @@ def test_alexnet_by_hand_without_its_memory():
     assert {x.module for x in step if x.name == "convolution_backward"} == {f"features.conv{i}" for i in range(1, 6)}
 
 
-def test_gpt_by_hand():
+def test_gpt_counts_match_a_hand_calculation():
     n, length, width, layers, classes = 3, 16, 32, 2, 65
     model = models.build(f"gpt(layers={layers}, width={width})", inputs=(length,), classes=classes)
     step = count(
@@ -85,7 +85,7 @@ def test_gpt_by_hand():
 
 
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU, nn.RNN])
-def test_a_recurrent_layer_by_hand(kind):
+def test_recurrent_layer_counts_match_a_hand_calculation(kind):
     class Last(nn.Module):
         def __init__(self):
             super().__init__()
@@ -101,7 +101,7 @@ def test_a_recurrent_layer_by_hand(kind):
     assert by_hand <= forward < 1.2 * by_hand  # activations besides
 
 
-def test_tracing_draws_no_number_and_changes_nothing():
+def test_tracing_preserves_the_model_and_random_state():
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.5))
     before = {k: v.clone() for k, v in model.state_dict().items()}
     generator = torch.get_rng_state()
@@ -112,7 +112,7 @@ def test_tracing_draws_no_number_and_changes_nothing():
     assert not model[0]._forward_hooks
 
 
-def test_a_model_that_no_machine_holds_is_counted():
+def test_model_too_large_for_memory_is_traced():
     with torch.device("meta"):
         step = count(nn.Linear(10**6, 10**6), torch.zeros(2, 10**6), torch.zeros(2, 10**6), F.mse_loss)
     assert products(step, "forward") == 2 * 2 * 10**12
@@ -154,7 +154,7 @@ def test_phases_add_up_to_the_whole_and_an_operator_knows_its_module():
     assert conv.dtype == "float32"
 
 
-def test_every_gradient_is_made_where_backward_undoes_its_layer():
+def test_each_gradient_is_attributed_to_its_layers_backward():
     """Batch norm counts its batches, unseen by autograd; the convolution before it keeps its weights all the same."""
     net = nn.Sequential(nn.Conv2d(3, 4, 3, bias=False), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(4 * 36, 5))
     step = count(net, torch.zeros(2, 3, 8, 8), torch.zeros(2, dtype=torch.long), F.cross_entropy)
@@ -164,7 +164,7 @@ def test_every_gradient_is_made_where_backward_undoes_its_layer():
     assert {name for _, names in made.values() for name in names} == set(step.parameter_B)
 
 
-def test_views_move_nothing_and_an_expanded_tensor_is_what_it_was_expanded_from():
+def test_views_and_expanded_tensors_add_no_memory_traffic():
     class Views(nn.Module):
         def __init__(self):
             super().__init__()
@@ -179,8 +179,8 @@ def test_views_move_nothing_and_an_expanded_tensor_is_what_it_was_expanded_from(
     assert not {x.name for x in step} & {"view", "transpose", "expand", "detach"}
 
 
-class Looks(nn.Module):
-    """Its course depends on a value."""
+class DataDependent(nn.Module):
+    """Has control flow that depends on a tensor's value."""
 
     def __init__(self):
         super().__init__()
@@ -192,8 +192,8 @@ class Looks(nn.Module):
         return self.second(hidden if hidden.sum().item() > -1e30 else -hidden)
 
 
-def test_a_model_that_looks_at_values_is_counted_by_hooks_and_says_where():
-    model = Looks()
+def test_data_dependent_model_is_counted_by_hooks_with_a_note():
+    model = DataDependent()
     mean = model.norm.running_mean.clone()
     step = count(model, torch.ones(7, 30), torch.zeros(7, dtype=torch.long), F.cross_entropy)
     assert "at aten._local_scalar_dense" in step.untraced
@@ -224,19 +224,19 @@ def test_the_operator_that_ends_the_trace_is_named_with_its_module(looks, says):
     assert "in module '0'" in step.untraced
 
 
-def test_a_model_without_shapes_is_refused_and_gets_none():
+def test_lazy_model_is_rejected_and_stays_uninitialized():
     model = nn.LazyLinear(5)
     with pytest.raises(BadInput, match="lazy"):
         count(model, torch.zeros(3, 5), torch.zeros(3, dtype=torch.long), F.cross_entropy)
     assert isinstance(model.weight, nn.UninitializedParameter)
 
 
-def test_a_model_that_does_not_run_on_its_batch_is_refused():
+def test_model_that_fails_on_its_batch_is_rejected():
     with pytest.raises(BadInput, match=r"cannot be counted: tracing ended after.*it raises RuntimeError"):
         count(nn.Linear(30, 20), torch.zeros(7, 31), torch.zeros(7, dtype=torch.long), F.cross_entropy)
 
 
-def test_an_update_reads_and_writes_by_the_optimizers_state():
+def test_update_traffic_depends_on_the_optimizer_state():
     plain, adam = (operations.update({"w": 400, "b": 40}, state=state) for state in (0, 2))
     assert (plain.read_B, plain.written_B, plain.flops) == (880, 440, 220)
     assert (adam.read_B, adam.written_B) == (4 * 440, 3 * 440)

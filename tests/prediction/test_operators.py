@@ -1,4 +1,4 @@
-"""Steps put together of operators: what was measured is read off, what lies between is bounded by it."""
+"""Tests of operator tables: measured operators are looked up, and others are interpolated within bounds."""
 
 import itertools
 from dataclasses import asdict, replace
@@ -61,26 +61,26 @@ def test_interpolation_is_exact_at_every_point(x, data):
 @given(points, st.floats(-9, 9), st.data())
 def test_interpolation_stays_between_its_points(x, at, data):
     values = np.array(data.draw(st.lists(st.floats(-3, 3), min_size=len(x), max_size=len(x))))
-    found = inverse_distance(np.abs(np.array([x]) - at), values)[0]
-    assert values.min() - 1e-12 <= found <= values.max() + 1e-12
+    result = inverse_distance(np.abs(np.array([x]) - at), values)[0]
+    assert values.min() - 1e-12 <= result <= values.max() + 1e-12
 
 
 @given(st.lists(st.floats(0, 1), min_size=2, max_size=5), st.floats(-3, 3), st.floats(-3, 3))
 def test_between_two_points_interpolation_is_monotone(at, left, right):
     at = np.sort(at)
-    found = inverse_distance(np.column_stack([at, 1 - at]), np.array([left, right]))
-    assert (np.diff(found) * np.sign(right - left) >= -1e-9).all()
+    result = inverse_distance(np.column_stack([at, 1 - at]), np.array([left, right]))
+    assert (np.diff(result) * np.sign(right - left) >= -1e-9).all()
 
 
 @given(st.lists(st.tuples(positive, positive), min_size=3, max_size=8), positive, positive)
-def test_costs_that_add_up_are_found(quantities, a, b):
+def test_fit_recovers_additive_costs(quantities, a, b):
     q = np.array(quantities)
-    found = nonnegative(q, q @ [a, b])
-    assert (found >= 0).all()
-    assert q @ found == pytest.approx(q @ [a, b], rel=1e-6)
+    result = nonnegative(q, q @ [a, b])
+    assert (result >= 0).all()
+    assert q @ result == pytest.approx(q @ [a, b], rel=1e-6)
 
 
-def test_of_equally_good_fits_the_one_with_the_fewest_and_first_terms_is_taken():
+def test_tied_fits_prefer_fewer_and_earlier_terms():
     """Bytes are here a sum of the other two, so that four choices of terms are exact."""
     operations = np.array([1024.0, 16384.0, 262144.0])
     q = np.column_stack([np.ones(3), operations, 576 + 0.375 * operations])
@@ -94,7 +94,7 @@ def test_coefficients_are_never_negative(rows):
     assert (nonnegative(q[:, :2], q[:, 2]) >= 0).all()
 
 
-def test_the_host_is_what_the_operators_leave():
+def test_host_overhead_is_step_time_minus_operator_time():
     steps = [
         (1e-3 + 5e-6 * n + 2e-6 * v, 1e-3, n, v, c) for n, v, c in ((10, 4, 3), (50, 9, 2), (7, 90, 8), (9, 1, 30))
     ]
@@ -111,16 +111,16 @@ def test_a_step_of_measured_operators_is_their_sum():
     step = traced()
     table = [row(x, 1e-6 * (i + 1)) for i, x in enumerate({key(x): x for x in step}.values())]
     known = {key(x): x.seconds for x in table}
-    found = price(replace(step, parameter_B={}), table, threads=1, co_runners=1)
-    assert found.seconds["backward"] == pytest.approx(
+    result = price(replace(step, parameter_B={}), table, threads=1, co_runners=1)
+    assert result.seconds["backward"] == pytest.approx(
         sum(known[key(x)] for x in step if x.phase == "backward" and x.name != "ones_like")
     )
-    assert found.shares["hit"] == pytest.approx(1)
-    assert 0 < found.error_s <= 0.1 * found.total_s * (1 + 1e-9)
+    assert result.shares["hit"] == pytest.approx(1)
+    assert 0 < result.error_s <= 0.1 * result.total_s * (1 + 1e-9)
 
 
 @given(st.integers(1, 4096), st.sampled_from(["forward", "backward"]))
-def test_between_measured_batches_a_time_is_positive_and_in_the_range_of_their_corrections(batch, phase):
+def test_interpolated_time_is_positive_and_within_measured_corrections(batch, phase):
     linear = [x for n in (4, 64, 1024) for x in LINEAR[n]]
     table = Table(row(x, 1e-6 + x.flops / 1e9) for x in linear)
     x = replace(linear[0], operands=((16,), (batch, 8), (8, 16)), results=((batch, 16),), phase=phase,
@@ -136,25 +136,25 @@ LINEAR = {
 }
 
 
-def test_an_operator_that_nobody_has_measured_has_the_roofline_of_all():
+def test_unmeasured_operator_uses_the_fitted_roofline():
     step = traced()
     table = [row(x, 1e-5) for x in step if x.name != "relu"]
-    found = price(replace(step, parameter_B={}), table, threads=1, co_runners=1)
-    assert found.shares["fallback"] > 0
-    assert found.total_s > 0
+    result = price(replace(step, parameter_B={}), table, threads=1, co_runners=1)
+    assert result.shares["fallback"] > 0
+    assert result.total_s > 0
 
 
 def test_rows_of_other_threads_are_not_used():
     step, device = traced(), load("laptop").device
     table = [row(x, 1.0) for x in step]
-    found = price(step, table, threads=2, co_runners=1, device=device)
-    assert found.shares == {"hit": 0, "interpolation": 0, "fallback": pytest.approx(1)}
-    assert found.total_s < 1.0
+    result = price(step, table, threads=2, co_runners=1, device=device)
+    assert result.shares == {"hit": 0, "interpolation": 0, "fallback": pytest.approx(1)}
+    assert result.total_s < 1.0
     with pytest.raises(BadInput, match=r"threads=2 and co_runners=1.*device"):
         price(step, table, threads=2, co_runners=1)
 
 
-def test_an_update_is_known_by_what_it_does():
+def test_update_operator_is_named_by_its_rule():
     adam, momentum = optimizers.trial("adam"), optimizers.trial("sgd(lr=0.1, momentum=0.9)")
     assert optimizer_step.of(adam, [8, 4]).name == "update:adam"
     assert optimizer_step.of(momentum, [8, 4]).name == "update:sgd+momentum"
@@ -164,7 +164,7 @@ def test_an_update_is_known_by_what_it_does():
 # -- measuring ---------------------------------------------------------------------------------------------------------
 
 
-def test_networks_of_every_kind_come_before_a_second_batch_of_any():
+def test_every_network_runs_before_any_second_batch_size():
     todo = cells()
     assert len({x.network for x in todo[: len(NETWORKS)]}) == len(NETWORKS)
     assert len(set(todo)) == len(todo) == sum(len(x.batches) for x in NETWORKS)
@@ -172,32 +172,32 @@ def test_networks_of_every_kind_come_before_a_second_batch_of_any():
 
 
 @pytest.mark.timeout(60)
-def test_what_was_measured_is_all_hits():
+def test_measured_step_is_found_exactly_in_the_table():
     with team("single", 1, threads=1, allocator="plain") as here:
-        found = here.run(f"{collection.__name__}:work", 0.2, 2, [asdict(SMALL)])
-    table = table_of(observed(found, [SMALL], 1, 1))
-    found = price(traced(), table, threads=1, co_runners=1, optimizer=optimizers.trial(OPTIMIZERS[0]))
-    host = found.seconds["host"] / found.total_s
-    assert found.shares["hit"] == pytest.approx(1 - host)
-    assert found.shares["fallback"] == 0
-    assert all(s > 0 for k, s in found.seconds.items() if k != "host")
+        result = here.run(f"{collection.__name__}:work", 0.2, 2, [asdict(SMALL)])
+    table = table_of(observed(result, [SMALL], 1, 1))
+    result = price(traced(), table, threads=1, co_runners=1, optimizer=optimizers.trial(OPTIMIZERS[0]))
+    host = result.seconds["host"] / result.total_s
+    assert result.shares["hit"] == pytest.approx(1 - host)
+    assert result.shares["fallback"] == 0
+    assert all(s > 0 for k, s in result.seconds.items() if k != "host")
     assert {x.phase for x in table} == {"forward", "backward", "update", "host"}
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_traced_steps_of_every_network_are_what_runs():
+def test_traced_operators_match_those_of_a_real_step():
     """Each operator of the trace is among those that passed the dispatcher of the real step."""
     first = [replace(x, batches=x.batches[:1]) for x in NETWORKS]
     seen = observe(12.0, 1, 1, first, rounds=1)
     for one in seen:
-        found = price(
+        result = price(
             count(one.cell.network.build(), *one.cell.network.samples(one.cell.batch), LOSS),
             table_of([one]), threads=1, co_runners=1, optimizer=optimizers.trial(one.cell.optimizer),
         )  # fmt: skip
         # A recurrent layer's two biases have one gradient, of which a trace makes a copy.
-        assert found.shares["fallback"] < 0.01, one.cell
-        assert found.shares["hit"] + found.seconds["host"] / found.total_s > 0.98, one.cell
+        assert result.shares["fallback"] < 0.01, one.cell
+        assert result.shares["hit"] + result.seconds["host"] / result.total_s > 0.98, one.cell
 
 
 @pytest.mark.slow
@@ -209,7 +209,7 @@ def test_two_co_runners_fill_one_table():
     assert len(set(keys)) == len(keys)
 
 
-def test_nonsense_is_refused():
+def test_invalid_measurement_options_are_rejected():
     with pytest.raises(BadInput, match="budget_s=0"):
         measure(0)
 
@@ -218,7 +218,7 @@ def test_nonsense_is_refused():
 
 
 class Steady:
-    """A gauge that takes as many milliseconds as samples."""
+    """A fake reference workload that takes one millisecond per sample."""
 
     def __init__(self, cell):
         self.compute = lambda: 1e-3 * cell.batch
@@ -230,7 +230,7 @@ def gauges(then, threads=1):
     ]
 
 
-def test_how_quick_the_machine_is_is_the_geometric_mean_over_the_gauges(monkeypatch):
+def test_slowdown_is_the_geometric_mean_over_reference_workloads(monkeypatch):
     monkeypatch.setattr(host_slowdown, "Training", Steady)
     first, second, third = (cell.batch for cell in host_slowdown.GAUGES)
     then = {first: 2e-3 * first, second: 1e-3 * second, third: 0.25e-3 * third}
@@ -240,30 +240,30 @@ def test_how_quick_the_machine_is_is_the_geometric_mean_over_the_gauges(monkeypa
     assert host_slowdown.Gauge(host_slowdown.then(gauges(then.get, threads=2), 1, 1)).slower(0.0) == 1.0
 
 
-def test_a_table_without_gauges_changes_nothing():
+def test_table_without_reference_rows_has_no_slowdown():
     assert host_slowdown.slower((row(next(iter(traced())), 1e-6),), 1, 1) == 1.0
 
 
-def test_a_table_has_the_gauges_that_were_trained_and_prices_steps_as_without_them():
+def test_reference_rows_are_stored_and_do_not_affect_estimates():
     rows = tuple(row(x, 1e-6) for x in {key(x): x for x in traced()}.values())
     step = (2e-3, 1e-3, 10, 4, 3)
     seen = [Observed(host_slowdown.GAUGES[1], rows, step, (), (k * 1e-3,)) for k in (2, 3, 4)]
     seen.append(Observed(cells()[7], rows, step, ()))
     table = table_of(seen)
-    (found,) = (x for x in table if x.phase == "gauge")
-    assert (found.name, found.seconds) == (host_slowdown.GAUGES[1].network.model, 3e-3)
+    (result,) = (x for x in table if x.phase == "gauge")
+    assert (result.name, result.seconds) == (host_slowdown.GAUGES[1].network.model, 3e-3)
     others = [x for x in table if x.phase != "gauge"]
     assert price(traced(), table, threads=1, co_runners=1) == price(traced(), others, threads=1, co_runners=1)
 
 
-def test_a_step_on_a_slower_machine_takes_so_many_times_as_long():
+def test_step_time_scales_with_the_slowdown():
     cost = StepCost(2.0, 0.5, 10, 100, 0.25, ((5.0, 1.5), (10.0, 2.0)))
     slow = cost.times(3)
     assert (slow.compute(7.5), slow.update(50), slow.rest_s) == (3 * cost.compute(7.5), 3 * cost.update(50), 0.75)
     assert slow.compute(5.0) == 4.5
 
 
-def test_what_a_slot_of_a_slow_machine_took_is_told_as_it_would_have_been():
+def test_times_of_a_slow_slot_are_corrected_for_the_slowdown():
     running = collection._Running(cells([SMALL])[0], 0.0)
     for slot in (0, 1):
         running.run_for(0.0, slot)
@@ -276,7 +276,7 @@ def test_what_a_slot_of_a_slow_machine_took_is_told_as_it_would_have_been():
 
 
 class Counted:
-    """A thousand samples; how many were asked for at a time, and in which threads."""
+    """A dataset of 1,000 samples that records the size and the thread count of each fetch."""
 
     def __init__(self):
         self.asked = []
@@ -290,23 +290,23 @@ class Counted:
         self.asked.append((len(indices), torch.get_num_threads()))
 
 
-def test_fetching_is_of_whole_batches_on_the_plans_threads(monkeypatch):
+def test_fetch_time_uses_whole_batches_and_the_plans_threads(monkeypatch):
     ticks = itertools.accumulate(itertools.count())  # of four fetches the first takes 2 s, the others 4, 6 and 8
     monkeypatch.setattr(timing, "time", SimpleNamespace(perf_counter=lambda: float(next(ticks))))
     data, before = Counted(), torch.get_num_threads()
-    found = compute_time.fetch_s(data, 30, threads=3, seconds=0.0)
+    result = compute_time.fetch_s(data, 30, threads=3, seconds=0.0)
     assert data.asked == [(30, 3)] * 4
     assert torch.get_num_threads() == before
-    assert found == 6.0
+    assert result == 6.0
 
 
-def test_only_computing_is_slower_on_a_slower_machine_and_fetching_is_as_measured():
+def test_slowdown_scales_compute_time_but_not_fetch_time():
     calculated = StepProfile(compute_s=2.0, update_s=0.5, rest_s=0.0, samples=10, elements=100, source="operators")
-    found = compute_time.correct_for_now(calculated, 3.0, 0.25)
-    assert (found.compute_s, found.update_s, found.rest_s) == (6.0, 1.5, 0.25)
+    result = compute_time.correct_for_now(calculated, 3.0, 0.25)
+    assert (result.compute_s, result.update_s, result.rest_s) == (6.0, 1.5, 0.25)
 
 
 @pytest.mark.slow
-def test_two_workers_gauge_this_machine():
-    found = host_slowdown.slower(tuple(replace(x, co_runners=2) for x in gauges(lambda n: 1000.0)), 1, 2)
-    assert 0 < found < 1  # the baseline is longer than the test may take; a failed measurement gives 1
+def test_two_workers_measure_the_slowdown():
+    result = host_slowdown.slower(tuple(replace(x, co_runners=2) for x in gauges(lambda n: 1000.0)), 1, 2)
+    assert 0 < result < 1  # the baseline is longer than the test may take; a failed measurement gives 1

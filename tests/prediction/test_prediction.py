@@ -1,4 +1,4 @@
-"""A plan's cost before it runs: the strategy's own code, what is measured of a step, and how they are put together."""
+"""Tests of step prediction: mirrored strategies, step profiles, and how they combine into a cost."""
 
 import dataclasses
 import itertools
@@ -46,15 +46,15 @@ HERE = dataclasses.replace(load("laptop"), measured=Measured(when="2026-01-01"))
 
 
 def profile(rows=((1e-3, 1e-4, 5e-5),) * 4, ranks=1, **more):
-    told = {"rows": torch.tensor(rows, dtype=torch.float64), "samples": 50, "elements": 100.0, "exchanges": []}
-    return profiles.join_records([told | {"actions": [], "hops": []} | more for _ in range(ranks)])
+    record = {"rows": torch.tensor(rows, dtype=torch.float64), "samples": 50, "elements": 100.0, "exchanges": []}
+    return profiles.join_records([record | {"actions": [], "hops": []} | more for _ in range(ranks)])
 
 
 # -- a rank among mirrors ----------------------------------------------------------------------------------------------
 
 
 def steps_on_mirror(strategy, size=4, steps=3, **how):
-    """What a strategy asks of a mirror in so many steps."""
+    """Run a strategy on a mirror communicator, which records the exchanges that it requests."""
     torch.manual_seed(0)
     model = torch.nn.Linear(6, 5)
     mirror = MirrorCommunicator(0, size, transport="shared", shares_memory=True, **how)
@@ -74,7 +74,7 @@ def steps_on_mirror(strategy, size=4, steps=3, **how):
 @pytest.mark.parametrize(
     "strategy", ["synchronous(update='sharded')", "synchronous(update='replicated')", "synchronous(aggregate='median')"]
 )
-def test_a_mirrored_step_asks_for_what_the_strategy_declares(strategy):
+def test_mirrored_step_requests_the_declared_exchanges(strategy):
     mirror, model = steps_on_mirror(strategy)
     numel = sum(p.numel() for p in model.parameters())
     asked = [(op, n) for op, n in mirror.exchanges.items() if op.purpose == "step"]
@@ -82,21 +82,21 @@ def test_a_mirrored_step_asks_for_what_the_strategy_declares(strategy):
     assert sent == 3 * strategy_from(strategy).traffic(numel, 4).sent_B
 
 
-def test_whoever_does_more_than_meet_is_not_mirrored():
+def test_strategy_that_needs_more_than_collectives_is_not_mirrored():
     with pytest.raises(NotAlike):
         steps_on_mirror("gossip")
     with pytest.raises(NotAlike):
         steps_on_mirror("hogwild(lock='one')")
 
 
-def test_ranks_that_are_alike_in_their_messages_are_mirrored():
+def test_ranks_with_symmetric_messages_are_mirrored():
     mirror, model = steps_on_mirror("gossip", size=2, messages=True)
     numel = sum(p.numel() for p in model.parameters())
     sent = sum(op.payload_B * n for op, n in mirror.exchanges.items() if op.name == "send")
     assert sent >= 3 * strategy_from("gossip").traffic(numel, 2).sent_B
 
 
-def test_a_server_that_adds_is_mirrored_and_what_is_done_under_its_lock_is_nobodys_work():
+def test_adding_server_is_mirrored_without_the_time_under_its_lock():
     mirror, model = steps_on_mirror("ssp(staleness=0)", size=2, served=True)
     numel = sum(p.numel() for p in model.parameters())
     pushed = sum(op.payload_B * n for op, n in mirror.exchanges.items() if op.name == "push")
@@ -109,7 +109,7 @@ def test_a_server_that_adds_is_mirrored_and_what_is_done_under_its_lock_is_nobod
         steps_on_mirror("ssp", size=2)
 
 
-def test_a_server_that_updates_is_mirrored_and_its_visits_are_known_by_kind():
+def test_updating_server_is_mirrored_and_visit_kinds_are_recorded():
     mirror, _ = steps_on_mirror("asynchronous", size=2, served=True)
     assert mirror.spent.visits == {("push", "pull")}
     mirror, _ = steps_on_mirror("downpour(fetch=2)", size=2, served=True)
@@ -130,7 +130,7 @@ def test_a_server_that_updates_is_mirrored_and_its_visits_are_known_by_kind():
     ],
     ids=str,
 )
-def test_whose_steps_are_measured_by_themselves_though_they_have_servers(plan, served, monkeypatch):
+def test_which_server_strategies_can_be_profiled_on_one_rank(plan, served, monkeypatch):
     monkeypatch.setattr(profiles, "exchanges_here", lambda plan: True)
     size = {} if "mesh" in plan else {"workers": 2}
     task = mh.Task(model="perceptron(hidden=8)", data="digits", optimizer="sgd(lr=0.1)")
@@ -159,7 +159,7 @@ def test_groups_of_a_mesh_are_those_of_a_real_rank():
     assert mirror.over(frozenset()).size == 1
 
 
-def test_what_is_gathered_is_filled_with_this_ranks_part():
+def test_mirrored_all_gather_repeats_this_ranks_shard():
     mirror = MirrorCommunicator(1, 3, transport="gloo", shares_memory=False)
     x = torch.tensor([0.0, 7.0, 0.0])
     mirror.all_gather(x, [(0, 1), (1, 2), (2, 3)]).wait()
@@ -169,30 +169,30 @@ def test_what_is_gathered_is_filled_with_this_ranks_part():
 # -- what is measured --------------------------------------------------------------------------------------------------
 
 
-def test_ranks_are_joined_step_by_step():
+def test_rank_records_are_joined_step_by_step():
     quick = {"rows": torch.tensor([[1.0, 0.2, 0.0]] * 6)}
     slow = {"rows": torch.tensor([[3.0, 0.2, 0.0]] * 4)}
     common = {"samples": 8, "elements": 10.0, "exchanges": [], "actions": [], "hops": []}
-    found = profiles.join_records([common | quick, common | slow])
-    assert found.steps == 4
-    assert found.factors.shape == (4, 2)
-    assert found.compute_s == 2.0  # the median of both
-    assert np.allclose(found.factors[:, 1] / found.factors[:, 0], 3.0)
-    assert found.spread == 0.0
+    result = profiles.join_records([common | quick, common | slow])
+    assert result.steps == 4
+    assert result.factors.shape == (4, 2)
+    assert result.compute_s == 2.0  # the median of both
+    assert np.allclose(result.factors[:, 1] / result.factors[:, 0], 3.0)
+    assert result.spread == 0.0
 
 
-def test_a_profile_is_kept_and_read_again(tmp_path, monkeypatch):
+def test_profile_is_cached_and_reloaded(tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     given = Given(TASK, HERE, *api.built(TASK, None), here=True)
     plan = api.resolved(TASK, mh.Plan(workers=2)).plan
     exchanges = [["all_reduce", 40, 2, [0, 1], None, None, False, purpose, 1.0] for purpose in ("step", "cut")]
-    found = profile(exchanges=exchanges, actions=[["F", 0, 1e-3]], hops=[[0, 64]])
-    cache.store(given, plan, found)
+    result = profile(exchanges=exchanges, actions=[["F", 0, 1e-3]], hops=[[0, 64]])
+    cache.store(given, plan, result)
     cache.PROFILES.clear_memory()
     again = cache.load(given, plan)
     assert isinstance(again, StepProfile)
-    assert np.array_equal(again.factors, found.factors)
-    assert dataclasses.replace(again, factors=0) == dataclasses.replace(found, factors=0)
+    assert np.array_equal(again.factors, result.factors)
+    assert dataclasses.replace(again, factors=0) == dataclasses.replace(result, factors=0)
     assert again.exchanges[0][0].ranks == (0, 1)
     assert cache.load(given, api.resolved(TASK, mh.Plan(workers=3)).plan) is None
     with monkeypatch.context() as m:
@@ -203,7 +203,7 @@ def test_a_profile_is_kept_and_read_again(tmp_path, monkeypatch):
     assert cache.load(given, plan) is None
 
 
-def test_a_factory_of_the_users_is_not_kept_on_disk():
+def test_profile_of_a_user_factory_is_not_cached_on_disk():
     assert cache._lasting(mh.Task(model="cnn"), mh.Plan())
     assert not cache._lasting(mh.Task(model="cnn"), mh.Plan(tensor="my_pkg:scheme"))
     assert not cache._lasting(mh.Task(model="my_pkg:model"), mh.Plan())
@@ -222,18 +222,18 @@ def test_recorded_factors_are_the_same_by_worker_and_by_step(workers, width, ste
 
 
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=6, unique=True), st.integers(0, 2000))
-def test_a_step_between_measured_shares_lies_on_their_lines(shares, at):
+def test_step_between_measured_shares_is_linearly_interpolated(shares, at):
     points = tuple((float(n), 1e-3 + 1e-5 * n + 1e-8 * n * n) for n in sorted(shares))
     cost = StepCost(points[-1][1], 0.0, points[-1][0], 1, points=points)
     for n, seconds in points:
         assert cost.compute(n) == pytest.approx(seconds, rel=1e-12)
-    found = cost.compute(at)
-    assert found >= 0
+    result = cost.compute(at)
+    assert result >= 0
     assert cost.compute(0) == 0
-    assert cost.compute(np.array([at, 0.0])).tolist() == [found, 0.0]
+    assert cost.compute(np.array([at, 0.0])).tolist() == [result, 0.0]
     inside = [(a, b) for a, b in itertools.pairwise(points) if a[0] <= at <= b[0]]
     for a, b in inside:
-        assert min(a[1], b[1]) - 1e-15 <= found <= max(a[1], b[1]) + 1e-15
+        assert min(a[1], b[1]) - 1e-15 <= result <= max(a[1], b[1]) + 1e-15
 
 
 # -- pipelines ---------------------------------------------------------------------------------------------------------
@@ -245,7 +245,7 @@ def test_the_longest_path_of_equal_stages_is_the_closed_form():
         assert makespan(order, lambda a: 2.0 if a.kind == "B" else 1.0) == 3.0 * (8 + 4 - 1)
 
 
-def test_a_hop_delays_what_needs_it():
+def test_send_between_stages_delays_dependent_actions():
     order = parse("gpipe").schedule_for(2, 1)
     assert makespan(order, lambda _: 1.0, lambda _, __: 0.5) == 4.0 + 2 * 0.5
 
@@ -257,7 +257,7 @@ def test_a_slow_stage_bounds_the_pipeline():
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_rank_of_a_pipeline_works_without_its_neighbour(rank):
+def test_pipeline_rank_runs_without_its_neighbor(rank):
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 3))
     every = cut_into_stages(model, ["2"]).stages
@@ -278,7 +278,7 @@ def test_a_rank_of_a_pipeline_works_without_its_neighbour(rank):
     assert float(replica.pieces[0].grad.abs().sum()) > 0
 
 
-def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
+def test_discarded_steps_still_count_for_exchange_frequency():
     mirror = MirrorCommunicator(0, 2, transport="gloo", shares_memory=False)
     share = SimpleNamespace(indices=torch.zeros(3), global_count=6, before=SimpleNamespace(step=0))
     rows = SimpleNamespace(rows=lambda _: (None, None))
@@ -293,9 +293,9 @@ def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
     )
     steps = profiles.Steps(run, mirror, None, lambda *_: mirror.all_reduce(torch.zeros(10)).wait())
     steps.take(0.0, skipped=2)
-    told = steps.record()
-    assert len(told["rows"]) == profiles.FEWEST_STEPS - 2
-    assert [times for *_, times in told["exchanges"]] == [1.0]
+    record = steps.record()
+    assert len(record["rows"]) == profiles.FEWEST_STEPS - 2
+    assert [times for *_, times in record["exchanges"]] == [1.0]
 
     def step(*_):
         is_checked = next(numbers) in (1, 2, 4, 8)
@@ -313,7 +313,7 @@ def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
 
 @pytest.fixture
 def given_profile(monkeypatch):
-    """Predictions of 1 ms of computing, 0.1 ms of updating and 0.05 ms of all else, whatever the task."""
+    """Fix the profile at 1 ms of compute, 0.1 ms of update and 0.05 ms of everything else, for any task."""
     monkeypatch.setattr(
         compute_time,
         "profile",
@@ -328,36 +328,38 @@ NUMEL = 64 * 50 + 50 + 50 * 10 + 10
 
 
 def test_one_worker_takes_the_sum_of_its_parts(given_profile):
-    found = mh.predict(TASK, mh.Plan(workers=1, transport="single"), HERE)
-    assert found.step_s == pytest.approx(1.15e-3, rel=1e-9)
-    assert found.summary.sent_B_per_step == 0
-    assert found.sources == {"measured": 1.0}
-    assert found.summary.steps == 10
-    assert found.summary.wall_s == pytest.approx(10 * 1.15e-3, rel=1e-9)
+    result = mh.predict(TASK, mh.Plan(workers=1, transport="single"), HERE)
+    assert result.step_s == pytest.approx(1.15e-3, rel=1e-9)
+    assert result.summary.sent_B_per_step == 0
+    assert result.sources == {"measured": 1.0}
+    assert result.summary.steps == 10
+    assert result.summary.wall_s == pytest.approx(10 * 1.15e-3, rel=1e-9)
 
 
 def test_two_workers_pay_for_their_exchanges(given_profile):
-    found = mh.predict(TASK, mh.Plan(workers=2, transport="shared"), HERE)
-    parts = found.summary.step_parts_s
-    assert found.step_s == pytest.approx(parts.compute + parts.communicate + parts.wait + parts.update + 5e-5, rel=1e-6)
+    result = mh.predict(TASK, mh.Plan(workers=2, transport="shared"), HERE)
+    parts = result.summary.step_parts_s
+    assert result.step_s == pytest.approx(
+        parts.compute + parts.communicate + parts.wait + parts.update + 5e-5, rel=1e-6
+    )
     assert parts.communicate > 0
-    assert sum(found.sources.values()) == pytest.approx(1.0)
-    numel = found.summary.parameters
-    assert found.summary.sent_B_per_step == strategy_from("synchronous").traffic(numel, 2).sent_B
-    assert found.link_B == {"within": found.summary.sent_B_per_step}
+    assert sum(result.sources.values()) == pytest.approx(1.0)
+    numel = result.summary.parameters
+    assert result.summary.sent_B_per_step == strategy_from("synchronous").traffic(numel, 2).sent_B
+    assert result.link_B == {"within": result.summary.sent_B_per_step}
 
 
-def test_a_device_that_is_not_here_is_priced_by_its_specification():
-    found = mh.predict(TASK, mh.Plan(workers=16), "dgx_a100")
-    assert set(found.sources) == {"roofline", "formula"}
-    assert found.link_B.keys() == {"between"}
-    assert found.error > 0.2
+def test_remote_device_is_estimated_from_its_data_sheet():
+    result = mh.predict(TASK, mh.Plan(workers=16), "dgx_a100")
+    assert set(result.sources) == {"roofline", "formula"}
+    assert result.link_B.keys() == {"between"}
+    assert result.error > 0.2
     alone = mh.predict(TASK, mh.Plan(workers=1), "dgx_a100")
     assert alone.summary.step_parts_s.communicate == 0
-    assert found.step_s > 0 < alone.step_s
+    assert result.step_s > 0 < alone.step_s
 
 
-def test_what_cannot_be_predicted_is_refused():
+def test_unpredictable_plans_are_rejected():
     with pytest.raises(BadInput, match="ampnet"):
         mh.predict(TASK, mh.Plan(strategy="ampnet", mesh="pipeline=2"), HERE)
     with pytest.raises(BadInput, match="no source of the computing time"):
@@ -370,12 +372,12 @@ def test_a_real_step_is_predicted(tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     monkeypatch.setattr(profiles, "SECONDS", 0.02)
     plan = mh.Plan(workers=2, transport="shared", threads=1)
-    found = api.predict(TASK, plan, HERE, fresh=True)
-    assert found.summary.workers == 2
-    assert 0 < found.summary.step_parts_s.compute < 1
-    assert found.sources["measured"] > 0.1
+    result = api.predict(TASK, plan, HERE, fresh=True)
+    assert result.summary.workers == 2
+    assert 0 < result.summary.step_parts_s.compute < 1
+    assert result.sources["measured"] > 0.1
     assert list((tmp_path / "profiles").iterdir())
-    assert api.predict(TASK, plan, HERE).step_s == found.step_s  # nothing is measured again
+    assert api.predict(TASK, plan, HERE).step_s == result.step_s  # nothing is measured again
 
 
 @pytest.mark.slow
@@ -397,16 +399,16 @@ def test_a_real_step_is_predicted(tmp_path, monkeypatch):
 def test_every_kind_of_plan_is_predicted(plan, tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     task = mh.Task(model="perceptron(hidden=32)", data="digits", batch_size=64, steps=200)
-    found = api.predict(task, mh.Plan(transport="shared", threads=1, **plan), HERE)
-    assert found.step_s > 0
-    assert found.summary.sent_B_per_step > 0 or "hogwild" in str(plan)
+    result = api.predict(task, mh.Plan(transport="shared", threads=1, **plan), HERE)
+    assert result.step_s > 0
+    assert result.summary.sent_B_per_step > 0 or "hogwild" in str(plan)
     if "ssp" in str(plan):  # how often a worker pulls is a matter of who is late
         return
     ran = mh.train(task, mh.Plan(transport="shared", threads=1, **plan), evaluate="never", progress=False)
-    assert found.summary.sent_B_per_step == pytest.approx(ran.summary.sent_B_per_step, rel=0.05)
+    assert result.summary.sent_B_per_step == pytest.approx(ran.summary.sent_B_per_step, rel=0.05)
 
 
-def test_costs_of_actions_are_asked_one_by_one():
+def test_each_action_has_its_own_cost():
     order = parse("one_f_one_b").schedule_for(2, 3)
     seen = set()
 
@@ -419,7 +421,7 @@ def test_costs_of_actions_are_asked_one_by_one():
 
 
 def fed(**options):
-    """The second of two stages, without the first."""
+    """Build the second of two pipeline stages, with a mock of the first."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 3))
     every = cut_into_stages(model, ["2"]).stages
@@ -443,13 +445,13 @@ def test_a_replica_counts_the_elements_that_it_updates():
     assert replica.updated == 5
 
 
-def test_a_short_batch_is_fed_the_first_rows_of_a_longer_one():
+def test_short_batch_gets_the_first_rows_of_a_longer_example():
     replica, _ = fed()
     replica.gradients(Batch(None, torch.randn(5, 3), 5, 5))
     assert float(replica.pieces[0].grad.abs().sum()) > 0
 
 
-def test_what_a_whole_batch_hands_over_is_told_also_after_a_short_one():
+def test_sent_bytes_are_those_of_a_full_batch_after_a_short_one():
     handover = LoneHandover(parse("gpipe").schedule_for(2, 2), {}, Spent())
     for samples in (4, 2):
         handover.send(0, 0, samples, [torch.zeros(samples, 6)], Form(True, ()))
@@ -457,7 +459,7 @@ def test_what_a_whole_batch_hands_over_is_told_also_after_a_short_one():
 
 
 @pytest.mark.parametrize("recompute", [False, True])
-def test_actions_take_all_of_a_batch_and_one_is_what_comes_after_the_one_before(monkeypatch, recompute):
+def test_action_times_are_contiguous_and_cover_the_batch(monkeypatch, recompute):
     ticks = itertools.count()
     monkeypatch.setattr(alone, "time", SimpleNamespace(perf_counter=lambda: float(next(ticks))))
     replica, actions = fed(recompute=recompute)
@@ -469,7 +471,7 @@ def test_actions_take_all_of_a_batch_and_one_is_what_comes_after_the_one_before(
     assert actions.sent_B == {}  # what goes back was counted going forward
 
 
-def test_what_a_mirror_takes_in_an_action_is_not_the_actions(monkeypatch):
+def test_action_time_excludes_the_mirror_communicator(monkeypatch):
     ticks = itertools.count(step=10)
     monkeypatch.setattr(alone, "time", SimpleNamespace(perf_counter=lambda: float(next(ticks))))
     mirrored = Spent()
@@ -483,29 +485,29 @@ def test_what_a_mirror_takes_in_an_action_is_not_the_actions(monkeypatch):
 
 
 @pytest.mark.parametrize("strategy", [pytest.param("synchronous", marks=pytest.mark.slow), "pipedream"])
-def test_an_update_is_a_pipedreams_own_and_counted_once(strategy, tmp_path, monkeypatch):
+def test_pipedream_update_is_counted_once(strategy, tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     task = mh.Task(model="perceptron(hidden=32)", data="digits", batch_size=64)
     plan = mh.Plan(mesh="pipeline=2", strategy=strategy, micro_batches=4, transport="shared", threads=1)
-    found = []
+    result = []
     monkeypatch.setattr(
-        compute_time, "profile", lambda *given, **how: found.append(profiles.profile(*given, **how)) or found[0]
+        compute_time, "profile", lambda *given, **how: result.append(profiles.profile(*given, **how)) or result[0]
     )
     mh.predict(task, plan, HERE, memory=False)
-    (found,) = found
-    assert (found.update_s == 0) == (strategy == "pipedream")
-    each = {(kind, stage): seconds for kind, stage, seconds in found.actions}
+    (result,) = result
+    assert (result.update_s == 0) == (strategy == "pipedream")
+    each = {(kind, stage): seconds for kind, stage, seconds in result.actions}
     assert {stage for kind, stage in each if kind == END} == {0, 1}
-    assert 0 < found.rest_s < found.compute_s
+    assert 0 < result.rest_s < result.compute_s
 
 
-def test_more_stages_than_can_run_side_by_side_are_refused():
+def test_too_many_pipeline_stages_are_rejected():
     with pytest.raises(BadInput, match="more than 8"):
         mh.predict(TASK, mh.Plan(mesh="data=8,pipeline=2"), HERE)
 
 
 def made(factors, *, exchanges=(), **more):
-    """A profile of 1 ms of computing, no rest and 0.1 ms of updating, stretched by ``factors`` (steps × ranks)."""
+    """Make a profile of 1 ms of compute and 0.1 ms of update, scaled by ``factors`` (steps × ranks)."""
     common = {"compute_s": 1e-3, "update_s": 1e-4, "rest_s": 0.0, "samples": 50.0, "elements": 1.0}
     factors = np.array(factors, dtype=float)
     return StepProfile(
@@ -513,33 +515,33 @@ def made(factors, *, exchanges=(), **more):
     )
 
 
-def test_in_lock_step_all_wait_for_the_slowest_of_every_step(monkeypatch):
+def test_lockstep_ranks_wait_for_the_slowest_in_every_step(monkeypatch):
     factors = [[1, 3], [2, 1], [1, 1]]
     exchange = Operation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
     monkeypatch.setattr(compute_time, "profile", lambda *_, **__: made(factors, exchanges=[(exchange, 1.0)]))
-    found = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
+    result = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
     prices = Prices(HERE, 2, "shared")
     prices.begin()
     each_s = sum(max(row) for row in factors) * 1e-3 / 3 + 1e-4 + prices(exchange)
-    assert found.summary.wall_s / found.summary.steps == pytest.approx(each_s, rel=1e-9)
-    assert found.summary.wait_s_by_worker == pytest.approx([2e-3 / 3, 1e-3 / 3], rel=1e-9)
-    assert found.summary.sent_B_per_step == 4000
+    assert result.summary.wall_s / result.summary.steps == pytest.approx(each_s, rel=1e-9)
+    assert result.summary.wait_s_by_worker == pytest.approx([2e-3 / 3, 1e-3 / 3], rel=1e-9)
+    assert result.summary.sent_B_per_step == 4000
 
 
-def test_who_meets_every_other_step_waits_as_often(monkeypatch):
+def test_ranks_wait_only_in_steps_that_synchronize(monkeypatch):
     factors = [[1, 3], [3, 1], [1, 2], [1, 2]]
     exchange = Operation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
     monkeypatch.setattr(
         compute_time, "profile", lambda *_, **__: made(factors, exchanges=[(exchange, 0.5)], update_s=0)
     )
-    found = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
+    result = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
     prices = Prices(HERE, 2, "shared")
     prices.begin()
-    assert found.summary.wall_s / found.summary.steps == pytest.approx((8e-3 + 2 * prices(exchange)) / 4, rel=1e-9)
+    assert result.summary.wall_s / result.summary.steps == pytest.approx((8e-3 + 2 * prices(exchange)) / 4, rel=1e-9)
 
 
 @pytest.mark.parametrize("strategy", ["asynchronous_gossip", "asynchronous(servers=1)"])
-def test_a_step_has_one_update_be_it_the_workers_own_or_the_servers(monkeypatch, strategy):
+def test_step_counts_one_update_on_worker_or_server(monkeypatch, strategy):
     steps = []
     for update_s in (0.0, 1e-3):
         given = made([[1, 1]] * 4, plain=True, update_s=update_s, elements=NUMEL)
@@ -553,13 +555,13 @@ def test_a_pipelines_step_is_its_longest_path(monkeypatch):
     actions = (("F", 0, 1e-3), ("B", 0, 2e-3), ("F", 1, 1e-3), ("B", 1, 2e-3))
     monkeypatch.setattr(compute_time, "profile", lambda *_, **__: made([[1, 1]], actions=actions, update_s=0.0))
     plan = mh.Plan(mesh="pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
-    found = mh.predict(TASK, plan, HERE, memory=False)
+    result = mh.predict(TASK, plan, HERE, memory=False)
     free = 3e-3 * (4 + 2 - 1)
-    assert free < found.step_s < free * 1.05  # and a hop each way
-    assert found.summary.bubble_by_worker == pytest.approx([1 - 12e-3 / found.step_s] * 2, rel=1e-6)
+    assert free < result.step_s < free * 1.05  # and a hop each way
+    assert result.summary.bubble_by_worker == pytest.approx([1 - 12e-3 / result.step_s] * 2, rel=1e-6)
 
 
-def test_a_stage_that_has_more_to_do_is_in_the_path_once(monkeypatch):
+def test_slower_stage_counts_once_in_the_critical_path(monkeypatch):
     actions = (("F", 0, 1e-3), ("B", 0, 2e-3), ("F", 1, 1e-3), ("B", 1, 2e-3))
     plan = mh.Plan(mesh="pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
     steps = []
@@ -580,7 +582,7 @@ def test_a_stage_of_pipedream_updates_after_each_backward(monkeypatch):
     assert free < mh.predict(TASK, plan, HERE, memory=False).step_s < free * 1.05
 
 
-def test_stages_that_are_cut_themselves_exchange_in_their_actions(monkeypatch):
+def test_partitioned_stages_exchange_within_their_actions(monkeypatch):
     actions = tuple((kind, stage, s) for stage in (0, 1) for kind, s in (("F", 1e-3), ("B", 2e-3)))
     plan = mh.Plan(mesh="tensor=2,pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
     of_four = dataclasses.replace(HERE, node=Node(devices=Figure(4, "count", "made up")))
@@ -595,17 +597,17 @@ def test_stages_that_are_cut_themselves_exchange_in_their_actions(monkeypatch):
     assert steps[1] - steps[0] == pytest.approx(0.25 * 3e-3 * (4 + 2 - 1))
 
 
-def test_exchanges_inside_a_model_get_the_price_that_was_measured_just_now(monkeypatch):
+def test_exchanges_inside_a_model_use_freshly_measured_curves(monkeypatch):
     exchange = Operation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
     here = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,))
     given = made([[1, 1]], cut_exchanges=((exchange, 3.0),), curves=(here,), update_s=0.0)
     monkeypatch.setattr(compute_time, "profile", lambda *_, **__: given)
-    found = mh.predict(TASK, mh.Plan(mesh="tensor=2", transport="shared", threads=1), HERE, memory=False)
-    assert found.summary.step_parts_s.communicate == pytest.approx(6e-4)
-    assert found.step_s == pytest.approx(1.6e-3)
+    result = mh.predict(TASK, mh.Plan(mesh="tensor=2", transport="shared", threads=1), HERE, memory=False)
+    assert result.summary.step_parts_s.communicate == pytest.approx(6e-4)
+    assert result.step_s == pytest.approx(1.6e-3)
 
 
-def test_what_a_servers_optimizer_takes_is_priced_with_each_push():
+def test_server_optimizer_time_is_added_to_each_push():
     push = Operation("push", 1000, 2, (1,), 1, 0, True, "step")
     prices, slower = Prices(load("laptop"), 2), Prices(load("laptop"), 2)
     slower.serving_s_per_B = 1e-6
@@ -615,6 +617,6 @@ def test_what_a_servers_optimizer_takes_is_priced_with_each_push():
     assert slower(push._replace(name="pull")) == prices(push._replace(name="pull"))
 
 
-def test_of_an_exchange_of_chunks_every_rank_gets_those_for_itself():
+def test_all_to_all_gives_each_rank_its_own_chunks():
     mirror = MirrorCommunicator(1, 2, transport="gloo", shares_memory=False)
     assert mirror.all_to_all(torch.tensor([1.0, 2.0, 3.0, 4.0])).tolist() == [3.0, 4.0, 3.0, 4.0]

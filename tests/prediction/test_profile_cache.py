@@ -119,7 +119,7 @@ def test_a_faster_link_is_faster_for_every_partition(model, plan, monkeypatch):
         (TASK.model, "cannon", "tensor=4"),
     ],
 )
-def test_a_partition_that_sends_messages_is_not_modelled(model, scheme, mesh):
+def test_partition_that_sends_messages_is_not_modeled(model, scheme, mesh):
     plan = mh.Plan(mesh=mesh, tensor=scheme, threads=1)
     with pytest.raises(BadInput, match="only collectives are modelled"):
         mh.predict(dataclasses.replace(TASK, model=model), plan, make_cluster(1), memory=False)
@@ -129,22 +129,22 @@ def test_the_key_ignores_the_cluster_and_the_length_of_the_run():
     assert make_key() == make_key(dataclasses.replace(TASK, steps=5, seed=3), cluster="dgx_h100")
 
 
-def test_the_key_has_what_a_description_loaded():
+def test_key_depends_on_the_loaded_data():
     assert len({make_key(), make_key(data="digits(limit=100)"), make_key(data="synthetic(inputs=(1, 28, 28))")}) == 3
 
 
 @pytest.mark.parametrize("change", [{"ema": 0.9}, {"nonfinite": "skip"}, {"clip": 1.0}, {"batch_size": 8}], ids=str)
-def test_the_key_has_what_changes_a_step(change):
+def test_key_depends_on_options_that_change_a_step(change):
     assert make_key() != make_key(dataclasses.replace(TASK, **change))
 
 
-def test_the_key_has_the_machine(monkeypatch):
+def test_key_depends_on_the_machine(monkeypatch):
     before = make_key()
     monkeypatch.setattr(cache, "machine", lambda: {"processor": "another"})
     assert make_key() != before
 
 
-def test_the_key_has_the_content_of_a_schedule_file(tmp_path):
+def test_key_depends_on_the_content_of_a_schedule_file(tmp_path):
     file, keys = tmp_path / "schedule.txt", set()
     for rows in ("F0 F1 B0 B1\nF0 B0 F1 B1", "F0 F1 B0 B1\nF0 F1 B0 B1"):
         file.write_text(rows)
@@ -180,8 +180,8 @@ def test_an_entry_that_includes_a_clusters_cost_is_not_read(tmp_path):
 def test_the_memory_of_data_is_cached_by_what_was_loaded(monkeypatch):
     names = []
     monkeypatch.setattr(process, "_load_or_measure", lambda _, name, *args, **kwargs: names.append(name))
-    for found in ("digits", "synthetic", "digits"):
-        process.loaded("auto", None, fingerprint_data(load_data(found)))
+    for result in ("digits", "synthetic", "digits"):
+        process.loaded("auto", None, fingerprint_data(load_data(result)))
     assert names[0] == names[2] != names[1]
 
 

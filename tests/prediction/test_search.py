@@ -1,4 +1,4 @@
-"""Searching plans: the space, refusals, the order and its ties, how many workers are worth it; and one real search."""
+"""Tests of plan search: the space, rejections, order and ties, the number of workers, and one real search."""
 
 import dataclasses
 import itertools
@@ -26,7 +26,7 @@ FACTS = Facts(cores=64, batch_size=100)
 
 
 def prediction(plan, epoch_s, error):
-    said = Measurement(
+    summary = Measurement(
         strategy=str(plan.strategy),
         model="m",
         data="d",
@@ -48,11 +48,11 @@ def prediction(plan, epoch_s, error):
         peak_memory_B=0,
         wall_s=epoch_s,
     )
-    return Prediction(plan, "made", said, error, {"measured": 1.0}, {})
+    return Prediction(plan, "made", summary, error, {"measured": 1.0}, {})
 
 
 class Fake:
-    """Prices by a function of the plan; every plan is asked for once."""
+    """A fake cost model that applies a function to each plan, and expects each plan only once."""
 
     def __init__(self, epoch_s, *, error=0.05, needs=None, there=100, effort=None, least=None):
         self.epoch_s, self.error, self.needs, self.there = epoch_s, error, needs or (lambda _: 1), there
@@ -65,10 +65,10 @@ class Fake:
 
     def price(self, plan):
         self.asked.append(plan)
-        found = self.epoch_s(plan)
-        if found is None:
+        result = self.epoch_s(plan)
+        if result is None:
             raise BadInput("no price is known")
-        return prediction(plan, found, self.error)
+        return prediction(plan, result, self.error)
 
     def short(self, plan, margin):
         needed = self.needs(plan)
@@ -101,7 +101,7 @@ def some(*strategies, workers=(1, 2, 4)):
 # -- the space ---------------------------------------------------------------------------------------------------------
 
 
-def test_default_lists_multiply_without_what_cannot_differ():
+def test_default_space_is_a_product_without_duplicates():
     plans = list(space.Space(workers=(1, 2), cores=2).plans())
     assert len(plans) == len(set(plans))
     alone = [p for p in plans if p.workers == 1]
@@ -121,44 +121,44 @@ def test_default_lists_multiply_without_what_cannot_differ():
     threads=st.lists(st.integers(1, 8), min_size=1, max_size=3, unique=True) | st.none(),
     cores=st.integers(1, 64) | st.none(),
 )
-def test_threads_fit_unless_nothing_does(workers, threads, cores):
-    said = space.Space(workers=tuple(workers), cores=cores, threads=None if threads is None else tuple(threads))
-    plans = list(said.plans())
+def test_threads_fit_the_cores_unless_no_choice_does(workers, threads, cores):
+    actual = space.Space(workers=tuple(workers), cores=cores, threads=None if threads is None else tuple(threads))
+    plans = list(actual.plans())
     assert {p.workers for p in plans} == set(workers)
     for plan in plans:
         least = 1 if threads is None else min(threads)
         assert cores is None or plan.workers * plan.threads <= cores or plan.threads == least
 
 
-def test_lists_that_are_said_go_with_everything():
-    said = space.check(workers=2, strategies=["local(every=8)"], compressors=["none", "top_k"], micro_batches=[2])
-    plans = list(space.Space(**said, cores=2).plans())
+def test_explicit_lists_are_combined_with_all_options():
+    actual = space.check(workers=2, strategies=["local(every=8)"], compressors=["none", "top_k"], micro_batches=[2])
+    plans = list(space.Space(**actual, cores=2).plans())
     whole = [p for p in plans if p.mesh is None]
     assert {(str(p.strategy), p.compress, p.micro_batches) for p in whole} == {
         ("local(every=8)", None, 2),
         ("local(every=8)", "top_k", 2),
     }
     meshes = space.Space(**space.check(workers=[2, 4, 6], meshes=["pipeline=2", "data=1,tensor=4"]))
-    found = [(p.workers, dict(p.mesh.axes)) for p in meshes.plans() if p.strategy.name == "local"]
-    assert [w for w, _ in found] == [2, 4, 4, 6]
-    assert (6, {"data": 3, "pipeline": 2}) in found
+    result = [(p.workers, dict(p.mesh.axes)) for p in meshes.plans() if p.strategy.name == "local"]
+    assert [w for w, _ in result] == [2, 4, 4, 6]
+    assert (6, {"data": 3, "pipeline": 2}) in result
 
 
-def test_every_problem_of_the_lists_is_told_at_once():
+def test_all_list_problems_are_reported_at_once():
     with pytest.raises(InvalidPlan) as e:
         space.check(workers=[0], threads=[], strategies=["sincronous"], compressors=["zip"], meshes=["tensor"])
     assert len(e.value.problems) == 5
     assert "Did you mean 'synchronous'?" in str(e.value)
 
 
-def test_what_a_search_cannot_be_told():
+def test_invalid_search_options_are_rejected():
     with pytest.raises(InvalidPlan) as e:
         ranker.check(measure=3, limit=0, price=-1.0, here=False, cluster="dgx_h100", study={})
     assert len(e.value.problems) == 4
     assert "measure=3 on cluster dgx_h100" in str(e.value)
 
 
-def test_a_space_larger_than_its_limit_or_empty_is_refused_with_what_would_do():
+def test_oversized_or_empty_space_is_rejected_with_a_hint():
     asked = {"here": False, "cores": 2, "most": 100, "base": Plan()}
     with pytest.raises(
         BadInput, match=r"this search has \d+ plans for workers .*, and limit=10.*limit=\d+ \(--limit \d+\)"
@@ -180,89 +180,89 @@ def test_default_spaces_are_within_the_default_limit(cluster):
 @settings(max_examples=20)
 @given(st.dictionaries(st.integers(1, 64), st.floats(0.01, 100), min_size=1, max_size=8), st.floats(0, 0.4))
 def test_ranked_by_predicted_epoch_with_ties_by_error_bars(times, error):
-    found = search(some("synchronous", workers=times), Fake(lambda p: times[p.workers], error=error))
-    epochs = [each.epoch_s for each in found.ranked]
+    result = search(some("synchronous", workers=times), Fake(lambda p: times[p.workers], error=error))
+    epochs = [each.epoch_s for each in result.ranked]
     assert epochs == sorted(times.values())
-    assert found.looked_at == len(times)
-    first = found.choice
-    assert list(found.ties) == [each for each in found.ranked[1:] if each.low_s <= first.high_s]
+    assert result.looked_at == len(times)
+    first = result.choice
+    assert list(result.ties) == [each for each in result.ranked[1:] if each.low_s <= first.high_s]
 
 
-def test_of_equal_ones_fewer_cores_go_first():
-    found = search(some("synchronous"), Fake(lambda _: 1.0))
-    assert [each.plan.workers for each in found.ranked] == [1, 2, 4]
-    assert len(found.ties) == 2
+def test_equally_fast_plans_are_ordered_by_cores():
+    result = search(some("synchronous"), Fake(lambda _: 1.0))
+    assert [each.plan.workers for each in result.ranked] == [1, 2, 4]
+    assert len(result.ties) == 2
 
 
-def test_what_learns_nobody_knows_how_stands_apart_however_fast():
-    found = search(some("synchronous", "ssp", workers=(2,)), Fake(lambda p: 0.1 if p.strategy.name == "ssp" else 1.0))
-    assert [each.plan.strategy.name for each in found.ranked] == ["synchronous"]
-    assert [(each.plan.strategy.name, each.learning) for each in found.apart] == [("ssp", "unknown")]
+def test_plans_with_unknown_convergence_are_listed_apart():
+    result = search(some("synchronous", "ssp", workers=(2,)), Fake(lambda p: 0.1 if p.strategy.name == "ssp" else 1.0))
+    assert [each.plan.strategy.name for each in result.ranked] == ["synchronous"]
+    assert [(each.plan.strategy.name, each.learning) for each in result.apart] == [("ssp", "unknown")]
 
 
-def test_with_a_study_the_order_is_of_the_time_to_the_target():
+def test_study_orders_plans_by_time_to_target():
     plans = some("synchronous", "local", "ssp", workers=(2, 4))
     time = {"synchronous": 1.0, "local": 0.5, "ssp": 0.4}
     samples = {"synchronous": {1: 3000.0}, "local": {2: 9000.0, 4: 4000.0}}
-    found = search(plans, Fake(lambda p: time[p.strategy.name]), samples=samples)
-    said = [(each.plan.strategy.name, each.plan.workers, round(each.target_s, 6)) for each in found.ranked]
+    result = search(plans, Fake(lambda p: time[p.strategy.name]), samples=samples)
+    actual = [(each.plan.strategy.name, each.plan.workers, round(each.target_s, 6)) for each in result.ranked]
     # ssp was not measured; synchronous learns alike on any number of workers.
-    assert said == [("local", 4, 2.0), ("synchronous", 2, 3.0), ("synchronous", 4, 3.0), ("local", 2, 4.5)]
-    assert {each.plan.strategy.name for each in found.apart} == {"ssp"}
-    assert found.by == "target"
+    assert actual == [("local", 4, 2.0), ("synchronous", 2, 3.0), ("synchronous", 4, 3.0), ("local", 2, 4.5)]
+    assert {each.plan.strategy.name for each in result.apart} == {"ssp"}
+    assert result.by == "target"
 
 
-def test_plans_that_are_decided_alike_are_priced_once():
+def test_plans_that_resolve_identically_are_estimated_once():
     pricer = Fake(lambda _: 1.0)
-    found = search(some("synchronous", "synchronous(update='sharded')", workers=(2,)), pricer)
-    assert (found.looked_at, len(pricer.asked)) == (2, 1)
+    result = search(some("synchronous", "synchronous(update='sharded')", workers=(2,)), pricer)
+    assert (result.looked_at, len(pricer.asked)) == (2, 1)
 
 
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-def test_no_plan_ends_a_search_and_reasons_are_grouped_whatever_their_numbers():
+def test_failing_plans_do_not_end_a_search_and_reasons_are_grouped():
     plans = [
         *some("synchronous", workers=(1, 2, 4)),
         Plan(strategy="synchronous", workers=2, mesh="data=3"),
         Plan(strategy="synchronous", workers=4, mesh="data=7"),
         Plan(strategy="ssp", workers=2, mesh="tensor=2"),
     ]
-    found = search(plans, Fake(lambda p: None if p.workers == 4 else 1.0))
-    groups = ranking.grouped(found.refused)
+    result = search(plans, Fake(lambda p: None if p.workers == 4 else 1.0))
+    groups = ranking.grouped(result.refused)
     assert sorted((same[0].why, len(same)) for same in groups) == [
         ("cannot work", 1),
         ("cannot work", 2),
         ("no price", 1),
     ]
-    assert any("needs the whole model on every worker" in each.reason for each in found.refused)
-    assert [each.plan.workers for each in found.ranked] == [1, 2]
+    assert any("needs the whole model on every worker" in each.reason for each in result.refused)
+    assert [each.plan.workers for each in result.ranked] == [1, 2]
 
 
-def test_what_does_not_fit_is_told_by_how_much_and_what_would():
+def test_memory_rejection_names_the_shortfall_and_a_fitting_plan():
     pricer = Fake(lambda _: 1.0, needs=lambda p: 10**9 * (p.workers or 1), there=4 * 10**9)
-    found = search(some("synchronous", workers=(1, 2, 4)), pricer)
-    (refused,) = found.refused
+    result = search(some("synchronous", workers=(1, 2, 4)), pricer)
+    (refused,) = result.refused
     assert refused.why == "memory"
     assert refused.reason.startswith(
         "4000000000 B: there are 4000000000: 4e+08 too much. Take less. This plan fits, for example"
     )
-    assert [each.plan.workers for each in found.ranked] == [1, 2]
-    assert found.ranked[1].needed_B == 2 * 10**9
+    assert [each.plan.workers for each in result.ranked] == [1, 2]
+    assert result.ranked[1].needed_B == 2 * 10**9
     nothing = search(some("synchronous"), Fake(lambda _: 1.0, needs=lambda _: 101))
     assert nothing.choice is None
     assert "No plan of this search fits" in nothing.refused[0].reason
 
 
-def test_costly_prices_go_to_those_that_could_be_first_and_to_as_many_as_there_is_budget_for():
+def test_expensive_estimates_go_to_contenders_within_the_budget():
     def effort(plan):
         return ("4 steps", 0.4) if plan.strategy.name == "local" else ("", 0.0)
 
     least = {2: 0.5, 4: 0.6, 8: 0.7, 16: 3.0}
     pricer = Fake(lambda p: 1.0, effort=effort, least=lambda p: least[p.workers])
-    found = search([*some("synchronous", workers=(1,)), *some("local", workers=(16, 8, 4, 2))], pricer)
+    result = search([*some("synchronous", workers=(1,)), *some("local", workers=(16, 8, 4, 2))], pricer)
     assert [p.workers for p in pricer.asked] == [1, 2, 4]
-    assert {(each.plan.workers, each.why) for each in found.refused} == {(8, "not looked at"), (16, "slower")}
+    assert {(each.plan.workers, each.why) for each in result.refused} == {(8, "not looked at"), (16, "slower")}
 
 
 # -- how many workers --------------------------------------------------------------------------------------------------
@@ -283,7 +283,7 @@ def test_perfect_scaling_has_its_knee_at_the_end_and_costs_the_same_everywhere(m
     assert all(p.price == pytest.approx(epoch_s / 3600 * 0.9) for p in worth.points)
 
 
-def test_the_knee_is_the_last_doubling_that_makes_it_half_as_fast_again():
+def test_knee_is_the_last_doubling_that_gains_fifty_percent():
     worth = curve({1: 1.0, 2: 0.6, 4: 0.45, 8: 0.2})
     assert worth.knee.workers == 2  # 1.67 a doubling, then 1.33; what comes after a bad step does not count
     assert worth.fastest.workers == 8
@@ -293,7 +293,7 @@ def test_the_knee_is_the_last_doubling_that_makes_it_half_as_fast_again():
 @given(
     st.lists(st.tuples(st.integers(1, 10_000), st.floats(1e-6, 1e3)), min_size=1, max_size=9, unique_by=lambda x: x[0])
 )
-def test_the_knee_is_on_the_curve_and_all_up_to_it_gain_enough(points):
+def test_every_point_up_to_the_knee_gains_enough(points):
     sweep = Sweep(tuple(Point(workers, epoch_s, None, Plan()) for workers, epoch_s in sorted(points)))
     gains = [compute_gain(fewer, more) for fewer, more in itertools.pairwise(sweep.points)]
     knee = sweep.points.index(sweep.knee)
@@ -305,7 +305,7 @@ def test_the_knee_is_on_the_curve_and_all_up_to_it_gain_enough(points):
 
 
 def after_runs(modelled, measured, error=0.02):
-    """The ranking after plans have run; both are seconds of an epoch by the number of workers."""
+    """Return the ranking after plans have run; both arguments give epoch seconds by number of workers."""
     findings = priced(some("synchronous", workers=modelled), Fake(lambda p: modelled[p.workers]))
     for entry in findings.entries:
         if entry.plan.workers in measured:
@@ -313,23 +313,23 @@ def after_runs(modelled, measured, error=0.02):
     return findings.ranking("made")
 
 
-def test_what_was_measured_replaces_what_was_modelled_everywhere():
-    found = after_runs({1: 1.0, 2: 1.1, 4: 1.2, 8: 5.0}, {1: 1.2, 2: 0.6})
-    assert [each.plan.workers for each in found.ranked] == [2, 1, 4, 8]
-    assert (found.choice.epoch_s, found.choice.timed.epoch_s, found.choice.modelled_s) == (0.6, 0.6, 1.1)
-    assert (found.speed_up, found.regret) == (2.0, 1.0)
-    assert [(point.workers, point.epoch_s) for point in found.worth.points[:2]] == [(1, 1.2), (2, 0.6)]
-    assert found.worth.knee.workers == found.worth.fastest.workers == 2
-    first = found.as_dict()["ranked"][0]
+def test_measured_cost_replaces_modeled_cost_everywhere():
+    result = after_runs({1: 1.0, 2: 1.1, 4: 1.2, 8: 5.0}, {1: 1.2, 2: 0.6})
+    assert [each.plan.workers for each in result.ranked] == [2, 1, 4, 8]
+    assert (result.choice.epoch_s, result.choice.timed.epoch_s, result.choice.modelled_s) == (0.6, 0.6, 1.1)
+    assert (result.speed_up, result.regret) == (2.0, 1.0)
+    assert [(point.workers, point.epoch_s) for point in result.worth.points[:2]] == [(1, 1.2), (2, 0.6)]
+    assert result.worth.knee.workers == result.worth.fastest.workers == 2
+    first = result.as_dict()["ranked"][0]
     assert first["epoch_s"] == first["measured_epoch_s"] == first["prediction"]["wall_s"] == 0.6
-    assert "3 runs (the model said +83%)" in "\n".join(render_text(build_document(mh.Task(), found)).splitlines())
+    assert "3 runs (the model said +83%)" in "\n".join(render_text(build_document(mh.Task(), result)).splitlines())
 
 
-def test_a_model_that_nothing_has_confirmed_does_not_beat_a_run():
-    found = after_runs({1: 0.1, 2: 1.0}, {2: 1.0})
-    assert (found.choice.plan.workers, found.speed_up) == (2, None)
+def test_modeled_plan_does_not_outrank_a_measured_one():
+    result = after_runs({1: 0.1, 2: 1.0}, {2: 1.0})
+    assert (result.choice.plan.workers, result.speed_up) == (2, None)
     assert (
-        render_text(build_document(mh.Task(), found)).splitlines()[2]
+        render_text(build_document(mh.Task(), result)).splitlines()[2]
         == "Take 2 workers; no plan with one worker was run."
     )
 
@@ -344,12 +344,12 @@ def test_a_model_that_nothing_has_confirmed_does_not_beat_a_run():
     ],
 )
 def test_more_workers_are_advised_only_if_they_are_clearly_faster(with_two_s, error, advice):
-    found = after_runs({1: 1.0, 2: 0.5}, {1: 1.0, 2: with_two_s}, error)
-    assert render_text(build_document(mh.Task(), found)).splitlines()[2].startswith(advice)
-    assert (found.choice.plan.workers == 1) == advice.startswith("Stay")
+    result = after_runs({1: 1.0, 2: 0.5}, {1: 1.0, 2: with_two_s}, error)
+    assert render_text(build_document(mh.Task(), result)).splitlines()[2].startswith(advice)
+    assert (result.choice.plan.workers == 1) == advice.startswith("Stay")
 
 
-def test_a_plan_beats_another_that_met_a_faster_machine():
+def test_race_corrects_for_machine_speed_between_rounds():
     laps = [race.Lap("slow", 0, 1.2)]  # alone, while the machine was twice as fast
     for number in range(1, 5):
         laps += [race.Lap("slow", number, 2.4), race.Lap("fast", number, 2.2)]
@@ -358,8 +358,8 @@ def test_a_plan_beats_another_that_met_a_faster_machine():
     assert standings["fast"].step_s < standings["slow"].step_s < standings["third"].step_s
 
 
-def raced(true_s, noise, seed):
-    """The ranking after a race of plans with these steps, by workers, on a machine whose speed changes."""
+def run_race(true_s, noise, seed):
+    """Race plans with these step times by workers, on a machine whose speed changes, and return the ranking."""
     draw, findings, laps = np.random.default_rng(seed), Findings(), []
     findings.decide(some("synchronous", workers=true_s), decide)
     plans = list(findings.waiting)
@@ -376,18 +376,18 @@ def raced(true_s, noise, seed):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_race_finds_the_fastest_and_spends_its_runs_on_the_close_ones(seed):
-    found = raced({1: 3.0, 2: 1.12, 3: 1.0, 4: 1.3, 5: 1.35, 6: 9.0}, 0.05, seed)
-    runs = {entry.plan.workers: entry.timed.runs for entry in found.ranked}
-    assert found.choice.plan.workers == 3
+    result = run_race({1: 3.0, 2: 1.12, 3: 1.0, 4: 1.3, 5: 1.35, 6: 9.0}, 0.05, seed)
+    runs = {entry.plan.workers: entry.timed.runs for entry in result.ranked}
+    assert result.choice.plan.workers == 3
     assert runs[1] == runs[6] == 1 < race.FEWEST_RUNS <= runs[3]
 
 
 def test_a_race_of_equals_ends():
-    found = raced({2: 1.0, 3: 1.0}, 0.0, 0)
-    assert [entry.timed.runs for entry in found.ranked] == [race.MOST_RUNS] * 2
+    result = run_race({2: 1.0, 3: 1.0}, 0.0, 0)
+    assert [entry.timed.runs for entry in result.ranked] == [race.MOST_RUNS] * 2
 
 
-def test_a_plan_whose_only_run_met_a_slow_core_runs_again():
+def test_plan_with_one_unlucky_run_runs_again():
     findings = Findings()
     findings.decide(some("synchronous", workers=(1, 2)), decide)
     steady, unlucky = findings.waiting
@@ -400,41 +400,41 @@ def test_a_plan_whose_only_run_met_a_slow_core_runs_again():
 
 
 @given(st.lists(st.integers(1, 10**6), min_size=1, max_size=40, unique=True), st.integers(2, 6))
-def test_knots_are_among_the_shares_with_both_ends(shares, most):
+def test_measured_shares_are_a_subset_with_both_ends(shares, most):
     ordered = sorted(shares)
-    found = costs.spread_out(ordered, most)
-    assert len(found) <= max(most, 2)
-    assert set(found) <= set(ordered)
-    assert {ordered[0], ordered[-1]} <= set(found)
+    result = costs.spread_out(ordered, most)
+    assert len(result) <= max(most, 2)
+    assert set(result) <= set(ordered)
+    assert {ordered[0], ordered[-1]} <= set(result)
 
 
-def test_how_a_strategy_is_simulated_is_found_by_trying():
+def test_simulation_mode_is_found_by_a_trial_run():
     how = {name: costs._how(Plan(strategy=name).strategy, 2) for name in ("local", "gossip", "sandblaster")}
     assert how == {"local": "folded", "gossip": "ranks", "sandblaster": "numbers"}
 
 
 @given(st.floats(0, 10), st.floats(0, 10), st.floats(0, 10), st.floats(0, 10))
-def test_what_bounds_a_step_is_its_largest_part(compute, communicate, wait, update):
+def test_bottleneck_is_the_largest_part_of_a_step(compute, communicate, wait, update):
     name, share = ranking.bound(StepParts(compute, communicate, wait, update))
     assert name in ("computing", "communicating", "waiting")
     assert 1 / 3 - 1e-9 <= share <= 1
 
 
-def test_a_ranking_is_plain_values():
-    found = search(some("synchronous", "ssp"), Fake(lambda p: 1.0 / p.workers))
-    table = found.as_dict()
+def test_ranking_converts_to_json():
+    result = search(some("synchronous", "ssp"), Fake(lambda p: 1.0 / p.workers))
+    table = result.as_dict()
     assert table["choice"]["workers"] == 4
     assert table["worth"]["knee"] == 4
     assert [each["learning"] for each in table["apart"]] == ["unknown", "unknown"]
     assert Refused(Plan(), "memory", "").why == "memory"
-    assert isinstance(found.ranked[0], Ranked)
+    assert isinstance(result.ranked[0], Ranked)
 
 
-def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_workers():
+def test_report_shows_best_plan_ties_rejections_and_worker_count():
     plans = [*some("synchronous", "ssp"), Plan(workers=2, mesh="data=3", threads=1)]
-    found = search(plans, Fake(lambda p: 1.0 / p.workers, error=0.4), price_per_worker_hour=3.6)
-    text = "\n".join(render_text(build_document(mh.Task(), found)).splitlines())
-    for said in (
+    result = search(plans, Fake(lambda p: 1.0 / p.workers, error=0.4), price_per_worker_hour=3.6)
+    text = "\n".join(render_text(build_document(mh.Task(), result)).splitlines())
+    for actual in (
         "7 plans, 4 ranked, 2 listed separately, 1 refused",
         "1.  synchronous(update='sharded'), 4 workers × 1 thread  250 ms ± 40%",
         "computing 80%",
@@ -446,7 +446,7 @@ def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_worke
         "4 workers × 1: an epoch 250 ms, × 2.00 per doubling, 0.001 per epoch",
         "knee: 4 workers",
     ):
-        assert said in text
+        assert actual in text
     alone = search([], Fake(lambda _: 1.0))
     assert "Take 4 workers: 4.00 times as fast as one." in text
     assert "no plan can be ranked" in "\n".join(render_text(build_document(mh.Task(), alone)).splitlines())
@@ -455,28 +455,28 @@ def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_worke
 # -- for real ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_small_search_by_the_model_prices_what_predict_prices():
+def test_modeled_search_agrees_with_predict():
     task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=300)", batch_size=60)
-    found = mh.search(
+    result = mh.search(
         task, workers=[1, 2], threads=[1], strategies=["synchronous", "gossip"], meshes=["data"],
         compressors=["none", "top_k"], micro_batches=[1], price_per_worker_hour=1.0, compute="measured",
     )  # fmt: skip
-    assert {(each.plan.workers, each.plan.strategy.name) for each in found.ranked} == {
+    assert {(each.plan.workers, each.plan.strategy.name) for each in result.ranked} == {
         (1, "synchronous"),
         (2, "synchronous"),
     }
-    assert {str(each.plan.strategy) for each in found.apart} == {
+    assert {str(each.plan.strategy) for each in result.apart} == {
         "gossip",
         "gossip(compress='top_k')",
         "synchronous(update='replicated', compress='top_k')",
     }
-    assert not found.refused
-    alone = next(each for each in found.ranked if each.plan.workers == 1)
+    assert not result.refused
+    alone = next(each for each in result.ranked if each.plan.workers == 1)
     parts = alone.prediction.summary.step_parts_s
     assert alone.prediction.summary.step_s.median > 0
     assert (parts.communicate, parts.wait) == (0, 0)
-    assert all(each.needed_B > 0 for each in found.ranked)
-    assert all(each.prediction.summary.sent_B_per_step > 0 for each in found.apart)
-    assert found.worth.points[0].price == pytest.approx(alone.epoch_s / 3600)
-    again = dataclasses.replace(found, took_s=0.0)
-    assert again.choice is found.choice
+    assert all(each.needed_B > 0 for each in result.ranked)
+    assert all(each.prediction.summary.sent_B_per_step > 0 for each in result.apart)
+    assert result.worth.points[0].price == pytest.approx(alone.epoch_s / 3600)
+    again = dataclasses.replace(result, took_s=0.0)
+    assert again.choice is result.choice

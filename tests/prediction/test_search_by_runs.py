@@ -1,4 +1,4 @@
-"""A search of this machine runs its plans, answers at any moment, and ranks by the time to a result if asked."""
+"""Tests of a search that runs its plans: it can answer at any moment, and can rank by time to a target."""
 
 import copy
 import dataclasses
@@ -36,7 +36,7 @@ EAGER = mh.Plan(engine="eager")
 
 @pytest.fixture
 def steps(monkeypatch):
-    """Two cores, on which a run of a plan says that a step takes ``steps.take(plan)``; ``steps.ran`` lists the runs."""
+    """Fake two cores on which a plan's step takes ``steps.take(plan)``; ``steps.ran`` lists the runs."""
     steps = SimpleNamespace(take=lambda plan: 1e-3 / plan.workers, ran=[])
 
     def short_run(given, plan, seconds):
@@ -57,30 +57,30 @@ def shape(entry):
 @pytest.mark.parametrize("best", [(1, 1, "eager"), (1, 2, "native"), (2, 1, "eager")])
 def test_threads_engines_and_one_worker_are_all_tried(steps, best):
     steps.take = lambda plan: 1e-3 if (plan.workers, plan.threads, plan.engine) == best else 3e-3
-    found = mh.search(TASK, **FEW)
-    assert {shape(entry) for entry in found.ranked} == {
+    result = mh.search(TASK, **FEW)
+    assert {shape(entry) for entry in result.ranked} == {
         (*crowd, engine) for crowd in ((1, 1), (1, 2), (2, 1)) for engine in ("eager", "native")
     }
-    assert shape(found.choice) == best
-    assert found.choice.epoch_s == pytest.approx(15e-3)
-    assert (found.notes, found.refused, found.looked_at) == ((), (), 7)
+    assert shape(result.choice) == best
+    assert result.choice.epoch_s == pytest.approx(15e-3)
+    assert (result.notes, result.refused, result.looked_at) == ((), (), 7)
     if best[0] == 2:
-        assert found.apart[0].plan.engine == "eager"
+        assert result.apart[0].plan.engine == "eager"
 
 
-def test_better_answers_are_told_as_they_come(steps, monkeypatch):
+def test_better_plans_are_reported_as_they_are_found(steps, monkeypatch):
     monkeypatch.setattr(sys.modules[mh.search.__module__], "ANSWER_EVERY_S", 0.0)
-    steps.take, told = lambda plan: 1e-3 * plan.workers * plan.threads**0.5, []
-    found = mh.search(TASK, **FEW, plan=EAGER, on_answer=lambda answer: told.append((len(steps.ran), answer)))
-    assert [(runs, shape(answer.choice)[:2]) for runs, answer in told] == [(1, (2, 1)), (2, (1, 2)), (3, (1, 1))]
-    assert told[-1][1].choice.plan == found.choice.plan
+    steps.take, reported = lambda plan: 1e-3 * plan.workers * plan.threads**0.5, []
+    result = mh.search(TASK, **FEW, plan=EAGER, on_answer=lambda answer: reported.append((len(steps.ran), answer)))
+    assert [(runs, shape(answer.choice)[:2]) for runs, answer in reported] == [(1, (2, 1)), (2, (1, 2)), (3, (1, 1))]
+    assert reported[-1][1].choice.plan == result.choice.plan
 
 
-def test_without_time_there_is_still_an_answer_and_it_says_what_was_left_out(steps):
-    found = mh.search(TASK, **FEW, plan=EAGER, seconds=1e-9)
-    assert len(steps.ran) == len(found.ranked) == 1
-    assert [each.why for each in found.refused] == ["not looked at"] * 3
-    assert "--seconds" in found.notes[0]
+def test_search_out_of_time_answers_and_reports_skipped_plans(steps):
+    result = mh.search(TASK, **FEW, plan=EAGER, seconds=1e-9)
+    assert len(steps.ran) == len(result.ranked) == 1
+    assert [each.why for each in result.refused] == ["not looked at"] * 3
+    assert "--seconds" in result.notes[0]
 
 
 def test_runs_that_take_long_still_compare_many_workers_with_one(steps, monkeypatch):
@@ -91,17 +91,17 @@ def test_runs_that_take_long_still_compare_many_workers_with_one(steps, monkeypa
     assert [plan.workers for plan in steps.ran] == [2, 1]
 
 
-def test_a_step_that_cannot_be_modelled_leaves_what_was_run(steps, monkeypatch):
+def test_modeling_failure_keeps_the_measured_plans(steps, monkeypatch):
     def profiles(*_, **__):
         raise WorkerFailed(0, 0, "too many", "")
 
     monkeypatch.setattr(costs, "profiles", profiles)
-    found = mh.search(TASK, **FEW, workers=[1, 16], plan=EAGER)
-    assert found.choice.plan.workers == 1
-    assert {(each.plan.workers, each.why) for each in found.refused} == {(16, "no price")}
+    result = mh.search(TASK, **FEW, workers=[1, 16], plan=EAGER)
+    assert result.choice.plan.workers == 1
+    assert {(each.plan.workers, each.why) for each in result.refused} == {(16, "no price")}
 
 
-def test_a_plan_that_fails_to_learn_stays_refused(steps, monkeypatch):
+def test_plan_that_fails_to_train_stays_rejected(steps, monkeypatch):
     simulate = Curve.simulate
 
     def diverging(curve, given, entry):
@@ -111,8 +111,8 @@ def test_a_plan_that_fails_to_learn_stays_refused(steps, monkeypatch):
 
     monkeypatch.setattr(Curve, "simulate", diverging)
     steps.take = lambda plan: 1e-3
-    found = mh.search(TASK, **FEW, plan=EAGER, target="loss=2")
-    assert ([each.plan.strategy.name for each in found.refused], found.apart) == (["local"], ())
+    result = mh.search(TASK, **FEW, plan=EAGER, target="loss=2")
+    assert ([each.plan.strategy.name for each in result.refused], result.apart) == (["local"], ())
 
 
 def failing(steps, error, after):
@@ -138,28 +138,28 @@ def test_sigterm_ends_the_program_and_so_does_ctrl_c_before_any_answer(steps, er
         mh.search(TASK, **FEW, plan=EAGER)
 
 
-def test_a_leader_that_fails_later_is_refused_with_its_reason(steps):
+def test_leader_that_fails_later_is_rejected_with_its_reason(steps):
     def take(plan):
         if plan.workers == 2 and plan in steps.ran:
             raise WorkerFailed(1, 3, "out of luck", "")
         return 1e-3 / plan.workers
 
     steps.take = take
-    found = mh.search(TASK, **FEW, plan=EAGER)
-    assert found.choice.plan.workers == 1
-    assert [(each.why, "out of luck" in each.reason) for each in found.refused] == [("failed", True)]
+    result = mh.search(TASK, **FEW, plan=EAGER)
+    assert result.choice.plan.workers == 1
+    assert [(each.why, "out of luck" in each.reason) for each in result.refused] == [("failed", True)]
 
 
-def test_a_modelled_search_runs_its_best_plans_if_asked(steps):
-    found = mh.search(TASK, **FEW, plan=EAGER, compute="roofline", measure=2)
-    assert [entry.prediction.runs for entry in found.ranked].count(3) == len(set(steps.ran)) == 2
-    assert found.regret is not None
+def test_modeled_search_runs_its_best_plans_on_request(steps):
+    result = mh.search(TASK, **FEW, plan=EAGER, compute="roofline", measure=2)
+    assert [entry.prediction.runs for entry in result.ranked].count(3) == len(set(steps.ran)) == 2
+    assert result.regret is not None
 
 
-def test_the_advised_options_ask_for_the_plan(steps):
-    found = mh.search(TASK, workers=[2], compressors=["none", "top_k"], strategies=["synchronous"], plan=EAGER)
-    assert len(found.ranked + found.apart) >= 6
-    for entry in found.ranked + found.apart:
+def test_advised_options_reproduce_the_plan(steps):
+    result = mh.search(TASK, workers=[2], compressors=["none", "top_k"], strategies=["synchronous"], plan=EAGER)
+    assert len(result.ranked + result.apart) >= 6
+    for entry in result.ranked + result.apart:
         _, asked, _ = requested(options.parse(["train", *shlex.split(options_text(entry.plan))]))
         decided = resolved(TASK, asked).plan
         assert decided.strategy == entry.plan.strategy
@@ -196,27 +196,27 @@ def test_the_samples_to_a_target_lie_between_two_evaluations():
     assert [curve.samples_to_target for curve in curves] == [200, 325, None]
 
 
-def test_with_a_target_a_plan_with_quick_steps_loses_if_it_needs_more_samples(steps):
+def test_fast_plan_loses_if_it_needs_more_samples_to_the_target(steps):
     steps.take = lambda plan: 1e-3 if plan.strategy.name == "synchronous" else 0.9e-3
     lazy = "elastic(alpha=0.01)"  # its centre hardly moves
     lists = FEW | {"workers": [2], "strategies": ["synchronous", "local", lazy]}
-    found = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
-    assert (found.by, found.target) == ("target", "test loss 0.8")
-    assert [(str(entry.plan.strategy), entry.learning) for entry in found.apart] == [(lazy, "missed")]
-    for entry in found.ranked:
+    result = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
+    assert (result.by, result.target) == ("target", "test loss 0.8")
+    assert [(str(entry.plan.strategy), entry.learning) for entry in result.apart] == [(lazy, "missed")]
+    for entry in result.ranked:
         plan = mh.Plan(strategy=entry.plan.strategy, workers=2, transport="threads", engine="eager")
         history = mh.train(dataclasses.replace(TASK, steps=60), plan, evaluate=1, progress=False).history
         needed = next(record["samples"] for record in history if record["test_loss"] <= 0.8)
         assert entry.samples_to_target == pytest.approx(needed, rel=0.15)
         assert entry.target_s == pytest.approx(needed / entry.prediction.summary.samples_per_s, rel=0.15)
-    assert len(found.ranked) == 2
+    assert len(result.ranked) == 2
 
 
-def test_a_live_model_needs_the_samples_that_the_same_one_from_a_factory_needs(steps):
+def test_live_model_and_factory_need_the_same_samples(steps):
     def samples(model):
         lists = FEW | {"workers": [2]}
-        found = mh.search(dataclasses.replace(TASK, model=model), **lists, plan=EAGER, target="loss=1")
-        return {str(entry.plan.strategy): entry.samples_to_target for entry in found.ranked}
+        result = mh.search(dataclasses.replace(TASK, model=model), **lists, plan=EAGER, target="loss=1")
+        return {str(entry.plan.strategy): entry.samples_to_target for entry in result.ranked}
 
     live = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
     untrained = copy.deepcopy(live)
@@ -226,37 +226,37 @@ def test_a_live_model_needs_the_samples_that_the_same_one_from_a_factory_needs(s
 
 @pytest.mark.parametrize("target", ["f1=0.5", None])
 def test_a_metric_or_the_tasks_own_accuracy_is_a_target(steps, target):
-    found = mh.search(dataclasses.replace(TASK, target_accuracy=0.6), workers=[1], plan=EAGER, target=target)
-    assert found.target == ("f1 0.5" if target else "test accuracy 0.6")
-    assert 100 < found.choice.samples_to_target < 5000
+    result = mh.search(dataclasses.replace(TASK, target_accuracy=0.6), workers=[1], plan=EAGER, target=target)
+    assert result.target == ("f1 0.5" if target else "test accuracy 0.6")
+    assert 100 < result.choice.samples_to_target < 5000
 
 
 @pytest.mark.parametrize("lists", [{"workers": [1]}, FEW | {"workers": [2], "strategies": ["local"]}])
-def test_a_target_that_is_not_reached_is_said_with_how_near_it_came(steps, lists):
-    found = mh.search(dataclasses.replace(TASK, steps=10), **lists, plan=EAGER, target="accuracy=0.999")
-    assert found.by == "epoch"
-    assert "test accuracy 0.999 is not reached (at best 0." in found.notes[0]
-    assert "Give more steps (--steps)" in found.notes[0]
+def test_missed_target_is_reported_with_the_best_value(steps, lists):
+    result = mh.search(dataclasses.replace(TASK, steps=10), **lists, plan=EAGER, target="accuracy=0.999")
+    assert result.by == "epoch"
+    assert "test accuracy 0.999 is not reached (at best 0." in result.notes[0]
+    assert "Give more steps (--steps)" in result.notes[0]
 
 
-def test_plans_that_diverge_are_not_told_to_learn_for_longer(steps):
+def test_diverging_plans_get_no_advice_to_train_longer(steps):
     task = dataclasses.replace(TASK, loss="squared_error", optimizer="sgd(lr=1e30)")
-    found = mh.search(task, **FEW | {"workers": [2], "strategies": ["local"]}, plan=EAGER, target="loss=0.1")
-    assert ([each.why for each in found.refused], found.notes) == (["failed"], ())
+    result = mh.search(task, **FEW | {"workers": [2], "strategies": ["local"]}, plan=EAGER, target="loss=0.1")
+    assert ([each.why for each in result.refused], result.notes) == (["failed"], ())
 
 
-def test_a_users_error_that_counts_as_better_when_higher_is_pointed_out(steps):
+def test_error_metric_treated_as_higher_is_better_is_pointed_out(steps):
     def error(outputs, targets):
         return 0.75
 
-    found = mh.search(dataclasses.replace(TASK, metrics=error), **FEW, workers=[1], plan=EAGER, target="error=0.1")
-    assert found.notes == (
+    result = mh.search(dataclasses.replace(TASK, metrics=error), **FEW, workers=[1], plan=EAGER, target="error=0.1")
+    assert result.notes == (
         "error 0.1 is reached after one step (0.75; higher counts as better). Give a harder target, or set "
         "higher_is_better = False on the metric if lower is better",
     )
 
 
-def test_a_target_that_no_evaluation_has_is_refused_before_any_run(steps):
+def test_unknown_target_metric_is_rejected_before_any_run(steps):
     def error(outputs, targets):
         return 0.75
 
@@ -270,11 +270,11 @@ def test_a_target_that_no_evaluation_has_is_refused_before_any_run(steps):
 
 
 @pytest.mark.slow
-def test_a_cut_model_does_not_take_the_samples_of_as_many_replicas(steps):
+def test_partitioned_model_does_not_reuse_samples_of_replicas(steps):
     lists = FEW | {"workers": [2], "strategies": ["local"], "meshes": ["data", "tensor=2"]}
-    found = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
+    result = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
     alone = mh.search(TASK, **FEW, workers=[1], plan=EAGER, target="loss=0.8").choice
-    samples = {entry.plan.mesh["data"]: entry.samples_to_target for entry in found.ranked}
+    samples = {entry.plan.mesh["data"]: entry.samples_to_target for entry in result.ranked}
     assert samples[1] == alone.samples_to_target != samples[2]
 
 
@@ -293,10 +293,10 @@ def test_a_real_search_runs_every_plan_and_leaves_the_model_untrained(monkeypatc
     data = torch.eye(4).repeat(20, 1), torch.arange(80) % 4
     before = {name: value.clone() for name, value in model.state_dict().items()}
     task = mh.Task(model=model, data=(data, data), batch_size=20, optimizer="sgd(lr=0.5)")
-    found = mh.search(task, workers=[1, 2], threads=[1], micro_batches=[1], target="accuracy=1", seconds=1000)
-    assert found.by == "target"
-    assert all(entry.timed is not None for entry in found.ranked + found.apart)
-    learning = {entry.plan.strategy.name: entry.learning for entry in found.ranked + found.apart}
+    result = mh.search(task, workers=[1, 2], threads=[1], micro_batches=[1], target="accuracy=1", seconds=1000)
+    assert result.by == "target"
+    assert all(entry.timed is not None for entry in result.ranked + result.apart)
+    learning = {entry.plan.strategy.name: entry.learning for entry in result.ranked + result.apart}
     assert set(learning) == {"synchronous", "local", "ssp", "gossip"}
     assert set(learning.values()) <= {"simulated", "missed"}
     torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)

@@ -1,4 +1,4 @@
-"""What is done to a server's memory, by the strategy's own store; and that it is all that a prediction lacked."""
+"""Tests of timing accesses to a parameter server's memory, and of their cost in a simulation."""
 
 import numpy as np
 import pytest
@@ -24,8 +24,8 @@ def visiting(comm: Communicator, text: str, optimizer: type, kinds: list) -> tup
     before = [piece.flat.clone() for piece in replica.pieces]
     for piece in replica.pieces:
         piece.grad.fill_(1.0)
-    found = Visits(strategy_from(text), replica, comm, kinds).take(0.0, 0.0)
-    return found, all(map(torch.equal, before, (piece.flat for piece in replica.pieces)))
+    result = Visits(strategy_from(text), replica, comm, kinds).take(0.0, 0.0)
+    return result, all(map(torch.equal, before, (piece.flat for piece in replica.pieces)))
 
 
 @pytest.mark.parametrize(
@@ -36,12 +36,12 @@ def visiting(comm: Communicator, text: str, optimizer: type, kinds: list) -> tup
         ("ssp(servers=1)", torch.optim.SGD, [("push",), ("pull",)]),
     ],
 )
-def test_a_worker_visits_in_every_way_asked_for_and_changes_nothing(text, optimizer, kinds):
-    for found, alike in run_ranks(visiting, 2, on="threads", args=(text, optimizer, kinds)):
+def test_every_visit_kind_is_timed_and_parameters_are_restored(text, optimizer, kinds):
+    for result, alike in run_ranks(visiting, 2, on="threads", args=(text, optimizer, kinds)):
         assert alike
         counted = {name: sum(name in kind for kind in kinds) for name in ("push", "pull")}
         for name, times in counted.items():
-            mine = [(n_B, s) for operation, n_B, s in found if operation == name]
+            mine = [(n_B, s) for operation, n_B, s in result if operation == name]
             assert len(mine) == times * server_timing.FEWEST
             assert all(n_B == 4 * 35 and s > 0 for n_B, s in mine)
 
@@ -56,7 +56,7 @@ def test_visits_become_curves_with_a_knot_for_each_size():
     assert server_timing.curves([[], []], "shared", 2) == ()
 
 
-def test_who_waited_for_a_lock_is_late_by_what_lies_between():
+def test_lock_handover_is_timed_from_release_to_acquisition():
     left = np.array([[1.0, 5.0, 3.0], [2.0, 4.0, 9.0]])
     got = np.array([[np.nan, 4.25, np.nan], [1.5, np.nan, np.nan]])
     late = handed_over(left, got)
@@ -70,7 +70,7 @@ def test_who_waited_for_a_lock_is_late_by_what_lies_between():
 
 
 class Served(Flat):
-    """A push takes so long, a pull half of it."""
+    """Fake costs in which a pull takes half as long as a push."""
 
     def __call__(self, operation):
         return super().__call__(operation) * {"push": 1.0, "pull": 0.5}.get(operation.name, 0.0)
@@ -79,8 +79,8 @@ class Served(Flat):
 def ends(workers: int, woken_s: float) -> list[float]:
     price = Served(0.002)
     price.woken_s = woken_s
-    found = run.run(sized("asynchronous(servers=1)", workers, steps=3, update_s=0.0), lambda: price)
-    return sorted(found.clocks.last)
+    result = run.run(sized("asynchronous(servers=1)", workers, steps=3, update_s=0.0), lambda: price)
+    return sorted(result.clocks.last)
 
 
 def test_a_push_and_its_pull_are_under_one_lock():
@@ -89,7 +89,7 @@ def test_a_push_and_its_pull_are_under_one_lock():
     assert second == pytest.approx(first + 0.003, rel=1e-12)  # waits once, and then comes after the other has left
 
 
-def test_who_waits_for_a_lock_is_woken_late():
+def test_waiting_for_a_lock_adds_wakeup_latency():
     first, second = ends(2, 0.0005)
     assert first == pytest.approx(3 * (COMPUTE_S + 0.003), rel=1e-12)
     assert second == pytest.approx(first + 0.003 + 0.0005, rel=1e-12)

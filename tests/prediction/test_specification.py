@@ -1,4 +1,4 @@
-"""An operator's time by specification is a bound with known corners."""
+"""Tests of operator times estimated from a device's data sheet, and of overlapping compute with communication."""
 
 import math
 from dataclasses import replace
@@ -33,12 +33,12 @@ def roof(op, device):
     return max(op.flops / device.peak_of("float32"), op.moved_B / device.memory_bandwidth.si)
 
 
-def test_an_elementwise_operator_is_as_slow_as_memory():
+def test_elementwise_operator_is_memory_bound():
     op = Operation("relu", "forward", "", ((1000, 1000),), ((1000, 1000),), "float32", 10**6, 4 * 10**6, 4 * 10**6)
     assert operator_s(op, GPU) == 8e6 / 732e9
 
 
-def test_a_convolution_without_a_quicker_algorithm_is_at_its_roof():
+def test_direct_convolution_takes_its_roofline_time():
     op = convolution(64, 128, 32, 1)
     assert operator_s(op, GPU) == pytest.approx(roof(op, GPU), rel=0.01)  # bias apart
     strided = convolution(64, 128, 32, 3, stride=2)
@@ -46,17 +46,17 @@ def test_a_convolution_without_a_quicker_algorithm_is_at_its_roof():
 
 
 @pytest.mark.parametrize("backward", [False, True])
-def test_winograd_is_taken_where_it_is_quicker_and_saves_at_most_four_times(backward):
+def test_winograd_is_used_if_faster_and_gains_at_most_four_times(backward):
     op = convolution(512, 512, 32, 3, backward=backward)
     assert roof(op, GPU) / 4 < operator_s(op, GPU) < roof(op, GPU) / 1.5
 
 
-def test_narrow_layers_gain_nothing_from_it():
+def test_narrow_layers_gain_nothing_from_winograd():
     op = convolution(64, 3, 32, 3)
     assert operator_s(op, CORE) <= roof(op, CORE)
 
 
-def test_a_gpu_pays_for_tiles_that_stick_out_and_a_core_does_not():
+def test_partial_tiles_cost_time_on_gpu_but_not_on_cpu():
     whole, more = convolution(64, 128, 32, 1), convolution(64, 129, 32, 1)
     fast = replace(GPU, memory_bandwidth=Figure(90, "TB/s", "made up"))
     assert operator_s(more, fast) / operator_s(whole, fast) == pytest.approx(192 / 128, rel=1e-9)
@@ -64,7 +64,7 @@ def test_a_gpu_pays_for_tiles_that_stick_out_and_a_core_does_not():
     assert operator_s(more, stream) / operator_s(whole, stream) == pytest.approx(129 / 128, rel=1e-9)
 
 
-def test_a_normalisation_reads_its_operand_twice():
+def test_batch_norm_reads_its_operand_twice():
     with torch.device("meta"):
         step = operations.count(nn.BatchNorm2d(64), torch.empty(8, 64, 32, 32), torch.empty(0), lambda y, t: y.sum())
     forward = next(x for x in step if x.phase == "forward" and "batch_norm" in x.name)
@@ -72,13 +72,13 @@ def test_a_normalisation_reads_its_operand_twice():
     assert operator_s(forward, GPU) == pytest.approx(3 * image_B / 732e9, rel=0.01)
 
 
-def test_nothing_starts_sooner_than_it_is_dispatched():
+def test_operator_takes_at_least_the_dispatch_time():
     op = Operation("relu", "forward", "", ((10,),), ((10,),), "float32", 10, 40, 40)
     assert operator_s(op, load("dgx1_p100").device) == pytest.approx(5e-6, rel=1e-12)
 
 
 @given(st.floats(0.05, 1.0), st.floats(0.05, 1.0))
-def test_efficiencies_lift_the_roof_they_are_of(compute, memory):
+def test_each_efficiency_scales_its_own_roofline_term(compute, memory):
     device = replace(
         GPU, efficiency=Figure(compute, "ratio", "made up"), memory_efficiency=Figure(memory, "ratio", "made up")
     )
@@ -107,12 +107,12 @@ def test_overlap_lies_between_the_longer_of_both_and_their_sum(timed):
 
 
 @given(layers)
-def test_forward_is_backward_the_other_way_round(timed):
+def test_forward_overlap_mirrors_backward_overlap(timed):
     """Time reversed, parameters that must be there before a layer are gradients that leave after it."""
     assert wait_free.forward_s(timed) == pytest.approx(wait_free.backward_s(timed[::-1]), rel=1e-9, abs=1e-9)
 
 
-def test_the_last_layers_gradients_are_hidden_and_the_firsts_are_not():
+def test_last_layers_exchange_overlaps_and_first_layers_does_not():
     assert wait_free.backward_s([(1, 1), (1, 0), (1, 0)]) == 3
     assert wait_free.backward_s([(1, 0), (1, 0), (1, 1)]) == 4
     assert wait_free.backward_s([(1, 1, 2), (1, 1, 2)]) == 6  # the second station ends at 4, then takes the next

@@ -1,4 +1,4 @@
-"""Predictions from short real runs: they are the plan's own steps, leave no trace, and their error bar covers."""
+"""Tests of predictions from short real runs: they use the plan's own steps, have no side effects, and bound errors."""
 
 import dataclasses
 import math
@@ -48,7 +48,7 @@ def test_the_step_is_the_median_and_the_whole_run_follows_the_mean(monkeypatch):
 
 
 @pytest.mark.skipif(library.load() is None, reason=library.missing())
-def test_a_short_run_leaves_out_the_steps_that_torch_checks(monkeypatch):
+def test_short_run_excludes_steps_verified_against_torch(monkeypatch):
     took, costs = Cost.took, []
 
     def take_fixed_time(cost, run, _):
@@ -62,7 +62,7 @@ def test_a_short_run_leaves_out_the_steps_that_torch_checks(monkeypatch):
     assert guess.summary.wall_s == pytest.approx(1000 * 0.001)
 
 
-def test_runs_that_disagree_give_a_range_and_say_so(monkeypatch):
+def test_inconsistent_runs_give_a_range_and_a_note(monkeypatch):
     taking(monkeypatch, 1.0, 2.0, 1.5, 1.0, 2.0)
     guess = mh.predict(TASK, ALONE, memory=False)
     assert guess.range_s[0] < 1 < 2 < guess.range_s[1]
@@ -78,7 +78,7 @@ def test_nine_in_ten_further_runs_lie_within_the_bar(runs):
 
 
 def looks(step_s, period=1, warm_up=5):
-    """The steps at which a run of 0.2 s looks at the clock; ``step_s`` gives the time of a step by its number."""
+    """Return the steps at which a run of 0.2 s checks the clock; ``step_s`` maps a step's number to its time."""
     steps = [short_run.FIRST_LOOK]
     while look := short_run.next_look([step_s(n) for n in range(steps[-1])], warm_up, 0.2, period):
         steps.append(look)
@@ -89,15 +89,15 @@ def test_a_run_takes_whole_periods_if_there_is_time():
     assert [looks(lambda _: 1 / 128, period)[-1] for period in (1, 8, 100, 1000)] == [31, 32, 100, 31]
 
 
-def test_a_run_of_quick_steps_looks_at_the_clock_only_a_few_times():
+def test_run_with_fast_steps_rarely_checks_the_clock():
     assert looks(lambda _: 2**-14) == [2, 8, 64, 512, 3282]
 
 
-def test_a_run_whose_first_steps_were_quick_by_luck_does_not_go_on_for_long():
+def test_fast_first_steps_do_not_prolong_a_short_run():
     assert looks(lambda n: 1e-5 if n < 8 else 0.01) == [2, 8, 64]
 
 
-def test_a_run_of_slow_steps_takes_few(monkeypatch):
+def test_run_with_slow_steps_takes_few_steps(monkeypatch):
     assert looks(lambda _: 5.0, warm_up=2) == [2, 3]
     monkeypatch.setattr(short_run, "SLOW_S", 0.0)
     monkeypatch.setattr(short_run, "LONG_S", 0.0)
@@ -114,7 +114,7 @@ def test_a_run_of_slow_steps_takes_few(monkeypatch):
 
 
 @pytest.mark.parametrize("by_factory", [False, True])
-def test_the_users_model_and_random_numbers_stay_as_they_were(by_factory):
+def test_short_run_preserves_the_model_and_random_state(by_factory):
     model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
     data = torch.randn(20, 4), torch.arange(20) % 3
     before = {name: value.clone() for name, value in model.state_dict().items()}
@@ -144,7 +144,7 @@ def test_short_runs_leave_the_warnings_to_the_real_run(transport, capfd, caplog)
     assert caplog.text.count("not updated") == 1
 
 
-def test_a_stream_keeps_its_place_and_a_loss_its_buffers():
+def test_short_run_preserves_stream_position_and_loss_buffers():
     class Rows(torch.utils.data.IterableDataset):
         place = 0
 
@@ -177,7 +177,7 @@ def test_a_run_after_a_prediction_gets_the_same_batches_from_its_loader():
     assert loss(True) == loss(False)
 
 
-def test_a_run_as_short_as_the_warm_up_has_parts():
+def test_run_as_short_as_the_warmup_has_a_time_breakdown():
     task = dataclasses.replace(TASK, steps=5, schedule="cosine")
     assert mh.predict(task, ALONE, memory=False).summary.step_parts_s.compute > 0
 
@@ -193,7 +193,7 @@ def test_a_run_as_short_as_the_warm_up_has_parts():
     ],
     ids=str,
 )
-def test_it_sends_what_a_run_sends(how):
+def test_predicted_sent_bytes_match_a_real_run(how):
     task, plan = dataclasses.replace(TASK, steps=8), mh.Plan(**how, engine="eager")
     guess, run = mh.predict(task, plan), mh.train(task, plan, progress=False).summary
     assert guess.sources == {"run": 1.0}

@@ -1,4 +1,4 @@
-"""The validation finds what was put into made-up tables, and its networks and exchanges are those of the programs."""
+"""Tests that validation recovers the constants of synthetic tables, and models the published networks correctly."""
 
 import csv
 import math
@@ -51,7 +51,7 @@ def row(platform, model, devices, way, program="tensorflow", step_s=1.0, batch=3
 SIZES = {"a": 6e8, "b": 3e8, "c": 1e8}
 
 
-def test_one_device_exchanges_nothing_but_with_the_host():
+def test_single_device_exchanges_only_with_the_host():
     for way in ("parameter_server/gpu", "replicated_nccl", "replicated_no_nccl", "dist_device_sync"):
         alone = exchange.of(way, load("gce_k80"), 1, SIZES, None)
         assert (alone.pull_s_per_B, alone.push_s_per_B, alone.after_s) == (0, 0, 0)
@@ -63,23 +63,23 @@ def test_arrays_are_put_on_the_emptiest_device():
     assert exchange.largest_load([1] * 8, 4) == 2
 
 
-def test_a_host_adds_up_the_last_gradient_after_it_has_come_and_the_longer_the_more_devices():
+def test_host_reduction_follows_last_gradient_and_grows_with_devices():
     steps = [published.predicted_s(row("DGX-1", "AlexNet", n, "parameter_server/cpu", batch=2), 1.0) for n in (2, 4, 8)]
     assert steps[0] < steps[1] < steps[2]
 
 
-def test_limits_take_in_those_before_them_and_leave_unknown_devices_alone():
+def test_limits_are_cumulative_and_skip_unknown_devices():
     k80, other = load("gce_k80").device, load("dgx_a100").device
-    found = [limits.limited(k80, limit) for limit in limits.Limit]
-    assert [d.peak_of("float32") / 4.37e12 for d in found] == pytest.approx([1, 0.64, 0.64, 0.64 * 2 / 3], rel=1e-12)
-    assert [d.memory_bandwidth.si / 240e9 for d in found] == pytest.approx([1, 1, 0.8, 0.8], rel=1e-12)
+    result = [limits.limited(k80, limit) for limit in limits.Limit]
+    assert [d.peak_of("float32") / 4.37e12 for d in result] == pytest.approx([1, 0.64, 0.64, 0.64 * 2 / 3], rel=1e-12)
+    assert [d.memory_bandwidth.si / 240e9 for d in result] == pytest.approx([1, 1, 0.8, 0.8], rel=1e-12)
     assert limits.limited(other, limits.Limit.ISSUE) == other
 
 
-def test_a_ring_within_the_node_moves_what_a_ring_moves():
+def test_intra_node_ring_moves_the_ring_all_reduce_volume():
     link = load("dgx1_p100").link("within")
-    found = exchange.of("replicated_nccl", load("dgx1_p100"), 8, SIZES, None)
-    assert found.push_s_per_B == pytest.approx(2 * 7 / 8 / link.bandwidth_Bps(8), rel=1e-12)
+    result = exchange.of("replicated_nccl", load("dgx1_p100"), 8, SIZES, None)
+    assert result.push_s_per_B == pytest.approx(2 * 7 / 8 / link.bandwidth_Bps(8), rel=1e-12)
 
 
 def test_servers_on_the_nodes_share_their_ports():
@@ -93,9 +93,9 @@ def test_servers_on_the_nodes_share_their_ports():
 
 
 def test_scores_of_known_errors():
-    found = scores.Score.of([(1.1, 1.0), (0.8, 1.0), (None, 1.0)])
-    assert (found.n, found.failures) == (2, 1)
-    assert (found.mean, found.bias, found.worst) == pytest.approx((0.15, -0.05, 0.2), abs=1e-12)
+    result = scores.Score.of([(1.1, 1.0), (0.8, 1.0), (None, 1.0)])
+    assert (result.n, result.failures) == (2, 1)
+    assert (result.mean, result.bias, result.worst) == pytest.approx((0.15, -0.05, 0.2), abs=1e-12)
     assert scores.spearman([1, 2, 3, 4], [10, 20, 40, 30]) == pytest.approx(0.8, abs=1e-12)
     assert scores.spearman([1, 1, 2], [5, 5, 9]) == pytest.approx(1, abs=1e-12)
     assert math.isnan(scores.spearman([1, 1], [1, 2]))
@@ -107,7 +107,7 @@ TRUE = 0.4
 
 
 def written(folder, change=lambda row: 1.0):
-    """Tables in the published form whose steps are our own predictions with one constant, times ``change``."""
+    """Write tables in the published format whose steps are predictions with one constant, times ``change``."""
     rows = [
         row(platform, model, n, "parameter_server/cpu", batch=b)
         for platform in ("GCE n1-standard-32-k80x8", "EC2 p2.8xlarge")
@@ -120,23 +120,23 @@ def written(folder, change=lambda row: 1.0):
         return repr(r.batch * r.devices / (published.predicted_s(r, TRUE) * change(r)))
 
     columns = "platform gpu gpus gpus_per_node model batch_per_gpu data variable_update param_device measured_images_s"
-    found = [
+    result = [
         [r.platform, "K80", r.devices, 8, r.model, r.batch, "synthetic", "parameter_server", "cpu", rate(r)]
         for r in rows
     ]
-    _write(folder / tables.TENSORFLOW, columns, found)
+    _write(folder / tables.TENSORFLOW, columns, result)
     columns = "model batch_per_gpu gpus gpu measured_images_s derived_iter_ms"
-    found = [[r.model, r.batch, r.devices, "K80", rate(r), r.batch * r.devices / float(rate(r)) * 1e3] for r in mx]
-    _write(folder / tables.MXNET, columns, found)
+    result = [[r.model, r.batch, r.devices, "K80", rate(r), r.batch * r.devices / float(rate(r)) * 1e3] for r in mx]
+    _write(folder / tables.MXNET, columns, result)
     columns = "model tp pp vp gpus global_batch micro_batch recompute seq_parallel quantity measured"
-    found = [["megatron-22B", 8, 1, 1, 8, 4, 4, "full", False, "iteration_time", 1.42],
+    result = [["megatron-22B", 8, 1, 1, 8, 4, 4, "full", False, "iteration_time", 1.42],
              ["megatron-22B", 8, 1, 1, 8, 4, 4, "full", False, "activations per GPU", 59.25]]  # fmt: skip
-    _write(folder / tables.MEGATRON, columns, found)
+    _write(folder / tables.MEGATRON, columns, result)
     columns = "gpu n_gpus bytes time_out_of_place_us busbw_out_GBps"
     sizes = [2**k for k in range(20, 31)]
-    found = [["A100", 2, n, us, n / us / 1e3] for n in sizes for us in [20 + n / 2e5]]
-    found += [["V100", 2, n, us, n / us / 1e3] for n in sizes for us in [20 + n / 1e5]]
-    _write(folder / tables.NCCL, columns, found)
+    result = [["A100", 2, n, us, n / us / 1e3] for n in sizes for us in [20 + n / 2e5]]
+    result += [["V100", 2, n, us, n / us / 1e3] for n in sizes for us in [20 + n / 1e5]]
+    _write(folder / tables.NCCL, columns, result)
     return rows + mx
 
 
@@ -145,14 +145,14 @@ def _write(path, columns, rows):
         csv.writer(file).writerows([columns.split(), *rows])
 
 
-def test_the_constant_that_made_a_table_is_found_and_predicts_its_other_rows(tmp_path):
+def test_fit_recovers_the_constant_and_predicts_held_out_rows(tmp_path):
     written(tmp_path)
     rows = tables.images(tmp_path)
-    found = published.constants(rows)
-    assert set(found) == {("K80", "tensorflow"), ("K80", "mxnet")}
-    assert list(found.values()) == pytest.approx([TRUE, TRUE], rel=1e-9)
+    result = published.constants(rows)
+    assert set(result) == {("K80", "tensorflow"), ("K80", "mxnet")}
+    assert list(result.values()) == pytest.approx([TRUE, TRUE], rel=1e-9)
     for r in rows:
-        assert published.predicted_s(r, found[r.constant]) == pytest.approx(r.step_s, rel=1e-9)
+        assert published.predicted_s(r, result[r.constant]) == pytest.approx(r.step_s, rel=1e-9)
 
 
 def test_held_out_rows_do_not_move_the_constants(tmp_path):
@@ -160,14 +160,14 @@ def test_held_out_rows_do_not_move_the_constants(tmp_path):
     assert list(published.constants(tables.images(tmp_path)).values()) == pytest.approx([TRUE, TRUE], rel=1e-9)
 
 
-def test_the_report_says_good_and_bad(tmp_path, capsys):
+def test_report_shows_good_and_bad_results(tmp_path, capsys):
     written(tmp_path, change=lambda r: 1.0 if r.devices == 1 else 1.25)
     assert published.main([str(tmp_path)]) == 0
-    said = capsys.readouterr().out
-    ours = next(line for line in said.splitlines() if line.startswith("| **one constant"))
+    output = capsys.readouterr().out
+    ours = next(line for line in output.splitlines() if line.startswith("| **one constant"))
     assert [cell.strip() for cell in ours.split("|")[2:8]] == ["20.0", "20.0", "20.0", "20.0", "-20.0", "15"]
-    assert "baseline: last known configuration" in said
-    assert "1 measured iterations; the other 1 rows are memory" in said
+    assert "baseline: last known configuration" in output
+    assert "1 measured iterations; the other 1 rows are memory" in output
 
 
 def test_the_last_known_configuration_is_the_next_smaller_that_was_measured():
@@ -182,7 +182,7 @@ def test_baselines_are_a_bound_and_a_sum():
     assert published.paleo_s(r, 0.5) == pytest.approx(2 * published.paleo_s(r, 1.0), rel=1e-12)
 
 
-def test_without_tables_it_says_what_to_name(tmp_path, capsys):
+def test_missing_tables_are_reported_with_a_hint(tmp_path, capsys):
     assert published.main([str(tmp_path)]) == 2
     assert "MANYHANDS_MEASURED" in capsys.readouterr().err
 
@@ -202,12 +202,12 @@ CLAIMS = (
 )
 
 
-def test_the_page_has_a_row_for_every_figure_that_a_command_writes():
+def test_page_has_a_row_for_every_metric_that_a_command_writes():
     lines = page.PAGE.read_text(encoding="utf-8").splitlines()
     assert len({page.row_of(claim, lines) for claim in CLAIMS}) == len(CLAIMS)
 
 
-def test_a_command_puts_its_figures_into_the_page(tmp_path, monkeypatch):
+def test_command_writes_its_metrics_into_the_page(tmp_path, monkeypatch):
     path = tmp_path / "results.md"
     path.write_text("| claim | value | command |\n|---|---|---|\n| a | 1 s | `x` |\n| b | 1 s | `y` |\n")
     monkeypatch.setattr(page, "PAGE", path)

@@ -1,4 +1,4 @@
-"""What a plan costs, before it is run.
+"""Predicts the time and memory of a plan before it is run.
 
 profiles/          what a step computes and exchanges, on no particular cluster; its sources and its cache
 step_time/         the cost of a step, from a profile and a cluster; or from short real runs

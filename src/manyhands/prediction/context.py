@@ -1,4 +1,4 @@
-"""Everything except the plan that a plan's cost depends on."""
+"""The inputs of a prediction other than the plan."""
 
 from __future__ import annotations
 
@@ -32,29 +32,29 @@ class Given:
 
     @property
     def on_cores(self) -> bool:
-        """Whether workers compute on processor cores, so that their steps can be measured here."""
+        """Whether workers compute on CPU cores, so that their steps can be measured on this machine."""
         return self.here or self.cluster.device.kind == "cpu"
 
     @property
     def steps_per_epoch(self) -> int:
-        """Steps that see each sample once."""
+        """The number of steps in one epoch."""
         data = self.splits.train
         of_loader = data.epoch_steps if isinstance(data, Loaded) else None
         return of_loader or steps_per_epoch(len(data), self.task.batch_size)
 
     @property
     def epoch_samples(self) -> int:
-        """The samples of those steps; a loader may leave some out."""
+        """The number of samples in one epoch; a data loader may drop some."""
         data = self.splits.train
         return data.epoch_samples if isinstance(data, Loaded) else len(data)
 
     @property
     def steps(self) -> int:
-        """Steps of the whole run."""
+        """The number of steps in the whole run."""
         length = self.task.length
         return length["steps"] or (length["epochs"] or 1) * self.steps_per_epoch
 
     def share(self, plan: Decided) -> float:
-        """The samples of a worker's step, if the work is divided evenly among all workers."""
+        """Return the samples per worker and step, assuming that the work is divided evenly among all workers."""
         batch_size = min(self.task.batch_size, len(self.splits.train))
         return batch_size if plan.strategy.whole_batch else batch_size / plan.workers

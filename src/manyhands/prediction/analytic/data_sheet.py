@@ -5,11 +5,11 @@
 - Matrix products on a GPU are computed in tiles, so rows and columns of the result are rounded up to a multiple of 64
   (the smallest tile in NVIDIA's "Matrix Multiplication Background User's Guide", tile quantization).
 - A convolution uses the faster of two algorithms: a matrix product, or Winograd's, for unit stride and 3×3 or 5×5
-  kernels, whose transforms are separate passes over memory (`manyhands.prediction.analytic.winograd`). Its backward is two
+  kernels, whose transforms are separate passes over memory (`analytic.winograd`). Its backward is two
   convolutions, for the inputs and for the weights; the algorithm is chosen for each.
-- Batch normalisation reads its operand twice: the statistics must be known before anything is normalised.
+- Batch normalization reads its operand twice: the statistics must be known before anything is normalized.
 
-Use this only where nothing can be measured: a specification does not say what fraction of its figures a program
+Use this only where nothing can be measured: a specification does not say what fraction of its peak rates a program
 reaches. One number for device and program (``efficiency``), fitted or given, is the only correction.
 """
 
@@ -30,12 +30,12 @@ _GPU_TILE = 64
 
 
 def step_s(operations: Operations, device: Device) -> float:
-    """Seconds that one device takes for all ``operations``, one after another."""
+    """Estimate the seconds that one device takes to run all ``operations`` in sequence."""
     return math.fsum(operator_s(operation, device) for operation in operations)
 
 
 def operator_s(operation: Operation, device: Device) -> float:
-    """The least time that ``operation`` can take on ``device``, by its specification."""
+    """Estimate the minimum time of ``operation`` from the specification of ``device``."""
     if operation.name in ("convolution", "convolution_backward") and len(operation.operands[1]) in (3, 4, 5):
         least_s = _convolution_s(operation, device)
     else:
@@ -65,7 +65,7 @@ def _streamed_B(operation: Operation) -> float:
 
 
 def _tiled_flops(operation: Operation, device: Device) -> float:
-    """FLOPs of an operation; for a matrix product with those that fill up partial tiles."""
+    """Count an operator's FLOPs; for a matrix product, include the padding of partial tiles."""
     if operation.name not in ("mm", "addmm", "bmm", "baddbmm") or not operation.results[0]:
         return operation.flops
     *_, rows, columns = operation.results[0]
@@ -81,7 +81,7 @@ def _filled(n: int, device: Device) -> float:
 
 
 def _convolution_s(operation: Operation, device: Device) -> float:
-    """Seconds of a convolution. Backward is one for the weights, and one for the inputs if they need a gradient."""
+    """Estimate a convolution's time. Backward is one convolution for the weights and, if needed, one for the inputs."""
     if operation.name == "convolution":
         x, w, y = operation.operands[0], operation.operands[1], operation.results[0]
         return _part_s(operation, x, w, y, "output", device)
@@ -91,7 +91,7 @@ def _convolution_s(operation: Operation, device: Device) -> float:
 
 
 def _part_s(operation: Operation, x: Shape, w: Shape, y: Shape, part: str, device: Device) -> float:
-    """Seconds of the convolution that computes the ``output``, or the gradient of the ``weights`` or the ``inputs``."""
+    """Estimate the time to compute the ``output``, or the gradient of the ``weights`` or of the ``inputs``."""
     dtype = operation.dtype
     flops = 2 * math.prod(y) * math.prod(w[1:])
     taps, pixels = math.prod(w[1:]), y[0] * math.prod(y[2:])
@@ -103,9 +103,7 @@ def _part_s(operation: Operation, x: Shape, w: Shape, y: Shape, part: str, devic
 
 
 def _winograd_s(conv: Convolution, part: str, size_B: float, dtype: str, device: Device) -> float:
-    """Seconds of Winograd's algorithm: transform two operands, multiply them tile by tile, and transform the product
-    back.
-    """
+    """Estimate the time of Winograd's algorithm: transform both operands, multiply tile by tile, and transform back."""
     elements = winograd.transformed(conv, _WINOGRAD)
     transformed_B = getattr(torch, dtype).itemsize * sum(elements)
     tiles = elements[0] // (conv.c_in * (_WINOGRAD + conv.kernel - 1) ** 2)
@@ -117,7 +115,7 @@ def _winograd_s(conv: Convolution, part: str, size_B: float, dtype: str, device:
 
 
 def _unit_stride(operation: Operation, x: Shape, w: Shape, y: Shape) -> Convolution | None:
-    """The convolution if Winograd's algorithm can compute it, else None."""
+    """Return the convolution's shape if Winograd's algorithm can compute it, else None."""
     options = operation.options[-6:] if operation.name == "convolution" else operation.options[-7:-1]
     stride, _, dilation, transposed, _, groups = options
     plain = set(stride) == set(dilation) == {1} and groups == 1 and not transposed

@@ -58,7 +58,7 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True)
 class Operation:
-    """One operator as torch would run it."""
+    """One torch operator call of a traced step, with its shapes, FLOPs and memory traffic."""
 
     name: str  # torch's name: addmm, convolution_backward …
     phase: Phase
@@ -103,12 +103,12 @@ class Operations:
         return len(self.operators)
 
     def flops(self, phase: Phase | None = None) -> int:
-        """The arithmetic operations of a phase, or of all phases."""
+        """Return the FLOPs of one phase, or of all phases."""
         return sum(x.flops for x in self.operators if phase in (None, x.phase))
 
 
 def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None = None) -> Operations:
-    """Lists the operators of forward, loss and backward for one batch.
+    """Trace forward, loss and backward for one batch, and return their operators.
 
     ``inputs`` and ``target`` are a batch as data sets return it: any pytrees of tensors, on any device, including
     ``meta``. ``loss`` is as in a task: it may return a mean or ``(total, count)``; None if the model returns its own
@@ -130,7 +130,7 @@ def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] |
 
 
 def update(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "float32") -> Operation:
-    """An optimizer's update as one operator.
+    """Describe an optimizer's update as a single operator.
 
     It reads parameters and gradients, writes parameters, and reads and writes ``state`` tensors: 0 for plain SGD, 1 for
     momentum, 2 for Adam. It counts two operations per element, and three for each tensor of state.
@@ -166,14 +166,14 @@ def _why_untraced(error: Exception, recorder: Recorder) -> str:
 
 
 def copy_state(model: nn.Module, copy: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:
-    """Copies of parameters and buffers by name; a tied tensor has several names and one copy."""
+    """Copy parameters and buffers by name; a tied tensor has several names and one copy."""
     copies = {id(x): copy(x) for x in (*model.parameters(), *model.buffers())}
     named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     return {name: copies[id(x)] for name, x in named}
 
 
 def total_loss(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Any:
-    """The tensor at which backward begins; ``loss`` is as in `count`."""
+    """Compute the loss tensor at which backward starts; ``loss`` is as in `count`."""
     returned = own_loss(outputs) if loss is None else loss(outputs, target)
     return returned[0] if isinstance(returned, tuple) else returned
 
@@ -233,7 +233,7 @@ class Recorder(TorchDispatchMode):
         )
 
     def _owner(self, operands: list[Tensor]) -> tuple[str, tuple[str, ...]]:
-        """The module and parameters of the current operator; in backward, those of the forward operator it undoes."""
+        """Return the module and parameters of the current operator; in backward, those of its forward operator."""
         number = _autograd_number(self.phase)
         if self.phase == "backward":
             return self._forward.get(number, ("", ()))
@@ -247,7 +247,7 @@ class Recorder(TorchDispatchMode):
 
 @contextmanager
 def naming(model: nn.Module, recorder: Recorder) -> Iterator[None]:
-    """A context in which the recorder knows the name of the running module."""
+    """Install hooks that keep ``recorder`` informed of the name of the running module."""
 
     def enter(name: str, *_: Any) -> None:
         recorder.modules.append(name)
@@ -275,7 +275,7 @@ def _autograd_number(phase: Phase) -> int:
 
 
 def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: str) -> tuple[Operation, ...]:
-    """Runs one real forward without gradients, and counts layers by their type."""
+    """Run one real forward pass without gradients, and estimate each layer's work from its type."""
     forward: list[Operation] = []
 
     def count_layer(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> None:

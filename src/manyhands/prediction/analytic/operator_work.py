@@ -28,7 +28,7 @@ _COMPUTE_NOTHING = {
     "detach",
     "lift_fresh",
 }
-#: Operators that write and read nothing.
+#: Operators that write their result without reading anything.
 FILLS = {"zeros", "ones", "full", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full", "fill_",
           "zero_", "arange", "scalar_tensor"}  # fmt: skip
 #: Operators that move data but compute nothing.
@@ -40,19 +40,19 @@ _ATTENTION, _ATTENTION_BACKWARD = CPU_FLASH_ATTENTION, f"{CPU_FLASH_ATTENTION}_b
 
 
 def tensors_in(tree: Any) -> list[Tensor]:
-    """The tensors among the leaves of ``tree``."""
+    """Return the tensors among the leaves of ``tree``."""
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def moves_nothing(func: Any, name: str) -> bool:
-    """Whether an operator returns a view: its result shares memory with its operand, and is not written."""
+    """Return whether an operator only allocates memory or returns a view, so that it moves no data."""
     return name in _COMPUTE_NOTHING or returns_views(func)
 
 
 def flops_of(
     packet: Any, name: str, args: Any, kwargs: Any, out: Any, operands: list[Tensor], results: list[Tensor]
 ) -> int:
-    """Arithmetic operations; a multiplication and an addition count as two."""
+    """Count an operator's FLOPs; a multiply-add counts as two."""
     if packet in flop_registry:
         return int(flop_registry[packet](*args, **kwargs, out_val=out))
     if name == _ATTENTION:
@@ -69,12 +69,12 @@ def flops_of(
 
 
 def bytes_of(x: Tensor) -> int:
-    """The bytes of ``x`` in memory; an expanded tensor counts as the one it was expanded from."""
+    """Return the bytes that ``x`` occupies; an expanded tensor counts as the one it was expanded from."""
     return min(x.numel() * x.element_size(), x.untyped_storage().nbytes()) if x.layout == torch.strided else 0
 
 
 def layout_of(operands: list[Tensor], results: list[Tensor]) -> str:
-    """See `Operation.layout`."""
+    """Encode the memory order of each tensor's dims as text, see `Operation.layout`."""
     layout = ">".join(",".join(map(_order, tensors)) for tensors in (operands, results))
     return layout if layout.strip(",>") else ""
 
@@ -86,5 +86,5 @@ def _order(x: Tensor) -> str:
 
 
 def storage(x: Tensor) -> int:
-    """A number that two tensors share if they lie in the same memory."""
+    """Return a key that is equal for tensors that share a storage."""
     return storage_id(x) if x.layout == torch.strided else 0

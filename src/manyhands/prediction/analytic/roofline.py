@@ -12,12 +12,12 @@ from manyhands._internal.registry import Reference
 
 
 def seconds(flops: float, moved_B: float, *, peak_flops_per_s: float, memory_Bps: float) -> float:
-    """The least time of an operator that does ``flops`` operations and moves ``moved_B`` bytes."""
+    """Return the minimum time of an operator that performs ``flops`` operations and moves ``moved_B`` bytes."""
     return max(flops / peak_flops_per_s, moved_B / memory_Bps)
 
 
 def ridge(*, peak_flops_per_s: float, memory_Bps: float) -> float:
-    """The operations per byte from which arithmetic is the bound."""
+    """Return the arithmetic intensity (FLOPs per byte) above which an operator is compute-bound."""
     return peak_flops_per_s / memory_Bps
 
 

@@ -18,7 +18,7 @@ from manyhands._internal.registry import Reference
 
 @dataclass(frozen=True)
 class Convolution:
-    """A square kernel over ``c_in`` channels with unit stride; its outputs are (n, c_out, height, width)."""
+    """The shape of a convolution with a square kernel and unit stride; its output is (n, c_out, height, width)."""
 
     n: int
     c_in: int
@@ -34,17 +34,20 @@ class Convolution:
 
 
 def direct_multiplications(conv: Convolution) -> int:
-    """n·c_in·c_out·h·w·r²."""
+    """Count the multiplications of a direct convolution: n·c_in·c_out·h·w·r²."""
     return conv.pixels * conv.c_in * conv.c_out * conv.kernel**2
 
 
 def multiplications(conv: Convolution, tile: int = 4) -> int:
-    """n·c_in·c_out·⌈h/m⌉⌈w/m⌉·(m+r−1)², without transforms; partial tiles count as whole ones."""
+    """Count Winograd's multiplications, n·c_in·c_out·⌈h/m⌉⌈w/m⌉·(m+r−1)², without the transforms.
+
+    Partial tiles count as whole ones.
+    """
     return _tiles(conv, tile) * conv.c_in * conv.c_out * (tile + conv.kernel - 1) ** 2
 
 
 def transformed(conv: Convolution, tile: int = 4) -> tuple[int, int, int]:
-    """Elements of the transformed input, output and weights."""
+    """Count the elements of the transformed input, output and weights."""
     points = (tile + conv.kernel - 1) ** 2
     tiles = _tiles(conv, tile)
     return tiles * points * conv.c_in, tiles * points * conv.c_out, points * conv.c_in * conv.c_out

@@ -5,12 +5,12 @@
 The exchange is that of the plan's strategy:
 
 - If workers average, it is the collectives of C's mean, compared with an all-reduce of 4n bytes.
-- If each payload goes to a server or neighbour, it is what the strategy's own code sends in a few steps without values
-  (`simulation.sized.run`): payloads to every neighbour, or a push and a dense pull.
+- If each payload goes to a server or neighbor, it is what the strategy's own code sends in a few steps without values
+  (`simulation.sized.run`): payloads to every neighbor, or a push and a dense pull.
 
-coding is measured here (`simulation.costs.compression`), on exchanges or payloads of the model's own shapes that send nothing, for
-a quarter of a second over all candidates. link comes from a cluster's prices or, on this machine, from workers that
-measure the transport (`exchanges`): the strategy's own messages, or the collectives of a mean.
+coding is measured here (`simulation.costs.compression`), on exchanges or payloads of the model's own shapes that
+send nothing, for a quarter of a second over all candidates. link comes from a cluster's links or, on this machine, from
+workers that time the strategy's own messages or the collectives of a mean (`exchange_timing`).
 
 Candidates are schemes that need neither a threshold nor their own learning rate, with default options. An approximation
 must be worth it: a scheme that saves less than `WORTH` of the exchange is not taken. With an optimizer that scales
@@ -60,21 +60,21 @@ BUDGET_S = 0.25
 #: Collectives are measured at sizes from the first to the second, each `STEP` times the one before, up to the model's
 #: own; larger ones are extrapolated by a straight line.
 SMALLEST_B, LARGEST_B, STEP = 1 << 10, 1 << 22, 8
-#: Steps and most workers to simulate if payloads go to neighbours or servers: with more workers, each still has as many
-#: of these.
+#: Steps and maximum number of workers to simulate if payloads go to neighbors or servers. With more workers, each
+#: still has the same number of neighbors or servers.
 STEPS, WORKERS = 12, 64
-#: A scheme with a smaller contraction postpones more than it sends.
+#: A compressor with a smaller contraction factor postpones more than it sends.
 MOST_LEFT = 0.5
 #: The collectives that any compressed mean consists of.
 COLLECTIVES = ("all_reduce", "all_gather", "all_to_all")
 
-#: The seconds that an operation takes.
+#: Returns the seconds that a communication operation takes.
 Price = Callable[[Operation], float]
 
 
 @dataclass(frozen=True)
 class Option:
-    """The cost of one exchange with one scheme; ``route``: how its payloads travel."""
+    """The cost of one exchange with one compressor; ``route`` describes how its payloads travel."""
 
     compress: str
     coding_s: float
@@ -90,7 +90,7 @@ class Option:
 
 @dataclass(frozen=True)
 class Choice:
-    """The chosen scheme and a note on why; ``options`` are sorted, the fastest first."""
+    """The chosen compressor and a note that explains the choice; ``options`` are sorted, fastest first."""
 
     compress: str
     note: str
@@ -108,7 +108,7 @@ def choose(
     strategy: Strategy | None = None,
     adaptive: str = "",
 ) -> Choice:
-    """Chooses a scheme for a model with tensors of ``shapes`` on ``size`` workers.
+    """Choose a compressor for a model with tensors of ``shapes`` on ``size`` workers.
 
     ``where`` names the link in the note. ``strategy``: whose exchange it is; None means a plain mean. ``adaptive``: the
     name of the optimizer that gets the compressed gradients, if it scales steps by past gradients.
@@ -125,20 +125,24 @@ def choose(
     compressors = [compressor_from(text) for text in among]
     left_out = [scheme for scheme in compressors if adaptive and spiky(scheme, layout.numel)]
     compressors = [scheme for scheme in compressors if scheme not in left_out]
-    beside = _why_left_out(left_out, adaptive) if left_out else ""
+    exclusion_note = _why_left_out(left_out, adaptive) if left_out else ""
     if not compressors:
-        return Choice("none", f"compress=auto takes none: no compressor works with this plan{beside}", dense, ())
+        return Choice(
+            "none", f"compress=auto takes none: no compressor works with this plan{exclusion_note}", dense, ()
+        )
     options = sorted(
         (option(scheme, BUDGET_S / len(compressors)) for scheme in compressors), key=lambda option: option.seconds
     )
     best = options[0]
     if best.seconds > (1 - WORTH) * dense.seconds:
-        return Choice("none", _why_none(best, dense, where) + beside, dense, tuple(options))
-    return Choice(best.compress, _why_compressed(best, dense, options[1:2], where) + beside, dense, tuple(options))
+        return Choice("none", _why_none(best, dense, where) + exclusion_note, dense, tuple(options))
+    return Choice(
+        best.compress, _why_compressed(best, dense, options[1:2], where) + exclusion_note, dense, tuple(options)
+    )
 
 
 def spiky(compressor: Compressor, numel: int) -> bool:
-    """Whether most of a gradient may arrive steps later and all at once: feedback with a weak contraction.
+    """Return whether error feedback may deliver most of a gradient several steps late and all at once.
 
     The mean square of such values differs from that of gradients, so Adam's steps get the wrong size: 3 to 16 % more
     loss in docs/compression.md. There int8, whose feedback holds only rounding errors, costs nothing.
@@ -146,23 +150,23 @@ def spiky(compressor: Compressor, numel: int) -> bool:
     return compressor.feedback and compressor.contraction(numel) < MOST_LEFT
 
 
-def _mean_option(layout: Layout, size: int, price: Price, compressor: Compressor, budget_s: float) -> Option:
-    """The cost of a mean over all workers, by collectives."""
+def _mean_option(layout: Layout, size: int, cost_fn: Price, compressor: Compressor, budget_s: float) -> Option:
+    """Estimate the cost of averaging compressed gradients over all workers with collectives."""
     all_ranks = tuple(range(size))
     rounds = compressor.rounds(layout, size, compressor.payload_B(layout))
-    link_s = sum(price(Operation(name, size_B, size, all_ranks)) for name, size_B in rounds)
+    link_s = sum(cost_fn(Operation(name, size_B, size, all_ranks)) for name, size_B in rounds)
     cost = compressor.cost(layout, size)
     coding_s = exchange_s(compressor, layout, size, budget_s) if budget_s else 0.0
     return Option(str(compressor), coding_s, link_s, cost.sent_B, cost.route)
 
 
 def _payload_option(
-    strategy: Strategy, layout: Layout, size: int, price: Price, compressor: Compressor, budget_s: float
+    strategy: Strategy, layout: Layout, size: int, cost_fn: Price, compressor: Compressor, budget_s: float
 ) -> Option:
-    """The average cost of a step for a strategy whose workers send payloads to each other or to a server."""
+    """Estimate the mean cost per step for a strategy whose workers send payloads to each other or to a server."""
     coding = _SummedCoding(*(payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
     workers = min(size, WORKERS)
-    outcome = _simulate(strategy, layout, workers, price, compressor, coding)
+    outcome = _simulate(strategy, layout, workers, cost_fn, compressor, coding)
     clocks, steps = outcome.clocks, outcome.steps
     coding_s = sum(coding.passed_s) / (workers * steps)
     recipient = strategy.recipient.removeprefix("a ")
@@ -170,40 +174,40 @@ def _payload_option(
 
 
 def _simulate(
-    strategy: Strategy, layout: Layout, workers: int, price: Price, compressor: Compressor, coding: Coding
+    strategy: Strategy, layout: Layout, workers: int, cost_fn: Price, compressor: Compressor, coding: Coding
 ) -> Outcome:
     spans = tuple(itertools.pairwise(itertools.accumulate(map(math.prod, layout.shapes), initial=0)))
-    piece = Sizes("all", 0, layout.numel, layout.dtype, spans, layout.shapes)
+    sizes = Sizes("all", 0, layout.numel, layout.dtype, spans, layout.shapes)
     compressed = dataclasses.replace(strategy, **{"compress": str(compressor)})
     cost = StepCost(0.0, 0.0, 1.0, max(layout.numel, 1), coding=coding)
-    sized_run = run.few_steps(compressed, workers, piece, STEPS, cost)
-    return run.run(sized_run, lambda: _PricesWithoutWaiting(price))
+    sized_run = run.few_steps(compressed, workers, sizes, STEPS, cost)
+    return run.run(sized_run, lambda: _PricesWithoutWaiting(cost_fn))
 
 
 def operations(strategy: Strategy | None, shapes: Sequence[Shape], size: int, among: Sequence[str]) -> list[Operation]:
-    """The operations to measure on a transport, for a dense exchange and each scheme.
+    """List the operations to time on a transport, for a dense exchange and for each compressor.
 
-    For a strategy that sends payloads to neighbours or servers these are its messages; for a mean the collectives, at a
-    few sizes.
+    For a strategy that sends payloads to neighbors or servers, these are its messages; otherwise they are the
+    collectives of a mean, at a few sizes.
     """
     if strategy is None or not strategy.recipient:
-        sizes_B, whole_B, all_ranks = [SMALLEST_B], 4 * Layout(shapes).numel, tuple(range(size))
-        while sizes_B[-1] < min(whole_B, LARGEST_B):
+        sizes_B, model_B, all_ranks = [SMALLEST_B], 4 * Layout(shapes).numel, tuple(range(size))
+        while sizes_B[-1] < min(model_B, LARGEST_B):
             sizes_B.append(STEP * sizes_B[-1])
         return [Operation(name, size_B, size, all_ranks) for name in COLLECTIVES for size_B in sizes_B]
-    asked: dict[Operation, None] = {}
+    requested: dict[Operation, None] = {}
 
-    def note(operation: Operation) -> float:
-        asked[operation] = None
+    def record(operation: Operation) -> float:
+        requested[operation] = None
         return 0.0
 
     for text in ("none", *among):
-        _simulate(strategy, Layout(shapes), min(size, WORKERS), note, compressor_from(text), Coding(0.0, 0.0))
-    return list(asked)
+        _simulate(strategy, Layout(shapes), min(size, WORKERS), record, compressor_from(text), Coding(0.0, 0.0))
+    return list(requested)
 
 
 class _PricesWithoutWaiting(Prices):
-    """Prices of a worker's own exchange, without waiting for others."""
+    """The costs of a worker's own exchanges, without the time spent waiting for others."""
 
     def __init__(self, price: Price) -> None:
         super().__init__(None, 1)
@@ -260,20 +264,20 @@ def _text(seconds: float) -> str:
 
 
 def priced(cluster: Cluster, workers: int, curves: Sequence[Curve] = ()) -> Prices:
-    """Prices from ``curves`` where there are some, else from a cluster's links."""
+    """Build a cost function from measured ``curves``, falling back to the links of ``cluster``."""
     prices = Prices(cluster, workers, here=curves)
     prices.begin()
     return prices
 
 
 def probed(transport: str, size: int, threads: int, timeout_s: float, asked: Sequence[Operation]) -> Price:
-    """Measures the ``asked`` operations with ``size`` workers of a transport, started on this machine."""
-    with team(transport, size, threads=threads, timeout_s=timeout_s) as crew:
-        return priced(load("laptop"), size, exchange_timing.curves_here(crew, transport, asked, 0.0))
+    """Start ``size`` workers on this machine, time the ``asked`` operations, and return their cost function."""
+    with team(transport, size, threads=threads, timeout_s=timeout_s) as workers:
+        return priced(load("laptop"), size, exchange_timing.curves_here(workers, transport, asked, 0.0))
 
 
 def tried(comm: Communicator, asked: Sequence[Operation]) -> Price:
-    """As `probed`, by ranks that already run. Collective."""
+    """Time the ``asked`` operations on ranks that are already running, and return their cost function. Collective."""
     return priced(load("laptop"), comm.size, exchange_timing.curves_by(comm, asked, 0.0))
 
 
@@ -281,12 +285,12 @@ def tried(comm: Communicator, asked: Sequence[Operation]) -> Price:
 
 
 def shapes_of(model: nn.Module) -> list[Shape]:
-    """The shapes of the model's trainable parameters."""
+    """Return the shapes of the model's trainable parameters."""
     return [tuple(p.shape) for p in model.parameters() if p.requires_grad]
 
 
 def adaptive(task: Task, strategy: Strategy | None) -> str:
-    """The name of the optimizer that gets compressed gradients, if it scales steps by past ones; else an empty text."""
+    """Return the name of the optimizer that receives the compressed gradients if it is adaptive, else ``""``."""
     if strategy is not None and strategy.moves:
         return ""
     text = (strategy.servers_optimizer if strategy else "") or task.optimizer
@@ -295,7 +299,7 @@ def adaptive(task: Task, strategy: Strategy | None) -> str:
 
 
 def allowed(resolve: Callable[[str], Resolved]) -> list[str]:
-    """The candidates that work with a plan; ``resolve`` decides the plan with one of them."""
+    """List the candidate compressors that work with a plan; ``resolve`` resolves the plan with one of them."""
     candidates = []
     for compress in CANDIDATES:
         try:

@@ -38,14 +38,14 @@ NO_LIBRARY = "engine=auto uses eager, since there is no native library"
 
 @dataclass(frozen=True)
 class Choice:
-    """The chosen engine, and a note for the user if the machine lacks something."""
+    """The chosen engine, and a note for the user if the native library is missing."""
 
     engine: str = EAGER
     note: str = ""
 
 
 def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
-    """Why ``engine`` cannot compute the task's model with its loss; empty if it can. May call the model to find out."""
+    """Return why ``engine`` cannot run the task's model and loss, or ``""`` if it can. May call the model."""
     with _probe_context():
         inputs, target = _fetch_samples(splits)
         try:
@@ -59,7 +59,7 @@ def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: s
 
 
 def _copy_of(model: nn.Module) -> nn.Module | None:
-    """A copy with the same parameters, so that it costs no memory; None if the model cannot be copied."""
+    """Copy the model but share its parameters, to save memory; return None if it cannot be copied."""
     try:
         return copy.deepcopy(model, {id(p): p for p in model.parameters()})
     except Exception:
@@ -67,7 +67,7 @@ def _copy_of(model: nn.Module) -> nn.Module | None:
 
 
 def check(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
-    """Raise `BadInput` if the engine that the plan asks for refuses the model."""
+    """Raise `BadInput` if the plan's engine does not support the model."""
     why = refusal(plan.engine, task, model, splits, plan.device)
     if why:
         raise BadInput(
@@ -101,7 +101,7 @@ def count_pass_samples(task: Task, plan: Decided, splits: Splits) -> int:
 
 
 def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
-    """Return whether ``engine`` would skip Python of the user's, which is allowed only if a plan names the engine."""
+    """Return whether ``engine`` would skip user code, which is allowed only if the plan names the engine."""
     if engine != "graph":
         return False
     is_users = any(find_user_method(module) or has_hooks(module) for module in model.modules())

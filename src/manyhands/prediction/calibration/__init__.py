@@ -1,15 +1,7 @@
-"""Measures this machine: `manyhands calibrate` writes a cluster file with tables, which predictions read.
+"""Measures this machine: `manyhands calibrate` writes a cluster file with timing tables, which predictions read.
 
-knots         chooses the sizes at which a curve is measured
-stamps        computes the time of an operation from the clock stamps of all ranks
-patterns      runs one round of an operation as a training step does
-collectives   measures the curves of a transport, inside its workers
-probe         measures the host's state: how long a cache line takes between two cores
-repeating     repeats disturbed measurements, and widens their spread if that does not help
-host          memory, arithmetic, dispatch, jitter, and the figures of a cluster file
-calibrating   runs all of it within the time limit
-
-`calibration_cache` stores the file and checks whether it is still valid.
+Start at ``procedure.py``, which runs all measurements within the time limit. ``cache.py`` stores the file and checks
+whether it is still valid.
 """
 
 import importlib

@@ -32,7 +32,7 @@ _MACHINE = ("processor", "cores", "memory_GB", "kernel")
 
 
 def machine() -> dict[str, Any]:
-    """What identifies this machine: processor, cores for this process, memory, kernel."""
+    """Return the properties that identify this machine: processor, available cores, memory and kernel."""
     memory_B = environment.memory_B()
     return {
         "processor": processor(),
@@ -43,19 +43,19 @@ def machine() -> dict[str, Any]:
 
 
 def key() -> str:
-    """The file name for this machine and these versions."""
+    """Return the stem of the calibration's file name for this machine and these library versions."""
     text = repr(sorted({**machine(), **versions()}.items()))
     name = re.sub(r"[^a-z0-9]+", "-", processor().lower()).strip("-")[:40] or "host"
     return f"{name}-{hash_key(text, digits=12)}"
 
 
 def place() -> Path:
-    """The cache file for this machine and these versions, whether or not it exists."""
+    """Return the path of the cached calibration for this machine and these versions, whether or not it exists."""
     return get_cache_root() / "calibration" / f"{key()}.toml"
 
 
 def stale(cluster: Cluster) -> str | None:
-    """Why a calibration is not valid here (another machine, other versions), or None if it is."""
+    """Return why a calibration is not valid here (another machine, other versions), or None if it is valid."""
     if cluster.measured is None:
         return f"cluster {cluster.name} has no [measured] tables: it is a specification, not a calibration"
     host, here = cluster.measured.host, machine()
@@ -97,12 +97,12 @@ def look() -> Cached:
 
 
 def cached() -> Cluster | None:
-    """This machine's calibration, or None if there is no valid one; `look` gives the reason."""
+    """Return this machine's calibrated cluster, or None if there is no valid one; `look` gives the reason."""
     return look().cluster
 
 
 def check_writable(path: Path) -> None:
-    """Raise `BadInput` before two minutes of measuring, if the result could not be written."""
+    """Raise `BadInput` if ``path`` is not writable, before two minutes are spent on measuring."""
     trial_file = path.with_name(f".{path.name}.{os.getpid()}.try")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -116,6 +116,6 @@ def check_writable(path: Path) -> None:
 
 
 def store(cluster: Cluster, path: Path) -> None:
-    """Write the calibration, completely or not at all. Implausible figures are refused now, not when they are used."""
+    """Write the calibration atomically. Implausible values are rejected now, not when they are used."""
     parse(dumps(cluster), name=os.fspath(path))
     write(cluster, path)

@@ -1,7 +1,7 @@
-"""Measures the curves of one pattern on one transport: the job that a team's workers run.
+"""Measures the time of one communication pattern as a function of message size, inside a transport's workers.
 
-Every rank gathers the stamps of all ranks. So all make the same decisions (the next size, its number of rounds, when to
-stop) without further messages.
+Every rank gathers the timestamps of all ranks, so all make the same decisions (the next size, its number of rounds,
+when to stop) without further messages.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from manyhands.prediction.calibration.knots import FEWEST, MOST, expected_s, fir
 from manyhands.prediction.calibration.patterns import OWN_READ, PATTERNS, Round, computing
 from manyhands.prediction.profiles.measure import of_all_ranks, slowest
 
-#: Fewest and most rounds of a knot, and the rounds before them that touch new memory and wake sleeping ranks.
+#: Minimum and maximum rounds per size, and the warm-up rounds that touch new memory and wake sleeping ranks.
 FEWEST_ROUNDS, MOST_ROUNDS, WARM = 5, 60, 2
 #: Rounds before the first knot, while processes load their code.
 FIRST_WARM = 10
@@ -30,13 +30,13 @@ FIRST_WARM = 10
 FIRST_S = 0.001
 #: Sizes up to this one are always measured, since models need them.
 ALWAYS_B = 2**18
-#: A larger size is skipped if its fewest rounds would take more than this fraction of the remaining time.
+#: A larger size is skipped if its minimum rounds would take more than this fraction of the remaining time.
 PART = 0.5
 ITEM_B = 4
 
 
 def job(member: Member, ranks: int, name: str, budget_s: float, most_B: int, few: bool) -> Any:
-    """Measures pattern ``name`` with the first ``ranks`` members; rank 0 returns the result, the others return None.
+    """Measure pattern ``name`` on the first ``ranks`` workers; rank 0 returns the result, the others None.
 
     The result has ``sizes_B``; for each series ``seconds`` and ``spread``; and ``noise``, the mean spread.
     """
@@ -76,27 +76,27 @@ class Meter:
         return self._budget_s - (self._ended - self._began)
 
     def whole_curve(self, *, few: bool) -> dict[str, Any]:
-        """Measure at the sizes that `knots` chooses, as long as there is time."""
+        """Measure at the sizes that `knots` chooses, until the time budget is spent."""
         if not self._pattern.sized:
             self._measure_knot(0, rounds=MOST_ROUNDS)
             return self._summary()
-        fewest, most = (4, 8) if few else (FEWEST, MOST)
+        min_knots, max_knots = (4, 8) if few else (FEWEST, MOST)
         for size in first_sizes(self._most_B, few=few):
             if size > ALWAYS_B:
                 fitting = [n for n in (size, size // 4) if self._least_s(n) <= PART * self._left_s]
                 if size not in fitting:
                     for smaller in fitting:
-                        self._measure_knot(smaller, fewest=fewest)
+                        self._measure_knot(smaller, fewest=min_knots)
                     break
-            self._measure_knot(size, fewest=fewest)
+            self._measure_knot(size, fewest=min_knots)
         while self._left_s > 0:
             knots = {
                 n: (sum(m for m, _ in medians), max(s for _, s in medians)) for n, medians in self._medians.items()
             }
-            next_B = next_size(knots, self._confirmed, fewest=fewest, most=most)
+            next_B = next_size(knots, self._confirmed, fewest=min_knots, most=max_knots)
             if next_B is None or self._least_s(next_B) > self._left_s:
                 break
-            self._measure_knot(next_B, fewest=fewest)
+            self._measure_knot(next_B, fewest=min_knots)
         return self._summary()
 
     def at(self, sizes: Sequence[int]) -> dict[str, Any]:
@@ -159,6 +159,6 @@ class Meter:
 
 
 def _lower(a: tuple[float, float], b: tuple[float, float]) -> tuple[float, float]:
-    """The lower of two medians, with a spread that reaches at least half-way to the other."""
+    """Return the lower of two medians, with a spread that reaches at least halfway to the other."""
     (low, spread), (high, _) = sorted((a, b))
     return low, max(spread, (high - low) / 2 / low) if low else spread

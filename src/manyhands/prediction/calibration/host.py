@@ -3,9 +3,9 @@
     bandwidth    a ← b + s c on vectors too large for a cache (the triad of STREAM, McCalpin 1995), 1 … cores processes
     products     a large matrix product on one core, and on all of them at once
     dispatch     an operator on one number, averaged over runs of a hundred
-    jitter       the same small piece of work, repeated on all cores: quantiles over the median
+    jitter       the same small workload, repeated on all cores: quantiles over the median
 
-Each is a job of a team with one single-threaded process per core. `Host` converts the results to the figures of a
+Each runs on a worker group with one single-threaded process per core. `Host` converts the results to the values of a
 cluster file. The latency α and the inverse bandwidth β of its link are fitted to a measured curve of messages,
 
     t = α + βn      by least squares of the relative error, weights 1 / t²
@@ -78,7 +78,7 @@ _WORK: dict[str, Callable[..., Work]] = {"triad": _triad, "product": _product, "
 
 
 def job(member: Member, active: int, seconds: float, name: str, *arguments: Any) -> list[float]:
-    """Seconds of each piece of the work ``name``, with the first ``active`` ranks working for about ``seconds``."""
+    """Repeat workload ``name`` for about ``seconds`` on the first ``active`` ranks; return each repetition's time."""
     work = _WORK[name](*arguments) if member.comm.rank < active else None
     member.comm.barrier()
     times_s = [] if work is None else repeated(work, seconds)
@@ -90,27 +90,27 @@ def job(member: Member, active: int, seconds: float, name: str, *arguments: Any)
 
 
 def jitter_of(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
-    """Statistics of the ratio of a piece's time to the median, over all ranks.
+    """Compute statistics of each repetition's time relative to its rank's median, over all ranks.
 
-    - ``ratios``: its ``quantiles``
+    - ``ratios``: the ratio at each of ``quantiles``
     - ``deviation``: its standard deviation, without the slowest 1 %
-    - ``slowest``: the slowest rank's ratio at each place in the order, on average: what lock-step costs
+    - ``slowest``: the mean over repetitions of the slowest rank's ratio, which is the cost of running in lockstep
     """
     ratios = [np.array(times_s) / statistics.median(times_s) for times_s in by_rank]
     all_ratios = np.concatenate(ratios)
     without_slowest = all_ratios[all_ratios <= np.quantile(all_ratios, 0.99)]
-    pieces = min(map(len, ratios))
+    repetitions = min(map(len, ratios))
     return {
         "quantiles": list(QUANTILES),
         "ratios": [float(ratio) for ratio in np.quantile(all_ratios, QUANTILES)],
         "deviation": float(without_slowest.std()),
-        "slowest": float(np.max([rank_ratios[:pieces] for rank_ratios in ratios], axis=0).mean()),
+        "slowest": float(np.max([rank_ratios[:repetitions] for rank_ratios in ratios], axis=0).mean()),
     }
 
 
 @dataclass(frozen=True)
 class Host:
-    """Measured figures of one machine."""
+    """The measured memory bandwidth, arithmetic rates, dispatch time and jitter of one machine."""
 
     cores: int
     bandwidth_Bps: Mapping[int, Rate]  # of all processes together, by their number
@@ -119,7 +119,7 @@ class Host:
     jitter: Mapping[str, Any]
 
     def table(self) -> dict[str, Any]:
-        """Figures for the host table that have no field in a cluster."""
+        """Return the measurements that have no field in a `Cluster`, for the file's host table."""
         processes = list(self.bandwidth_Bps)
         return {
             "bandwidth": {
@@ -137,9 +137,9 @@ class Host:
         }
 
     def cluster(self, measured: Measured, versions: Mapping[str, str]) -> Cluster:
-        """This machine as a cluster whose devices are cores.
+        """Describe this machine as a cluster whose devices are its cores.
 
-        A core's peak is measured with all cores busy, its bandwidth alone.
+        A core's peak rate is measured with all cores busy, its bandwidth with the others idle.
         """
         source = f"measured {measured.when[:10]}"
         name, cores, memory_B = processor(), self.cores, environment.memory_B() or 8 * 10**9
@@ -178,7 +178,7 @@ class Host:
 
 
 def _link(measured: Measured, source: str) -> Link:
-    """The link between two workers of this machine, by the best transport that was measured."""
+    """Fit the link between two workers of this machine to the best transport that was measured."""
     curves = (measured.curve(transport, "send", 2) for transport in measurable())
     curve = next((curve for curve in curves if curve is not None), None)
     if curve is None:
@@ -194,7 +194,7 @@ def _link(measured: Measured, source: str) -> Link:
 
 
 def alpha_beta(curve: Curve) -> tuple[float, float, float]:
-    """Fits α + βn to a curve: seconds, seconds per byte, and the mean relative error. None is negative."""
+    """Fit α + βn to a curve; return α in seconds, β in seconds per byte, and the mean relative error, all ≥ 0."""
     sizes, seconds = np.array(curve.sizes_B, float), np.array(curve.seconds)
     floor = float(seconds.min())
     if len(sizes) < 2:
@@ -210,14 +210,14 @@ def alpha_beta(curve: Curve) -> tuple[float, float, float]:
     return float(alpha), float(beta), error
 
 
-def host_in(crew: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
-    """Measures the host with a team of one process per core."""
-    each_s, cores = QUICK_EACH_S if quick else EACH_S, crew.size
+def host_in(workers: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
+    """Measure the host with a worker group that has one process per core."""
+    each_s, cores = QUICK_EACH_S if quick else EACH_S, workers.size
     processes = sorted({1, *(2**i for i in range(1, 8) if 2**i < cores), cores})
 
     def rate(active: int, amount: float, *work: Any) -> Rate:
-        """The rate of ``active`` ranks together, if one piece of ``work`` does ``amount`` bytes or operations."""
-        by_rank = measure(crew, job, active, each_s, *work)[:active]
+        """Measure the total rate of ``active`` ranks; one repetition of ``work`` is ``amount`` bytes or FLOPs."""
+        by_rank = measure(workers, job, active, each_s, *work)[:active]
         medians = [median_and_spread(np.array(times_s)) for times_s in by_rank]
         return sum(amount / median_s for median_s, _ in medians), max(spread for _, spread in medians)
 
@@ -229,7 +229,7 @@ def host_in(crew: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
         for dtype, rows in PRODUCTS.items()
     }
     say(", ".join(f"{d} {by[cores][0] / cores / 1e9:.3g} GFLOP/s" for d, by in rates.items()) + " a core")
-    operator_s = median_and_spread(np.array(measure(crew, job, 1, each_s / 2, "operators", 100)[0]) / 100)
-    jitter_figures = jitter_of(measure(crew, job, cores, _JITTER_S * each_s, "product", PIECE, "float32"))
-    say(f"dispatch {operator_s[0] * 1e6:.2f} us; jitter {100 * jitter_figures['deviation']:.2g} %")
-    return Host(cores, memory, rates, operator_s, jitter_figures)
+    operator_s = median_and_spread(np.array(measure(workers, job, 1, each_s / 2, "operators", 100)[0]) / 100)
+    jitter = jitter_of(measure(workers, job, cores, _JITTER_S * each_s, "product", PIECE, "float32"))
+    say(f"dispatch {operator_s[0] * 1e6:.2f} us; jitter {100 * jitter['deviation']:.2g} %")
+    return Host(cores, memory, rates, operator_s, jitter)

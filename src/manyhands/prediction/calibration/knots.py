@@ -1,6 +1,6 @@
-"""Chooses the sizes at which a curve is measured: a few first, then where straight lines in the logarithms do not fit.
+"""Chooses the message sizes (knots) at which a curve is measured: a few first, then where log-log interpolation errs.
 
-    misfit of a knot = |ln (measured / interpolated between its two neighbours)|
+    misfit of a knot = |ln (measured / interpolated between its two neighbors)|
 
 Transports change their algorithms with the size, so no formula is assumed. Fitted to fourteen published curves, a
 ring's α + βn is off by up to 21 %. Straight lines between six knots are off by up to 24 %, but only where algorithms
@@ -26,19 +26,19 @@ GAP = 1.5
 #: Limits for extrapolating to sizes not measured yet: a transport within a host moves at least 50 MB/s and at most 5
 #: GB/s.
 SLOW_S_PER_B, FAST_S_PER_B = 2e-8, 2e-10
-#: Fewest and most knots of a curve.
+#: Minimum and maximum number of knots of a curve.
 FEWEST, MOST = 16, 24
 
 
 def first_sizes(most_B: int, *, few: bool = False) -> list[int]:
-    """The first sizes, each 16 times (``few``: 64 times) the one before, from `LEAST_B` up to ``most_B``."""
+    """List the initial sizes from `LEAST_B` to ``most_B``, growing by a factor of 16 (64 with ``few``)."""
     factor = 64 if few else 16
     sizes = list(itertools.takewhile(lambda n: n < most_B, (LEAST_B * factor**i for i in itertools.count())))
     return [*sizes, most_B]
 
 
 def misfit(sizes: Sequence[int], seconds: Sequence[float], i: int) -> float:
-    """The misfit of knot ``i``: its distance from the line through its neighbours, or for the first the next two."""
+    """Compute the log distance of knot ``i`` from the line through its neighbors (for the first knot, the next two)."""
     left, right = (1, 2) if i == 0 else (i - 1, i + 1)
     a, x, b = (math.log(sizes[j]) for j in (left, i, right))
     low, measured, high = (math.log(max(seconds[j], 1e-12)) for j in (left, i, right))
@@ -52,7 +52,7 @@ def next_size(
     fewest: int = FEWEST,
     most: int = MOST,
 ) -> int | None:
-    """The size to measure next, or None when the curve is good enough.
+    """Return the size to measure next, or None if the curve is accurate enough.
 
     ``knots``: seconds and their relative spread, by size. Misfits within the spread are ignored. A knot with a larger
     one is measured a second time before more knots are added beside it (``confirmed``: those that were).
@@ -65,7 +65,7 @@ def next_size(
     misfits.append((misfit(sizes, seconds, 0), 0))  # the first knot last, since its line depends on both next ones
     misfitting = [i for knot_misfit, i in misfits if knot_misfit > TOLERANCE + 2 * knots[sizes[i]][1]]
     if (unconfirmed := next((sizes[i] for i in misfitting if sizes[i] not in confirmed), None)) is not None:
-        return unconfirmed  # a disturbed knot increases its neighbours' misfits, too
+        return unconfirmed  # a disturbed knot increases its neighbors' misfits, too
     for i in misfitting if len(sizes) < most else ():
         if (new_size := _widest(sizes[max(i - 1, 0) : i + 2])) is not None:
             return new_size
@@ -73,14 +73,14 @@ def next_size(
 
 
 def _widest(sizes: Sequence[int]) -> int | None:
-    """The middle of the widest gap, or None if no gap is wide enough."""
+    """Return the geometric middle of the widest gap between sizes, or None if no gap is wide enough."""
     a, b = max(itertools.pairwise(sizes), key=lambda gap: gap[1] / gap[0])
     middle = round(math.sqrt(a * b) / LEAST_B) * LEAST_B
     return middle if b > GAP * a and a < middle < b else None
 
 
 def expected_s(rounds: Mapping[int, float], size_B: int) -> float:
-    """An upper estimate of a round's time at ``size_B``, from the nearest smaller size that was measured.
+    """Estimate an upper bound for a round's time at ``size_B``, from the nearest smaller size that was measured.
 
     Additional bytes cost twice as much as between the last two sizes, but at most in proportion to the size.
     """

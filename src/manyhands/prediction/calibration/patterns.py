@@ -1,12 +1,12 @@
 """Runs one round of an operation as a training step does: compute a little, write new input, then start.
 
 A tight loop would measure something else: inputs not written since the last round, caches that hold only the
-transport's data, and ranks that arrive together and awake. So before each round all ranks meet, multiply two matrices
+transport's data, and ranks that arrive together and awake. So before a round ranks synchronize, multiply two matrices
 (once, or as long as a step computes) and fill their tensors as a backward pass does. The operations of strategies with
 shared memory are measured in the strategies' order: scatter the gradients, update a slice, gather (a barrier there),
 read everything.
 
-A pattern lists its series, each timed by two stamps per rank, and how stamps are converted to a time.
+A pattern lists its series, each timed by two timestamps per rank, and how these are converted to a time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.prediction.calibration import timestamps
 from manyhands.prediction.calibration.timestamps import Stamps
 
-#: Runs a round on this many floats and returns a pair of stamps for each series: arrival and leaving.
+#: Runs a round on this many floats and returns two timestamps for each series: start and end.
 Round = Callable[[int], list[float]]
 _NO_STAMPS = [float("nan"), float("nan")]
 #: The time to read what the rank itself wrote; `REREAD` is how much longer it takes to read what others wrote.
@@ -35,13 +35,13 @@ _WORK = 80
 HELD_S = 3e-5
 #: Before each round, ranks compute as long as in a step, but at most this long: by then a waiting rank sleeps.
 LONGEST_S = 0.003
-#: The computing of a rank before each round.
+#: The computation that a rank performs before each round.
 Computing = Callable[[], object]
 
 
 @dataclass(frozen=True)
 class Pattern:
-    """An operation to measure.
+    """A communication operation, or a sequence of them, to be timed.
 
     ``make(comm, floats, compute)`` returns its round for up to ``floats`` floats; collective.
     """
@@ -55,7 +55,7 @@ class Pattern:
 
 
 def computing(seconds: float = 0.0) -> Computing:
-    """A function that multiplies matrices, once or for ``seconds``, at most `LONGEST_S`."""
+    """Return a function that multiplies matrices once, or for ``seconds`` but at most `LONGEST_S`."""
     factor, product = torch.full((_WORK, _WORK), 0.5), torch.empty(_WORK, _WORK)
 
     def compute() -> None:
@@ -68,11 +68,11 @@ def computing(seconds: float = 0.0) -> Computing:
 def _round_of(
     begin: Callable[[Communicator, int], Callable[[Tensor], object]], *, own: bool = False
 ) -> Callable[[Communicator, int, Computing], Round]:
-    """A round of one operation on a tensor, in the transport's kind of memory or (``own``) in the process's own."""
+    """Return a factory for rounds of one operation, on a tensor in transport memory or (``own``) in private memory."""
 
-    def make(comm: Communicator, most: int, compute: Computing) -> Round:
-        memory = torch.empty(most) if own else comm.allocate(most)
-        operate = begin(comm, most)
+    def make(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+        memory = torch.empty(max_numel) if own else comm.allocate(max_numel)
+        operate = begin(comm, max_numel)
 
         def run_round(n: int) -> list[float]:
             x = memory[:n]
@@ -90,17 +90,17 @@ def _round_of(
     return make
 
 
-def _send(comm: Communicator, most: int) -> Callable[[Tensor], object]:
-    """Rank 2k sends to 2k + 1, all pairs at once."""
+def _send(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
+    """Return an operation in which each rank 2k sends to rank 2k + 1, all pairs at once."""
     peer = comm.rank ^ 1
     if peer >= comm.size:
         return lambda x: None
     return (lambda x: comm.recv(x, peer)) if comm.rank % 2 else lambda x: comm.send(x, peer).wait()
 
 
-def _swap(comm: Communicator, most: int) -> Callable[[Tensor], object]:
-    """Ranks 2k and 2k + 1 send to each other, and receive."""
-    received, peer = torch.empty(most), comm.rank ^ 1
+def _swap(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
+    """Return an operation in which ranks 2k and 2k + 1 exchange tensors."""
+    received, peer = torch.empty(max_numel), comm.rank ^ 1
 
     def operate(x: Tensor) -> None:
         if peer < comm.size:
@@ -111,7 +111,7 @@ def _swap(comm: Communicator, most: int) -> Callable[[Tensor], object]:
     return operate
 
 
-def _barrier(comm: Communicator, most: int, compute: Computing) -> Round:
+def _barrier(comm: Communicator, max_numel: int, compute: Computing) -> Round:
     def run_round(n: int) -> list[float]:
         compute()
         arrived = clock()
@@ -122,11 +122,14 @@ def _barrier(comm: Communicator, most: int, compute: Computing) -> Round:
 
 
 def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]:
-    """A step of ``synchronous(update='sharded')`` without its model; parameters are ``common`` or each rank's own."""
+    """Return a factory for rounds that mimic a ``synchronous(update='sharded')`` step without a model.
 
-    def make(comm: Communicator, most: int, compute: Computing) -> Round:
-        grads, params = comm.allocate(most), comm.allocate(most, common=common)
-        own_memory = torch.empty(most if common else 0)
+    With ``common``, all ranks share one copy of the parameters.
+    """
+
+    def make(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+        grads, params = comm.allocate(max_numel), comm.allocate(max_numel, common=common)
+        own_memory = torch.empty(max_numel if common else 0)
 
         def run_round(n: int) -> list[float]:
             grad, flat, private = grads[:n], params[:n], own_memory[:n]
@@ -154,15 +157,15 @@ def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]
     return make
 
 
-def _server_access(comm: Communicator, most: int, compute: Computing) -> Round:
-    """A server in shared memory: ranks take turns to add a gradient to it and to read it, under its lock.
+def _server_access(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+    """Return a round in which one rank reads a shared-memory server and the next updates it, each under the lock.
 
     Each reads what another rank wrote last. Nobody waits for the lock: the simulation computes the queues.
     """
-    window = comm.window(most * 4) if not comm.shares_memory else None
-    shard = comm.allocate(most, common=True) if window is None else torch.empty(most)
-    lock, own_copy = comm.locks(1)[0], torch.ones(most)
-    turn = 0
+    window = comm.window(max_numel * 4) if not comm.shares_memory else None
+    shard = comm.allocate(max_numel, common=True) if window is None else torch.empty(max_numel)
+    lock, own_copy = comm.locks(1)[0], torch.ones(max_numel)
+    round_index = 0
 
     def push(n: int) -> None:
         with lock:
@@ -180,24 +183,24 @@ def _server_access(comm: Communicator, most: int, compute: Computing) -> Round:
                 window.get(0, (0, own_copy[:n]))
 
     def run_round(n: int) -> list[float]:
-        nonlocal turn
-        turn += 1
-        moments: list[float] = []
+        nonlocal round_index
+        round_index += 1
+        times: list[float] = []
         for place, access in enumerate((pull, push)):
             comm.barrier()
-            if (turn + place) % comm.size != comm.rank:
-                moments += _NO_STAMPS
+            if (round_index + place) % comm.size != comm.rank:
+                times += _NO_STAMPS
                 continue
             arrived = clock()
             access(n)
-            moments += [arrived, clock()]
-        return moments
+            times += [arrived, clock()]
+        return times
 
     return run_round
 
 
-def _lock_handover(comm: Communicator, most: int, compute: Computing) -> Round:
-    """All ranks want the same lock, and each holds it for a while, so that waiting ranks fall asleep."""
+def _lock_handover(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+    """Return a round in which all ranks contend for one lock and hold it long enough for waiting ranks to sleep."""
     lock = comm.locks(1)[0]
 
     def run_round(n: int) -> list[float]:
@@ -232,7 +235,7 @@ PATTERNS: dict[str, Pattern] = {
 
 
 def patterns_of(*, shares_memory: bool, one_sided: bool, ranks: int) -> Sequence[str]:
-    """The patterns to measure for a transport.
+    """Return the names of the patterns to measure for a transport.
 
     A server in shared memory is measured with two ranks only, since one rank at a time uses it.
     """

@@ -19,11 +19,11 @@ from manyhands.launch.worker_process import Member
 from manyhands.prediction.profiles.measure import measure
 
 SECONDS, TURNS = 0.001, 20
-#: Even between two sockets a cache line takes less; a slower try means that a process lost its core.
+#: Even between two sockets a cache line takes less; a slower attempt means that a process lost its core.
 SLOWEST_S = 3e-6
-#: A try that takes longer than this was interrupted.
+#: An attempt that takes longer than this was interrupted.
 PATIENCE_S = 0.02
-#: Number of tries, of which the best counts: a process may lose its core in the middle of one.
+#: Number of attempts, of which the best counts: a process may lose its core in the middle of one.
 TRIES = 3
 #: The ratio from which the state counts as changed: the square root of 3.7, the ratio of the two states, rounded.
 FLIP = 1.9
@@ -33,7 +33,7 @@ _ASKED, _ANSWERED, _ENDED = 0, _LINE, 2 * _LINE
 
 
 class Probe:
-    """Two processes that stay ready to measure; a context manager."""
+    """A context manager that keeps two processes ready to measure the cache-line latency between cores."""
 
     def __init__(self) -> None:
         self._team: Team | None = None
@@ -48,59 +48,59 @@ class Probe:
             self._team.close()
 
     def seconds(self) -> float | None:
-        """Seconds that a cache line takes one way, now; None without shared memory, or if the machine is too busy."""
+        """Measure the one-way latency of a cache line; return None without shared memory or on too busy a machine."""
         if self._team is None:
             return None
         try:
-            way_s = measure(self._team, ping_pong)[0]
+            latency_s = measure(self._team, ping_pong)[0]
         except (CommunicationError, WorkerFailed):  # the calibration continues without a probe
             self._team.close()
             self._team = None
             return None
-        return way_s or None
+        return latency_s or None
 
 
 def flipped(before_s: float | None, after_s: float | None) -> bool:
-    """Whether the host's state changed between two probes."""
+    """Return whether the host's state changed between two latency probes."""
     if not before_s or not after_s:
         return False
     return max(before_s / after_s, after_s / before_s) > FLIP
 
 
 def ping_pong(member: Member) -> float:
-    """Runs on both ranks; returns the seconds of one way in the best try, 0 if no try is usable.
+    """Return the one-way latency in the best attempt, or 0 if no attempt is usable. Runs on both ranks.
 
-    Rank 0 counts and ends the tries; rank 1 answers. On a machine so busy that the two rarely run at the same time, a
-    turn takes milliseconds and is useless, so a try ends after `PATIENCE_S`.
+    Rank 0 counts and ends the attempts; rank 1 answers. On a machine so busy that the two rarely run at the same time,
+    a round trip takes milliseconds and is useless, so an attempt ends after `PATIENCE_S`.
     """
     comm = member.comm
     words = memoryview(comm.allocate(3 * _LINE, torch.int64, common=True).numpy())  # type: ignore[arg-type]
-    best, turn = math.inf, 0
+    best, sequence = math.inf, 0
     for attempt in range(1, TRIES + 1):
         comm.barrier()
         if comm.rank == 1:
-            turn = _answer(words, turn, attempt)
+            sequence = _answer(words, sequence, attempt)
             continue
-        began, turn_before, now = time.perf_counter(), turn, 0.0
-        while now - began < SECONDS and _ask(words, turn, began + PATIENCE_S):
-            turn += TURNS
+        start, first_sequence, now = time.perf_counter(), sequence, 0.0
+        while now - start < SECONDS and _ask(words, sequence, start + PATIENCE_S):
+            sequence += TURNS
             now = time.perf_counter()
-        if SECONDS <= now - began < PATIENCE_S:
-            best = min(best, (now - began) / (turn - turn_before) / 2)
-        turn = words[_ASKED]
+        if SECONDS <= now - start < PATIENCE_S:
+            best = min(best, (now - start) / (sequence - first_sequence) / 2)
+        sequence = words[_ASKED]
         words[_ENDED] = attempt
     return best if best < SLOWEST_S else 0.0
 
 
-def _ask(words: memoryview, turn: int, until: float) -> bool:
-    """Asks `TURNS` times; returns whether all were answered in time."""
-    for number in range(turn + 1, turn + 1 + TURNS):
+def _ask(words: memoryview, sequence: int, until: float) -> bool:
+    """Send `TURNS` pings, and return whether all were answered in time."""
+    for number in range(sequence + 1, sequence + 1 + TURNS):
         words[_ASKED] = number
-        looks = 0
+        polls = 0
         while words[_ANSWERED] != number:
-            looks += 1
-            if looks > 10_000:
-                looks = 0
+            polls += 1
+            if polls > 10_000:
+                polls = 0
                 if time.perf_counter() > until:
                     return False
     return True

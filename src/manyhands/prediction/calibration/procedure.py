@@ -40,7 +40,7 @@ from manyhands.training.summary import versions
 TOTAL_S, OPERATORS_S, QUICK_S = 112.0, 40.0, 17.0
 #: Fraction of the time for curves that is reserved for repeating blocks.
 AGAIN = 0.15
-#: Shortest time of a block, even when time has run out, since two knots are not a curve.
+#: Minimum time of a block, even when time has run out, since two knots are not a curve.
 LEAST_S = 0.15
 RANKS, QUICK_RANKS = (2, 4, 8), (2,)
 MOST_QUICK_B = 16 * 2**20
@@ -59,7 +59,7 @@ class Calibration:
     took_s: float
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON; the tables are in the file."""
+        """Return the result as JSON-compatible values; the tables are only in the file."""
         measured = self.cluster.measured
         assert measured is not None
         return {
@@ -85,7 +85,7 @@ def calibrate(
     total_s: float | None = None,
     console: Console | None = None,
 ) -> Calibration:
-    """Measures this machine and writes the file; see `api.calibrate`.
+    """Measure this machine and write the cluster file; see `api.calibrate`.
 
     ``total_s`` may be exceeded if it is shorter than the shortest times of all blocks.
     """
@@ -99,8 +99,8 @@ def calibrate(
     cache.check_writable(path)
     began = time.monotonic()
     limit_s = total_s if total_s is not None else QUICK_S if quick else TOTAL_S
-    with _progress(console, began, limit_s) as say:
-        run = _Run(began, limit_s, quick, missing, say)
+    with _progress(console, began, limit_s) as report:
+        run = _Run(began, limit_s, quick, missing, report)
         with run.probe:
             host = run.host()
             curves = run.curves(names)
@@ -112,7 +112,7 @@ def calibrate(
 
 
 def _transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
-    """The transports to measure, and a note for each that is missing here. Raises if a missing one was requested."""
+    """Return the transports to measure and a note for each unavailable one. Raise if such a one was requested."""
     known = measurable()
     missing = {name: why for name in known if (why := transport_named(name).missing()) is not None}
     for name in wanted or ():
@@ -129,7 +129,10 @@ def _transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
 
 @contextlib.contextmanager
 def _progress(console: Console | None, began: float, limit_s: float) -> Iterator[Callable[[str], None]]:
-    """A function that reports a finished block: by a bar on a terminal, a line elsewhere, nothing without a console."""
+    """Yield a function that reports a finished block: as a progress bar on a terminal, otherwise as a line.
+
+    Without a console it reports nothing.
+    """
 
     def write_line(text: str) -> None:
         if console is not None:
@@ -155,16 +158,16 @@ class _Run:
     """A calibration in progress."""
 
     def __init__(
-        self, began: float, whole_s: float, quick: bool, notes: Sequence[str], say: Callable[[str], None]
+        self, began: float, budget_s: float, quick: bool, notes: Sequence[str], report: Callable[[str], None]
     ) -> None:
-        self._began, self._total_s, self._quick = began, whole_s, quick
-        self._say = say
+        self._began, self._total_s, self._quick = began, budget_s, quick
+        self._report = report
         self.probe = Probe()
         self._speed = HostSpeed(self.probe.seconds)
         self._cores = cpus.cores()
         self._load = cpus.load_average()
-        self._operators_s = 0.0 if quick else OPERATORS_S * whole_s / TOTAL_S
-        self._repeating_s = AGAIN * (whole_s - self._operators_s)
+        self._operators_s = 0.0 if quick else OPERATORS_S * budget_s / TOTAL_S
+        self._repeating_s = AGAIN * (budget_s - self._operators_s)
         self._notes = list(notes)
         self._repeats = 0
         self._disturbed: list[str] = []
@@ -172,7 +175,7 @@ class _Run:
         if self._load > BUSY:
             self._notes.append(
                 f"other programs were using the machine when the calibration began (load {self._load:.1f}, cores "
-                f"{self._cores}), so its figures are slower and less certain than on a quiet machine"
+                f"{self._cores}), so its measurements are slower and less certain than on a quiet machine"
             )
 
     @property
@@ -182,34 +185,34 @@ class _Run:
     # -- the host ------------------------------------------------------------------------------------------------------
 
     def host(self) -> Host:
-        """The host's own figures, measured by a team with one process per core."""
-        with team(between_processes(), self._cores, threads=1, timeout_s=TIMEOUT_S) as crew:
+        """Measure the host with one process per core; repeat once if its state changed meanwhile."""
+        with team(between_processes(), self._cores, threads=1, timeout_s=TIMEOUT_S) as workers:
             before = self._speed.measure()
-            figures = host_in(crew, quick=self._quick, say=self._say)
+            measurements = host_in(workers, quick=self._quick, say=self._report)
             after = self._speed.measure()
             if flipped(before, after) and self._repeating_s > 0:
                 began = self._elapsed_s
-                figures = host_in(crew, quick=self._quick, say=self._say)
+                measurements = host_in(workers, quick=self._quick, say=self._report)
                 self._repeating_s -= self._elapsed_s - began
                 self._repeats += 1
         self._last_s = self._speed.measure()
-        return figures
+        return measurements
 
     # -- transports ----------------------------------------------------------------------------------------------------
 
     def curves(self, names: Sequence[str]) -> list[Curve]:
-        """The curves of all transports; if one fails, a note is added."""
+        """Measure the curves of all transports; a transport that fails adds a note."""
         blocks = {name: self._blocks(name) for name in names}
         curves: list[Curve] = []
         for i, name in enumerate(names):
             try:
                 ranks = max(ranks for ranks, _, _ in blocks[name])
-                with team(name, ranks, threads=1, timeout_s=TIMEOUT_S) as crew:
+                with team(name, ranks, threads=1, timeout_s=TIMEOUT_S) as workers:
                     while blocks[name]:
                         left_s = self._left_s(names[i + 1 :])
                         weights = sum(w for rest in blocks.values() for _, _, w in rest)
                         size, pattern, weight = blocks[name].pop(0)
-                        curves += self._block(crew, name, size, pattern, max(left_s * weight / weights, LEAST_S))
+                        curves += self._block(workers, name, size, pattern, max(left_s * weight / weights, LEAST_S))
             except (WorkerFailed, CommunicationError) as e:
                 self._notes.append(f"measuring {name} ended early: {str(e).splitlines()[0]}")
                 blocks[name].clear()
@@ -220,7 +223,7 @@ class _Run:
         return self._total_s - self._elapsed_s - self._operators_s - max(self._repeating_s, 0.0) - starting
 
     def _blocks(self, name: str) -> list[tuple[int, str, float]]:
-        """The blocks of a transport: (ranks, pattern, weight)."""
+        """List a transport's measurement blocks as (ranks, pattern, weight in the time budget)."""
         kind = transport_named(name)
         blocks = []
         more_ranks = [ranks for ranks in (16, 32, 64) if ranks <= self._cores]
@@ -233,47 +236,47 @@ class _Run:
         return blocks
 
     def _most_B(self, ranks: int) -> int:
-        """The largest size to measure: each rank has four tensors, which together use a quarter of the memory."""
+        """Return the largest size to measure: four tensors per rank may use a quarter of the machine's memory."""
         limit_B = MOST_QUICK_B if self._quick else MOST_B
         memory_B = environment.memory_B() or 2**33
         return max(min(limit_B, memory_B // 16 // ranks // LEAST_B * LEAST_B), 2**16)
 
-    def _block(self, crew: Team, name: str, ranks: int, pattern: str, budget_s: float) -> list[Curve]:
-        tries: list[Try] = []
+    def _block(self, workers: Team, name: str, ranks: int, pattern: str, budget_s: float) -> list[Curve]:
+        attempts: list[Try] = []
         most_B = self._most_B(ranks)
         while True:
             before, began = self._last_s, self._elapsed_s
-            by_rank = measure(crew, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
+            by_rank = measure(workers, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
             self._last_s = self._speed.measure()
-            tries.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))
-            if len(tries) > 1:
+            attempts.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))
+            if len(attempts) > 1:
                 self._repeating_s -= self._elapsed_s - began
                 self._repeats += 1
-            if tries[-1].calm or len(tries) >= retries.TRIES or self._repeating_s < budget_s:
+            if attempts[-1].calm or len(attempts) >= retries.TRIES or self._repeating_s < budget_s:
                 break
-        if not retries.best(tries).calm:
+        if not retries.best(attempts).calm:
             self._disturbed.append(f"{name} {pattern} on {ranks}")
-        curves = retries.best_curves(tries, name, ranks)
-        self._say(f"{name}, {ranks} ranks: {pattern}  {_summary(curves[0])}")
+        curves = retries.best_curves(attempts, name, ranks)
+        self._report(f"{name}, {ranks} ranks: {pattern}  {_summary(curves[0])}")
         return curves
 
     # -- operators -----------------------------------------------------------------------------------------------------
 
     def operators(self) -> tuple[OperatorTime, ...]:
-        """Tables of operators: with one thread on each core, one thread alone, and one process with all threads."""
+        """Measure operator times with one thread on each core, one thread alone, and one process with all threads."""
         from manyhands.prediction.operator_tables import collection
 
         cores = self._cores
         setups = [(1, cores, 0.5), (1, 1, 0.25), (cores, 1, 0.25)] if cores > 1 else [(1, 1, 1.0)]
-        whole_s = max(self._total_s - self._elapsed_s, self._operators_s / 4)
+        budget_s = max(self._total_s - self._elapsed_s, self._operators_s / 4)
         operators: list[OperatorTime] = []
         for threads, co_runners, fraction in setups:
             try:
-                operators += collection.measure(whole_s * fraction, threads, co_runners)
+                operators += collection.measure(budget_s * fraction, threads, co_runners)
             except (WorkerFailed, CommunicationError) as e:
                 self._notes.append(f"measuring operators ended early: {str(e).splitlines()[0]}")
                 break
-            self._say(f"operators, {co_runners} processes of {threads} threads: {len(operators)} measured")
+            self._report(f"operators, {co_runners} processes of {threads} threads: {len(operators)} measured")
         # Rounded to four digits, as curves are. The spread of an outlier is capped: beyond that it only means
         # "unknown".
         return tuple(
@@ -286,7 +289,7 @@ class _Run:
     # -- the result ----------------------------------------------------------------------------------------------------
 
     def measured(self, host: Host, curves: Sequence[Curve], operators: tuple[OperatorTime, ...]) -> Measured:
-        """The whole measurement, with notes for its reader."""
+        """Combine all measurements, and add notes on their reliability."""
         table: dict[str, Any] = {**cache.machine(), **host.table(), "allocator": "tuned"}
         table |= {
             "load_before": round(self._load, 2),

@@ -1,8 +1,8 @@
-"""Handles disturbed measurements: repeats a block, and if that does not help, widens its spread.
+"""Handles noisy measurements: repeats a block, and if that does not help, widens its spread.
 
-A block is calm if the host's state did not change during it (`probe.flipped`) and its medians are certain enough. The
-calm try counts. If none is calm, it is the one without a change of state, then the most certain one; its spread is
-widened by how much the tries differ.
+An attempt is stable if the host's state did not change during it (`probe.flipped`) and its medians are precise enough.
+A stable attempt is used as it is. If there is none, an attempt without a change of state is preferred, then the least
+noisy one; its spread is widened by how much the attempts differ.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from manyhands.cluster.measured import Curve
 from manyhands.prediction.calibration.probe import flipped
 
-#: Largest mean relative standard error of a calm block's medians; where ranks wait for cores, twice as much is normal.
+#: Largest mean relative standard error of a stable block's medians; twice as much is normal if ranks share cores.
 NOISY, NOISY_OVERSUBSCRIBED = 0.1, 0.25
 TRIES = 3
 #: The largest spread that is written; it means "unknown".
@@ -24,7 +24,7 @@ WIDEST = 9.0
 
 @dataclass(frozen=True)
 class Try:
-    """One measurement of a block, with the probes before and after it."""
+    """One attempt to measure a block, with the cache-line latency before and after it."""
 
     measured: dict[str, Any]
     before_s: float | None
@@ -38,11 +38,11 @@ class Try:
 
     @property
     def calm(self) -> bool:
-        """Whether the measurement can be used as it is."""
+        """Whether the host's state was constant and the noise low, so that no repetition is needed."""
         return not self.flipped and self.measured["noise"] <= (NOISY_OVERSUBSCRIBED if self.oversubscribed else NOISY)
 
     def curves(self, transport: str, ranks: int) -> list[Curve]:
-        """The measured curves, rounded to four digits."""
+        """Return the measured curves, rounded to four significant digits."""
         probe = tuple(digits(s) for s in (self.before_s, self.after_s) if s is not None)
         return [
             Curve(
@@ -59,23 +59,23 @@ class Try:
         ]
 
 
-def best(tries: Sequence[Try]) -> Try:
-    """The try that counts."""
-    return min(tries, key=lambda t: (not t.calm, t.flipped, t.measured["noise"]))
+def best(attempts: Sequence[Try]) -> Try:
+    """Return the most reliable attempt."""
+    return min(attempts, key=lambda t: (not t.calm, t.flipped, t.measured["noise"]))
 
 
-def best_curves(tries: Sequence[Try], transport: str, ranks: int) -> list[Curve]:
-    """The curves of the best try; if it is not calm, its spread includes the difference from the others."""
-    chosen = best(tries)
+def best_curves(attempts: Sequence[Try], transport: str, ranks: int) -> list[Curve]:
+    """Return the curves of the best attempt; if it is unstable, add its distance from the others to the spread."""
+    chosen = best(attempts)
     curves = chosen.curves(transport, ranks)
     if chosen.calm:
         return curves
-    others = [t.curves(transport, ranks) for t in tries if t is not chosen]
+    others = [t.curves(transport, ranks) for t in attempts if t is not chosen]
     return [widen(curve, [other[i] for other in others]) for i, curve in enumerate(curves)]
 
 
 def widen(curve: Curve, others: Sequence[Curve]) -> Curve:
-    """``curve`` with the largest relative distance to ``others`` in its spread; without others it is doubled."""
+    """Add the largest relative distance from ``others`` to the spread of ``curve``; without others, double it."""
     spread = []
     for size, seconds, before in zip(curve.sizes_B, curve.seconds, curve.spread, strict=True):
         distance_s = max((abs(other.at(size) - seconds) for other in others), default=0.0)
@@ -85,5 +85,5 @@ def widen(curve: Curve, others: Sequence[Curve]) -> Curve:
 
 
 def digits(value: float, count: int = 4) -> float:
-    """``value`` rounded to ``count`` significant digits; measurements are not more precise."""
+    """Round ``value`` to ``count`` significant digits; measurements are not more precise."""
     return float(f"{value:.{count}g}")

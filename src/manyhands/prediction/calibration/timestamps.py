@@ -1,4 +1,4 @@
-"""Computes the time of an operation from clock stamps, counted from the arrival of the last rank.
+"""Computes the duration of an operation from the timestamps of all ranks, counted from the arrival of the last rank.
 
     t = median over ranks of (leaving − last arrival)
 
@@ -17,7 +17,7 @@ Stamps = NDArray[np.float64]
 
 
 def since_last_arrival(arrived: Stamps, left: Stamps) -> Stamps:
-    """The time of each round, from stamps (ranks × rounds).
+    """Compute each round's duration since the last rank arrived, from timestamps of shape (ranks, rounds).
 
     It is 0 for a rank that needs no other and leaves before the last arrival.
     """
@@ -26,7 +26,7 @@ def since_last_arrival(arrived: Stamps, left: Stamps) -> Stamps:
 
 
 def of_pairs(arrived: Stamps, left: Stamps) -> Stamps:
-    """The time of messages from rank 2k to 2k + 1, from when both have arrived until the receiver is done.
+    """Compute the duration of messages from rank 2k to 2k + 1, from when both have arrived until the receiver is done.
 
     It is the median over the pairs.
     """
@@ -36,13 +36,13 @@ def of_pairs(arrived: Stamps, left: Stamps) -> Stamps:
 
 
 def own(arrived: Stamps, left: Stamps) -> Stamps:
-    """The time that each rank needs alone; ranks whose stamps are nan did not take part."""
+    """Compute the duration of an operation that a rank performs alone; ranks with NaN timestamps did not take part."""
     times_s: Stamps = np.nanmedian(left - arrived, axis=0)
     return times_s
 
 
 def handed_over(left: Stamps, got: Stamps) -> Stamps:
-    """The time from releasing a lock until a waiting rank has it; ``got`` is nan for ranks that did not wait.
+    """Compute the time from a lock's release until a waiting rank holds it; ``got`` is NaN for ranks that did not wait.
 
     It is the median over the waiting ranks of a round, and nan if there are none.
     """
@@ -55,7 +55,7 @@ def handed_over(left: Stamps, got: Stamps) -> Stamps:
 
 
 def median_and_spread(seconds: Stamps) -> tuple[float, float]:
-    """The median and its relative standard error, from the quartiles, so that single late rounds do not matter.
+    """Return the median and its relative standard error, estimated from the quartiles to be robust to outliers.
 
     The median of n normal values varies by 1.25 σ / √n, and their quartiles are 1.35 σ apart. Values that are nan are
     ignored.

@@ -1,1 +1,1 @@
-"""Predicts each worker's memory, in parts, before anything is started (`footprint`), and if it fits (`fitting`)."""
+"""Predicts each worker's memory before a run (``footprint.py``), and whether it fits (``capacity.py``)."""

@@ -1,4 +1,4 @@
-"""Checks whether a plan fits into a cluster's memory, says what is missing, and suggests changes that would fit."""
+"""Checks whether a plan fits into a cluster's memory, reports the shortfall, and suggests changes that would fit."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from manyhands.task import Task
 
 
 def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) -> Problem | None:
-    """None if all workers fit into their devices and nodes, else what is missing.
+    """Return the memory shortfall as a `Problem`, or None if all workers fit into their devices and nodes.
 
     A GPU must hold its worker's tensors. Cores share their node's memory, which must hold whole processes; what several
-    workers map is counted once. ``margin``: the part of a device's or node's memory that stays free.
+    workers map is counted once. ``margin``: the fraction of the memory that stays free.
     """
     device, room_B = cluster.device, available_B(cluster)
     if device.kind != "cpu":
@@ -32,13 +32,13 @@ def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) ->
 
 
 def fits_device(memory: Memory, name: str, room_B: float, margin: float = 0.1) -> Problem | None:
-    """`fits` for a device with memory of its own."""
+    """Return the shortfall on a device with its own memory, or None if every worker's tensors fit."""
     largest = max(memory.workers, key=lambda w: w.tensors_B)
     return _missing(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
 
 
 def available_B(cluster: Cluster) -> float:
-    """The memory of a GPU, or of a node whose cores share it."""
+    """Return the memory of one GPU, or of one node if the devices are CPU cores."""
     device, node = cluster.device, cluster.node
     if device.kind != "cpu":
         return device.memory.si
@@ -57,34 +57,34 @@ def would_fit(
     data: Loaded | None = None,
     data_dir: str | None = None,
 ) -> Problem | None:
-    """Apply `fits` to a decided plan's `footprint`, and suggest the first changes that would fit, at most three."""
+    """Return the plan's memory shortfall with up to three changes that would fit, or None if the plan fits."""
 
     def find_problem(task: Task, variant: Decided) -> Problem | None:
         memory = footprint(task, variant, model, splits, data_dir=data_dir, measured=measured, data=data)
         return fits(memory, cluster, plan.workers, margin)
 
-    lacking = find_problem(task, plan)
-    if lacking is None:
+    shortfall = find_problem(task, plan)
+    if shortfall is None:
         return None
-    cures = []
+    suggestions = []
     for change, other_task, other_plan in _smaller_alternatives(task, plan):
         try:
             if find_problem(other_task, other_plan) is None:
-                cures.append(change)
+                suggestions.append(change)
         except BadInput:
             continue
-        if len(cures) == 3:
+        if len(suggestions) == 3:
             break
     cure = (
-        f"What would fit: {'; or '.join(cures)}."
-        if cures
+        f"What would fit: {'; or '.join(suggestions)}."
+        if suggestions
         else "No change that was tried is enough: use a smaller model, or more workers."
     )
-    return dataclasses.replace(lacking, cure=cure)
+    return dataclasses.replace(shortfall, cure=cure)
 
 
 def _smaller_alternatives(task: Task, plan: Decided) -> Iterator[tuple[str, Task, Decided]]:
-    """Changes that need less memory, the mildest first."""
+    """Yield changes to the task or plan that need less memory, the least intrusive first."""
     if plan.mesh["pipeline"] > 1 and not plan.recompute:
         yield "recompute=True (--recompute)", task, dataclasses.replace(plan, recompute=True)
     for parts in (2, 4, 8, 16):
@@ -116,7 +116,7 @@ def _missing(needed_B: float, room_B: float, margin: float, needed_for: str, lar
 
 
 def _added_B(memory: Memory, rank: int) -> int:
-    """The memory that a worker adds to its node: as much as the most similar worker, without what is mapped already."""
+    """Estimate the memory that a rank adds to its node: that of the most similar worker, minus shared mappings."""
     similar = max((w for w in memory.workers if w.rank <= rank), key=lambda w: w.rank, default=memory.workers[0])
     return similar.resident_B - (similar.mapped_B if rank else 0)
 

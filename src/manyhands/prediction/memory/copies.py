@@ -28,22 +28,22 @@ from manyhands.replica.data_replica import DataReplica
 _STRATEGY_WIDTH = 128
 #: Width of the matrix for optimizers: large enough to show whether an update of many elements is done in parts.
 _OPTIMIZER_WIDTH = 512
-#: Most workers to try; for more of them, copies that depend on their number are extrapolated.
+#: Maximum number of workers to simulate; for more of them, copies that depend on their number are extrapolated.
 WORKERS = 8
 
 
 @dataclass(frozen=True)
 class Copies:
-    """Copies of the parameters, in bytes per byte of parameters."""
+    """The extra memory that a strategy needs, as a multiple of the parameters' size."""
 
-    kept: float = 0.0  # from the start
-    taken: float = 0.0  # the most within a step
-    agreed: float = 0.0  # when the workers agree on parameters, to evaluate or at the end
+    kept: float = 0.0  # held for the whole run
+    taken: float = 0.0  # allocated temporarily, at the peak of a step
+    agreed: float = 0.0  # while consensus parameters are computed, for an evaluation or at the end
 
 
 @dataclass(frozen=True)
 class Update:
-    """What an optimizer keeps and allocates, in bytes per byte that it updates."""
+    """An optimizer's state (``kept``) and temporary memory, as multiples of the size of the parameters it updates."""
 
     kept: float
     taken: float
@@ -65,7 +65,7 @@ class _IdleReplica(DataReplica):
 
 
 class _UnwatchedCommunicator(SimulatedCommunicator):
-    """The memory of its collectives is not recorded: it belongs to the transport, which is simulated here."""
+    """A simulated communicator whose collectives' allocations are not tracked: they belong to the transport."""
 
     _all_reduce = unwatched(SimulatedCommunicator._all_reduce)
     _reduce_scatter = unwatched(SimulatedCommunicator._reduce_scatter)
@@ -82,7 +82,7 @@ class _UnwatchedWorld(SimulatedWorld):
 
 @functools.lru_cache(maxsize=64)
 def copies(strategy: Strategy, workers: int) -> Copies:
-    """The copies of the worker that keeps most; none if the strategy cannot be tried on a single layer."""
+    """Measure the copies of the worker that needs most; report none if the strategy cannot run on a single layer."""
     size = min(workers, WORKERS)
     steps_per_exchange = min(strategy.exchange.every or 1, 16)
 
@@ -95,13 +95,13 @@ def copies(strategy: Strategy, workers: int) -> Copies:
             at_start_B = left_B(watch.events)
             for _ in range(2 * steps_per_exchange):
                 worker.step(Batch(torch.zeros(1), None, 1, size))
-            taken_B, at_end_B = peak_B(watch.events), left_B(watch.events)
+            step_peak_B, at_end_B = peak_B(watch.events), left_B(watch.events)
             watch.cut()
             agreed = worker.consensus()
             others = sum(x.nbytes for x, p in zip(agreed, replica.pieces, strict=True) if x is not p.flat)
-            agreed_B = peak_B(watch.events) + others  # the current parameters are kept meanwhile
+            consensus_B = peak_B(watch.events) + others  # the current parameters are kept meanwhile
         kept_B = max(at_start_B, at_end_B)
-        return [round(size_B / own_B, 2) for size_B in (kept_B, taken_B - kept_B, agreed_B)]
+        return [round(size_B / own_B, 2) for size_B in (kept_B, step_peak_B - kept_B, consensus_B)]
 
     try:
         by_rank = _UnwatchedWorld(size).run(rank)
@@ -117,7 +117,7 @@ def _replica(model: nn.Module, optimizer: str, comm: Any, strategy: Strategy | N
 
 
 def update(optimizer: Any) -> Update:
-    """What an optimizer keeps and allocates, measured on updates of one matrix and of two."""
+    """Measure an optimizer's state and temporary memory, by updating one matrix and then two."""
     return _cached_update(optimizer) if isinstance(optimizer, str) else _measure_update(optimizer)
 
 

@@ -1,9 +1,9 @@
 """Predicts each worker's memory at its peak, in parts, before anything is started.
 
-    parameters, gradients, optimizer   exact, by dtype and by how the model is cut or sharded: `training.outline`
+    parameters, gradients, optimizer   exact, by dtype and by how the model is partitioned: `training.outline`
     activations                        what is live in forward, backward or evaluation (`liveness`); in a pipeline in
                                        the order of its schedule, so for all micro-batches in flight
-    buffers                            of strategy and transport: centres, residuals, rows, frames, gathered units,
+    buffers                            of strategy and transport: centers, residuals, rows, frames, gathered units,
                                        stashed weights, what stages hand over (`copies`, `timeline`)
     temporaries                        of the update
     mapped                             shared memory beyond these: a worker reads others' slots
@@ -15,7 +15,7 @@ There are two totals. ``tensors_B`` is what a device's memory must hold. ``resid
 ``peak_memory_B``: the largest resident set while loading, building, or training with its evaluations.
 
 Not included: memory of NumPy (compressors), of checkpoints while they are written, and of messages in an AMPNet graph.
-A network that a scheme cuts along the data axis is treated as if it were whole.
+A network that a scheme partitions along the data axis is treated as if it were whole.
 
 The ``native`` engine peaks in the steps that torch repeats as a check, with a second copy of the gradients among the
 temporaries. The arena of a recorded step, assumed as large as torch's activations, lies outside malloc's heap. A small
@@ -73,7 +73,7 @@ def footprint(
     measured: Process | None = None,
     data: Loaded | None = None,
 ) -> Memory:
-    """The memory of a decided plan's workers, for ``model`` as its factory built it; the model is not changed.
+    """Predict the peak memory of a resolved plan's workers. ``model`` is as its factory built it, and is not changed.
 
     ``evaluate`` is as in `api.train`. ``measured`` and ``data`` are the memory of a worker's process and of the data
     set; by default those of this machine, which are looked up or measured (two seconds each, once).
@@ -86,15 +86,15 @@ def footprint(
     base = measured or process(plan.transport, plan.mesh.size)
     large = max(peak_B((*stage.forward, *stage.backward)) for stage in traced.learning) >= LARGE_B
     process_B = base.running_B(operators, own_step=own_step, large=large)
-    held = data or _data(task, splits, plan, data_dir)
+    data_memory = data or _data(task, splits, plan, data_dir)
     return Memory(
-        tuple(workers.footprint(part, traced, process_B, base.started_B or process_B, held) for part in parts)
+        tuple(workers.footprint(part, traced, process_B, base.started_B or process_B, data_memory) for part in parts)
     )
 
 
 @dataclass(frozen=True)
 class Traced:
-    """The passes of each stage: training on a micro-batch, and evaluating a chunk of the test set."""
+    """The traced memory events of each stage, for training on a micro-batch and for evaluating a test chunk."""
 
     learning: tuple[Pass, ...]
     evaluation: tuple[Pass, ...]
@@ -109,10 +109,16 @@ class _Workers:
     """Computes the memory of a plan's workers, each from its part in `outline`."""
 
     def __init__(self, task: Task, plan: Decided, model: nn.Module, splits: Splits) -> None:
-        self.task, self.plan, self.model, self.splits = task, plan, model, splits
-        self.transport, self.strategy, self.cut = transport_named(plan.transport), plan.strategy, cut_of(plan)
+        self.task = task
+        self.plan = plan
+        self.model = model
+        self.splits = splits
+        self.transport = transport_named(plan.transport)
+        self.strategy = plan.strategy
+        self.cut = cut_of(plan)
         self.schedule = self.cut.schedule
-        self.replicas, self.pipelined = plan.mesh["data"], plan.mesh["pipeline"] > 1
+        self.replicas = plan.mesh["data"]
+        self.pipelined = plan.mesh["pipeline"] > 1
         self.sharded = plan.shard if (plan.shard or 0) > 1 and self.replicas > 1 else 0
         #: One rank for each group that differs only along the data axis: the first, whose share is the largest.
         self.ranks = [r for r in range(plan.mesh.size) if plan.mesh.coordinates(r).get("data", 0) == 0]
@@ -124,7 +130,7 @@ class _Workers:
         self.update = copies.update(task.optimizer)
 
     def trace(self, *, evaluated: bool) -> Traced:
-        """The passes for a worker's share, cached as long as the model lives."""
+        """Trace the passes over a worker's share of a batch; results are cached as long as the model lives."""
         plan, splits = self.plan, self.splits
         test = splits.test if evaluated else None
         chunk = 0 if test is None else min(chunk_of(self.rows), shares(len(test), self.replicas)[0][1])
@@ -153,7 +159,7 @@ class _Workers:
     # -- a worker ------------------------------------------------------------------------------------------------------
 
     def footprint(self, part: Part, traced: Traced, process_B: int, started_B: int, data: Loaded) -> Footprint:
-        """The memory of one worker at its peak."""
+        """Compute the peak memory of one worker."""
         replay = self._replay(part, traced)
         mapped_B = self._mapped_B(part, traced)
         permanent_B = part.parameters_B + part.gradients_B + self._permanent_B()
@@ -233,18 +239,18 @@ class _Workers:
         )
 
     def _trained_B(self, part: Part) -> dict[str, int]:
-        """Bytes on this worker of each parameter that it trains, by name."""
+        """Return the bytes that this worker holds of each trainable parameter, by name."""
         sizes = {name: p.nbytes for name, p in self.model.named_parameters() if p.requires_grad and name in part.holds}
         total_B = sum(sizes.values())
         return {name: size_B * part.gradients_B // total_B for name, size_B in sizes.items()} if total_B else sizes
 
     def _updated(self) -> float:
-        """The fraction of its parameters that a worker updates."""
+        """Return the fraction of its parameters that a worker updates."""
         shared = self.strategy.parameters == "common" and self.strategy.lockstep and not self.sharded
         return 1 / self.replicas if shared else 1.0
 
     def _exchange_B(self, own_B: int, *, framed: bool) -> int:
-        """Bytes that the transport allocates to exchange ``own_B`` bytes of gradients or parameters."""
+        """Return the bytes that the transport allocates to exchange ``own_B`` bytes of gradients or parameters."""
         if self.replicas == 1 or self.common or self.sharded:
             return 0
         p = self.replicas
@@ -261,7 +267,7 @@ class _Workers:
         return self.cut.units_B(self.model, workload(self.task, self.splits.train))
 
     def _gathered_B(self) -> int:
-        """Bytes of gathered parameters while they are whole, and of gradient slices from other workers."""
+        """Return the bytes of all-gathered parameters and of gradient shards received from other workers."""
         if self.common:
             return 0
         largest, kept = self._units_B
@@ -269,12 +275,12 @@ class _Workers:
         return others + (largest + kept if self.sharded == 3 else 0)
 
     def _permanent_B(self) -> int:
-        """Bytes of tensors that exist all the time: space for a unit's gradients, and the model's buffers."""
+        """Return the bytes held for the whole run: space for a sharded unit's gradients, and the model's buffers."""
         largest, kept = self._units_B
         return sum(b.nbytes for b in self.model.buffers()) + 2 * largest + kept
 
     def _mapped_B(self, part: Part, traced: Traced) -> int:
-        """Bytes of other workers' memory that a worker reads, which count in its resident set."""
+        """Return the bytes of other workers' shared memory that a worker reads, which count toward its resident set."""
         if not self.common:
             return 0
         p, own_B = self.replicas, part.gradients_B
@@ -295,28 +301,28 @@ class _Workers:
         return mapped_B
 
     def _building_B(self, part: Part) -> int:
-        """Bytes of the model as its factory builds it, and of the vectors that its parameters are copied into."""
+        """Return the bytes of the newly built model plus the flat buffers that its parameters are copied into."""
         whole_B = sum(x.nbytes for x in (*self.model.parameters(), *self.model.buffers()))
         common = self.transport.shares_memory and not self.transport.alone()
-        laid_B = part.parameters_B + (0 if common else part.gradients_B)
+        flat_B = part.parameters_B + (0 if common else part.gradients_B)
         if self.sharded and self.common:
-            laid_B = whole_B
-        return whole_B + laid_B
+            flat_B = whole_B
+        return whole_B + flat_B
 
 
 def _keeps(strategy: Strategy) -> bool:
-    """Whether the strategy may keep copies of the parameters; plain averaging of gradients does not."""
+    """Return whether the strategy may keep copies of the parameters; plain gradient averaging does not."""
     plain = strategy.averages_gradients and strategy.compressed_by == "none"
     return not plain and not strategy.updates_within
 
 
 def _sends_during_backward(strategy: Strategy) -> bool:
-    """Whether gradients are sent as soon as they are final."""
+    """Return whether gradients are sent as soon as backward has computed them."""
     return strategy.averages_gradients and strategy.parameters == "own" and not _keeps(strategy)
 
 
 def _data(task: Task, splits: Splits, plan: Decided, folder: str | None) -> Loaded:
-    """The memory of the data set: loaded by a worker from its description, or the tensors that were given."""
+    """Estimate the dataset's memory: measured in a worker if it is given by name, else the size of its tensors."""
     order_B = 8 * len(splits.train)  # the order of samples in an epoch
     copies = 1 if transport_named(plan.transport).own_process() else plan.workers
     if isinstance(task.data, str):

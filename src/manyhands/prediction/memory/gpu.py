@@ -15,25 +15,25 @@ from manyhands.prediction.memory.parts import Memory
 from manyhands.training.sampling.to_gpu import ROOM, is_plain
 
 
-def gpu_peak_B(given: Given, plan: Decided, memory: Memory) -> int | None:
-    """The most bytes of tensors on a worker's GPU, with the samples if they stay there; None without GPUs."""
-    on_gpus = plan.device == "cuda" if given.here else not given.on_cores
+def gpu_peak_B(context: Given, plan: Decided, memory: Memory) -> int | None:
+    """Predict the peak bytes on a worker's GPU, including the dataset if it is kept there; None without GPUs."""
+    on_gpus = plan.device == "cuda" if context.here else not context.on_cores
     if not on_gpus:
         return None
-    data_B = given.splits.train.size_B if is_plain(given.splits.train) else 0
-    room_B = _share_B(plan) if given.here else available_B(given.cluster)
+    data_B = context.splits.train.size_B if is_plain(context.splits.train) else 0
+    room_B = _share_B(plan) if context.here else available_B(context.cluster)
     return memory.tensors_B + (data_B if data_B <= ROOM * room_B else 0)
 
 
 def _share_B(plan: Decided) -> float:
-    """A worker's share of the memory of this machine's GPUs."""
+    """Return one worker's share of this machine's GPU memory."""
     sharing = -(-plan.workers // torch.cuda.device_count())
     return float(torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory / sharing)
 
 
-def gpu_notes(given: Given, plan: Decided, memory: Memory) -> tuple[str, ...]:
-    """A note if a worker does not fit into its share of this machine's GPUs. Other clusters are checked by `fits`."""
-    if not given.here or plan.device != "cuda":
+def gpu_notes(context: Given, plan: Decided, memory: Memory) -> tuple[str, ...]:
+    """Return a note if a worker exceeds its share of this machine's GPU memory. `fits` checks other clusters."""
+    if not context.here or plan.device != "cuda":
         return ()
     problem = fits_device(memory, torch.cuda.get_device_name(), _share_B(plan))
     return () if problem is None else (f"out of memory: {problem}",)

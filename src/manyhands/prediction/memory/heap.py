@@ -1,16 +1,16 @@
 """Replays glibc's malloc, to predict how much memory a process keeps after its tensors are freed.
 
-With ``allocator="tuned"`` (`_internal.host.process_memory`), every block comes from one heap that returns nothing to the system. So a
-process keeps the largest size that its heap ever had, including holes. The rules of malloc/malloc.c in glibc 2.26 to
-2.37:
+With ``allocator="tuned"`` (`_internal.host.process_memory`), every block comes from one heap that returns nothing to
+the system. So a process keeps the largest size that its heap ever had, including holes. The rules of malloc/malloc.c in
+glibc 2.26 to 2.37:
 
-    take    the smallest hole that is large enough, among equals the lowest, else the top of the heap
+    malloc  the smallest hole that is large enough, among equals the lowest, else the top of the heap
     align   tensors begin at multiples of 64 bytes. For that, 112 extra bytes are requested, and what remains before and
             after the block is given back: a leader and a trailer of 32 to 112 bytes
     cache   the first seven freed chunks of a size stay in the thread's cache and join no hole. So a freed block leaves
             a hole that is too small for the next block of the same size, which goes elsewhere
-    give    a hole joins adjacent holes, or the top of the heap if it is next to it
-    settle  after the first step, something small and lasting (a cache, a log record) is allocated at the end of the
+    free    a hole joins adjacent holes, or the top of the heap if it is next to it
+    pin     after the first step, something small and lasting (a cache, a log record) is allocated at the end of the
             heap. The hole below it cannot grow any more, so the next step's largest blocks may not fit into it
 
 Because of the last two, a process needs more in later steps than in the first. Approximation: in a real process leaders
@@ -39,7 +39,7 @@ _CACHED = 7
 
 
 class Heap:
-    """A heap that never shrinks. `reached` is its largest size; `top` is its current end, without unused space."""
+    """A model of a glibc heap that never shrinks. ``reached`` is its peak size, ``top`` the end of the space in use."""
 
     def __init__(self) -> None:
         self.top = 0
@@ -51,7 +51,7 @@ class Heap:
         self._cached: Counter[int] = Counter()  # how many, by size
 
     def take(self, block: object, size_B: int) -> None:
-        """Place a block."""
+        """Allocate ``size_B`` bytes for ``block``."""
         chunk_B = -(-(size_B + _HEADER // 2) // _STEP) * _STEP  # half of the header belongs to the block before
         hole, hole_B = self._find(chunk_B + _MORE)
         if hole_B >= chunk_B + _MORE + _LEAST:
@@ -74,7 +74,7 @@ class Heap:
         self._open(*self._blocks.pop(block))
 
     def settle(self) -> None:
-        """Place a small block at the end of the heap, where it stays."""
+        """Allocate a small permanent block at the end of the heap."""
         end, free_from = self.reached, self.top
         if end > free_from:
             self.top = end + 1  # so that the hole does not join it
@@ -82,7 +82,7 @@ class Heap:
         self.top = self.reached = end + _ALIGN
 
     def _spare(self, at: int, size: int) -> None:
-        """Free a leader or a trailer."""
+        """Free the alignment padding before or after a block."""
         if self._cached[size] < _CACHED:
             self._cached[size] += 1
         else:

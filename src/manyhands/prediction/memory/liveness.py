@@ -1,6 +1,6 @@
 """Records which blocks of memory exist at each moment of a training step, without running it.
 
-Forward, loss, backward and evaluation are traced on fake tensors, as in `prediction.analytic.operations`. Each storage that an
+Forward, loss, backward and evaluation are traced on fake tensors, as in `analytic.operations`. Each storage that an
 operator allocates is a block. It is freed when the last tensor and the last reference by autograd are gone; views and
 tensors changed in place are not blocks. Gradients are added to existing tensors, as in training, so an operator's
 gradient of a parameter is a block only for a moment.
@@ -8,8 +8,8 @@ gradient of a parameter is a block only for a moment.
     (block, bytes)   positive: allocated, negative: freed; 0: the gradient of the parameter with this name is final
 
 A model whose control flow depends on values cannot be traced. It is run once on its batch and recorded in the same way.
-Approximation: a trace does not show what an operator allocates internally; for the largest cases, `hidden` estimates
-it.
+Approximation: a trace does not show what an operator allocates internally; for the largest cases, `temporaries`
+estimates it.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ Blocks = tuple[Event, ...]
 
 
 def peak_B(events: Iterable[Event]) -> int:
-    """The most bytes allocated at once."""
+    """Return the peak number of bytes allocated at once."""
     return max(itertools.accumulate(size for _, size in events), default=0)
 
 
 def left_B(events: Iterable[Event]) -> int:
-    """The bytes still allocated at the end."""
+    """Return the bytes that are still allocated after ``events``."""
     return sum(size for _, size in events)
 
 
 @dataclass(frozen=True)
 class Pass:
-    """One batch or micro-batch through a model or stage; ``backward`` may free blocks of ``forward``."""
+    """The memory events of one batch through a model or stage; ``backward`` may free blocks of ``forward``."""
 
     forward: Blocks
     backward: Blocks = ()
     inputs_B: int = 0
     outputs_B: int = 0
     returned_B: int = 0  # gradients of the outputs, which the next stage sends
-    #: Torch's names of the operators: they tell which kernels run.
+    #: Torch's names of the operators: they determine which kernels run.
     operators: frozenset[str] = frozenset()
 
     @property
@@ -66,7 +66,7 @@ _RECORDING = ContextVar("recording", default=True)
 
 
 def unwatched(function: Callable[..., Any]) -> Callable[..., Any]:
-    """``function``, but the calling thread's `Watch` does not record what it allocates."""
+    """Wrap ``function`` so that the calling thread's `Watch` does not record its allocations."""
 
     def call(*args: Any) -> Any:
         token = _RECORDING.set(False)
@@ -79,7 +79,10 @@ def unwatched(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class Watch(TorchDispatchMode):
-    """Records storages as they are allocated and freed, except those of ``known``; and ``gradients`` by name."""
+    """A dispatch mode that records allocations and frees of storages, and additions to the named ``gradients``.
+
+    The storages of ``known`` tensors are ignored.
+    """
 
     def __init__(self, known: Iterable[Tensor] = (), gradients: Mapping[str, Tensor] | None = None) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -114,7 +117,7 @@ class Watch(TorchDispatchMode):
             weakref.finalize(storage, self.events.append, (number, -size)).atexit = False
 
     def cut(self) -> Blocks:
-        """The events since the last call."""
+        """Return and clear the events recorded since the last call."""
         events = tuple(self.events)
         self.events.clear()
         return events
@@ -129,7 +132,7 @@ def passes(
     learning: bool = True,
     precision: str = "float32",
 ) -> list[Pass]:
-    """Traces a batch through consecutive stages (a whole model is one), with the loss after the last one.
+    """Trace a batch through consecutive stages (a whole model is one stage), with the loss after the last.
 
     ``loss``: None if the model returns its own. ``learning``: forward and backward, otherwise only forward, as in an
     evaluation. The modules are not changed.
@@ -193,10 +196,10 @@ def _passes(
 
 
 def _next_input(x: Tensor) -> Tensor:
-    """The input of the next stage: separate memory, and the start of its own autograd graph."""
+    """Return an input for the next stage, with its own memory and its own autograd graph."""
     return torch.empty_like(x).requires_grad_(x.requires_grad)
 
 
 def tree_B(tree: Any) -> int:
-    """The bytes of all tensors in ``tree``."""
+    """Return the total bytes of all tensors in ``tree``."""
     return sum(x.nbytes for x in tensors_in(tree))

@@ -9,7 +9,7 @@ from manyhands._internal.records import JsonRecord
 
 @dataclass(frozen=True)
 class Footprint(JsonRecord):
-    """Bytes of one worker at its peak, which occurs in ``phase``: loading, building or training."""
+    """One worker's peak memory by category, in bytes. The peak occurs in ``phase``: loading, building or training."""
 
     rank: int
     parameters_B: int
@@ -42,7 +42,7 @@ class Footprint(JsonRecord):
 
 @dataclass(frozen=True)
 class Memory(JsonRecord):
-    """The workers of a plan; those that differ only in their batches are represented by one."""
+    """The predicted memory of a plan's workers; workers that differ only in their batches share one entry."""
 
     workers: tuple[Footprint, ...]
 

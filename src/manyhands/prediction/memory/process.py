@@ -1,6 +1,6 @@
 """Measures the memory of a worker's process without a task's tensors, once for each kind of process.
 
-A new team trains a small perceptron on the embedded digits for a few steps, and its first worker is measured. Then the
+A new group trains a small perceptron on the embedded digits for a few steps, and its first worker is measured. Then the
 worker calls, one after the other, the kernels that a perceptron does not use: their code is loaded at the first call.
 The result does not depend on other load on the machine. Loading a data set is measured in the same way, since only the
 set's own code determines what it decodes.
@@ -48,7 +48,7 @@ KERNELS = {
     "recurrence": ("mkldnn_rnn_layer", "lstm_cell", "gru_cell"),
     "embedding": ("embedding",),
 }
-#: A step by the optimizer itself, for which we have no update rule: it loads torch's compiler.
+#: The optimizer's own ``step()``, used if there is no flat update rule for it. It loads torch's compiler.
 _OWN_STEP = "optimizer's own step"
 _PRODUCTS = "large products"
 #: Bytes of activations from which the library keeps buffers for matrix products.
@@ -66,7 +66,8 @@ class Process:
     started_B: int = 0  # before it builds a model, when most code is not yet loaded; 0 if unknown
 
     def running_B(self, operators: Iterable[str], *, own_step: bool = False, large: bool = False) -> int:
-        """The resident bytes with the code of ``operators`` and of an optimizer's ``own_step``.
+        """Estimate the resident bytes once the code for ``operators`` and (``own_step``) ``optimizer.step()`` is
+        loaded.
 
         ``large``: include the buffers for large matrix products.
         """
@@ -78,7 +79,7 @@ class Process:
 
 @dataclass(frozen=True)
 class Loaded:
-    """The bytes of a data set in memory, and the peak while it was loaded."""
+    """The bytes that a loaded dataset occupies, and the peak while it was loading."""
 
     kept_B: int
     peak_B: int
@@ -90,7 +91,7 @@ _DATA_SETS = Cache[Loaded]("memory", encode=dataclasses.asdict, decode=lambda x:
 
 
 def process(transport: str, workers: int) -> Process:
-    """The memory of a worker's process on this machine; measuring takes two seconds the first time."""
+    """Return the memory of a worker process on this machine; the first call measures it, which takes two seconds."""
     kind = transport_named(transport)
     if kind.in_caller():  # workers run in this process
         measured = process(between_processes(), 1)
@@ -101,7 +102,7 @@ def process(transport: str, workers: int) -> Process:
 
 
 def loaded(data: str, folder: str | None, fingerprint: str) -> Loaded:
-    """The memory of a data set that is described by text, loaded by a worker; ``fingerprint`` tells what it loads."""
+    """Return the memory that a worker needs to load the named dataset; ``fingerprint`` identifies its content."""
     where = "" if folder is None else str(Path(folder))
     name = f"data {data} {fingerprint}"
     return _load_or_measure(_DATA_SETS, name, load, arguments=(data, where), transport=between_processes(), size=1)
@@ -130,7 +131,7 @@ def _load_or_measure(
 
 
 def idle(member: Member) -> dict[str, Any]:
-    """The job that measures a process. Collective."""
+    """Measure the resident memory of this worker process, and what each kind of kernel adds. Collective."""
     size = member.comm.size
     data_sets.load("digits")
     started_B = _settled_B()
@@ -157,7 +158,7 @@ def idle(member: Member) -> dict[str, Any]:
 
 
 def load(member: Member, data: str, folder: str) -> dict[str, Any]:
-    """The job that measures loading a data set."""
+    """Measure the memory that loading a dataset takes in this worker."""
     data_sets.load("digits")  # loads the code that all sets share, which counts as the process's own
     before_B = _settled_B()
     process_memory.forget_peak()

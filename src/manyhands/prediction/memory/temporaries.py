@@ -21,12 +21,12 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import operator_name
 
-#: Most channels of an input that is read in place.
+#: Maximum number of channels of an input that is read in place.
 _FEW = 3
 
 
 def hidden_B(func: Any, args: Any, out: Any) -> int:
-    """Bytes that an operator allocates and frees while it runs."""
+    """Estimate the bytes that an operator allocates and frees internally."""
     name = operator_name(func)
     if name == "convolution":
         x, weight = args[:2]
@@ -52,7 +52,7 @@ def _channels_last(x: Tensor) -> bool:
 
 
 def _blocked_B(x: Tensor) -> int:
-    """The bytes of ``x`` with its channels padded to whole blocks."""
+    """Return the bytes of ``x`` with its channels padded to whole oneDNN blocks."""
     channels = x.shape[1]
     block = 16 if channels > 8 or channels <= _FEW else 8
     return int(x.nbytes * (-(-channels // block) * block) / max(channels, 1))

@@ -17,7 +17,7 @@ from manyhands.prediction.memory.copies import Update
 from manyhands.prediction.memory.heap import Heap
 from manyhands.prediction.memory.liveness import Blocks, Event, Pass
 
-#: Marks the end of a step.
+#: Marks the end of the first step.
 SETTLED = "settled"
 #: Steps to simulate: the optimizer's state exists from the second on, and the heap's layout is stable from the third.
 STEPS = 3
@@ -25,7 +25,7 @@ STEPS = 3
 
 @dataclass(frozen=True)
 class Held:
-    """The blocks that a worker's run allocates and frees."""
+    """The sizes and the order of the allocations in one worker's run."""
 
     batch_B: int  # the samples of a step
     #: The actions of a step: a row of the pipeline's schedule, or forward and backward of each micro-batch.
@@ -43,7 +43,7 @@ class Held:
     gathered_B: int = 0  # in a step of a sharded model: a gathered unit, and the slices of its gradients
     whole_B: int = 0  # the gathered parameters in an evaluation of a sharded model
     stashed: int = 0  # versions of the parameters besides the newest
-    agreed_B: int = 0  # copies to agree on parameters
+    agreed_B: int = 0  # copies for computing consensus parameters
     carried_B: int = 0  # allocated by the transport for that
     answers: Sequence[Blocks] = ()  # an evaluation: a chunk through each stage on this worker
     chunk_B: int = 0
@@ -52,25 +52,25 @@ class Held:
 
 @dataclass
 class Replay:
-    """The most live bytes, their kinds, and the largest size of the heap."""
+    """The result of a simulated run: peak live bytes, their breakdown by kind, and the peak size of the heap."""
 
     live_B: int = 0
     parts_B: dict[str, int] = field(default_factory=dict)
     reached_B: int = 0
 
     def with_mapping(self, size_B: int) -> Replay:
-        """Return this with activations that stay mapped outside the heap."""
+        """Return a copy with ``size_B`` more bytes of activations, which stay mapped outside the heap."""
         parts_B = self.parts_B | {"activations": self.parts_B.get("activations", 0) + size_B}
         return Replay(self.live_B + size_B, parts_B, self.reached_B + size_B)
 
 
-def replay_run(held: Held) -> Replay:
-    """The peak over some steps, with an evaluation after each except the first."""
+def replay_run(allocations: Held) -> Replay:
+    """Simulate a few steps, with an evaluation after each but the first, and return the peak memory."""
     heap, replay = Heap(), Replay()
     kinds: Counter[str] = Counter()
     sizes: dict[object, tuple[str, int]] = {}
     live = 0
-    for block, size in run(held):
+    for block, size in run(allocations):
         if block == SETTLED:
             heap.settle()
         elif size > 0:
@@ -90,44 +90,46 @@ def replay_run(held: Held) -> Replay:
     return replay
 
 
-def run(held: Held) -> Iterable[Event]:
-    """All events of a worker's run."""
-    yield ("buffers", "kept"), held.kept_B
-    for version in range(held.stashed):
-        yield ("buffers", "stash", version), sum(held.trained_B.values())
+def run(allocations: Held) -> Iterable[Event]:
+    """Yield all allocations and frees of a worker's run."""
+    yield ("buffers", "kept"), allocations.kept_B
+    for version in range(allocations.stashed):
+        yield ("buffers", "stash", version), sum(allocations.trained_B.values())
     for k in range(STEPS):
-        yield from _step(held, k)
+        yield from _step(allocations, k)
         if k == 0:
             yield SETTLED, 0
-        elif held.answers:
-            yield from _evaluation(held, k)
+        elif allocations.answers:
+            yield from _evaluation(allocations, k)
 
 
-def _step(held: Held, k: int) -> Iterable[Event]:
-    yield ("activations", "batch", k), held.batch_B
+def _step(allocations: Held, k: int) -> Iterable[Event]:
+    yield ("activations", "batch", k), allocations.batch_B
     if k:
-        yield ("activations", "batch", k - 1), -held.batch_B
-    yield ("buffers", "unit", k), held.gathered_B
-    yield ("temporaries", "checked", k), held.checked_B
+        yield ("activations", "batch", k - 1), -allocations.batch_B
+    yield ("buffers", "unit", k), allocations.gathered_B
+    yield ("temporaries", "checked", k), allocations.checked_B
     frames: list[Event] = []
-    last = max((a.micro_batch for a in held.actions), default=0)
-    immediate = {a[1:] for a, b in itertools.pairwise(held.actions) if a.kind == "F" and b == a._replace(kind="B")}
-    for action in held.actions:
-        framed = held.framed and action.kind == "B" and action.micro_batch == last
-        recompute = held.recompute and action[1:] not in immediate
-        yield from _action(held, action, k, again=recompute, frames=frames if framed else None)
-    yield ("temporaries", "checked", k), -held.checked_B
-    yield from _briefly(("buffers", "taken", k), held.taken_B)
+    last = max((a.micro_batch for a in allocations.actions), default=0)
+    immediate = {
+        a[1:] for a, b in itertools.pairwise(allocations.actions) if a.kind == "F" and b == a._replace(kind="B")
+    }
+    for action in allocations.actions:
+        framed = allocations.framed and action.kind == "B" and action.micro_batch == last
+        recompute = allocations.recompute and action[1:] not in immediate
+        yield from _action(allocations, action, k, again=recompute, frames=frames if framed else None)
+    yield ("temporaries", "checked", k), -allocations.checked_B
+    yield from _briefly(("buffers", "taken", k), allocations.taken_B)
     yield from ((block, -size) for block, size in frames)
-    yield ("buffers", "unit", k), -held.gathered_B
-    yield from _update(held, k)
+    yield ("buffers", "unit", k), -allocations.gathered_B
+    yield from _update(allocations, k)
 
 
-def _action(held: Held, action: Action, k: int, *, again: bool, frames: list[Event] | None) -> Iterable[Event]:
-    stage, at = held.stages[action.stage], (k, action.stage, action.micro_batch)
+def _action(allocations: Held, action: Action, k: int, *, again: bool, frames: list[Event] | None) -> Iterable[Event]:
+    stage, at = allocations.stages[action.stage], (k, action.stage, action.micro_batch)
     input_block = ("buffers", "given", *at)
-    inputs_B = stage.inputs_B if held.by_message and action.stage else 0
-    returned_B = stage.returned_B if held.by_message else 0
+    inputs_B = stage.inputs_B if allocations.by_message and action.stage else 0
+    returned_B = stage.returned_B if allocations.by_message else 0
     if action.kind == "F":
         yield input_block, inputs_B
         yield from _activations(stage.forward, at)
@@ -146,7 +148,7 @@ def _action(held: Held, action: Action, k: int, *, again: bool, frames: list[Eve
             if size:
                 yield ("activations", *at, block), size
             elif frames is not None:
-                ready += held.trained_B.get(str(block), 0)
+                ready += allocations.trained_B.get(str(block), 0)
                 if ready >= BUCKET_B:
                     frames.append((("buffers", "frame", *at, len(frames)), ready))
                     yield frames[-1]
@@ -167,7 +169,7 @@ def _activations(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
 
 
 def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
-    """Frees the blocks that are still allocated after ``blocks``."""
+    """Return events that free whatever is still allocated after ``blocks``."""
     allocated: dict[object, int] = {}
     for block, size in blocks:
         if size > 0:
@@ -177,9 +179,9 @@ def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
     return ((("activations", *at, block), -size) for block, size in allocated.items())
 
 
-def _update(held: Held, k: int) -> Iterable[Event]:
-    update, part = held.update, held.updated
-    sizes = list(held.trained_B.values()) if update.one_by_one else [sum(held.trained_B.values())]
+def _update(allocations: Held, k: int) -> Iterable[Event]:
+    update, part = allocations.update, allocations.updated
+    sizes = list(allocations.trained_B.values()) if update.one_by_one else [sum(allocations.trained_B.values())]
     for i, parameter_B in enumerate(sizes):
         size = int(parameter_B * part)
         if k == 0:
@@ -189,19 +191,19 @@ def _update(held: Held, k: int) -> Iterable[Event]:
         yield from _briefly(("temporaries", k, i), int(size * update.taken))
 
 
-def _evaluation(held: Held, k: int) -> Iterable[Event]:
-    yield ("buffers", "agreed", k), held.agreed_B
-    yield from _briefly(("buffers", "carried", k), held.carried_B)
+def _evaluation(allocations: Held, k: int) -> Iterable[Event]:
+    yield ("buffers", "agreed", k), allocations.agreed_B
+    yield from _briefly(("buffers", "carried", k), allocations.carried_B)
     for n in range(2):
-        yield ("buffers", "whole", k, n), held.whole_B
-        yield ("activations", "chunk", k, n), held.chunk_B
+        yield ("buffers", "whole", k, n), allocations.whole_B
+        yield ("activations", "chunk", k, n), allocations.chunk_B
         if n:
-            yield ("activations", "chunk", k, n - 1), -held.chunk_B
-        for s, blocks in enumerate(held.answers):
+            yield ("activations", "chunk", k, n - 1), -allocations.chunk_B
+        for s, blocks in enumerate(allocations.answers):
             yield from _activations(blocks, (k, n, s, -1))
-        yield ("buffers", "whole", k, n), -held.whole_B
-    yield ("activations", "chunk", k, 1), -held.chunk_B
-    yield ("buffers", "agreed", k), -held.agreed_B
+        yield ("buffers", "whole", k, n), -allocations.whole_B
+    yield ("activations", "chunk", k, 1), -allocations.chunk_B
+    yield ("buffers", "agreed", k), -allocations.agreed_B
 
 
 def _briefly(block: tuple[object, ...], size_B: int) -> Blocks:

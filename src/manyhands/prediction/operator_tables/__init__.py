@@ -4,11 +4,11 @@
 For each operator, it uses the first of these that is available:
 
     hit             the same operator was measured on the same shapes
-    interpolation   the operator was measured on other shapes: its roofline, corrected by its nearest neighbours
-    fallback        the operator was not measured: a roofline of all that were, or else the device's figures
+    interpolation   the operator was measured on other shapes: its roofline, corrected by its nearest neighbors
+    fallback        the operator was not measured: a roofline of all that were, or else the device's data sheet
 
 The host's overhead of running operators is added (`overhead`), and the sum is multiplied by how much slower this
-machine is now than when the table was filled (`gauge`). Tables are not converted between numbers of threads or
+machine is now than when the table was filled (`host_slowdown`). Tables are not converted between numbers of threads or
 co-runners: an operator takes a different time beside three busy cores.
 """
 

@@ -1,11 +1,11 @@
 """Fills a table of operators: runs real training steps of various networks, and times the operators inside them.
 
 Everything is as in training: the replica, gradients in one vector, changing weights, the tuned allocator, and separate
-processes (as many side by side as there are co-runners, each with its own networks). Steps with stamps alternate with
-steps without, which give the host's overhead (`overhead`) and the time of updates.
+processes (as many side by side as there are co-runners, each with its own networks). Instrumented steps alternate with
+plain ones, which give the host's overhead (`overhead`) and the time of updates.
 
-The machine's speed changes during the measurement, so all networks are run in several rounds. In each slot, a few steps
-of the first gauge show the current speed (`gauge`), and all times are converted to the machine's median speed.
+The machine's speed changes during the measurement, so all networks are run in several rounds. In each time slot, a few
+steps of a reference workload show the current speed (`host_slowdown`), and all times are scaled to the median speed.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from manyhands.prediction.operator_tables import host_slowdown, optimizer_step, 
 from manyhands.prediction.operator_tables.nearest import Key, anonymous, key, options_text
 from manyhands.prediction.operator_tables.networks import NETWORKS, Cell, Network, cells
 from manyhands.prediction.operator_tables.operator_timing import Stamps, excess_s, learn
-from manyhands.prediction.profiles import measure as measuring
+from manyhands.prediction.profiles import measure as measurement
 
-#: Rounds over all networks. A machine's state lasts for seconds and changes all operators alike, by up to a half, so
+#: Rounds over all networks. A machine's state lasts for seconds and changes all operators equally, by up to a half, so
 #: measurements made in one go would all be off together.
 ROUNDS = 4
 #: Slots over which the machine's speed is smoothed, 20 to 100 ms each.
 NEIGHBOURS = 5
 #: Steps before the first that counts: the allocator and the convolutions' prepared kernels settle.
 WARM_UP = 3
-#: Fewest steps of each kind in a slot, however short it is.
+#: Minimum number of steps of each kind in a slot, however short it is.
 LEAST_STEPS = 1
 
 #: Slot and seconds.
@@ -54,18 +54,18 @@ class Observed:
 
     cell: Cell
     rows: tuple[OperatorTime, ...]
-    #: Figures of steps without stamps, see `overhead`.
+    #: Measurements of uninstrumented steps, see `overhead`.
     step: overhead.Step
     #: Median seconds in each round: gradients, update.
     rounds: tuple[tuple[float, float], ...]
-    #: For a gauge, the median step of its burst in each round.
+    #: For a reference workload, the median step of its burst in each round.
     bursts: tuple[float, ...] = ()
 
 
 def measure(
     budget_s: float = 40.0, threads: int = 1, co_runners: int = 1, networks: Sequence[Network] = NETWORKS
 ) -> tuple[OperatorTime, ...]:
-    """Measures a table for ``co_runners`` processes of ``threads`` threads each, in about ``budget_s`` seconds.
+    """Measure operator times with ``co_runners`` processes of ``threads`` threads each, in about ``budget_s`` seconds.
 
     Times are medians over all uses in all steps of all processes; ``spread`` is half the interquartile range, relative
     to the median. A short budget leaves out the last batch sizes of the networks. This process's own state is not
@@ -77,22 +77,22 @@ def measure(
 def observe(
     budget_s: float, threads: int, co_runners: int, networks: Sequence[Network] = NETWORKS, *, rounds: int = ROUNDS
 ) -> list[Observed]:
-    """As `measure`, but returns the measurements of each worker, network and batch size separately."""
+    """Measure as `measure` does, but return separate results for each worker, network and batch size."""
     if budget_s <= 0 or threads < 1 or co_runners < 1:
         raise BadInput(
             f"a table of operators with budget_s={budget_s}, threads={threads}, co_runners={co_runners}: the first "
-            "is a number above 0, the others are whole numbers from 1. E.g. measure(40, threads=1, co_runners=2)."
+            "is a number above 0, the others are integers from 1. E.g. measure(40, threads=1, co_runners=2)."
         )
     network_fields = [dataclasses.asdict(x) for x in networks]
-    with team(between_processes(), co_runners, threads=threads) as crew:
-        by_worker = measuring.measure(crew, work, budget_s, rounds, network_fields, extra_s=budget_s)
+    with team(between_processes(), co_runners, threads=threads) as workers:
+        by_worker = measurement.measure(workers, work, budget_s, rounds, network_fields, extra_s=budget_s)
     return observed(by_worker, networks, threads, co_runners)
 
 
 def observed(
     by_worker: Sequence[Sequence[Mapping[str, Any]]], networks: Sequence[Network], threads: int, co_runners: int
 ) -> list[Observed]:
-    """Converts what workers have sent (`work`)."""
+    """Convert the records that workers return from `work`."""
     all_cells = cells(networks)
     return [
         Observed(
@@ -108,7 +108,9 @@ def observed(
 
 
 def table_of(observed: Sequence[Observed]) -> tuple[OperatorTime, ...]:
-    """Combines measurements into a table: medians for each operator over networks and workers, overhead, gauges."""
+    """Combine measurements into a table: each operator's median over networks and workers, overhead, and reference
+    rows.
+    """
     if not observed:
         return ()
     by_key: dict[Key, list[OperatorTime]] = defaultdict(list)
@@ -130,12 +132,12 @@ def table_of(observed: Sequence[Observed]) -> tuple[OperatorTime, ...]:
 
 
 def _half_range(values: Sequence[float]) -> float:
-    """Half the range of ``values``, relative to their median."""
+    """Return half the range of ``values``, relative to their median."""
     return (max(values) - min(values)) / 2 / statistics.median(values)
 
 
 def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Runs in each worker: all workers run the same cells in the same slots."""
+    """Time the operators of all workloads in this worker; all workers run the same workload in the same time slot."""
     began, excess = time.perf_counter(), excess_s()
     torch.manual_seed(0)
     all_cells = cells([Network(**x) for x in networks])
@@ -154,12 +156,12 @@ def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, 
         if slot_s.item() < 0:
             break
         trainings[cell_index].run_for(slot_s.item(), slot)
-    slower = speed.compute_slowdowns(window=NEIGHBOURS)
-    return [x.record(slower) for x in trainings if x.stamped]
+    slowdowns = speed.compute_slowdowns(window=NEIGHBOURS)
+    return [x.record(slowdowns) for x in trainings if x.stamped]
 
 
 class _Running(host_slowdown.Training):
-    """Trains a network, with stamps in every other step."""
+    """Trains a network, and times the operators of every other step."""
 
     def __init__(self, cell: Cell, excess: float) -> None:
         super().__init__(cell)
@@ -174,10 +176,10 @@ class _Running(host_slowdown.Training):
         self._bursts: list[Timed] = []
         self._operator_times: list[list[Timed]] = [[] for _ in self._operators]
         self._update_times: list[Timed] = []
-        self._gradient_times: list[Timed] = []  # gradients, in steps without stamps
+        self._gradient_times: list[Timed] = []  # gradients, in uninstrumented steps
 
     def run_for(self, seconds: float, slot: int) -> None:
-        """Run steps without and with stamps in turn."""
+        """Alternate between plain and instrumented steps for ``seconds``."""
         for _ in timing.repeat_for(seconds, min_runs=LEAST_STEPS):
             self._gradient_times.append((slot, self.compute()))
             self._update_times.append((slot, self.update()))
@@ -193,39 +195,39 @@ class _Running(host_slowdown.Training):
 
     @property
     def stamped(self) -> int:
-        """The number of steps whose stamps match the recorded operators: all, unless control flow depends on values."""
+        """The number of timed steps that ran the recorded operators: all, unless control flow depends on values."""
         return len(self._operator_times[0])
 
-    def record(self, slower: Sequence[float]) -> dict[str, Any]:
-        """The fields of `Observed`, ready to send. ``slower``: by slot, how much slower the machine was."""
+    def record(self, slowdowns: Sequence[float]) -> dict[str, Any]:
+        """Return the fields of `Observed` as plain values; ``slowdowns`` is the machine's slowdown in each slot."""
         course, median = self._course, statistics.median
         counts = (len(course.operations), course.views, course.calls)
         samples: dict[Operation, list[float]] = defaultdict(list)
         for operation, timed in zip(self._operators, self._operator_times, strict=True):
-            samples[operation] += _scaled(timed, slower)
+            samples[operation] += _scaled(timed, slowdowns)
         stamped_s = sum(len(seconds) / self.stamped * median(seconds) for seconds in samples.values())
-        gradients_s = _scaled(self._gradient_times, slower)
-        samples[self._update_operator] = _scaled(self._update_times, slower)
-        rounds = zip(_by_slot(self._gradient_times, slower), _by_slot(self._update_times, slower), strict=True)
+        gradients_s = _scaled(self._gradient_times, slowdowns)
+        samples[self._update_operator] = _scaled(self._update_times, slowdowns)
+        rounds = zip(_by_slot(self._gradient_times, slowdowns), _by_slot(self._update_times, slowdowns), strict=True)
         return {
             "rows": [_row(x, seconds) for x, seconds in samples.items()],
             "step": (median(gradients_s), stamped_s, *counts),
             "rounds": list(rounds),
-            "bursts": _scaled(self._bursts, slower),
+            "bursts": _scaled(self._bursts, slowdowns),
         }
 
 
-def _by_slot(timed: Sequence[Timed], slower: Sequence[float]) -> list[float]:
-    """The median seconds in each slot."""
-    return [statistics.median(_scaled(times, slower)) for _, times in itertools.groupby(timed, key=lambda t: t[0])]
+def _by_slot(timed: Sequence[Timed], slowdowns: Sequence[float]) -> list[float]:
+    """Return the median seconds in each time slot, corrected for the machine's speed."""
+    return [statistics.median(_scaled(times, slowdowns)) for _, times in itertools.groupby(timed, key=lambda t: t[0])]
 
 
-def _scaled(timed: Iterable[Timed], slower: Sequence[float]) -> list[float]:
-    return [seconds / slower[slot] for slot, seconds in timed]
+def _scaled(timed: Iterable[Timed], slowdowns: Sequence[float]) -> list[float]:
+    return [seconds / slowdowns[slot] for slot, seconds in timed]
 
 
 def _row(x: Operation, seconds: Sequence[float]) -> dict[str, Any]:
-    """The fields of `OperatorTime`, except threads and co-runners."""
+    """Return the fields of an `OperatorTime`, except threads and co-runners."""
     low, median_s, high = statistics.quantiles(seconds, n=4) if len(seconds) > 1 else (seconds[0],) * 3
     return {
         "name": x.name, "phase": x.phase, "operands": x.operands, "results": x.results, "options": options_text(x),

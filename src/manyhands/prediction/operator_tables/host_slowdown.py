@@ -1,9 +1,9 @@
-"""Measures how much slower this machine is now than when its table of operators was filled.
+"""Measures how much slower this machine is now than when its table of operators was measured.
 
-A host's speed varies by up to a half: clocks, other guests, which cores are neighbours. All operators of a table are
-from one time. So the first networks of the table are trained again for a moment, in as many processes and threads, and
-times from the table are multiplied by the geometric mean of *now / then*. ``then`` is stored in the table, in rows of
-the phase ``gauge``: the same bursts of the same networks, measured in the same rounds as all operators.
+A host's speed varies by up to a half, with clock rates, other guests and the placement of cores. So three reference
+workloads are trained again briefly, with as many processes and threads, and the table's times are multiplied by the
+geometric mean of current time / baseline. The baselines are the table's rows of phase ``gauge``: bursts of the same
+workloads, measured in the same rounds as the operators.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ from manyhands.replica.data_replica import DataReplica
 
 #: A perceptron, a convolutional net and a transformer.
 GAUGES = cells(NETWORKS[:3])[:3]
-#: Seconds for all gauges together when a prediction needs them, and for each in every round that fills a table.
+#: Seconds for all reference workloads together in a prediction, and for each in every round of measuring a table.
 SECONDS, BURST_S = 0.3, 0.03
-#: Fewest steps of a burst. The first is not counted: the caches still hold other data.
+#: Minimum steps of a burst. The first is not counted: the caches still hold other data.
 LEAST_STEPS = 3
 #: Steps before the first burst, so that the allocator and the convolutions' kernels settle.
 WARM_UP = 3
-#: Different batches that a network sees in turn.
+#: Number of different batches that a network cycles through.
 DATA = 3
 
-#: For each gauge: network, batch and optimizer, and seconds of a step's gradients.
+#: For each reference workload: network, batch and optimizer, and seconds of a step's gradients.
 Then = tuple[tuple[str, str, float], ...]
 
 
@@ -65,7 +65,7 @@ class Training:
 
     @property
     def gradients(self) -> list[Tensor]:
-        """The vectors that gradients are added to."""
+        """The flat buffers that gradients are accumulated into."""
         return [piece.grad for piece in self._replica.pieces]
 
     def compute(self) -> float:
@@ -84,7 +84,7 @@ class Training:
 
 
 def row(cell: Cell, seconds: float, spread: float, *, threads: int, co_runners: int) -> OperatorTime:
-    """A gauge's step as a row of the table."""
+    """Return a reference workload's step time as a row of the table."""
     return OperatorTime(
         name=cell.network.model, phase=GAUGE, operands=(), results=(), options=f"batch {cell.batch}, {cell.optimizer}",
         dtype="", threads=threads, co_runners=co_runners, seconds=seconds, spread=spread,
@@ -92,29 +92,29 @@ def row(cell: Cell, seconds: float, spread: float, *, threads: int, co_runners: 
 
 
 def burst(training: Training, seconds: float) -> float:
-    """The median seconds of a step's gradients, over consecutive steps for ``seconds``."""
+    """Compute gradients repeatedly for ``seconds``, and return the median time."""
     times_s = [training.compute() for _ in timing.repeat_for(seconds, min_runs=LEAST_STEPS)]
     return statistics.median(times_s[1:])
 
 
 def then(table: Sequence[OperatorTime], threads: int, co_runners: int) -> Then:
-    """How long the gauges took when ``table`` was filled, for these threads and co-runners."""
+    """Return the reference workloads' times stored in ``table`` for these threads and co-runners."""
     phase_and_setup = (GAUGE, threads, co_runners)
     return tuple((x.name, x.options, x.seconds) for x in table if (x.phase, x.threads, x.co_runners) == phase_and_setup)
 
 
 class Gauge:
-    """Runs in a worker: the gauges whose earlier times are known."""
+    """Retimes, inside a worker, the reference workloads whose baseline times are known."""
 
-    def __init__(self, before: Then) -> None:
-        earlier_s = {(name, options): seconds for name, options, seconds in before}
+    def __init__(self, baselines: Then) -> None:
+        earlier_s = {(name, options): seconds for name, options, seconds in baselines}
         self._gauges = [(Training(cell), earlier_s[name]) for cell in GAUGES if (name := _key_of(cell)) in earlier_s]
         for training, _ in self._gauges:
             for _ in range(WARM_UP):
                 training.compute()
 
     def slower(self, seconds: float) -> float:
-        """Now / then, measured for ``seconds``; 1 without gauges."""
+        """Measure for ``seconds``, and return the ratio of current time to baseline; 1 without baselines."""
         times_s = [burst(training, seconds / len(self._gauges)) for training, _ in self._gauges]
         return timing.compute_slowdown(times_s, [baseline_s for _, baseline_s in self._gauges])
 
@@ -125,22 +125,22 @@ def _key_of(cell: Cell) -> tuple[str, str]:
 
 
 def slower(table: Sequence[OperatorTime], threads: int, co_runners: int) -> float:
-    """How much slower this machine is now, measured once per process: the median over co-runners; 1 if unknown."""
-    before = then(table, threads, co_runners)
-    return _measured_slowdown(before, threads, co_runners) if before else 1.0
+    """Return how much slower this machine is now (median over co-runners; 1 if unknown), measured once per process."""
+    baselines = then(table, threads, co_runners)
+    return _measured_slowdown(baselines, threads, co_runners) if baselines else 1.0
 
 
 @functools.lru_cache(maxsize=8)
-def _measured_slowdown(before: Then, threads: int, co_runners: int) -> float:
+def _measured_slowdown(baselines: Then, threads: int, co_runners: int) -> float:
     try:
-        with team(between_processes(), co_runners, threads=threads) as crew:
-            return statistics.median(measure(crew, work, before))
+        with team(between_processes(), co_runners, threads=threads) as workers:
+            return statistics.median(measure(workers, work, baselines))
     except (WorkerFailed, CommunicationError):
         return 1.0
 
 
-def work(member: Member, before: Then) -> float:
-    """Runs in each worker."""
-    gauge = Gauge(before)
+def work(member: Member, baselines: Then) -> float:
+    """Measure the slowdown in this worker, at the same time as the others."""
+    gauge = Gauge(baselines)
     member.comm.barrier()
     return gauge.slower(SECONDS)

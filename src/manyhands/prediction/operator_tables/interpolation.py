@@ -6,7 +6,7 @@ f is a sum of costs: non-negative coefficients times quantities (operations, byt
 with a sum instead of a maximum, since computing and moving overlap only partly and a sum has a unique best fit. The
 correction is Shepard's inverse-distance weighting (Shepard 1968, "A two-dimensional interpolation function for
 irregularly-spaced data", equation 1): exact at every point, otherwise between the smallest and the largest of its
-neighbours, and their mean far from all of them.
+neighbors, and their mean far from all of them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 Numbers = NDArray[np.float64]
 
-#: Nearest neighbours that are used.
+#: Nearest neighbors that are used.
 NEAREST = 8
 #: Points closer than this count as the same.
 SAME = 1e-9
@@ -28,7 +28,7 @@ EQUAL = 1e-9
 
 
 def nonnegative(quantities: Numbers, values: Numbers, scale: Numbers | None = None) -> Numbers:
-    """Coefficients c ≥ 0 with the least Σ ((Q·c − v) / scale)², ``(n, k), (n,) → (k,)``; exact, for a few quantities.
+    """Find the coefficients c ≥ 0 that minimize Σ ((Q·c − v) / scale)², ``(n, k), (n,) → (k,)``; exact, for small k.
 
     By default ``scale`` is ``values``, so that relative errors count. The best solution equals the unbounded best one
     over its non-zero terms, so all subsets of terms are tried. Several may be equally good (bytes are often a multiple
@@ -52,9 +52,10 @@ def nonnegative(quantities: Numbers, values: Numbers, scale: Numbers | None = No
 
 
 def inverse_distance(distances: Numbers, values: Numbers) -> Numbers:
-    """The mean of the nearest values, weighted by closeness, ``(m, n), (n,) → (m,)``; nan if all are infinitely far.
+    """Average the nearest values with inverse squared distances as weights, ``(m, n), (n,) → (m,)``.
 
-    At distance zero the result is that point's value, or the mean of several. An infinite distance excludes a point.
+    At distance zero the result is that point's value, or the mean of several. An infinite distance excludes a point;
+    the result is NaN if all are excluded.
     """
     nearest = np.argsort(distances, axis=1, kind="stable")[:, :NEAREST]
     nearest_distances = np.take_along_axis(distances, nearest, axis=1)

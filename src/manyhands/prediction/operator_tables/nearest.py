@@ -22,23 +22,23 @@ from manyhands.prediction.operator_tables.interpolation import Numbers, inverse_
 
 Key = tuple[str, str, tuple[tuple[int, ...], ...], tuple[tuple[int, ...], ...], str, str, str]
 
-#: The phase of rows that record the machine's speed, see `gauge`.
+#: The phase of rows that record the machine's speed, see `host_slowdown`.
 GAUGE = "gauge"
 #: The distance added by a different dtype, layout, options, or phase, in units of log e.
 APART = np.array([2.0, 2.0, 2.0, 0.5])
-#: Fewest points of a name from which its error can be estimated.
+#: Minimum number of measurements of an operator from which its error can be estimated.
 FEWEST = 3
 #: The relative error assumed for names with fewer points, and for the one fit over all names.
 FEW, UNKNOWN = 0.3, 0.6
 
 
 def key(x: Operation | OperatorTime) -> Key:
-    """Two operators with the same key are the same."""
+    """Return the key under which an operator is looked up in a table."""
     return x.name, x.phase, x.operands, x.results, options_text(x), x.dtype, x.layout
 
 
 def anonymous(x: Operation) -> Operation:
-    """``x`` without the names of its module and parameters, so that equal layers of a network count as one operator.
+    """Drop the module and parameter names from ``x``, so that identical layers count as one operator.
 
     A recurrent layer's workspace is left out as well, since its size is unknown with fake tensors.
     """
@@ -58,17 +58,17 @@ def _size_B(shapes: Sequence[Shape], dtype: str) -> int:
 
 
 def options_text(x: Operation | OperatorTime) -> str:
-    """The options as text, as a table has them."""
+    """Format an operator's non-tensor arguments as a table stores them."""
     return x.options if isinstance(x.options, str) else ", ".join(map(str, x.options))
 
 
 def quantities(x: Operation | OperatorTime) -> tuple[float, float, float, float]:
-    """The quantities whose weighted sum is an operator's time: one, operations, bytes, and an update's tensors."""
+    """Return the terms whose weighted sum models an operator's time: 1, FLOPs, bytes, and an update's tensor count."""
     return 1.0, float(x.flops), float(x.moved_B), float(len(x.operands)) if x.phase == "update" else 0.0
 
 
 def position(x: Operation | OperatorTime) -> tuple[float, float, float, float]:
-    """An operator's position among those of its name."""
+    """Return an operator's coordinates for the nearest-neighbor search among operators of the same name."""
     result = x.results[0] if x.results else (len(x.operands),)
     rows, elements = (result[0] if result else 1), math.prod(result)
     return (
@@ -80,7 +80,7 @@ def position(x: Operation | OperatorTime) -> tuple[float, float, float, float]:
 
 
 class _OperatorRows:
-    """All measurements of one operator."""
+    """A timing model fitted to all measurements of one operator name."""
 
     def __init__(self, rows: Sequence[OperatorTime]) -> None:
         seconds = np.array([x.seconds for x in rows])
@@ -100,25 +100,25 @@ class _OperatorRows:
             self.error = float(np.mean(np.abs(np.expm1(remaining))))
 
     def seconds(self, x: Operation) -> float:
-        """The predicted seconds of an operator that was not measured."""
+        """Predict the time of an operator whose shapes were not measured."""
         distances = self._distances(np.array([position(x)]), np.array([_tags(x)]))
         correction = float(inverse_distance(distances, self._corrections)[0])
         return float(np.dot(quantities(x), self._coefficients)) * math.exp(correction)
 
     def _distances(self, positions: Numbers, tags: NDArray[np.int64]) -> Numbers:
-        """The distances of m operators from the n measured ones, ``(m, 4), (m, 4) → (m, n)``."""
+        """Compute the distances of m operators from the n measured ones, ``(m, 4), (m, 4) → (m, n)``."""
         between = np.square(positions[:, None] - self._positions[None]).sum(axis=2)
         distances: Numbers = np.sqrt(between + (tags[:, None] != self._tags[None]) @ np.square(APART))
         return distances
 
 
 def _tags(x: Operation | OperatorTime) -> list[int]:
-    """Dtype, layout, options and phase as numbers, which are quicker to compare than texts."""
+    """Hash dtype, layout, options and phase, since integers are faster to compare than strings."""
     return [hash(text) for text in (x.dtype, x.layout, options_text(x), x.phase)]
 
 
 class Table:
-    """The rows for one number of threads and co-runners."""
+    """The measured operator times for one number of threads and co-runners, indexed for lookup."""
 
     def __init__(self, rows: Iterable[OperatorTime]) -> None:
         by_name: dict[str, list[OperatorTime]] = defaultdict(list)
@@ -136,12 +136,12 @@ class Table:
         self._roof = nonnegative(operator_quantities, np.array([x.seconds for x in operators])) if operators else None
 
     def hit(self, x: Operation) -> tuple[float, float] | None:
-        """Seconds and relative error, if exactly this operator was measured."""
+        """Return seconds and relative error if exactly this operator was measured, else None."""
         row = self._hits.get(key(x))
         return None if row is None else (row.seconds, row.spread)
 
     def between(self, x: Operation) -> tuple[float, float] | None:
-        """Seconds and relative error, interpolated between measured operators of the same name, if any."""
+        """Interpolate seconds and relative error between measured operators of the same name; None without any."""
         if x.name not in self._rows:
             return None
         name = self._names.get(x.name)
@@ -150,5 +150,7 @@ class Table:
         return name.seconds(x), name.error
 
     def roof(self, x: Operation) -> tuple[float, float] | None:
-        """Seconds and relative error by one roofline for all measured operators; None if there are none."""
+        """Estimate seconds and relative error from one roofline fitted to all measured operators; None if there are
+        none.
+        """
         return None if self._roof is None else (float(np.dot(quantities(x), self._roof)), UNKNOWN)

@@ -4,7 +4,7 @@ Each network has several batch sizes, from one that fits a cache to one that doe
 optimizer, since updates depend on parameters, not on samples. A step takes less than about 50 ms of a core, so that a
 slot of a few tenths of a second holds several. The order is chosen so that a run cut short still covers every kind.
 
-Not covered, so priced by rooflines: attention with a mask, 3D convolutions, sparse tables and lower precision.
+Not covered, so estimated by rooflines: attention with a mask, 3D convolutions, sparse tables and lower precision.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Network:
     inputs: tuple[int, ...]
     classes: int
     batches: tuple[int, ...]
-    #: Whether inputs are word numbers instead of values; each position then has its own class, unless ``one_class``.
+    #: Whether inputs are token ids instead of values; each position then has its own class, unless ``one_class``.
     words: bool = False
     one_class: bool = False
 
@@ -39,7 +39,7 @@ class Network:
         return models.build(self.model, inputs=self.inputs, classes=self.classes).train()
 
     def samples(self, n: int) -> tuple[Tensor, Tensor]:
-        """Random inputs and targets."""
+        """Return ``n`` random inputs and targets."""
         shape = (n, *self.inputs)
         inputs = torch.randint(self.classes, shape) if self.words else torch.randn(shape)
         return inputs, torch.randint(self.classes, shape if self.words and not self.one_class else (n,))
@@ -93,7 +93,7 @@ NETWORKS: tuple[Network, ...] = (
 
 
 def cells(networks: Sequence[Network] = NETWORKS) -> list[Cell]:
-    """Every network at its middle batch size, then at the others; optimizers take turns."""
+    """List every network at its middle batch size, then at its other sizes, cycling through the optimizers."""
     rows = []
     for i, network in enumerate(networks):
         middle = len(network.batches) // 2
@@ -102,7 +102,7 @@ def cells(networks: Sequence[Network] = NETWORKS) -> list[Cell]:
     return [cell for cell in chain(*zip_longest(*rows)) if cell is not None]
 
 
-# -- kinds that the catalogue of models does not have ------------------------------------------------------------------
+# -- kinds that the registry of models does not have -------------------------------------------------------------------
 
 
 class Lstm(nn.Module):
@@ -145,14 +145,14 @@ class _Block(nn.Module):
             nn.BatchNorm2d(c_out),
         )
         same = c_in == c_out and stride == 1
-        self.past = nn.Identity() if same else nn.Conv2d(c_in, c_out, 1, stride, bias=False)
+        self.shortcut = nn.Identity() if same else nn.Conv2d(c_in, c_out, 1, stride, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        return torch.relu(self.main(x) + self.past(x))
+        return torch.relu(self.main(x) + self.shortcut(x))
 
 
 def residual(inputs: tuple[int, ...], classes: int, *, width: int) -> nn.Module:
-    """A small residual network, ``(n, channels, height, width) → (n, classes)``."""
+    """Build a small residual network, ``(n, channels, height, width) → (n, classes)``."""
     return nn.Sequential(
         nn.Conv2d(inputs[0], width, 3, 1, 1, bias=False), nn.BatchNorm2d(width), nn.ReLU(),
         _Block(width, width, 1), _Block(width, 2 * width, 2), _Block(2 * width, 4 * width, 2),
@@ -161,7 +161,7 @@ def residual(inputs: tuple[int, ...], classes: int, *, width: int) -> nn.Module:
 
 
 def plain(inputs: tuple[int, ...], classes: int, *, width: int) -> nn.Module:
-    """3×3 and 1×1 convolutions with pooling and without normalisation, as in VGG."""
+    """Build a VGG-like network: 3×3 and 1×1 convolutions with pooling and without normalization."""
     return nn.Sequential(
         nn.Conv2d(inputs[0], width, 3, padding=1), nn.ReLU(), nn.Conv2d(width, width, 3, padding=1), nn.ReLU(),
         nn.MaxPool2d(2), nn.Conv2d(width, 2 * width, 3, padding=1), nn.ReLU(), nn.Conv2d(2 * width, 2 * width, 1),

@@ -1,7 +1,7 @@
 """Times the operators inside a training step: a dispatch mode sees each operator below autograd, in backward, too.
 
 On CPU, backward runs in the caller's thread, so one mode sees everything. It slows a step by 10 to 30 µs per operator,
-but most of that lies between the stamps and is not counted. The part inside them, the way through Python, is `excess_s`
+but most of that lies outside the timed intervals. The part inside them, the path through Python, is `excess_s`
 and is subtracted. Times measured like this add up to the step. Those of operators run alone in a loop do not (11 % less
 for recurrent layers, 6 % more for convolutions), since caches and memory are in another state.
 """
@@ -31,7 +31,7 @@ TIMES = 300
 
 
 class WatchedLoss:
-    """A loss that notes when it has been computed: what runs from then on is backward."""
+    """Wraps a loss and records that it was computed, which marks the start of backward."""
 
     reduction, l2 = "mean", 0.0
 
@@ -47,18 +47,18 @@ class WatchedLoss:
 
 
 def learn(step: Callable[[], Any], model: nn.Module, gradients: Collection[Tensor], loss: WatchedLoss) -> Course:
-    """Runs ``step`` once and records its operators.
+    """Run ``step`` once and record its operators.
 
-    ``gradients`` are the vectors that gradients are added to, which distinguishes these additions from others.
+    ``gradients`` are the flat gradient buffers, which distinguish gradient accumulation from other additions.
     """
-    course, loss.computed = Course({storage(x) for x in gradients}, loss), False
-    with course, naming(model, course):
+    sequence, loss.computed = Course({storage(x) for x in gradients}, loss), False
+    with sequence, naming(model, sequence):
         step()
-    return course
+    return sequence
 
 
 class Course(Recorder):  # type: ignore[no-untyped-call]
-    """The operators of a step in order, and their places among all operators that pass the dispatcher."""
+    """The operators of a step in order, and their positions among all calls that pass the dispatcher."""
 
     def __init__(self, gradients: set[int], loss: WatchedLoss) -> None:
         super().__init__()
@@ -66,7 +66,9 @@ class Course(Recorder):  # type: ignore[no-untyped-call]
         self._recorded: list[bool] = []  # for each operator that passes the dispatcher; False if it moves nothing
 
     def seconds(self, stamps: Stamps, excess: float) -> list[float] | None:
-        """The time of each of its operators in another step; None if that step ran other operators."""
+        """Return each recorded operator's time in another step, or None if that step ran a different number of
+        operators.
+        """
         if len(stamps.seconds) != len(self._recorded):
             return None
         return [max(s - excess, LEAST_S) for s in itertools.compress(stamps.seconds, self._recorded)]
@@ -82,23 +84,23 @@ class Course(Recorder):  # type: ignore[no-untyped-call]
         super().record(func, name, args, kwargs, out)
         if name in ("zero_", "add_") and storage(args[0]) in self._gradients:
             numel = args[0].numel()
-            stand_in = clear_operator if name == "zero_" else accumulate_operator
-            self.operations[-1] = stand_in(numel, args[0].element_size(), self.operations[-1].dtype)
+            make_operator = clear_operator if name == "zero_" else accumulate_operator
+            self.operations[-1] = make_operator(numel, args[0].element_size(), self.operations[-1].dtype)
 
 
 def clear_operator(numel: int, itemsize: int, dtype: str) -> Operation:
-    """The operator that sets a vector of gradients to zero."""
+    """Describe the operator that zeroes a flat gradient buffer."""
     return Operation(CLEAR, "forward", "", ((numel,),), ((numel,),), dtype, 0, 0, numel * itemsize)
 
 
 def accumulate_operator(numel: int, itemsize: int, dtype: str) -> Operation:
-    """The operator that adds a parameter's gradient to its place in the vector."""
+    """Describe the operator that adds a parameter's gradient to the flat gradient buffer."""
     shapes, size_B = ((numel,), (numel,)), numel * itemsize
     return Operation(ACCUMULATE, "backward", "", shapes, ((numel,),), dtype, numel, 2 * size_B, size_B)
 
 
 class Stamps(TorchDispatchMode):
-    """A context that measures each operator's time, in order, and does nothing else, to keep the overhead small."""
+    """A dispatch mode that times each operator in order, and does nothing else, to keep its overhead small."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -108,23 +110,23 @@ class Stamps(TorchDispatchMode):
         clock = time.perf_counter
         if kwargs is None:
             kwargs = {}
-        began = clock()
+        start = clock()
         out = func(*args, **kwargs)
-        self.seconds.append(clock() - began)
+        self.seconds.append(clock() - start)
         return out
 
 
 def excess_s() -> float:
-    """The overhead inside a stamp: an operator on a single element in the mode, minus the same without it.
+    """Measure the overhead included in each operator's time: a one-element operator with `Stamps` minus without.
 
     Called from Python without the mode, the operator is some 0.3 µs slower than called from backward; this is ignored.
     """
     x = torch.zeros(1)
     plain_s: list[float] = []
     for _ in range(TIMES):
-        began = time.perf_counter()
+        start = time.perf_counter()
         x.zero_()
-        plain_s.append(time.perf_counter() - began)
+        plain_s.append(time.perf_counter() - start)
     stamps = Stamps()
     with stamps:
         for _ in range(TIMES):

@@ -19,7 +19,7 @@ _STATE = {"sgd": 0, "sgd+momentum": 1, "adagrad": 1, "rmsprop": 1}
 
 
 def kind(optimizer: torch.optim.Optimizer) -> str:
-    """The kind of an optimizer's update: sgd, sgd+momentum, adam …"""
+    """Return the name of an optimizer's update rule, such as ``sgd``, ``sgd+momentum`` or ``adam``."""
     group = optimizer.param_groups[0]
     name = type(optimizer).__name__.lower()
     if name == "sgd":
@@ -29,12 +29,12 @@ def kind(optimizer: torch.optim.Optimizer) -> str:
 
 
 def states(optimizer: torch.optim.Optimizer) -> int:
-    """How many state tensors as large as a parameter the optimizer keeps."""
+    """Return how many parameter-sized state tensors the optimizer keeps."""
     return _STATE.get(kind(optimizer).removesuffix("+decay"), 2)
 
 
 def of(optimizer: torch.optim.Optimizer, numels: Sequence[int], dtype: str = "float32") -> Operation:
-    """The update of parameters with ``numels`` elements each."""
+    """Describe the update of parameters with ``numels`` elements each as one operator."""
     size_B = sum(numels) * getattr(torch, dtype).itemsize
     update = operations.update({"": size_B}, state=states(optimizer), dtype=dtype)
     return replace(update, name=f"update:{kind(optimizer)}", operands=tuple((n,) for n in numels), results=())

@@ -2,7 +2,7 @@
 
     T − Σ tᵢ = a + b·operators + c·views + d·calls of modules
 
-T is the median step without stamps, tᵢ are the operators' medians in the table. The fit is by least squares over all
+T is the median uninstrumented step, tᵢ are the operators' medians in the table. The fit is by least squares over all
 steps, relative to T, with non-negative coefficients. Its rows in the table have the phase ``host``.
 """
 
@@ -22,7 +22,7 @@ Step = tuple[float, float, int, int, int]
 
 
 def fit(steps: Sequence[Step], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
-    """One row for each part; ``spread`` is the mean relative error of a whole step."""
+    """Fit the overhead and return one table row per term; ``spread`` is the mean relative error of a whole step."""
     table = np.array(steps, dtype=float)
     step_s, counts = table[:, 0], np.column_stack([np.ones(len(table)), table[:, 2:]])
     coefficients = nonnegative(counts, step_s - table[:, 1], step_s)
@@ -37,6 +37,6 @@ def fit(steps: Sequence[Step], *, threads: int, co_runners: int) -> tuple[Operat
 
 
 def seconds(rows: Mapping[str, OperatorTime], *, operators: int, views: int, calls: int) -> float:
-    """The overhead of a step with these numbers of operators, views and calls; 0 if nothing was measured."""
+    """Estimate the overhead of a step with these numbers of operators, views and calls; 0 if nothing was measured."""
     counts = dict(zip(PARTS, (1, operators, views, calls), strict=True))
     return sum(row.seconds * counts[name] for name, row in rows.items())

@@ -52,10 +52,11 @@ def price(
     device: Device | None = None,
     optimizer: torch.optim.Optimizer | None = None,
 ) -> OperatorEstimate:
-    """Predicts the time of a step from `prediction.analytic.operations.count`, and of its update if an ``optimizer`` is given.
+    """Estimate the time of a traced step, including its update if an ``optimizer`` is given.
 
     Only rows with exactly these ``threads`` and ``co_runners`` are used. If there are none, or they allow no roofline,
-    the specification of ``device`` gives a lower bound for each operator (`prediction.analytic.data_sheet`); without a device,
+    the specification of ``device`` gives a lower bound for each operator (`prediction.analytic.data_sheet`); without a
+    device,
     `BadInput` is raised. Approximation: an operator's time does not depend on what runs before and after it.
     """
     operator_table = _table_of(tuple(table), threads, co_runners)
@@ -105,7 +106,7 @@ def _priced(
 
 
 def _as_trained(operations: Operations, optimizer: torch.optim.Optimizer | None) -> list[Operation]:
-    """A traced step as the training loop runs it: gradients are added into one vector, which is cleared first."""
+    """List a traced step's operators as training runs them: gradients accumulate in a flat buffer, zeroed first."""
     # The training loop passes the initial gradient of 1 to autograd, so it is not created.
     step = [anonymous(x) for x in operations if not (x.name == "ones_like" and x.results == ((),))]
     dtypes = Counter(x.dtype for x in operations if x.parameters) or Counter(["float32"])
@@ -121,7 +122,7 @@ def _as_trained(operations: Operations, optimizer: torch.optim.Optimizer | None)
 
 
 def _views(operations: Operations) -> int:
-    """The number of views in a training step.
+    """Count the views in a training step.
 
     A trace has one more for each parameter: there, the first gradient is not added to a vector.
     """

@@ -1,4 +1,4 @@
-"""Caches measured profiles for a day in the user's cache folder, under a key of all that it depends on.
+"""Caches measured step profiles for a day in the user's cache folder, keyed by everything that they depend on.
 
 A profile is independent of the cluster: it lists the exchanges, and each prediction computes their cost. The profile of
 a task with live objects is kept only as long as this process lives.
@@ -39,31 +39,31 @@ _PARTS = ("model", "data", "loss", "optimizer", "schedule")
 _NOT_IN_A_STEP = ("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics")
 
 
-def load(given: Given, plan: Decided) -> StepProfile | None:
+def load(context: Given, plan: Decided) -> StepProfile | None:
     """Return the profile of ``plan`` from the last day, or None."""
-    return PROFILES.load(_key(given, plan))
+    return PROFILES.load(_key(context, plan))
 
 
-def store(given: Given, plan: Decided, profile: StepProfile) -> None:
-    """Store ``profile``; that of a task with live objects or a user's code only in this process."""
-    PROFILES.store(_key(given, plan), profile, on_disk=_lasting(given.task, plan))
+def store(context: Given, plan: Decided, profile: StepProfile) -> None:
+    """Cache ``profile``; if the task has live objects or user code, keep it only in this process."""
+    PROFILES.store(_key(context, plan), profile, on_disk=_lasting(context.task, plan))
 
 
 def operation(fields: Sequence[Any]) -> Operation:
-    """Builds an operation from its fields, as a worker or a file stores them."""
+    """Build an operation from its fields, as a worker sends them or a file stores them."""
     return Operation._make([*fields[:3], tuple(fields[3]), *fields[4:]])
 
 
-def _key(given: Given, plan: Decided) -> str:
+def _key(context: Given, plan: Decided) -> str:
     """Describe everything that a profile depends on; live objects count by their `number`."""
-    task = {name: value for name, value in vars(given.task).items() if name not in _NOT_IN_A_STEP}
+    task = {name: value for name, value in vars(context.task).items() if name not in _NOT_IN_A_STEP}
     task |= {name: f"<{number(task[name])}>" for name in _PARTS if not isinstance(task[name], str | None)}
     schedule = cut_of(plan).schedule  # the plan may only name the file that holds it
     key_parts = [
         MEANING,
         task,
-        fingerprint_model(given.model),
-        fingerprint_data(given.splits),
+        fingerprint_model(context.model),
+        fingerprint_data(context.splits),
         {name: str(value) for name, value in plan.as_table().items() if name != "timeout_s"},
         None if schedule is None else repr(schedule.rows),
         versions(),
@@ -81,7 +81,7 @@ _counter = itertools.count()
 
 
 def number(x: Any) -> str:
-    """A number that no other live object of this process has; for a tuple, the numbers of its items."""
+    """Return an ID that no other object of this process has had; for a tuple, the IDs of its items."""
     if type(x) is tuple:
         return f"({', '.join(map(number, x))})"
     alive, known = _NUMBERS.get(id(x), (lambda: None, -1))
@@ -95,7 +95,7 @@ def number(x: Any) -> str:
 
 
 def _lasting(task: Task, plan: Decided) -> bool:
-    """Whether text describes task and plan completely; a user's code (``module:name``) may change between processes."""
+    """Return whether text fully describes task and plan; user code (``module:name``) may change between processes."""
     parts = [*(getattr(task, name) for name in _PARTS), *map(str, plan.as_table().values())]
     return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
 

@@ -28,30 +28,29 @@ from manyhands.simulation.costs.exchange import SERVED
 
 #: Length of the measurement of each pattern.
 SECONDS = 0.15
-#: Most sizes measured per operation: of a longer list, the ends and evenly spaced ones between.
+#: Maximum number of sizes measured per operation: of a longer list, the ends and evenly spaced ones between.
 MOST_SIZES = 6
 
 
 def curves_here(
-    crew: Team, transport: str, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
+    workers: Team, transport: str, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
 ) -> tuple[Curve, ...]:
-    """Curves with a knot at each size in ``operations``, measured by all of ``crew`` on its ``transport``.
+    """Time ``operations`` at their own sizes on all of ``workers``, and return the curves for ``transport``.
 
-    ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured elsewhere
-    (`visits`).
+    ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured by `server_timing`.
     """
     kind = transport_named(transport)
     patterns = patterns_for(
-        operations, crew.size, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
+        operations, workers.size, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
     )
     if not patterns:
         return ()
-    by_rank = measure(crew, job, patterns, compute_s, extra_s=4 * SECONDS * len(patterns))
-    return _curves(by_rank[0], transport, crew.size)
+    by_rank = measure(workers, job, patterns, compute_s, extra_s=4 * SECONDS * len(patterns))
+    return _curves(by_rank[0], transport, workers.size)
 
 
 def curves_by(comm: Communicator, operations: Iterable[Operation], compute_s: float) -> tuple[Curve, ...]:
-    """As `curves_here`, by ranks that already run. Collective; all ranks get the same curves."""
+    """Time ``operations`` on ranks that are already running. Collective; all ranks get the same curves."""
     patterns = patterns_for(operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided)
     return _curves(job(Member(comm), patterns, compute_s), comm.transport, comm.size)
 
@@ -64,14 +63,14 @@ def _curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> t
 
 
 def job(member: Member, patterns: dict[str, Sequence[int]], compute_s: float) -> list[dict[str, Any]]:
-    """Runs in each worker: measures each pattern at its sizes."""
+    """Measure each pattern at its sizes. Runs in each worker."""
     return [Meter(member.comm, name, SECONDS, max(sizes), compute_s).at(sizes) for name, sizes in patterns.items()]
 
 
 def patterns_for(
     operations: Iterable[Operation], ranks: int, *, shares_memory: bool, one_sided: bool, visited: bool = False
 ) -> dict[str, Sequence[int]]:
-    """The patterns that contain ``operations``, and the sizes in bytes to measure them at.
+    """Return the patterns that cover ``operations``, and the sizes in bytes at which to measure each.
 
     Covers operations between all ``ranks`` or between two of them, without those whose purpose is in `ASIDE`.
     """

@@ -1,7 +1,7 @@
-"""The one way to have workers measure something and agree on it.
+"""Runs a measurement on a group of workers, and shares values between its ranks.
 
-A job is a function at the top level of its module, ``job(member, *arguments)``. The launcher calls `measure`. Inside a
-job, ranks that must decide alike (how many rounds, when to stop) decide from `of_all_ranks` or `slowest`.
+A job is a module-level function, ``job(member, *arguments)``. The launcher calls `measure`. Inside a job, decisions
+that all ranks must share (how many rounds, when to stop) are based on `of_all_ranks` or `slowest`.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ GRACE_S = 60.0
 Result = TypeVar("Result")
 
 
-def measure(crew: Team, job: Callable[..., Result], *arguments: Any, extra_s: float = 0.0) -> list[Result]:
-    """Runs ``job`` on every worker and returns the results by rank; it is ended after `GRACE_S` + ``extra_s``."""
-    return crew.run(f"{job.__module__}:{job.__name__}", *arguments, deadline_s=GRACE_S + extra_s)
+def measure(workers: Team, job: Callable[..., Result], *arguments: Any, extra_s: float = 0.0) -> list[Result]:
+    """Run ``job`` on every worker and return the results by rank; time out after `GRACE_S` + ``extra_s``."""
+    return workers.run(f"{job.__module__}:{job.__name__}", *arguments, deadline_s=GRACE_S + extra_s)
 
 
 def of_all_ranks(comm: Communicator, own_values: Sequence[float]) -> NDArray[np.float64]:
-    """The values of all ranks, a row for each. Collective."""
+    """All-gather ``own_values`` into an array with one row per rank. Collective."""
     return rows_of_all(torch.tensor(own_values, dtype=torch.float64), comm).numpy()
 
 
 def slowest(comm: Communicator, seconds: float) -> float:
-    """The largest ``seconds`` of any rank. Collective."""
+    """Return the maximum of ``seconds`` over all ranks. Collective."""
     return float(of_all_ranks(comm, [seconds]).max())

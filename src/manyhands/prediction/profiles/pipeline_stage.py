@@ -1,10 +1,10 @@
-"""Runs one rank of a pipeline without its neighbours, on examples of what they would send.
+"""Runs one rank of a pipeline without its neighbors, on examples of what they would send.
 
 Inputs are what the stage before computes for a micro-batch, prepared beforehand; returned gradients are ones; what the
 rank sends is copied, as into a slot. So a rank runs its own row of the schedule as fast as it can. Each action is timed
 from the end of the previous one to its own end, including its hand-over and all Python overhead. What follows a batch's
-last action (for PipeDream, its update) is the action `END`. From these times, `parallelism.pipeline.scheduling.schedule.makespan`
-computes the time of a step, with its waiting.
+last action (for PipeDream, its update) is the action `END`. From these times,
+`parallelism.pipeline.scheduling.schedule.makespan` computes the time of a step, with its waiting.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from manyhands.simulation.mirror import Spent
 #: The kind of action for what a rank does after its row's last hand-over; it counts for that action's stage.
 END = "end"
 
-#: ``(outputs, whether it is a tensor alone)`` of a stage.
+#: A stage's output tensors, and whether it returned a single tensor instead of a tuple.
 Handed = tuple[list[Tensor], bool]
 
 
 class LoneHandover:
-    """Replaces `Handover` on one rank, and times each kind of action of each stage.
+    """A mock `Handover` that lets one rank run without neighbors, and times each kind of action of each stage.
 
-    A recomputed forward counts as part of its backward. The exchanges of a stage that is itself cut are left out:
-    ``mirrored`` has the time that their mirrors have taken so far.
+    A recomputed forward counts as part of its backward. The exchanges inside a partitioned stage are excluded:
+    ``mirrored`` holds the time that the mirror communicator has spent on them so far.
     """
 
     def __init__(self, schedule: Schedule, examples: dict[tuple[int, int], Handed], mirrored: Spent) -> None:
@@ -52,7 +52,7 @@ class LoneHandover:
         self._action_began = self._mirrored_s = 0.0  # when the current action began, and the mirrors' time until then
 
     def computed(self, action: Action, began: float, ended: float) -> None:
-        """Called by `Pipeline.observe` when an action has computed, before its hand-over."""
+        """Record which action has just computed. `Pipeline.observe` calls this before the action's hand-over."""
         self._action = action.kind, action.stage
 
     def begin(self, schedule: Schedule) -> None:
@@ -77,11 +77,11 @@ class LoneHandover:
         self._seconds.clear()
 
     def medians(self) -> list[list[Any]]:
-        """A list of ``[kind, stage, median seconds]``."""
+        """Return ``[kind, stage, median seconds]`` for each kind of action of each stage."""
         return [[*action, statistics.median(seconds)] for action, seconds in self._seconds.items()]
 
     def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
-        """Between stages of this rank, tensors are passed on; others are copied into a slot."""
+        """Pass tensors to the next stage if it is on this rank; otherwise copy them, as a real send would."""
         # The last batch of an epoch may be short; the size of a whole one counts.
         self.sent_B[stage] = max(sum(t.nbytes for t in tensors), self.sent_B.get(stage, 0))
         if self._rank_of(stage + 1) == self._rank_of(stage):
@@ -90,7 +90,7 @@ class LoneHandover:
             self._copy_to_slot(stage, tensors)
 
     def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
-        """What an earlier stage of this rank passed on, or else the example."""
+        """Return the output of the previous stage if it is on this rank, otherwise the prepared example."""
         passed_on = self._passed_on.pop((stage - 1, i), None)
         tensors, alone = self._example(stage - 1, samples)
         inputs = tensors if passed_on is None else passed_on
@@ -98,7 +98,7 @@ class LoneHandover:
         return leaves, Form.of(leaves, [t.requires_grad for t in leaves], alone=alone)
 
     def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Any], form: Form) -> None:
-        """Gradients for another rank are copied into a slot."""
+        """Copy gradients that are meant for another rank, as a real send would."""
         if self._rank_of(stage - 1) != self._rank_of(stage):
             self._copy_to_slot(stage - 1, [g for g in gradients if g is not None])
 
@@ -110,11 +110,11 @@ class LoneHandover:
             slot.copy_(t.detach())
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
-        """Ones, in the shapes of the example."""
+        """Return all-ones gradients in the shapes of the stage's example outputs."""
         return [torch.ones_like(t) for t in self._example(stage, samples)[0] if t.is_floating_point()]
 
     def _example(self, boundary: int, samples: int) -> Handed:
-        """The example for ``samples`` samples; for a short batch at an epoch's end, the first rows of a larger one."""
+        """Return the example for ``samples`` samples; for a short last batch, the first rows of a larger one."""
         try:
             return self._examples[boundary, samples]
         except KeyError:
@@ -124,7 +124,7 @@ class LoneHandover:
 
 
 def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: Spent) -> LoneHandover:
-    """Make ``pipeline`` run without neighbours.
+    """Make ``pipeline`` run without neighbors, by installing a `LoneHandover`.
 
     ``stages``: all stages of a separate copy of the model; ``inputs``: a batch of ``count`` samples.
     """

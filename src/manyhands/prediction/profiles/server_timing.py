@@ -3,8 +3,8 @@
     visit   lock;  push: θ ← u(θ, g);  pull: a copy of θ;  unlock
 
 ``push`` and ``pull`` are each timed under the lock, from the request until the next one or the end of the lock. Workers
-take turns, and each computes before its turn as long as in a step. So a visit reads what another worker wrote last, and
-nobody waits for the lock: the simulation computes the queues, and how late a waiting worker wakes up has its own price
+visit one by one, each after computing as long as in a step. So a visit reads what another worker wrote last, and
+nobody waits for the lock: the simulation computes the queues, and how late a waiting worker wakes up has its own cost
 (`calibration.patterns`). The pushed gradient is always that of the replica's last step, since the time depends on the
 values (Adam takes three times as long for zeros). The replica's parameters are restored at the end.
 
@@ -30,7 +30,7 @@ from manyhands.prediction.calibration.patterns import computing
 from manyhands.prediction.calibration.retries import digits
 from manyhands.prediction.profiles.measure import slowest
 
-#: Seconds for each kind of visit, and the fewest and most visits of a worker.
+#: Seconds for each kind of visit, and the minimum and maximum number of visits per worker.
 SECONDS, FEWEST, MOST = 0.15, 5, 200
 #: Visits before the first one that counts; they touch new memory.
 WARM = 3
@@ -42,7 +42,7 @@ Visited = list[tuple[str, int, float]]
 
 
 class Visits:
-    """Measures one worker's visits. Create it, and call `take`, on all ranks of ``comm`` together."""
+    """Times one worker's locked accesses to the parameter servers. Construction and `Visits.take` are collective."""
 
     def __init__(self, strategy: Strategy, replica: Replica, comm: Communicator, kinds: Sequence[Kind]) -> None:
         self._comm, self._kinds, self._timed_comm = comm, sorted(kinds), _TimedCommunicator(comm)
@@ -53,7 +53,7 @@ class Visits:
         self._pushed = [torch.empty_like(piece.flat) for piece in replica.pieces]
 
     def take(self, compute_s: float, seconds: float = SECONDS) -> Visited:
-        """The times of this worker's visits, ``seconds`` for each kind; ``compute_s``: how long a step computes."""
+        """Time each kind of visit for ``seconds``; ``compute_s`` is how long a step computes between visits."""
         compute, times = computing(compute_s), self._timed_comm.times
         times.clear()
         parameters = [piece.flat.clone() for piece in self._pieces]
@@ -71,10 +71,10 @@ class Visits:
 
     def _take_turns(self, kind: Kind, compute: Any, times: int) -> None:
         comm = self._comm
-        for turn in range(times * comm.size):
+        for visit in range(times * comm.size):
             comm.barrier()
             compute()
-            if turn % comm.size != comm.rank:
+            if visit % comm.size != comm.rank:
                 continue
             for x, piece in zip(self._pushed, self._pieces, strict=True):
                 x.copy_(piece.grad)  # as backward has just written it
@@ -87,7 +87,7 @@ class Visits:
 
 
 def curves(by_worker: Sequence[Visited], transport: str, ranks: int) -> tuple[Curve, ...]:
-    """Curves of the median times of all workers' visits, with a knot for each size of a shard."""
+    """Build curves from the median times of all workers' visits, with one knot per shard size."""
     by_size: dict[str, dict[int, list[float]]] = {}
     for visits in by_worker:
         for operation, n_B, visit_s in visits:

@@ -2,17 +2,17 @@
 
 As many processes as the plan has workers (and this host takes) run a rank's own code side by side: the model or its
 part, the optimizer, the strategy's arithmetic. A `MirrorCommunicator` replaces the exchanges, so only computing is
-timed, including how the processes slow each other down through caches and memory. The prices of communication are added
+timed, including how the processes slow each other down through caches and memory. The costs of communication are added
 later to make a whole step.
 
     compute, update, rest   medians of one worker's step, in seconds
     factors                 how much each step was above or below the median, for all workers at the same moments
-    exchanges               operations of a step, to be priced
+    exchanges               operations of a step, whose cost is added later
     curves                  how long these exchanges take between these workers, at their own sizes, if all of the
-                            plan's workers are here; for servers in shared memory, the time under a lock (`visits`)
+                            plan's workers are here; for shared-memory servers, the time under a lock (`server_timing`)
 
-Cost: starting the workers, `SECONDS`, and a tenth of a second for each kind of exchange (`exchanges`); once a day,
-see `profile_cache`.
+Cost: starting the workers, `SECONDS`, and a tenth of a second for each kind of exchange (`exchange_timing`); once a
+day, see `prediction.profiles.cache`.
 """
 
 from __future__ import annotations
@@ -41,8 +41,7 @@ from manyhands.launch.worker_process import Member
 from manyhands.plan import Decided
 from manyhands.plan.partitioning import cut_of
 from manyhands.prediction.context import Given
-from manyhands.prediction.profiles import cache
-from manyhands.prediction.profiles import server_timing as visits
+from manyhands.prediction.profiles import cache, server_timing
 from manyhands.prediction.profiles.cache import operation
 from manyhands.prediction.profiles.exchange_timing import curves_here
 from manyhands.prediction.profiles.measure import measure
@@ -67,7 +66,7 @@ from manyhands.training.setup import build_model, prepare
 #: Length of the measurement. Half as long before it lets allocators, caches and page tables settle.
 SECONDS = 0.25
 FEWEST_STEPS = 8
-#: Most steps: a median does not need more.
+#: Maximum number of steps: a median does not need more.
 MOST_STEPS = 1000
 #: Extra time allowed for building model and data in every worker.
 BUILDING_S = 60.0
@@ -76,31 +75,33 @@ BUILDING_S = 60.0
 Step = Callable[[Share, Any, Any, float], None]
 
 
-def profile(given: Given, plan: Decided, **options: Any) -> StepProfile:
-    """`profiles` at the task's own batch size."""
-    return profiles(given, plan, [given.task.batch_size], **options)[given.task.batch_size]
+def profile(context: Given, plan: Decided, **options: Any) -> StepProfile:
+    """Return the step profile of ``plan`` at the task's own batch size; see `profiles`."""
+    return profiles(context, plan, [context.task.batch_size], **options)[context.task.batch_size]
 
 
 def profiles(
-    given: Given,
+    context: Given,
     plan: Decided,
     batches: Sequence[int],
     *,
     fresh: bool = False,
     asked: Callable[[], Sequence[Operation]] = tuple,
 ) -> dict[int, StepProfile]:
-    """The profile of ``plan`` at each global batch: from the cache if it is less than a day old, or measured now.
+    """Return the step profile of ``plan`` at each global batch size, measuring those not cached within the last day.
 
-    One team of workers measures all batches, since starting it is most of the cost.
+    One worker group measures all batches, since starting it is most of the cost.
 
     Some strategies have ranks that exchange different things. For them, a plain synchronous step is measured:
     gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
     """
-    task, data_dir = given.task, given.data_dir
-    givens = {batch: dataclasses.replace(given, task=dataclasses.replace(task, batch_size=batch)) for batch in batches}
-    cached = {batch: None if fresh else cache.load(givens[batch], plan) for batch in givens}
+    task, data_dir = context.task, context.data_dir
+    contexts = {
+        batch: dataclasses.replace(context, task=dataclasses.replace(task, batch_size=batch)) for batch in batches
+    }
+    cached = {batch: None if fresh else cache.load(contexts[batch], plan) for batch in contexts}
     by_batch = {batch: profile for batch, profile in cached.items() if profile is not None}
-    if missing := [batch for batch in givens if batch not in by_batch]:
+    if missing := [batch for batch in contexts if batch not in by_batch]:
         try:
             measured = _measure(task, plan, data_dir, missing)
         except NotAlike:
@@ -115,12 +116,12 @@ def profiles(
                 ) from None
         for batch, profile in zip(missing, measured, strict=True):
             by_batch[batch] = profile
-            cache.store(givens[batch], plan, profile)
+            cache.store(contexts[batch], plan, profile)
     return by_batch
 
 
 def co_runners(plan: Decided) -> int:
-    """How many of the plan's workers are measured side by side: all, as far as this host has cores; 2 at least.
+    """Return how many of the plan's workers to profile concurrently: all, up to what the cores allow (two at least).
 
     A pipeline needs all of them, since every stage is different.
     """
@@ -133,7 +134,7 @@ def co_runners(plan: Decided) -> int:
 
 
 def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | None) -> list[dict[str, Any]]:
-    """Runs in each worker: measures its rank's steps on a mirror, for one global batch after the other."""
+    """Time this rank's steps on a mirror communicator, at each global batch size. Runs in each worker."""
     task, plan = member.live
     by_batch = []
     for batch in batches:
@@ -154,17 +155,17 @@ def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | 
 
 
 def steps_on_mirror(member: Member, task: Task, plan: Decided, data_dir: str | None) -> Steps:
-    """Prepares this rank's run on a mirror communicator. Collective.
+    """Prepare this rank's run on a mirror communicator. Collective.
 
     Raises `NotAlike`, here or at the first step, if the strategy's ranks differ in what they exchange.
     """
-    piped = plan.mesh["pipeline"] > 1
+    is_pipelined = plan.mesh["pipeline"] > 1
     mirror = MirrorCommunicator(
-        member.comm.rank if piped else 0,  # rank 0 has the largest share
+        member.comm.rank if is_pipelined else 0,  # rank 0 has the largest share
         plan.workers,
         transport=plan.transport,
         shares_memory=transport_named(plan.transport).shares_memory,
-        really=member.comm if piped else None,
+        really=member.comm if is_pipelined else None,
         messages=plan.strategy.alike,
         served=_is_served(plan),
     )
@@ -177,11 +178,11 @@ def steps_on_mirror(member: Member, task: Task, plan: Decided, data_dir: str | N
     # The loop's own work counts, too. Ranks other than 0 write no log and show no progress.
     loop = Loop(run, MetricsLog(Path(), rank=1), Member(mirror, None), reads_late=False)
     step = functools.partial(loop.take, progress=Progress(0, rank=1))
-    return Steps(run, mirror, _feed_pipeline(run, mirror) if piped else None, step)
+    return Steps(run, mirror, _feed_pipeline(run, mirror) if is_pipelined else None, step)
 
 
 def _is_served(plan: Decided) -> bool:
-    """Whether one rank's steps can be measured alone although it has servers, in shared memory.
+    """Return whether the plan has shared-memory servers that still allow one rank's steps to be measured alone.
 
     If the servers do more than add, their work must be measurable, too.
     """
@@ -192,12 +193,12 @@ def _is_served(plan: Decided) -> bool:
 
 
 def _visits_are_measured(plan: Decided) -> bool:
-    """Whether all of the plan's workers are here, each with the whole model."""
+    """Return whether all of the plan's workers are being profiled, each with the whole model."""
     return plan.mesh["data"] == plan.workers and exchanges_here(plan)
 
 
 def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
-    """Replaces the neighbours of the run's pipeline stage by examples of what they send."""
+    """Replace the neighbors of the run's pipeline stage with examples of what they send."""
     pipeline = run.replica.pipeline
     assert pipeline is not None
     with torch.random.fork_rng(devices=[]):
@@ -216,7 +217,7 @@ def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
 
 
 class Steps:
-    """Runs steps, each by ``step`` as `Loop.take`, and times their parts."""
+    """Runs training steps through ``step`` (`Loop.take`), and times their compute, update and remainder."""
 
     def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None, step: Step) -> None:
         self._step = step
@@ -273,14 +274,14 @@ class Steps:
         return float(np.median([row[0] for row in self._rows]))
 
     def visits(self, comm: Communicator) -> Visits | None:
-        """Measures visits to the strategy's servers. None without servers, or if not all workers are here."""
+        """Return a timer for server accesses; None without servers, or if not all workers are profiled."""
         kinds, plan = self._mirror.spent.visits, self._run.plan
         if not kinds or not _visits_are_measured(plan):
             return None
         return Visits(plan.strategy, self._run.replica, comm, sorted(kinds))
 
     def record(self) -> dict[str, Any]:
-        """The measurements of this rank, from which `join_records` makes a profile."""
+        """Return this rank's measurements, which `join_records` combines into a profile."""
         steps = self._steps_run  # includes steps whose times were discarded, since they exchanged, too
         return {
             "rows": torch.tensor(self._rows, dtype=torch.float64),
@@ -302,47 +303,47 @@ def _measure(
     batches: Sequence[int],
     asked: Callable[[], Sequence[Operation]] | None = None,
 ) -> list[StepProfile]:
-    """One profile for each of ``batches``. The exchanges do not depend on the batch, so they are measured once."""
-    with _crew(task, plan) as crew:
-        by_rank = measure(crew, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
+    """Measure one profile per batch size. The exchanges do not depend on the batch size, so they are timed once."""
+    with _crew(task, plan) as workers:
+        by_rank = measure(workers, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
         for first, *_ in by_rank:
             if "not_alike" in first:
                 raise NotAlike(first["not_alike"])
         profiles = [join_records(records) for records in zip(*by_rank, strict=True)]
         plain = asked is not None
         operations = operations_of(profiles[0]) if asked is None else asked()
-        visited = visits.curves([first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers)
-        curves = _curves(crew, plan, operations, profiles[0].compute_s, visited=bool(visited))
+        visited = server_timing.curves([first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers)
+        curves = _curves(workers, plan, operations, profiles[0].compute_s, visited=bool(visited))
         return [dataclasses.replace(profile, curves=(*curves, *visited), plain=plain) for profile in profiles]
 
 
 def _curves(
-    crew: Team, plan: Decided, operations: Sequence[Operation], compute_s: float, *, visited: bool = False
+    workers: Team, plan: Decided, operations: Sequence[Operation], compute_s: float, *, visited: bool = False
 ) -> tuple[Curve, ...]:
-    """Measures the plan's exchanges with ``crew``, or with a new team if the transport takes no live objects."""
+    """Time the plan's exchanges on ``workers``, or on a new group if the transport cannot pass live objects."""
     if not exchanges_here(plan):
         return ()
     if transport_named(plan.transport).takes_objects():
-        return curves_here(crew, plan.transport, operations, compute_s, visited=visited)
-    with team(plan.transport, plan.workers, threads=plan.threads) as new_crew:
-        return curves_here(new_crew, plan.transport, operations, compute_s)
+        return curves_here(workers, plan.transport, operations, compute_s, visited=visited)
+    with team(plan.transport, plan.workers, threads=plan.threads) as new_workers:
+        return curves_here(new_workers, plan.transport, operations, compute_s)
 
 
 def exchanges_here(plan: Decided) -> bool:
-    """Whether all of the plan's workers are among the profiled ones, on a transport that works here."""
+    """Return whether the plan's exchanges can be timed: all workers are profiled, and its transport works here."""
     alone = plan.workers == 1 or plan.workers != co_runners(plan)
     kind = transport_named(plan.transport)
     return not alone and kind.measurable and kind.missing() is None
 
 
 def operations_of(measured: StepProfile) -> list[Operation]:
-    """The operations that a step asks of the transport, with the hand-overs of a pipeline."""
+    """List the operations that a step requests from the transport, including sends between pipeline stages."""
     hops = [Operation("send", size_B, 2, (0, 1), 0, 1, False, "cut") for _, size_B in measured.hops]
     return [*(exchange for exchange, _ in measured.exchanges), *hops]
 
 
 def _crew(task: Task, plan: Decided) -> Team:
-    """Starts the workers: on the plan's own transport if all of them are here, so that it can be measured, too."""
+    """Start the workers; if all of the plan's are profiled, on its own transport, so that this can be timed too."""
     kind = transport_named(plan.transport)
     on_own_transport = kind.races() or (kind.takes_objects() and exchanges_here(plan))
     transport = plan.transport if on_own_transport else between_processes()
@@ -351,7 +352,7 @@ def _crew(task: Task, plan: Decided) -> Team:
 
 
 def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:
-    """Combines the records of all ranks into one profile, over the steps that all ranks have done."""
+    """Combine the records of all ranks into one profile, over the steps that all ranks have completed."""
     steps = min(len(record["rows"]) for record in records)
     rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)
     medians = np.median(rows, axis=(0, 1))

@@ -1,9 +1,5 @@
-"""Ranks many plans by their measured or modelled cost.
+"""Ranks many plans by their measured or modeled cost.
 
-space      which plans to look at: lists of options, and their product
-findings   what is known of each plan so far
-race       which plans to run again, and the error bars of their runs
-ranker     prices plans by a model: `room` checks their memory, `costs` interpolates a few measured steps
-target     how many samples a plan needs to reach a result
-ranking    the order, ties, and how many workers are worth it
+``space.py`` lists the plans, ``ranker.py`` estimates their cost, ``race.py`` chooses which to run again, and
+``ranking.py`` orders them. ``findings.py`` holds the state of a search in progress.
 """

@@ -1,9 +1,9 @@
-"""Prices many plans from a few measured or calculated steps.
+"""Estimates the cost of many plans from a few measured or calculated steps.
 
-    crowd      (workers side by side, threads of each): they slow each other down through caches and memory
+    setup      (workers side by side, threads of each): they slow each other down through caches and memory
     share      samples of one pass: ⌈⌈B / replicas⌉ / micro-batches⌉
 
-For each crowd, at most `KNOTS` shares are measured by one team of workers; `prediction.profiles.grid` interpolates
+For each setup, at most `KNOTS` shares are measured by one worker group; `prediction.profiles.grid` interpolates
 between them. They run a step of plain synchronous training, so a strategy's own arithmetic is not included. If a plan
 needs a different step (a partitioned model, or a compressor or rule that reads values), that step itself is measured,
 for at most `MEASURINGS` plans.
@@ -44,115 +44,117 @@ from manyhands.simulation.sized import run
 from manyhands.simulation.sized.tensors import NoNumbers
 from manyhands.task import Task
 
-#: Most shares measured per crowd; a step's time is nearly linear in the batch between factors of two or four.
+#: Maximum shares measured per setup; a step's time is nearly linear in the batch between factors of two or four.
 KNOTS = 4
 #: Steps simulated of a plan, rounded up to whole periods of its exchanges; the second if its ranks run one by one.
 STEPS, RANK_STEPS = 16, 12
-#: Most steps per search of ranks that run one by one, e.g. with a server: 90 to 150 µs each.
+#: Maximum steps per search of ranks that run one by one, e.g. with a server: 90 to 150 µs each.
 EVENTS = 5_000
-#: Most plans per search whose own step is measured, 1 to 1.5 s each.
+#: Maximum plans per search whose own step is measured, 1 to 1.5 s each.
 MEASURINGS = 8
 
 Crowd = tuple[int, int, str]
 
 
 class Costs(Room, Pricer):
-    """Prices plans for a task on a cluster; `Room` checks their memory."""
+    """Estimates the cost of plans for a task on a cluster; `Room` checks their memory."""
 
-    def __init__(self, given: Given, *, compute: Source | None = None, fresh: bool = False) -> None:
-        super().__init__(given)
+    def __init__(self, context: Given, *, compute: Source | None = None, fresh: bool = False) -> None:
+        super().__init__(context)
         self._fresh = fresh
-        self._compute: Source = compute or ("measured" if given.on_cores else "roofline")
+        self._compute: Source = compute or ("measured" if context.on_cores else "roofline")
         self._profiles: dict[Crowd, list[StepProfile]] = {}
-        self._failures: dict[Crowd, ManyhandsError] = {}  # raised for each plan of the crowd
+        self._failures: dict[Crowd, ManyhandsError] = {}  # raised for each plan with this setup
         self._how = functools.cache(_how)
         self.measuring_s = 0.0
 
     def begin(self, plans: Sequence[Decided]) -> None:
-        """Measure the steps that the prices of ``plans`` need."""
-        began = time.perf_counter()
+        """Measure the steps that are needed to estimate the cost of ``plans``."""
+        start = time.perf_counter()
         needed: dict[Crowd, dict[int, Decided]] = {}
         for plan in plans:
             needed.setdefault(self._crowd(plan), {}).setdefault(self._pass_samples(plan), plan)
-        for crowd, shares in needed.items():
+        for setup, shares in needed.items():
             chosen = spread_out(sorted(shares), KNOTS)
             whole = [plan for plan in shares.values() if not cut_of(plan).divides]  # only these may use a faster engine
             try:
-                self._profiles[crowd] = self._profile_crowd(crowd, chosen, next(iter(whole or shares.values())))
+                self._profiles[setup] = self._profile_crowd(setup, chosen, next(iter(whole or shares.values())))
             except ManyhandsError as e:
-                self._failures[crowd] = e
-        self.measuring_s += time.perf_counter() - began
+                self._failures[setup] = e
+        self.measuring_s += time.perf_counter() - start
 
     def effort(self, plan: Decided) -> tuple[str, float]:
-        how = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
-        if how == "numbers":
+        mode = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
+        if mode == "numbers":
             if self._compute != "measured":
                 if cut_of(plan).divides:
-                    self._get_profile(self._given.task, plan)  # raises as `predict` does: parts can only be measured
+                    self._get_profile(self._context.task, plan)  # raises as `predict` does: parts can only be measured
                 return "", 0.0
             _check_measurable(plan)
             return f"{MEASURINGS} plans whose own step is measured", 1 / MEASURINGS
-        if how == "ranks":
+        if mode == "ranks":
             ranks = plan.workers * (1 + plan.strategy.server_ranks(in_memory=False))
             return f"{EVENTS:,} steps of workers simulated one by one", ranks * self._steps(plan, RANK_STEPS) / EVENTS
         return "", 0.0
 
     def least_s(self, plan: Decided) -> float:
-        """A lower bound for an epoch: the work divided evenly among all workers, and no exchange."""
+        """Return a lower bound for an epoch's time: work divided evenly among all workers, without communication."""
         cost = self._interpolate_profile(plan).cost
-        return self._given.steps_per_epoch * float(cost.compute(self._given.share(plan))) * (1 - ERRORS["grid"])
+        return self._context.steps_per_epoch * float(cost.compute(self._context.share(plan))) * (1 - ERRORS["grid"])
 
     def price(self, plan: Decided) -> Prediction:
-        how = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
-        profile = None if how == "numbers" else self._interpolate_profile(plan)
-        steps = self._steps(plan, RANK_STEPS if how == "ranks" else STEPS)
-        task = self._given.task
-        if (task.steps or (task.epochs or 1) * self._given.steps_per_epoch) < steps:  # a short run may never exchange
+        mode = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
+        profile = None if mode == "numbers" else self._interpolate_profile(plan)
+        steps = self._steps(plan, RANK_STEPS if mode == "ranks" else STEPS)
+        task = self._context.task
+        if (task.steps or (task.epochs or 1) * self._context.steps_per_epoch) < steps:  # a short run may never exchange
             task = dataclasses.replace(task, epochs=None, steps=steps)
-        given = dataclasses.replace(self._given, task=task)
-        return step_time.predicted(given, plan, compute=self._compute, fresh=self._fresh, profile=profile, steps=steps)
+        context = dataclasses.replace(self._context, task=task)
+        return step_time.predicted(
+            context, plan, compute=self._compute, fresh=self._fresh, profile=profile, steps=steps
+        )
 
-    def _steps(self, plan: Decided, fewest: int) -> int:
-        """``fewest`` steps, rounded up to whole periods of the strategy's exchanges."""
+    def _steps(self, plan: Decided, min_steps: int) -> int:
+        """Round ``min_steps`` up to a multiple of the period of the strategy's exchanges."""
         traffic = plan.strategy.traffic(64, plan.workers)
         period = max(part.every for part in (traffic, *traffic.also))
-        return -(-fewest // period) * period
+        return -(-min_steps // period) * period
 
     def _crowd(self, plan: Decided) -> Crowd:
-        """The plan's workers measured side by side, as if the model were not cut, their threads and device."""
+        """Return the number of concurrent workers (as if the model were not partitioned), their threads and device."""
         if self._compute == "roofline":
             return 1, 1, plan.device
         return co_runners(dataclasses.replace(plan, mesh=Mesh(data=plan.workers))), plan.threads, plan.device
 
     def _pass_samples(self, plan: Decided) -> int:
-        """Samples of one pass; for a cut model an even share of the work, which `least_s` needs."""
-        return max(math.ceil(self._given.share(plan) / _passes(plan)), 1)
+        """Return the samples per forward pass; for a partitioned model, an even share of the work, for `least_s`."""
+        return max(math.ceil(self._context.share(plan) / _passes(plan)), 1)
 
-    def _profile_crowd(self, crowd: Crowd, shares: Sequence[int], like: Decided) -> list[StepProfile]:
-        """Measure or calculate the profiles of a crowd's plain step at ``shares``."""
-        given, (side_by_side, threads, device) = self._given, crowd
-        keeps_transport = device != "cpu" or transport_named(like.transport).races()
-        transport = like.transport if keeps_transport else between_processes()
+    def _profile_crowd(self, setup: Crowd, shares: Sequence[int], template: Decided) -> list[StepProfile]:
+        """Measure or calculate the profiles of a plain synchronous step with ``setup``, at each of ``shares``."""
+        context, (side_by_side, threads, device) = self._context, setup
+        keeps_transport = device != "cpu" or transport_named(template.transport).races()
+        transport = template.transport if keeps_transport else between_processes()
         transport = ALONE if side_by_side == 1 else transport
-        alike = dataclasses.replace(plain(like, side_by_side, transport), threads=threads)
-        batches = [min(share * side_by_side, len(given.splits.train)) for share in shares]
+        plain_plan = dataclasses.replace(plain(template, side_by_side, transport), threads=threads)
+        batches = [min(share * side_by_side, len(context.splits.train)) for share in shares]
         if self._compute == "measured":
-            profiles(given, alike, batches, fresh=self._fresh)
-        return [self._get_profile(dataclasses.replace(given.task, batch_size=batch), alike) for batch in batches]
+            profiles(context, plain_plan, batches, fresh=self._fresh)
+        return [self._get_profile(dataclasses.replace(context.task, batch_size=batch), plain_plan) for batch in batches]
 
     def _get_profile(self, task: Task, plan: Decided) -> StepProfile:
-        return computing(dataclasses.replace(self._given, task=task), plan, compute=self._compute, fresh=False)
+        return computing(dataclasses.replace(self._context, task=task), plan, compute=self._compute, fresh=False)
 
     def _interpolate_profile(self, plan: Decided) -> StepProfile:
-        """Interpolate the profile of ``plan`` between the known shares of its crowd."""
-        crowd = self._crowd(plan)
-        if crowd in self._failures:
-            raise self._failures[crowd]
-        return interpolate_profiles(self._profiles[crowd], self._pass_samples(plan), _passes(plan))
+        """Interpolate the profile of ``plan`` between the shares that are known for its worker setup."""
+        setup = self._crowd(plan)
+        if setup in self._failures:
+            raise self._failures[setup]
+        return interpolate_profiles(self._profiles[setup], self._pass_samples(plan), _passes(plan))
 
 
 def _check_measurable(plan: Decided) -> None:
-    """Raises `BadInput` if a pipeline has too many stages to measure side by side."""
+    """Raise `BadInput` if a pipeline has too many stages to measure concurrently."""
     if co_runners(plan) > max(cpus.cores(), 2):
         raise BadInput(
             f"search with {plan.mesh}: the stages of a pipeline are measured at the same time, and {plan.workers} "
@@ -162,7 +164,7 @@ def _check_measurable(plan: Decided) -> None:
 
 
 def spread_out(values: Sequence[int], most: int) -> list[int]:
-    """At most ``most`` of ascending ``values``: the ends, and others evenly spaced in the logarithm.
+    """Select at most ``most`` of the ascending ``values``: both ends, and others evenly spaced on a log scale.
 
     >>> spread_out([1, 2, 4, 8, 16, 32, 64], 4)
     [1, 4, 16, 64]
@@ -179,7 +181,9 @@ def _passes(plan: Decided) -> int:
 
 
 def _how(strategy: Strategy, workers: int) -> str:
-    """How a strategy's ranks are simulated: ``folded``, ``vectors`` or ``ranks``; ``numbers`` if it reads values."""
+    """Return how a strategy's ranks are simulated: ``folded``, ``vectors``, ``ranks``, or ``numbers`` if it reads
+    values.
+    """
     piece = Sizes("any", 0, 64, torch.float32, ((0, 64),))
     sized_run = run.few_steps(strategy, workers, piece, 2, StepCost(1.0, 0.1, 1, 64))
     try:

@@ -1,6 +1,6 @@
-"""What a search knows so far, from which it can answer at any moment.
+"""The state of a search in progress, from which a ranking can be produced at any moment.
 
-Each plan is waiting, refused, or has a cost. That is modelled until the plan has run, and measured from then on.
+Each plan is waiting, rejected, or has a cost. The cost is modeled until the plan has run, and measured from then on.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ Samples = Mapping[str, Mapping[int, float]]
 
 
 class Findings:
-    """The plans of a search and their costs. ``samples``: to the target, as a study has measured them."""
+    """The plans of a search and their costs. ``samples`` holds the samples to the target, as measured by a study."""
 
     def __init__(self, samples: Samples | None = None) -> None:
         self.waiting: dict[Decided, Resolved] = {}
         self.refused: list[Refused] = []
-        #: Counts the plans that were asked for, also those that are decided alike.
+        #: Counts the plans that were asked for, including those that resolve to the same plan.
         self.looked_at = 0
         self._samples = {strategy: dict(by_workers) for strategy, by_workers in (samples or {}).items()}
         self._known_as: Learning = "measured" if samples else "simulated"
@@ -35,7 +35,7 @@ class Findings:
         self._settings: dict[Decided, Setting] = {}
 
     def decide(self, plans: Iterable[Plan], decide: Callable[[Plan], Resolved]) -> None:
-        """Let each plan wait as ``decide`` returns it, or refuse it with the message of that."""
+        """Resolve each plan with ``decide`` and queue it, or reject it with the error that ``decide`` raises."""
         for plan in plans:
             self.looked_at += 1
             with self.refusing(plan, "cannot work"):
@@ -43,13 +43,13 @@ class Findings:
                 self.waiting.setdefault(resolved.plan, resolved)
 
     def replace(self, plan: Decided, *others: Resolved) -> None:
-        """Let other plans wait instead of ``plan``: itself with more decided, or several forms of it."""
+        """Replace the waiting ``plan`` with ``others``: a more fully resolved version, or several variants."""
         del self.waiting[plan]
         self.waiting |= {other.plan: other for other in others}
         self.looked_at += len(others) - 1
 
     def refuse(self, plan: Plan, why: Why, reason: str) -> None:
-        """Take a plan out of the search."""
+        """Remove a plan from the search, and record the reason."""
         if isinstance(plan, Decided):
             self.waiting.pop(plan, None)
             self._entries.pop(plan, None)
@@ -57,7 +57,7 @@ class Findings:
 
     @contextlib.contextmanager
     def refusing(self, plan: Plan, why: Why) -> Iterator[None]:
-        """A context whose error becomes the reason for refusing ``plan``; only bad input means that it cannot work."""
+        """Reject ``plan`` if the block raises a `ManyhandsError`; for ``"cannot work"``, only if it is a `BadInput`."""
         expected = BadInput if why == "cannot work" else ManyhandsError
         try:
             yield
@@ -65,7 +65,7 @@ class Findings:
             self.refuse(plan, why, str(e))
 
     def add(self, prediction: Prediction) -> None:
-        """Note the cost of a plan that waits, or a better one of a plan that has a cost."""
+        """Record the cost of a waiting plan, or replace a plan's cost with a better estimate."""
         plan = prediction.plan
         if plan in self.waiting:
             self._settings[plan] = self.waiting.pop(plan).setting
@@ -77,7 +77,9 @@ class Findings:
         self._entries[plan] = self._with_learning(entry)
 
     def learn(self, plan: Decided, samples: float | None) -> None:
-        """Note the samples that the plan's strategy needs to the target on so many workers; None if it missed that."""
+        """Record the samples that the plan's strategy and worker count need to reach the target; None if they missed
+        it.
+        """
         if samples is None:
             self._missed.add((str(plan.strategy), plan.workers))
         else:
@@ -91,11 +93,11 @@ class Findings:
 
     @property
     def ranked(self) -> tuple[Ranked, ...]:
-        """Those whose learning is known, the best first."""
+        """The plans whose convergence is known, best first."""
         return in_order(self._entries.values())[0]
 
     def ranking(self, cluster: str, not_reached: str = "") -> Ranking:
-        """The answer as it stands; ``not_reached`` is the reason given for plans that still wait."""
+        """Return the current ranking; ``not_reached`` is the reason reported for plans that are still waiting."""
         ranked, apart = in_order(self._entries.values())
         waiting = (Refused(plan, "not looked at", not_reached) for plan in self.waiting)
         by_target = any(entry.target_s is not None for entry in ranked)
@@ -103,9 +105,9 @@ class Findings:
         return Ranking(cluster, self.looked_at, ranked, apart, refused, "target" if by_target else "epoch")
 
     def _with_learning(self, entry: Ranked) -> Ranked:
-        """``entry`` with how its learning is known, and its samples to the target.
+        """Return ``entry`` with its samples to the target and the source of that number.
 
-        Exact plans learn alike on any number of workers; for others only their own number of replicas counts.
+        Exact plans converge identically on any number of workers; for others only their own number of replicas counts.
         """
         plan, setting = entry.plan, self._settings[entry.plan]
         exact = plan.strategy.exact(setting)

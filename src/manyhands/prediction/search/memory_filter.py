@@ -1,4 +1,4 @@
-"""Checks whether plans fit into memory: by a cheap upper bound first, and by `memory.fitting` if that does not decide.
+"""Checks whether plans fit into memory: by a cheap upper bound first, and by `memory.capacity` if that is inconclusive.
 
     bound = what one worker holds with the whole batch + (4 + P) copies of its parameters
 
@@ -27,25 +27,25 @@ COPIES = 4
 
 
 class Room:
-    """The memory for a task on a cluster; on this machine it is looked up."""
+    """Checks plans for a task against the memory of a cluster, or of this machine as the system reports it."""
 
-    def __init__(self, given: Given) -> None:
-        self._given = given
-        self._shares_memory = given.cluster.device.kind == "cpu"  # among the workers of a node
-        self._cluster = _this_machine(given.cluster) if given.here else given.cluster
+    def __init__(self, context: Given) -> None:
+        self._context = context
+        self._shares_memory = context.cluster.device.kind == "cpu"  # among the workers of a node
+        self._cluster = _this_machine(context.cluster) if context.here else context.cluster
         self._footprints: dict[Decided, Memory] = {}
-        self._parameters_B = sum(p.numel() * p.element_size() for p in given.model.parameters())
+        self._parameters_B = sum(p.numel() * p.element_size() for p in context.model.parameters())
 
     def short(self, plan: Decided, margin: float) -> Problem | None:
-        """The memory that is missing if a fraction ``margin`` stays free; None if the plan fits."""
-        alone = plain(plan, 1, ALONE if self._given.here else plan.transport)
+        """Return the memory shortfall if a fraction ``margin`` must stay free, or None if the plan fits."""
+        alone = plain(plan, 1, ALONE if self._context.here else plan.transport)
         vectors_B = (COPIES + plan.workers) * self._parameters_B
         if self._bound_B(plan, self._footprint(alone), vectors_B) <= available_B(self._cluster) * (1 - margin):
             return None
         return fits(self._footprint(plan), self._cluster, plan.workers, margin)
 
     def needed_B(self, plan: Decided) -> int:
-        """Bytes that the largest worker needs: its process, or on a device with its own memory its tensors."""
+        """Return the bytes that the largest worker needs: its resident set on CPU, its tensors on a GPU."""
         memory = self._footprint(plan)
         return memory.resident_B if self._shares_memory else memory.tensors_B
 
@@ -57,13 +57,15 @@ class Room:
     def _footprint(self, plan: Decided) -> Memory:
         key = dataclasses.replace(plan, threads=1)
         if key not in self._footprints:
-            given = self._given
-            self._footprints[key] = footprint(given.task, key, given.model, given.splits, data_dir=given.data_dir)
+            context = self._context
+            self._footprints[key] = footprint(
+                context.task, key, context.model, context.splits, data_dir=context.data_dir
+            )
         return self._footprints[key]
 
 
 def plain(plan: Decided, workers: int, transport: str) -> Decided:
-    """``plan`` with ``workers`` whole replicas that only average gradients, in one pass each."""
+    """Return ``plan`` with ``workers`` full replicas that only average gradients, without micro-batches."""
     return dataclasses.replace(
         plan,
         strategy=Synchronous(update="replicated"),
@@ -80,7 +82,7 @@ def plain(plan: Decided, workers: int, transport: str) -> Decided:
 
 
 def _this_machine(cluster: Cluster) -> Cluster:
-    """``cluster`` with this machine's memory, shared by any number of workers."""
+    """Return ``cluster`` with this machine's memory, shared by any number of workers."""
     memory_B = environment.memory_B()
     node = dataclasses.replace(cluster.node, devices=Figure(4096, "count", "any number of workers"))
     if memory_B is not None:

@@ -22,11 +22,11 @@ from manyhands.prediction.search.ranking import Ranked, key
 
 #: Two bars of this many standard errors do not overlap if the plans differ by 2.8 of their difference's.
 Z = 2.0
-#: σ before anything is known, and as how many runs that guess counts.
+#: The prior for σ, and its weight as a number of runs.
 GUESSED, GUESSED_RUNS = 0.1, 2
 #: The fit expects a round's b to be 0, with this weight beside its runs; so a run that was alone in its round counts.
 STEADY = 0.3
-#: The least bar of one run and of two, which may both have met a slow moment.
+#: The minimum error bar after one run and after two, which may both have hit a slow period.
 LEAST = {1: 0.45, 2: 0.15}
 #: A plan with so few runs stays in the race unless it is this far behind. The noise is not normal: a core that is slow
 #: for a second spoils the runs of that second, and a plan that has left the race never shows that it was unlucky.
@@ -35,12 +35,12 @@ BEHIND = {1: 0.7, 2: 0.4, 3: 0.25, 4: 0.15}
 SAME = 0.02
 #: The leader is run at least `FEWEST_RUNS` times, a rival `ENOUGH_RUNS` times, and `MOST_RUNS` times if there is time.
 FEWEST_RUNS, ENOUGH_RUNS, MOST_RUNS = 3, 8, 24
-#: The most rivals that run in a round beside the leader.
+#: The maximum number of rivals that run in a round beside the leader.
 RIVALS = 3
 
 
 class Lap(NamedTuple):
-    """One run of a plan."""
+    """The step time of one run of a plan, and the round in which it ran."""
 
     plan: Decided
     round: int
@@ -48,14 +48,14 @@ class Lap(NamedTuple):
 
 
 class Standing(NamedTuple):
-    """A plan's step at the machine's usual speed, and the relative error of that."""
+    """A plan's estimated step time at the machine's usual speed, and its relative error."""
 
     step_s: float
     bar: float
 
 
 def standings(laps: Sequence[Lap]) -> dict[Decided, Standing]:
-    """What ``laps`` say of each of their plans."""
+    """Estimate each plan's step time and error bar from its runs, correcting for the machine's speed in each round."""
     if not laps:
         return {}
     runs, logs = Counter(lap.plan for lap in laps), np.log([lap.step_s for lap in laps])
@@ -74,7 +74,7 @@ def standings(laps: Sequence[Lap]) -> dict[Decided, Standing]:
 
 
 def next_round(entries: Sequence[Ranked], most_runs: int = MOST_RUNS) -> list[Decided]:
-    """The plans to run next, with the leader in their middle; none if the race is over."""
+    """Return the plans to run next, with the leader among its rivals; an empty list if the race is over."""
     if not entries:
         return []
     leader, *others = sorted(entries, key=key)

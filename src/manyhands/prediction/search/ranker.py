@@ -1,12 +1,12 @@
-"""Prices the plans of a search by a model, the cheap ones first; and checks a search's options.
+"""Estimates the cost of a search's plans with a model, and validates the search's options.
 
-    1  refuse plans that do not fit into memory with a margin
-    2  price the plans that need only a simulation of some milliseconds
-    3  sort the costly ones (their own step must be measured, or their ranks run one by one) by the least time they
-       could take if exchanges were free. Refuse those that could not be the fastest even then, and those beyond the
-       `Pricer`'s budget. Rehearse the others on the model, then measure or simulate them
+1. Reject plans that do not fit into memory with a margin.
+2. Estimate the plans that need only a simulation of a few milliseconds.
+3. Sort the expensive ones (their own step must be measured, or their ranks simulated one by one) by their time
+   without communication. Reject those that could not be the fastest even then, and those beyond the budget of the
+   `Pricer`. Check the others in a dry run on the model, then measure or simulate them.
 
-An error never ends a search: what training or measuring a plan would raise becomes the reason for refusing it.
+An error never ends a search: whatever training or measuring a plan would raise becomes the reason for rejecting it.
 """
 
 from __future__ import annotations
@@ -26,57 +26,57 @@ from manyhands.prediction.step_time import Prediction
 
 #: Fraction of memory left free, for the error of the prediction and for other programs.
 MARGIN = 0.10
-#: Cheap plans are priced for this long even if the time is up, or what was measured for them would be wasted.
+#: Cheap plans are estimated for this long even if the time is up, or what was measured for them would be wasted.
 UNBROKEN_S = 2.0
 
 
 class Pricer(Protocol):
-    """Prices plans, which must be decided."""
+    """Estimates the time and memory of resolved plans."""
 
     def begin(self, plans: Sequence[Decided]) -> None:
-        """Prepare for ``plans``, all that the other methods will be called with."""
+        """Prepare for ``plans``, which are all the plans that the other methods will be called with."""
 
     def effort(self, plan: Decided) -> tuple[str, float]:
-        """The effort of pricing ``plan``: a budget's name and the fraction of it that is used; 0 if next to nothing."""
+        """Return the budget that estimating ``plan`` draws on, and the fraction of it used; 0 if negligible."""
 
     def least_s(self, plan: Decided) -> float:
-        """A lower bound for the seconds of an epoch."""
+        """Return a lower bound for the seconds of an epoch."""
 
     def price(self, plan: Decided) -> Prediction:
-        """The predicted cost. Raises `BadInput` if there is no price."""
+        """Predict the cost of ``plan``. Raise `BadInput` if it cannot be predicted."""
 
     def short(self, plan: Decided, margin: float) -> Problem | None:
-        """The memory that is missing if a fraction ``margin`` stays free; None if the plan fits."""
+        """Return the memory shortfall if a fraction ``margin`` must stay free, or None if the plan fits."""
 
     def needed_B(self, plan: Decided) -> int | None:
-        """Bytes of memory, or None if unknown. May take a tenth of a second."""
+        """Return the bytes that the largest worker needs, or None if unknown. May take a tenth of a second."""
 
 
 def price(
-    findings: Findings, pricer: Pricer, rehearse: Callable[[Resolved], Resolved] = lambda resolved: resolved
+    findings: Findings, cost_model: Pricer, rehearse: Callable[[Resolved], Resolved] = lambda resolved: resolved
 ) -> Iterator[None]:
-    """Price the plans that wait, and yield wherever the search may end; the file's head lists the steps.
+    """Estimate the waiting plans as the module's docstring describes, yielding wherever the search may stop.
 
-    ``rehearse`` tries a costly plan on the model before it is priced, and raises what is wrong with it.
+    ``rehearse`` checks an expensive plan in a dry run on the model first, and raises if the plan cannot work.
     """
     efforts: dict[Decided, tuple[str, float]] = {}
     for plan in list(findings.waiting):
         with findings.refusing(plan, "no price"):
-            efforts[plan] = pricer.effort(plan)
-    cheap = fitting([plan for plan, (_, share) in efforts.items() if not share], pricer, findings)
+            efforts[plan] = cost_model.effort(plan)
+    cheap = fitting([plan for plan, (_, share) in efforts.items() if not share], cost_model, findings)
     costly = [plan for plan, (_, share) in efforts.items() if share]
-    pricer.begin([*cheap, *costly])
+    cost_model.begin([*cheap, *costly])
     began = time.monotonic()
     for plan in cheap:
         with findings.refusing(plan, "no price"):
-            findings.add(pricer.price(plan))
+            findings.add(cost_model.price(plan))
         if time.monotonic() > began + UNBROKEN_S:
             yield
     yield
     least: dict[Decided, float] = {}
     for plan in costly:
         with findings.refusing(plan, "no price"):
-            least[plan] = pricer.least_s(plan)
+            least[plan] = cost_model.least_s(plan)
     spent: dict[str, float] = {}
     best = findings.ranked[:1]
     for plan, least_s in sorted(least.items(), key=lambda pair: pair[1]):
@@ -88,54 +88,54 @@ def price(
         elif spent.get(budget, 0.0) + share > 1:
             reason = f"a search includes at most {budget}. Search fewer plans, or use predict for this one."
             findings.refuse(plan, "not looked at", reason)
-        elif (ready := prepared(plan, findings, pricer, rehearse)) is not None:
+        elif (ready := prepared(plan, findings, cost_model, rehearse)) is not None:
             spent[budget] = spent.get(budget, 0.0) + share
             with findings.refusing(ready, "no price"):
-                findings.add(pricer.price(ready))
+                findings.add(cost_model.price(ready))
             best = findings.ranked[:1]
             yield
 
 
 def prepared(
-    plan: Decided, findings: Findings, pricer: Pricer, rehearse: Callable[[Resolved], Resolved]
+    plan: Decided, findings: Findings, cost_model: Pricer, rehearse: Callable[[Resolved], Resolved]
 ) -> Decided | None:
-    """A waiting plan as it is after its rehearsal; None if it is refused there, or does not fit into memory."""
+    """Dry-run a waiting plan and return the result; None if the dry run rejects it or it does not fit into memory."""
     try:
         rehearsed = rehearse(findings.waiting[plan])
     except BadInput as e:
         findings.refuse(plan, "cannot work", str(e))
         return None
     findings.replace(plan, rehearsed)
-    return next(iter(fitting([rehearsed.plan], pricer, findings)), None)
+    return next(iter(fitting([rehearsed.plan], cost_model, findings)), None)
 
 
-def fitting(plans: Sequence[Decided], pricer: Pricer, findings: Findings) -> list[Decided]:
-    """The plans that fit into memory. The others are refused, each with an example of a plan that fits."""
-    lacking: dict[Decided, Problem | None] = {}
+def fitting(plans: Sequence[Decided], cost_model: Pricer, findings: Findings) -> list[Decided]:
+    """Return the plans that fit into memory, and reject the others, naming an example of a plan that fits."""
+    shortfalls: dict[Decided, Problem | None] = {}
     for plan in plans:
         with findings.refusing(plan, "no price"):
-            lacking[plan] = pricer.short(plan, MARGIN)
-    fit = [plan for plan, problem in lacking.items() if problem is None]
+            shortfalls[plan] = cost_model.short(plan, MARGIN)
+    fit = [plan for plan, problem in shortfalls.items() if problem is None]
     example = max((*fit, *(entry.plan for entry in findings.entries)), key=lambda plan: plan.workers, default=None)
     fits = "No plan of this search fits so far." if example is None else f"This plan fits, for example: {example}."
-    for plan, problem in lacking.items():
+    for plan, problem in shortfalls.items():
         if problem:
             findings.refuse(plan, "memory", f"{problem} {fits}")
     return fit
 
 
-def with_memory(ranking: Ranking, pricer: Pricer) -> Ranking:
-    """``ranking``, with the memory of the plans that will be shown."""
+def with_memory(ranking: Ranking, cost_model: Pricer) -> Ranking:
+    """Return ``ranking`` with memory estimates for the plans that will be shown."""
 
-    def with_its_own(entry: Ranked) -> Ranked:
+    def add_to_entry(entry: Ranked) -> Ranked:
         with contextlib.suppress(ManyhandsError):
-            entry = dataclasses.replace(entry, needed_B=pricer.needed_B(entry.plan))
+            entry = dataclasses.replace(entry, needed_B=cost_model.needed_B(entry.plan))
         return entry
 
-    def filled(entries: Sequence[Ranked]) -> tuple[Ranked, ...]:
-        return (*map(with_its_own, entries[:SHOWN]), *entries[SHOWN:])
+    def add_to_shown(entries: Sequence[Ranked]) -> tuple[Ranked, ...]:
+        return (*map(add_to_entry, entries[:SHOWN]), *entries[SHOWN:])
 
-    return dataclasses.replace(ranking, ranked=filled(ranking.ranked), apart=filled(ranking.apart))
+    return dataclasses.replace(ranking, ranked=add_to_shown(ranking.ranked), apart=add_to_shown(ranking.apart))
 
 
 def check(
@@ -152,31 +152,33 @@ def check(
     """Raise `InvalidPlan` for impossible options of a search."""
     problems = []
 
-    def refuse(asked: str, rule: str, cure: str) -> None:
+    def add_problem(asked: str, rule: str, cure: str) -> None:
         problems.append(Problem(asked, rule, cure))
 
     if not is_whole(measure, 0):
-        refuse(f"measure={measure!r}", "the number of plans to run is a whole number from 0.", "E.g. measure=3.")
+        add_problem(f"measure={measure!r}", "the number of plans to run is an integer from 0.", "E.g. measure=3.")
     elif measure and not here:
-        refuse(
+        add_problem(
             f"measure={measure} on cluster {cluster}",
             "plans are run on this machine.",
             "Leave out either cluster or measure.",
         )
     if not is_whole(limit, 1):
-        refuse(f"limit={limit!r}", "the largest number of plans is a whole number from 1.", "E.g. limit=1000.")
+        add_problem(f"limit={limit!r}", "the largest number of plans is an integer from 1.", "E.g. limit=1000.")
     if seconds is not None and not is_positive(seconds):
-        refuse(f"seconds={seconds!r}", "the time for a search is a positive number.", "E.g. seconds=20 (--seconds 20).")
+        add_problem(
+            f"seconds={seconds!r}", "the time for a search is a positive number.", "E.g. seconds=20 (--seconds 20)."
+        )
     if price is not None and not is_positive(price):
-        refuse(f"price_per_worker_hour={price!r}", "a price is a positive number.", "E.g. 0.05 (--price 0.05).")
+        add_problem(f"price_per_worker_hour={price!r}", "a price is a positive number.", "E.g. 0.05 (--price 0.05).")
     if study is not None and not study:
-        refuse(
+        add_problem(
             "the study has no samples to a target",
             "it must have reached its target with this model, data, batch and optimizer.",
             "Leave study out; plans are then ranked by the time of an epoch.",
         )
     if study is not None and target is not None:
-        refuse(
+        add_problem(
             f"target={target!r} with a study",
             "the samples to a target are either simulated or taken from the study.",
             "Leave one out; a study's target is set by target_accuracy (--target-accuracy).",

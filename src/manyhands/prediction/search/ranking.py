@@ -1,4 +1,4 @@
-"""Ranks plans by their cost, and says how certain the order is and how many workers are worth it. Pure.
+"""Orders plans by cost, and determines how certain the order is and how many workers pay off. Pure.
 
     bars overlap   t_j (1 − e_j) ≤ t_1 (1 + e_1), t_1 the first of the order: the two may change places
     price          workers × hours of an epoch × price of a worker-hour
@@ -26,7 +26,7 @@ SHOWN = 10
 #: Several workers are chosen if they beat one by this much, and by half of their error bar.
 WORTH_WORKERS = 0.02
 
-#: How it is known what a plan learns from a sample: exactly as one process, measured by a study, or simulated.
+#: How a plan's convergence is known: it is exactly that of one process, measured by a study, or simulated.
 #: ``missed``: in a simulation it did not reach the target, or far later than the best plan.
 Learning = Literal["exact", "measured", "simulated", "missed", "unknown"]
 #: Why a plan is not ranked.
@@ -78,7 +78,7 @@ class Ranked:
         return self.epoch_s * (1 + self.prediction.error)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
+        """Return the entry as JSON-compatible values."""
         summary = self.prediction.summary
         return {
             "plan": self.plan.as_table(),
@@ -106,7 +106,7 @@ class Refused:
 
 @dataclass(frozen=True)
 class Point:
-    """The fastest plan with this number of workers."""
+    """The fastest plan for one number of workers."""
 
     workers: int
     epoch_s: float
@@ -122,10 +122,10 @@ class Point:
 
 @dataclass(frozen=True)
 class Worth(Sweep[Point]):
-    """How many workers are worth it, for one way to divide the work."""
+    """Epoch time against the number of workers, for one kind of parallelism."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
+        """Return the sweep as JSON-compatible values."""
         points = [
             {"workers": p.workers, "threads": p.plan.threads, "epoch_s": p.epoch_s, "gain": p.gain, "price": p.price}
             for p in self.points
@@ -136,7 +136,7 @@ class Worth(Sweep[Point]):
 
 @dataclass(frozen=True)
 class Ranking:
-    """The result of `search`: ``ranked`` in order, ``apart`` the plans whose learning is unknown.
+    """The result of `search`: ``ranked`` holds plans in order, ``apart`` those whose convergence is unknown.
 
     ``by``: whether the order is by time of an ``epoch`` or to the ``target``. ``choice`` is None if no plan can run.
     """
@@ -167,7 +167,9 @@ class Ranking:
 
     @property
     def speed_up(self) -> float | None:
-        """How many times as fast as one worker the best plan is; None unless both have run, or neither."""
+        """The speed-up of the best plan over one worker; None if only one of the two was measured, or no plan has one
+        worker.
+        """
         if self.alone is None or (self.alone.timed is None) != (self.ranked[0].timed is None):
             return None
         return key(self.alone)[0] / key(self.ranked[0])[0]
@@ -179,17 +181,19 @@ class Ranking:
 
     @property
     def worth(self) -> Worth | None:
-        """How many workers are worth it, dividing the work as the first plan does."""
+        """Epoch time against the number of workers, for the best plan's kind of parallelism."""
         return None if self.choice is None else worth(self.choice, self.ranked, self.price_per_worker_hour)
 
     @property
     def regret(self) -> float | None:
-        """measured(first by the model) / measured(best) − 1, over the modelled plans that were run, if two were."""
+        """How much slower the model's first choice ran than the best modeled plan, as a fraction; None unless two were
+        run.
+        """
         both = [(key(e)[0] * e.modelled_s / e.epoch_s, key(e)[0]) for e in self.ranked if e.modelled_s is not None]
         return min(both)[1] / min(measured_s for _, measured_s in both) - 1 if len(both) > 1 else None
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON; refused plans are grouped by reason."""
+        """Return the ranking as JSON-compatible values; rejected plans are grouped by reason."""
         worth = self.worth
         return {
             "cluster": self.cluster,
@@ -216,15 +220,15 @@ class Ranking:
 
 
 def key(entry: Ranked) -> tuple[float, int]:
-    """Sort key of plans: time, then cores, so that of equally fast plans the one with fewer cores goes first."""
+    """Return a plan's sort key: time, then cores, so that ties go to the plan with fewer cores."""
     cores = entry.plan.workers * max(entry.plan.threads, 1)
     return (entry.epoch_s if entry.target_s is None else entry.target_s, cores)
 
 
 def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked, ...]]:
-    """Sorts plans into those whose learning is known, and those apart.
+    """Sort plans by time, and split them into those whose convergence is known and the rest.
 
-    If the samples to the target are known of any plan, only plans with such a figure count as known.
+    If any plan has a number of samples to the target, only plans with such a number count as known.
     """
     every = sorted(plans, key=key)
     by_target = any(entry.target_s is not None for entry in every)
@@ -237,7 +241,7 @@ def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked,
 
 
 def _safest(ordered: Sequence[Ranked]) -> Ranked | None:
-    """The best plan that has run, or the best one that has run with one worker if that is nearly as fast."""
+    """Return the best measured plan, or the best measured single-worker plan if that is nearly as fast."""
     timed = [entry for entry in ordered if entry.timed is not None]
     alone = next((entry for entry in timed if entry.plan.workers == 1), None)
     if alone is not None and key(alone)[0] <= key(timed[0])[0] * (
@@ -248,13 +252,13 @@ def _safest(ordered: Sequence[Ranked]) -> Ranked | None:
 
 
 def _bar(entry: Ranked) -> tuple[float, float]:
-    """The ends of the error bar of the time that a plan is ranked by."""
+    """Return the lower and upper end of the error bar of the time that a plan is ranked by."""
     seconds, error = key(entry)[0], entry.prediction.error
     return seconds * (1 - error), seconds * (1 + error)
 
 
 def bound(parts: StepParts) -> tuple[str, float]:
-    """What takes most of a step, ``computing``, ``communicating`` or ``waiting``, and its share."""
+    """Return the largest part of a step (``computing``, ``communicating`` or ``waiting``) and its fraction."""
     parts_s = {
         "computing": parts.compute + parts.update,
         "communicating": parts.communicate,
@@ -266,7 +270,7 @@ def bound(parts: StepParts) -> tuple[str, float]:
 
 
 def grouped(refused: Iterable[Refused]) -> list[list[Refused]]:
-    """Groups plans whose reasons differ only in numbers; the largest groups first."""
+    """Group rejected plans whose reasons differ only in numbers, largest group first."""
     groups: dict[tuple[str, str], list[Refused]] = {}
     for entry in refused:
         groups.setdefault((entry.why, re.sub(r"\d[\d.,e+-]*", "…", entry.reason)), []).append(entry)
@@ -277,12 +281,14 @@ def grouped(refused: Iterable[Refused]) -> list[list[Refused]]:
 
 
 def worth(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) -> Worth:
-    """The fastest plan for each number of workers, dividing the work as ``choice`` does; one worker fits any way."""
+    """Find the fastest plan for each number of workers, among single-worker plans and those parallelized like
+    ``choice``.
+    """
     best: dict[int, Ranked] = {}
     for entry in ranked:
         workers = entry.plan.workers
-        alike = workers == 1 or _division(entry.plan) == _division(choice.plan)
-        if alike and (workers not in best or entry.epoch_s < best[workers].epoch_s):
+        is_comparable = workers == 1 or _division(entry.plan) == _division(choice.plan)
+        if is_comparable and (workers not in best or entry.epoch_s < best[workers].epoch_s):
             best[workers] = entry
     points: list[Point] = []
     for workers, entry in sorted(best.items()):
@@ -293,5 +299,5 @@ def worth(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) 
 
 
 def _division(plan: Decided) -> tuple[str, str, bool]:
-    """How a plan divides the work: strategy, compressor, and whether the model is cut."""
+    """Return a plan's kind of parallelism: strategy, compressor, and whether the model is partitioned."""
     return plan.strategy.name, plan.strategy.compressed_by, plan.mesh["data"] != plan.workers

@@ -3,8 +3,8 @@
     workers × threads × mesh × strategy × compressor × micro-batches × recompute
 
 One worker trains alone whatever the strategy, so it gets one strategy and no compressor. Options that are left out have
-defaults: meshes that cut the model, compressors and micro-batches are then tried with the first strategy only, one of
-them at a time. Options that are given are combined with everything; combinations that cannot work are refused later.
+defaults: partitioning meshes, compressors and micro-batches are then tried with the first strategy only, one of
+them at a time. Options that are given are combined with everything; combinations that cannot work are rejected later.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from manyhands.simulation.scaling.sweep import list_doublings
 STRATEGIES = ("synchronous", "synchronous(update='replicated')", "local", "ssp", "gossip")
 COMPRESSORS = ("none", "bfloat16", "top_k", "powersgd")
 MICRO_BATCHES = (1, 2, 4)
-#: Sizes of the axes that cut the model.
+#: Sizes of the axes that partition the model.
 CUTS = (2, 4, 8)
 #: Nodes looked at if the cluster's size is unlimited.
 NODES = 8
@@ -58,14 +58,16 @@ class Space:
     base: Plan = field(default_factory=Plan)
 
     def plans(self) -> Iterator[Plan]:
-        """Every plan once, as a user would ask for it."""
+        """Yield every plan once, unresolved, as a user would specify it."""
         for workers in self.workers:
             for threads in self._threads(workers):
                 for parts in self._parts(workers):
                     yield dataclasses.replace(self.base, workers=workers, threads=threads, **parts)
 
     def _threads(self, workers: int) -> Sequence[int]:
-        """Threads per worker: by default one, and as many as there are cores for; of given numbers those that fit."""
+        """List the threads per worker: by default one and the most that fit the cores; of given numbers, those that
+        fit.
+        """
         if self.cores is None:
             return self.threads or (1,)
         if self.threads is None:
@@ -91,7 +93,7 @@ class Space:
                             }
 
     def _meshes(self, workers: int, *, first: bool) -> list[Mesh | None]:
-        """The meshes for ``workers``; None stands for whole replicas."""
+        """List the meshes for ``workers``; None stands for pure data parallelism."""
         if self.meshes is None:
             cuts = [(axis, n) for axis in ("tensor", "pipeline") for n in CUTS if workers % n == 0] if first else []
             return [None, *(Mesh([("data", workers // n), (axis, n)]) for axis, n in cuts)]
@@ -105,7 +107,7 @@ class Space:
 
 
 def check(**options: Any) -> dict[str, Any]:
-    """The options that are not None, as `Space` takes them. Raises `InvalidPlan` with every problem of all of them."""
+    """Validate the options that are not None and convert them for `Space`. Raise `InvalidPlan` listing all problems."""
     readers: dict[str, tuple[Callable[[Any], Any], str]] = {
         "strategies": (strategy_from, "E.g. local(every=8)."),
         "compressors": (compressor_from, "E.g. top_k."),
@@ -116,16 +118,16 @@ def check(**options: Any) -> dict[str, Any]:
     lists: dict[str, Any] = {}
     combinations = 1
     for name in ("workers", "threads", "micro_batches", *readers, "recompute"):
-        if (given := options.get(name)) is None:
+        if (option := options.get(name)) is None:
             continue
-        is_list = isinstance(given, list | tuple | set | range | frozenset)
-        values = list(itertools.islice(given, limits.MAX_PLANS + 1)) if is_list else [given]
+        is_list = isinstance(option, list | tuple | set | range | frozenset)
+        values = list(itertools.islice(option, limits.MAX_PLANS + 1)) if is_list else [option]
         combinations *= max(len(values), 1)
         if combinations > limits.MAX_PLANS:
             raise BadInput(_TOO_MANY)
         if not values:
-            cure = f"Or leave {name} out for the default."
-            problems.append(Problem(f"{name} is empty", "give at least one value.", cure))
+            hint = f"Or leave {name} out for the default."
+            problems.append(Problem(f"{name} is empty", "give at least one value.", hint))
         if name in readers:
             values = [_as_text(value, *readers[name], problems) for value in values]
         elif name == "recompute":
@@ -143,7 +145,7 @@ def check(**options: Any) -> dict[str, Any]:
 
 
 def _mesh(text: Any) -> Mesh:
-    """Parses a mesh; axes that are left out are replicas, and ``data`` alone means whole replicas."""
+    """Parse a mesh; workers not covered by its axes are replicas, and ``data`` alone means pure data parallelism."""
     if text == "data":
         return Mesh()
     try:
@@ -166,7 +168,8 @@ def _as_text(value: Any, read: Callable[[Any], Any], cure: str, problems: list[P
 def asked(
     lists: dict[str, Any], cluster: Cluster, *, here: bool, cores: int, most: int, base: Plan, limit: int
 ) -> list[Plan]:
-    """The plans of a search, at most ``limit``, for this machine or for the devices of ``cluster``.
+    """List the plans of a search for this machine or for ``cluster``. Raise `BadInput` if there are none or over
+    ``limit``.
 
     By default there are as many workers as cores or devices (on `NODES` nodes if the cluster's size is unlimited), but
     at most ``most``, the samples of a batch.

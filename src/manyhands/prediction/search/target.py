@@ -33,7 +33,7 @@ Record = Mapping[str, Any]
 
 
 def parse(text: object) -> Target:
-    """Read ``figure=value``; whether higher is better is left to the caller, who knows the task's metrics.
+    """Parse ``metric=value``. The caller, which knows the task's metrics, decides whether higher is better.
 
     >>> parse("Accuracy = 0.97")
     Target(figure='test_accuracy', value=0.97, higher=True)
@@ -64,19 +64,21 @@ class Curve:
         self._target, self._deadline, self._most_samples = target, deadline, most_samples
         self._due, self._last_due, self._fewest_steps = {1}, 1, 1
 
-    def simulate(self, given: Given, entry: Ranked) -> float | None:
-        """Let the plan of ``entry`` learn; return its samples to the target, or None. Raises what `simulate` does."""
+    def simulate(self, context: Given, entry: Ranked) -> float | None:
+        """Train the plan of ``entry`` in a simulation; return its samples to the target, or None. Raises as `simulate`
+        does.
+        """
         plan, parts = entry.plan, entry.prediction.summary.step_parts_s
-        task = dataclasses.replace(given.task, seconds=None, target_accuracy=None)
+        task = dataclasses.replace(context.task, seconds=None, target_accuracy=None)
         if task.epochs is None and task.steps is None and task.schedule is None:
             task = dataclasses.replace(task, epochs=MOST_EPOCHS)
         if plan.device != "cpu":  # a simulation computes on the host
             plan = dataclasses.replace(plan, engine=EAGER)
-        assert given.splits.test is not None
-        self._fewest_steps = math.ceil(len(given.splits.test) / (EVALUATED_PER_TRAINED * task.batch_size))
+        assert context.splits.test is not None
+        self._fewest_steps = math.ceil(len(context.splits.test) / (EVALUATED_PER_TRAINED * task.batch_size))
         options = simulator.Options(compute_s=parts.compute, update_s=parts.update, watcher=self)
         with contextlib.suppress(_Over):
-            simulator.simulated(task, plan, given.cluster, options, given.model, given.splits)
+            simulator.simulated(task, plan, context.cluster, options, context.model, context.splits)
         return self.samples_to_target
 
     @property
@@ -85,7 +87,7 @@ class Curve:
         return self._target.find_crossing((float(each["samples"]), self._get_value(each)) for each in self.history)
 
     def is_due(self, step: int) -> bool:
-        """Whether to evaluate after ``step``; the same for all workers, whichever asks first."""
+        """Return whether to evaluate after ``step``; all workers get the same answer, whichever asks first."""
         if time.monotonic() > self._deadline:
             self.out_of_time = True
             raise _Over
@@ -95,16 +97,16 @@ class Curve:
         return step in self._due
 
     def see(self, record: Record) -> None:
-        """Note an evaluation."""
+        """Record an evaluation, and stop the simulation at the target or at the sample limit."""
         self.history.append(record)
         if self._target.compute_gap(self._get_value(record)) <= 0 or record["samples"] > self._most_samples:
             raise _Over
 
     @property
     def outcome(self) -> str:
-        """How near a run has come that has missed the target, for a sentence."""
+        """A phrase that describes how close a run came to the target that it missed."""
         best = min(map(self._get_value, self.history), key=self._target.compute_gap, default=math.nan)
-        return "no figure yet" if math.isnan(best) else f"at best {best:.4g} in {self.history[-1]['step']:,} steps"
+        return "no value yet" if math.isnan(best) else f"at best {best:.4g} in {self.history[-1]['step']:,} steps"
 
     def _get_value(self, record: Record) -> float:
         """Return the target's metric in an evaluation; NaN if it is missing."""

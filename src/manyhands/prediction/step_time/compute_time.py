@@ -43,7 +43,7 @@ RECORDED_GAIN, GAIN_ERROR = 2.5, 0.5
 
 
 def computing(
-    given: Given,
+    context: Given,
     plan: Decided,
     *,
     compute: Source | None,
@@ -55,22 +55,22 @@ def computing(
     ``asked`` returns what a strategy exchanges if it does not work in lockstep, see `profile`.
     """
     if compute is None:
-        compute = "measured" if given.on_cores else "roofline"
+        compute = "measured" if context.on_cores else "roofline"
     if compute == "measured":
-        measured = profile(given, plan, fresh=fresh, asked=asked)
-        notes = () if given.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
+        measured = profile(context, plan, fresh=fresh, asked=asked)
+        notes = () if context.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
         return replace(measured, notes=notes)
     if cut_of(plan).divides:
         raise BadInput(
             f"compute={compute} with {plan.mesh}, shard={plan.shard}: parts of a model can only be measured, on a "
             "machine that can run them. Predict whole replicas (mesh=data=…), or leave compute out."
         )
-    calculated = _calculate(given, plan, compute)
-    if compute != "operators" or not given.here:
+    calculated = _calculate(context, plan, compute)
+    if compute != "operators" or not context.here:
         return calculated
-    slower = operator_tables.slower(*_nearest_rows(given.cluster, plan))
+    slower = operator_tables.slower(*_nearest_rows(context.cluster, plan))
     samples = int(calculated.samples)
-    return correct_for_now(calculated, slower, fetch_s(given.splits.train, samples, threads=plan.threads))
+    return correct_for_now(calculated, slower, fetch_s(context.splits.train, samples, threads=plan.threads))
 
 
 def correct_for_now(calculated: StepProfile, slower: float, rest_s: float) -> StepProfile:
@@ -90,10 +90,10 @@ def fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH
         return statistics.median(timing.repeated(data.rows, seconds, prepare=draw))
 
 
-def _calculate(given: Given, plan: Decided, compute: Source) -> StepProfile:
+def _calculate(context: Given, plan: Decided, compute: Source) -> StepProfile:
     """Calculate the profile of a traced step, at the largest share of a batch and at half of it."""
-    task, cluster, model, splits = given.task, given.cluster, given.model, given.splits
-    share = math.ceil(given.share(plan))
+    task, cluster, model, splits = context.task, context.cluster, context.model, context.splits
+    share = math.ceil(context.share(plan))
     loss, notes, points, spread = losses.build(task.loss), list[str](), [], 0.0
     optimizer = optimizers.build(task.optimizer, model)
     update_s = 0.0
@@ -103,11 +103,11 @@ def _calculate(given: Given, plan: Decided, compute: Source) -> StepProfile:
             notes = [step.untraced]
         if compute == "operators":
             table, threads, co_runners = _nearest_rows(cluster, plan)
-            priced = operator_tables.price(
+            estimate = operator_tables.price(
                 step, table, threads=threads, co_runners=co_runners, device=cluster.device, optimizer=optimizer
             )
-            points.append((float(samples), priced.compute_s))
-            update_s, spread = priced.seconds["update"], priced.error_s / priced.total_s
+            points.append((float(samples), estimate.compute_s))
+            update_s, spread = estimate.seconds["update"], estimate.error_s / estimate.total_s
         else:
             points.append((float(samples), data_sheet.step_s(step, cluster.device)))
             update = operations.update(step.parameter_B, state=optimizer_step.states(optimizer))
@@ -139,7 +139,7 @@ def _calculate(given: Given, plan: Decided, compute: Source) -> StepProfile:
 
 
 def _nearest_rows(cluster: Cluster, plan: Decided) -> tuple[Sequence[OperatorTime], int, int]:
-    """The table of operators, and the threads and co-runners of its rows that are nearest to those of ``plan``."""
+    """Return the operator table, and the measured threads and co-runners that are nearest to those of ``plan``."""
     table = () if cluster.measured is None else cluster.measured.operators
     if not table:
         raise BadInput(

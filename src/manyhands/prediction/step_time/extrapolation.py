@@ -22,11 +22,11 @@ from manyhands.prediction.context import Given
 from manyhands.prediction.step_time.step import Prediction
 
 #: Student's t is taken for 95 % on both sides, with at most this many degrees of freedom. The bar is to cover 90 %,
-#: but runs that follow each other are more alike than a later one.
+#: but runs that follow each other are more similar than a later one.
 MAX_DEGREES_OF_FREEDOM = 9
 #: The error that remains if all runs agree: a machine's speed drifts, and a long run is warmer than a short one.
 FLOOR = 0.05
-#: Beyond this error one figure would mislead, so the answer is a range.
+#: Beyond this error a single value would mislead, so the answer is a range.
 BUSY = 0.25
 
 
@@ -39,7 +39,7 @@ class ShortRun:
 
 
 def error_of(times_s: Sequence[float]) -> float:
-    """How far, relatively, one more run may be from the median of these; of a single run nothing better than `BUSY`."""
+    """Estimate how far, relatively, another run may be from the median of ``times_s``; `BUSY` for a single run."""
     runs = len(times_s)
     if runs == 1:
         return BUSY
@@ -47,16 +47,16 @@ def error_of(times_s: Sequence[float]) -> float:
     return math.expm1(math.hypot(student_t(min(runs - 1, MAX_DEGREES_OF_FREEDOM)) * spread, FLOOR))
 
 
-def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:
-    """The cost of the task's whole run, if it goes on as ``runs`` began; ``mean_s``: a better figure of their step."""
+def extrapolated(context: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:
+    """Extrapolate short ``runs`` to the task's whole run; a nonzero ``mean_s`` overrides their mean step time."""
     ordered = sorted((run.summary for run in runs), key=lambda summary: summary.step_s.median)
     middle, times_s = ordered[len(runs) // 2], [summary.step_s.median for summary in ordered]
     mean_s, error = mean_s or statistics.median(run.mean_s for run in runs), error_of(times_s)
-    steps, step_samples = given.steps, given.epoch_samples / given.steps_per_epoch
+    steps, step_samples = context.steps, context.epoch_samples / context.steps_per_epoch
     summary = dataclasses.replace(
         middle,
         steps=steps,
-        epochs=steps / given.steps_per_epoch,
+        epochs=steps / context.steps_per_epoch,
         wall_s=steps * mean_s,
         samples_per_s=step_samples / mean_s,
         step_s=dataclasses.replace(middle.step_s, median=statistics.median(times_s)),
@@ -68,7 +68,7 @@ def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: 
     notes = []
     if error > BUSY:
         notes.append(
-            f"this machine is too busy or unsteady for one figure: the slowest of {len(runs)} short runs took "
+            f"this machine is too busy or unsteady for one estimate: the slowest of {len(runs)} short runs took "
             f"{times_s[-1] / times_s[0]:.2f} times as long as the fastest, so go by the range"
         )
     period = plan.strategy.exchange.every or 1
@@ -78,5 +78,13 @@ def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: 
         )
     link_B = {"within": summary.sent_B_per_step} if plan.workers > 1 else {}
     return Prediction(
-        plan, given.cluster.name, summary, error, {"run": 1.0}, link_B, tuple(notes), runs=len(runs), busy=error > BUSY
+        plan,
+        context.cluster.name,
+        summary,
+        error,
+        {"run": 1.0},
+        link_B,
+        tuple(notes),
+        runs=len(runs),
+        busy=error > BUSY,
     )

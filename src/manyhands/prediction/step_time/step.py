@@ -36,15 +36,15 @@ from manyhands.prediction.step_time.compute_time import computing
 from manyhands.prediction.step_time.step_cost import CostEstimate, compute_step_cost, requested_operations
 from manyhands.simulation.spans import Spans
 
-#: Relative errors by the source of a figure, from validation (docs/results.md). ``formula``: how far α-β formulas were
-#: from measured curves. ``roofline``: the error on published tables, without a fitted constant.
+#: Relative errors by the source of an estimate, from validation (docs/results.md). ``formula``: how far α-β formulas
+#: were from measured curves. ``roofline``: the error on published tables, without a fitted constant.
 ERRORS = {
     **{"measured": 0.03, "grid": 0.05, "operators": 0.08, "roofline": 0.6},
     **{"curve": 0.10, "extrapolated": 0.2, "formula": 0.35},
 }
 #: Steps that are simulated for a median; the whole run is extrapolated from them.
 STEPS = 200
-#: Most processes started for a prediction.
+#: Maximum number of processes started for a prediction.
 SIDE_BY_SIDE = 8
 
 
@@ -68,7 +68,7 @@ class Prediction:
     memory: Memory | None = None
     #: How many short real runs it is extrapolated from; 0 if it is modelled.
     runs: int = 0
-    #: Those runs differed too much for one figure: go by `range_s`.
+    #: Those runs differed too much for a single estimate: use `range_s`.
     busy: bool = False
 
     @property
@@ -78,11 +78,11 @@ class Prediction:
 
     @property
     def step_s(self) -> float:
-        """The median step."""
+        """The predicted median time of a step, in seconds."""
         return self.summary.step_s.median
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON: the summary, and the prediction's own fields."""
+        """Return the summary and the prediction's own fields as JSON-compatible values."""
         return {
             **self.summary.as_dict(),
             "cluster": self.cluster,
@@ -99,7 +99,7 @@ class Prediction:
 
 
 def predicted(
-    given: Given,
+    context: Given,
     plan: Decided,
     *,
     compute: Source | None = None,
@@ -113,50 +113,52 @@ def predicted(
     ``profile``: the step's profile, if already known; otherwise it comes from the source ``compute``. ``steps``: the
     most steps to simulate. ``spans``: records who did what when, for strategies that run in virtual time.
     """
-    began = time.perf_counter()
+    start = time.perf_counter()
     _check_predictable(plan)
     if profile is None:
-        profile = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(given, plan))
-    estimate = compute_step_cost(given, plan, profile, steps=steps, spans=spans)
+        profile = computing(
+            context, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(context, plan)
+        )
+    estimate = compute_step_cost(context, plan, profile, steps=steps, spans=spans)
     sources = _split_by_source(profile, estimate)
     error = math.sqrt(
         sum((fraction * ERRORS[name]) ** 2 for name, fraction in sources.items())
         + profile.spread**2
         + _compute_exchange_spread(estimate, sources) ** 2
     )
-    level = None if plan.workers == 1 else "within" if given.here else given.cluster.level(plan.workers)
+    level = None if plan.workers == 1 else "within" if context.here else context.cluster.level(plan.workers)
     return Prediction(
         plan=plan,
-        cluster=given.cluster.name,
+        cluster=context.cluster.name,
         summary=estimate.summary,
         error=error,
         sources=sources,
         link_B={} if level is None else {level: estimate.summary.sent_B_per_step},
         notes=profile.notes,
-        took_s=time.perf_counter() - began,
+        took_s=time.perf_counter() - start,
     )
 
 
-def memory_of(given: Given, plan: Decided) -> Memory:
-    """The memory that each worker of ``plan`` needs."""
-    return footprint(given.task, plan, model=given.model, splits=given.splits, data_dir=given.data_dir)
+def memory_of(context: Given, plan: Decided) -> Memory:
+    """Predict the memory that each worker of ``plan`` needs."""
+    return footprint(context.task, plan, model=context.model, splits=context.splits, data_dir=context.data_dir)
 
 
-def with_memory(given: Given, prediction: Prediction, memory: Memory | None = None) -> Prediction:
-    """``prediction`` with the memory of each worker, and a note if it does not fit.
+def with_memory(context: Given, prediction: Prediction, memory: Memory | None = None) -> Prediction:
+    """Return ``prediction`` with each worker's memory, and with a note if it does not fit.
 
     ``peak_memory_B`` is the largest resident set of a worker, or on a device with its own memory what is stored there.
     """
-    began = time.perf_counter()
-    plan, task, cluster = prediction.plan, given.task, given.cluster
-    memory = memory or memory_of(given, plan)
+    start = time.perf_counter()
+    plan, task, cluster = prediction.plan, context.task, context.cluster
+    memory = memory or memory_of(context, plan)
     peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
-    notes = prediction.notes + gpu_notes(given, plan, memory)
+    notes = prediction.notes + gpu_notes(context, plan, memory)
     if fits(memory, cluster, plan.workers) is not None:
-        problem = would_fit(task, plan, given.model, given.splits, cluster, data_dir=given.data_dir)
+        problem = would_fit(task, plan, context.model, context.splits, cluster, data_dir=context.data_dir)
         notes += () if problem is None else (f"out of memory: {problem}",)
-    took_s = prediction.took_s + time.perf_counter() - began
-    summary = replace(prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=gpu_peak_B(given, plan, memory))
+    took_s = prediction.took_s + time.perf_counter() - start
+    summary = replace(prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=gpu_peak_B(context, plan, memory))
     return replace(prediction, memory=memory, summary=summary, notes=notes, took_s=took_s)
 
 

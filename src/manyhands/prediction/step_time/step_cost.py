@@ -32,10 +32,10 @@ from manyhands.simulation.replica import sizes_of
 from manyhands.simulation.result import Outcome
 from manyhands.simulation.simulator import summed_up
 from manyhands.simulation.sized import lockstep
-from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.spans import Spans
 
-#: Most ranks × steps to simulate for strategies whose ranks run one by one.
+#: Maximum ranks × steps to simulate for strategies whose ranks run one by one.
 MAX_RANK_STEPS = 40_000
 #: Steps simulated to find out what a strategy exchanges.
 PROBE_STEPS = 20
@@ -43,7 +43,7 @@ PROBE_STEPS = 20
 
 @dataclass(frozen=True)
 class CostEstimate:
-    """What a profile costs on one cluster."""
+    """The estimated cost of a step profile on one cluster."""
 
     #: The record of the task's whole run.
     summary: Measurement
@@ -53,18 +53,18 @@ class CostEstimate:
 
 
 def compute_step_cost(
-    given: Given, plan: Decided, profile: StepProfile, *, steps: int, spans: Spans | None = None
+    context: Given, plan: Decided, profile: StepProfile, *, steps: int, spans: Spans | None = None
 ) -> CostEstimate:
-    """Compute what steps with ``profile`` cost on the cluster of ``given``, by simulating at most ``steps`` of them.
+    """Compute what steps with ``profile`` cost on the cluster of ``context``, by simulating at most ``steps`` of them.
 
     ``spans`` records who did what when, unless the steps are replayed in lockstep.
     """
-    if given.here:
-        prices = Prices(given.cluster, plan.workers, plan.transport, profile.curves)
+    if context.here:
+        prices = Prices(context.cluster, plan.workers, plan.transport, profile.curves)
     else:
-        prices = Prices(given.cluster, plan.workers)
+        prices = Prices(context.cluster, plan.workers)
     if profile.plain and plan.strategy.servers_update:  # otherwise the cost of a push includes it
-        itemsize = next((p.element_size() for p in given.model.parameters() if p.requires_grad), 4)
+        itemsize = next((p.element_size() for p in context.model.parameters() if p.requires_grad), 4)
         prices.serving_s_per_B = profile.cost.update(1) / itemsize
 
     bubble = None
@@ -73,28 +73,28 @@ def compute_step_cost(
         if plan.mesh["pipeline"] > 1:
             profile, bubble = _find_critical_path(plan, profile, prices, in_model_s=in_model_s)
             in_model_s = 0.0  # the path includes it
-        outcome = _replay_in_lockstep(given, plan, profile, prices=prices, in_model_s=in_model_s)
+        outcome = _replay_in_lockstep(context, plan, profile, prices=prices, in_model_s=in_model_s)
     else:
         try:
-            outcome = _simulate_strategy(given, plan, profile, prices=prices, steps=steps, spans=spans)
+            outcome = _simulate_strategy(context, plan, profile, prices=prices, steps=steps, spans=spans)
         except BadInput:
             if profile.plain:
                 raise  # the profile's exchanges are not this strategy's, so they cannot be replayed
-            outcome = _replay_in_lockstep(given, plan, profile, prices=prices, in_model_s=0.0)
+            outcome = _replay_in_lockstep(context, plan, profile, prices=prices, in_model_s=0.0)
 
-    summary = _extend_to_whole_run(given, plan, outcome)
+    summary = _extend_to_whole_run(context, plan, outcome)
     if bubble is not None:
         summary = replace(summary, bubble_by_worker=bubble)
     return CostEstimate(summary, prices.sources, prices.spread_s)
 
 
-def requested_operations(given: Given, plan: Decided) -> list[Operation]:
+def requested_operations(context: Given, plan: Decided) -> list[Operation]:
     """List the operations that a plan's strategy requests in a few steps; none if they depend on values."""
-    numel = sum(p.numel() for p in given.model.parameters() if p.requires_grad)
+    numel = sum(p.numel() for p in context.model.parameters() if p.requires_grad)
     profile = StepProfile(compute_s=1e-3, update_s=1e-4, rest_s=0.0, samples=1.0, elements=numel, plain=True)
     prices = _RecordingPrices(plan.workers)
     try:
-        _simulate_strategy(replace(given, here=True), plan, profile, prices=prices, steps=PROBE_STEPS)
+        _simulate_strategy(replace(context, here=True), plan, profile, prices=prices, steps=PROBE_STEPS)
     except BadInput:
         return []
     return list(prices.operations)
@@ -113,33 +113,33 @@ class _RecordingPrices(Prices):
 
 
 def _simulate_strategy(
-    given: Given, plan: Decided, profile: StepProfile, *, prices: Prices, steps: int, spans: Spans | None = None
+    context: Given, plan: Decided, profile: StepProfile, *, prices: Prices, steps: int, spans: Spans | None = None
 ) -> Outcome:
     """Run the strategy on replicas that have sizes but no values. Raise `BadInput` if it reads values."""
-    task, workers = given.task, plan.workers
-    optimizer = optimizers.build(task.optimizer, given.model)
-    if given.here:
+    task, workers = context.task, plan.workers
+    optimizer = optimizers.build(task.optimizer, context.model)
+    if context.here:
         shares_memory = transport_named(plan.transport).shares_memory
     else:
-        shares_memory = given.cluster.nodes_for(workers) == 1
-    run = sizes.Sized(
+        shares_memory = context.cluster.nodes_for(workers) == 1
+    run = sized_run.Sized(
         strategy=plan.strategy,
         workers=workers,
-        pieces=sizes_of(given.model, optimizer),
+        pieces=sizes_of(context.model, optimizer),
         optimizer=optimizer,
-        samples=max(len(given.splits.train), task.batch_size),
+        samples=max(len(context.splits.train), task.batch_size),
         batch_size=task.batch_size,
-        length={"epochs": None, "steps": min(given.steps, steps, max(MAX_RANK_STEPS // workers, 20))},
+        length={"epochs": None, "steps": min(context.steps, steps, max(MAX_RANK_STEPS // workers, 20))},
         cost=profile.cost,
         delays=Recorded(profile.factors, workers) if profile.factors.size else Delays((), workers, task.seed),
         shares_memory=shares_memory,
         clip=task.clip,
     )
-    return sizes.run(run, lambda: prices, spans)
+    return sized_run.run(run, lambda: prices, spans)
 
 
 def _replay_in_lockstep(
-    given: Given, plan: Decided, profile: StepProfile, *, prices: Prices, in_model_s: float
+    context: Given, plan: Decided, profile: StepProfile, *, prices: Prices, in_model_s: float
 ) -> Outcome:
     """Replay the measured steps on all workers, which wait for the slowest and then exchange.
 
@@ -165,7 +165,7 @@ def _replay_in_lockstep(
         update_s=profile.update_s * steps,
         sent_B=round(sent_B * steps),
     )
-    return Outcome(clocks, steps=steps, samples=steps * given.task.batch_size, epochs=0.0, how="mirrored")
+    return Outcome(clocks, steps=steps, samples=steps * context.task.batch_size, epochs=0.0, how="mirrored")
 
 
 def _find_critical_path(
@@ -197,18 +197,18 @@ def _find_critical_path(
     return replace(profile, compute_s=path_s, factors=factors), bubble
 
 
-def _extend_to_whole_run(given: Given, plan: Decided, outcome: Outcome) -> Measurement:
+def _extend_to_whole_run(context: Given, plan: Decided, outcome: Outcome) -> Measurement:
     """Return the record of the task's whole run, at the mean time of the simulated steps."""
-    parameters = sum(p.numel() for p in given.model.parameters())
-    simulated = summed_up(given.task, plan, given.splits, outcome, parameters, None)
+    parameters = sum(p.numel() for p in context.model.parameters())
+    simulated = summed_up(context.task, plan, context.splits, outcome, parameters, None)
     mean_s = max(outcome.clocks.last) / max(outcome.steps, 1)
     return replace(
         simulated,
         transport=plan.transport,
-        steps=given.steps,
-        epochs=given.steps / given.steps_per_epoch,
-        wall_s=mean_s * given.steps,
-        samples_per_s=given.task.batch_size / mean_s if mean_s else 0.0,
+        steps=context.steps,
+        epochs=context.steps / context.steps_per_epoch,
+        wall_s=mean_s * context.steps,
+        samples_per_s=context.task.batch_size / mean_s if mean_s else 0.0,
         step_s=simulated.step_s if outcome.steps else Spread(0.0, 0.0, 0.0),
         peak_memory_B=0,
     )
