@@ -94,7 +94,8 @@ def _part_s(operation: Operation, x: Shape, w: Shape, y: Shape, part: str, devic
     """Estimate the time to compute the ``output``, or the gradient of the ``weights`` or of the ``inputs``."""
     dtype = operation.dtype
     flops = 2 * math.prod(y) * math.prod(w[1:])
-    taps, pixels = math.prod(w[1:]), y[0] * math.prod(y[2:])
+    taps = math.prod(w[1:])
+    pixels = y[0] * math.prod(y[2:])
     rows, columns = {"output": (pixels, w[0]), "weights": (taps, w[0]), "inputs": (pixels, x[1])}[part]
     size_B = getattr(torch, dtype).itemsize * (math.prod(x) + math.prod(w) + math.prod(y))
     direct_s = _roof_s(flops * _filled(rows, device) * _filled(columns, device), size_B, dtype, device)

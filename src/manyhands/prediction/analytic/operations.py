@@ -116,7 +116,8 @@ def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] |
     """
     if any(map(is_lazy, [*model.parameters(), *model.buffers()])):
         raise BadInput("the model has lazy modules, which have no shapes yet: pass a batch through it, then count.")
-    recorder, parameter_B = Recorder(), {name: p.numel() * p.element_size() for name, p in model.named_parameters()}
+    recorder = Recorder()
+    parameter_B = {name: p.numel() * p.element_size() for name, p in model.named_parameters()}
     try:
         _trace(model, inputs, target, loss, recorder)
     except Exception as e:
@@ -186,7 +187,8 @@ class Recorder(TorchDispatchMode):
         self.phase: Phase = "forward"
         self.operations: list[Operation] = []
         self.parameters: dict[int, str] = {}
-        self.last, self.modules = "the first operator", [""]
+        self.last = "the first operator"
+        self.modules = [""]
         self.views = self.calls = 0
         self._forward: dict[int, tuple[str, tuple[str, ...]]] = {}  # by autograd's sequence number of the operator
 

@@ -167,7 +167,8 @@ def _payload_option(
     coding = _SummedCoding(*(payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
     workers = min(size, WORKERS)
     outcome = _simulate(strategy, layout, workers, cost_fn, compressor, coding)
-    clocks, steps = outcome.clocks, outcome.steps
+    clocks = outcome.clocks
+    steps = outcome.steps
     coding_s = sum(coding.passed_s) / (workers * steps)
     recipient = strategy.recipient.removeprefix("a ")
     return Option(str(compressor), coding_s, clocks.communicate_s / steps, clocks.sent_B // steps, recipient)
@@ -191,7 +192,9 @@ def operations(strategy: Strategy | None, shapes: Sequence[Shape], size: int, am
     collectives of a mean, at a few sizes.
     """
     if strategy is None or not strategy.recipient:
-        sizes_B, model_B, all_ranks = [SMALLEST_B], 4 * Layout(shapes).numel, tuple(range(size))
+        sizes_B = [SMALLEST_B]
+        model_B = 4 * Layout(shapes).numel
+        all_ranks = tuple(range(size))
         while sizes_B[-1] < min(model_B, LARGEST_B):
             sizes_B.append(STEP * sizes_B[-1])
         return [Operation(name, size_B, size, all_ranks) for name in COLLECTIVES for size_B in sizes_B]

@@ -58,7 +58,8 @@ def stale(cluster: Cluster) -> str | None:
     """Return why a calibration is not valid here (another machine, other versions), or None if it is valid."""
     if cluster.measured is None:
         return f"cluster {cluster.name} has no [measured] tables: it is a specification, not a calibration"
-    host, here = cluster.measured.host, machine()
+    host = cluster.measured.host
+    here = machine()
     for name in _MACHINE:
         if host.get(name) != here[name]:
             return f"it was measured on another machine: {name} {host.get(name)!r} there, {here[name]!r} here"

@@ -62,7 +62,9 @@ class Meter:
 
     def __init__(self, comm: Communicator, name: str, budget_s: float, most_B: int, compute_s: float = 0.0) -> None:
         pattern = PATTERNS[name]
-        self._comm, self._pattern, self._budget_s = comm, pattern, budget_s
+        self._comm = comm
+        self._pattern = pattern
+        self._budget_s = budget_s
         self._most_B = most_B if pattern.sized else 0
         floats = -(-most_B // ITEM_B // comm.size) * comm.size  # equal chunks for all ranks
         self._round: Round = pattern.make(comm, floats if pattern.sized else 0, computing(compute_s))
@@ -145,7 +147,8 @@ class Meter:
         }
         noise = float(np.mean([medians[0][1] for medians in self._medians.values()]))
         if OWN_READ in series:
-            reread, own_read = series[REREAD], series.pop(OWN_READ)
+            reread = series[REREAD]
+            own_read = series.pop(OWN_READ)
             extra_s = [max(a - b, 0.0) for a, b in zip(reread["seconds"], own_read["seconds"], strict=True)]
             # A small difference between two medians is as uncertain as the medians themselves.
             reread["spread"] = [

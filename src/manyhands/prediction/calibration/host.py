@@ -142,7 +142,9 @@ class Host:
         A core's peak rate is measured with all cores busy, its bandwidth with the others idle.
         """
         source = f"measured {measured.when[:10]}"
-        name, cores, memory_B = processor(), self.cores, environment.memory_B() or 8 * 10**9
+        name = processor()
+        cores = self.cores
+        memory_B = environment.memory_B() or 8 * 10**9
 
         def rate(value: Rate, unit: str, factor: float) -> Figure:
             return Figure(digits(value[0] / factor), unit, source, min(round(value[1], 4), WIDEST))
@@ -185,7 +187,8 @@ def _link(measured: Measured, source: str) -> Link:
         why = "; ".join(measured.notes)
         raise CommunicationError(f"no transport could be measured here, so there is nothing to write. {why}")
     alpha, beta, error = alpha_beta(curve)
-    source, spread = f"{source}, fitted to {curve.operation}", min(round(error, 3), WIDEST)
+    source = f"{source}, fitted to {curve.operation}"
+    spread = min(round(error, 3), WIDEST)
     return Link(
         kind=f"memory, by transport {curve.transport}",
         latency=Figure(digits(max(alpha, 1e-8) * 1e6), "us", source, spread),
@@ -195,7 +198,8 @@ def _link(measured: Measured, source: str) -> Link:
 
 def alpha_beta(curve: Curve) -> tuple[float, float, float]:
     """Fit α + βn to a curve; return α in seconds, β in seconds per byte, and the mean relative error, all ≥ 0."""
-    sizes, seconds = np.array(curve.sizes_B, float), np.array(curve.seconds)
+    sizes = np.array(curve.sizes_B, float)
+    seconds = np.array(curve.seconds)
     floor = float(seconds.min())
     if len(sizes) < 2:
         return floor, 0.0, 0.0
@@ -212,7 +216,8 @@ def alpha_beta(curve: Curve) -> tuple[float, float, float]:
 
 def host_in(workers: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
     """Measure the host with a worker group that has one process per core."""
-    each_s, cores = QUICK_EACH_S if quick else EACH_S, workers.size
+    each_s = QUICK_EACH_S if quick else EACH_S
+    cores = workers.size
     processes = sorted({1, *(2**i for i in range(1, 8) if 2**i < cores), cores})
 
     def rate(active: int, amount: float, *work: Any) -> Rate:

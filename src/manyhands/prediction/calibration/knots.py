@@ -88,7 +88,8 @@ def expected_s(rounds: Mapping[int, float], size_B: int) -> float:
     if not sizes:
         return 0.0
     i = max(bisect.bisect_right(sizes, size_B) - 1, 0)
-    nearest, slope = sizes[i], SLOW_S_PER_B
+    nearest = sizes[i]
+    slope = SLOW_S_PER_B
     if i:
         slope = max(2 * (rounds[nearest] - rounds[sizes[i - 1]]) / (nearest - sizes[i - 1]), FAST_S_PER_B)
     if not nearest:  # a pattern without sizes

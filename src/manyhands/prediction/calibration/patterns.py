@@ -56,7 +56,8 @@ class Pattern:
 
 def computing(seconds: float = 0.0) -> Computing:
     """Return a function that multiplies matrices once, or for ``seconds`` but at most `LONGEST_S`."""
-    factor, product = torch.full((_WORK, _WORK), 0.5), torch.empty(_WORK, _WORK)
+    factor = torch.full((_WORK, _WORK), 0.5)
+    product = torch.empty(_WORK, _WORK)
 
     def compute() -> None:
         for _ in timing.repeat_for(min(seconds, LONGEST_S)):
@@ -100,7 +101,8 @@ def _send(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
 
 def _swap(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
     """Return an operation in which ranks 2k and 2k + 1 exchange tensors."""
-    received, peer = torch.empty(max_numel), comm.rank ^ 1
+    received = torch.empty(max_numel)
+    peer = comm.rank ^ 1
 
     def operate(x: Tensor) -> None:
         if peer < comm.size:
@@ -128,11 +130,14 @@ def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]
     """
 
     def make(comm: Communicator, max_numel: int, compute: Computing) -> Round:
-        grads, params = comm.allocate(max_numel), comm.allocate(max_numel, common=common)
+        grads = comm.allocate(max_numel)
+        params = comm.allocate(max_numel, common=common)
         own_memory = torch.empty(max_numel if common else 0)
 
         def run_round(n: int) -> list[float]:
-            grad, flat, private = grads[:n], params[:n], own_memory[:n]
+            grad = grads[:n]
+            flat = params[:n]
+            private = own_memory[:n]
             comm.barrier()
             compute()
             grad.fill_(1.0)
@@ -164,7 +169,8 @@ def _server_access(comm: Communicator, max_numel: int, compute: Computing) -> Ro
     """
     window = comm.window(max_numel * 4) if not comm.shares_memory else None
     shard = comm.allocate(max_numel, common=True) if window is None else torch.empty(max_numel)
-    lock, own_copy = comm.locks(1)[0], torch.ones(max_numel)
+    lock = comm.locks(1)[0]
+    own_copy = torch.ones(max_numel)
     round_index = 0
 
     def push(n: int) -> None:

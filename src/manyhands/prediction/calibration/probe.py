@@ -75,13 +75,16 @@ def ping_pong(member: Member) -> float:
     """
     comm = member.comm
     words = memoryview(comm.allocate(3 * _LINE, torch.int64, common=True).numpy())  # type: ignore[arg-type]
-    best, sequence = math.inf, 0
+    best = math.inf
+    sequence = 0
     for attempt in range(1, TRIES + 1):
         comm.barrier()
         if comm.rank == 1:
             sequence = _answer(words, sequence, attempt)
             continue
-        start, first_sequence, now = time.perf_counter(), sequence, 0.0
+        start = time.perf_counter()
+        first_sequence = sequence
+        now = 0.0
         while now - start < SECONDS and _ask(words, sequence, start + PATIENCE_S):
             sequence += TURNS
             now = time.perf_counter()

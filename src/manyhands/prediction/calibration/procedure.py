@@ -160,7 +160,9 @@ class _Run:
     def __init__(
         self, began: float, budget_s: float, quick: bool, notes: Sequence[str], report: Callable[[str], None]
     ) -> None:
-        self._began, self._total_s, self._quick = began, budget_s, quick
+        self._began = began
+        self._total_s = budget_s
+        self._quick = quick
         self._report = report
         self.probe = Probe()
         self._speed = HostSpeed(self.probe.seconds)
@@ -245,7 +247,8 @@ class _Run:
         attempts: list[Try] = []
         most_B = self._most_B(ranks)
         while True:
-            before, began = self._last_s, self._elapsed_s
+            before = self._last_s
+            began = self._elapsed_s
             by_rank = measure(workers, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
             self._last_s = self._speed.measure()
             attempts.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))

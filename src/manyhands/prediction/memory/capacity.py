@@ -23,7 +23,8 @@ def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) ->
     A GPU must hold its worker's tensors. Cores share their node's memory, which must hold whole processes; what several
     workers map is counted once. ``margin``: the fraction of the memory that stays free.
     """
-    device, room_B = cluster.device, available_B(cluster)
+    device = cluster.device
+    room_B = available_B(cluster)
     if device.kind != "cpu":
         return fits_device(memory, device.name, room_B, margin)
     workers_on_node = min(workers, cluster.devices_per_node)
@@ -39,7 +40,8 @@ def fits_device(memory: Memory, name: str, room_B: float, margin: float = 0.1) -
 
 def available_B(cluster: Cluster) -> float:
     """Return the memory of one GPU, or of one node if the devices are CPU cores."""
-    device, node = cluster.device, cluster.node
+    device = cluster.device
+    node = cluster.node
     if device.kind != "cpu":
         return device.memory.si
     return device.memory.si * cluster.devices_per_node if node.memory is None else node.memory.si

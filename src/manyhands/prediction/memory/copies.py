@@ -57,7 +57,9 @@ class _IdleReplica(DataReplica):
     supports_collected_gradients = False
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        loss, self.count, self.watching = torch.zeros(()), float(batch.count), False
+        loss = torch.zeros(())
+        self.count = float(batch.count)
+        self.watching = False
         for i, piece in enumerate(self.pieces):
             if ready is not None:
                 ready(i, 0, piece.grad.numel(), loss, self.count)
@@ -95,7 +97,8 @@ def copies(strategy: Strategy, workers: int) -> Copies:
             at_start_B = left_B(watch.events)
             for _ in range(2 * steps_per_exchange):
                 worker.step(Batch(torch.zeros(1), None, 1, size))
-            step_peak_B, at_end_B = peak_B(watch.events), left_B(watch.events)
+            step_peak_B = peak_B(watch.events)
+            at_end_B = left_B(watch.events)
             watch.cut()
             agreed = worker.consensus()
             others = sum(x.nbytes for x, p in zip(agreed, replica.pieces, strict=True) if x is not p.flat)

@@ -131,7 +131,8 @@ class _Workers:
 
     def trace(self, *, evaluated: bool) -> Traced:
         """Trace the passes over a worker's share of a batch; results are cached as long as the model lives."""
-        plan, splits = self.plan, self.splits
+        plan = self.plan
+        splits = self.splits
         test = splits.test if evaluated else None
         chunk = 0 if test is None else min(chunk_of(self.rows), shares(len(test), self.replicas)[0][1])
         key = (
@@ -144,7 +145,9 @@ class _Workers:
         return traces[key]
 
     def _trace(self, chunk: int) -> Traced:
-        train, test, loss = self.splits.train, self.splits.test, losses.build(self.task.loss)
+        train = self.splits.train
+        test = self.splits.test
+        loss = losses.build(self.task.loss)
         stages = self.cut.stages(self.model, workload(self.task, train), LoneRank.on(self.plan.mesh, 0))
         at_once = -(-self.rows // self.micro_batches)
         micro_batch = train.rows(torch.arange(at_once) % len(train))
@@ -202,7 +205,9 @@ class _Workers:
         return max(checking, replaying, key=lambda replay: replay.reached_B)
 
     def _held(self, part: Part, traced: Traced) -> Held:
-        plan, strategy, schedule = self.plan, self.strategy, self.schedule
+        plan = self.plan
+        strategy = self.strategy
+        schedule = self.schedule
         trained_B = self._trained_B(part)
         own_B = sum(trained_B.values())
         stages = {s: traced.learning[s] for s in part.stages} if self.pipelined else {0: traced.learning[0]}
@@ -283,7 +288,8 @@ class _Workers:
         """Return the bytes of other workers' shared memory that a worker reads, which count toward its resident set."""
         if not self.common:
             return 0
-        p, own_B = self.replicas, part.gradients_B
+        p = self.replicas
+        own_B = part.gradients_B
         mapped_B = own_B * (p - 1) // p if p > 1 else 0  # others' slices that it adds up, of gradients or parameters
         if self.sharded:
             largest, kept = self._units_B

@@ -75,7 +75,8 @@ class Heap:
 
     def settle(self) -> None:
         """Allocate a small permanent block at the end of the heap."""
-        end, free_from = self.reached, self.top
+        end = self.reached
+        free_from = self.top
         if end > free_from:
             self.top = end + 1  # so that the hole does not join it
             self._open(free_from, end - free_from)

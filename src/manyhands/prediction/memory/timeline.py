@@ -66,7 +66,8 @@ class Replay:
 
 def replay_run(allocations: Held) -> Replay:
     """Simulate a few steps, with an evaluation after each but the first, and return the peak memory."""
-    heap, replay = Heap(), Replay()
+    heap = Heap()
+    replay = Replay()
     kinds: Counter[str] = Counter()
     sizes: dict[object, tuple[str, int]] = {}
     live = 0
@@ -80,7 +81,8 @@ def replay_run(allocations: Held) -> Replay:
             kinds[kind] += size
             live += size
             if live > replay.live_B:
-                replay.live_B, replay.parts_B = live, dict(kinds)
+                replay.live_B = live
+                replay.parts_B = dict(kinds)
         elif size < 0:
             heap.give(block)
             kind, size = sizes.pop(block)
@@ -126,7 +128,8 @@ def _step(allocations: Held, k: int) -> Iterable[Event]:
 
 
 def _action(allocations: Held, action: Action, k: int, *, again: bool, frames: list[Event] | None) -> Iterable[Event]:
-    stage, at = allocations.stages[action.stage], (k, action.stage, action.micro_batch)
+    stage = allocations.stages[action.stage]
+    at = (k, action.stage, action.micro_batch)
     input_block = ("buffers", "given", *at)
     inputs_B = stage.inputs_B if allocations.by_message and action.stage else 0
     returned_B = stage.returned_B if allocations.by_message else 0
@@ -180,7 +183,8 @@ def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
 
 
 def _update(allocations: Held, k: int) -> Iterable[Event]:
-    update, part = allocations.update, allocations.updated
+    update = allocations.update
+    part = allocations.updated
     sizes = list(allocations.trained_B.values()) if update.one_by_one else [sum(allocations.trained_B.values())]
     for i, parameter_B in enumerate(sizes):
         size = int(parameter_B * part)

@@ -138,7 +138,8 @@ def _half_range(values: Sequence[float]) -> float:
 
 def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Time the operators of all workloads in this worker; all workers run the same workload in the same time slot."""
-    began, excess = time.perf_counter(), excess_s()
+    began = time.perf_counter()
+    excess = excess_s()
     torch.manual_seed(0)
     all_cells = cells([Network(**x) for x in networks])
     trainings: list[_Running] = []
@@ -165,7 +166,8 @@ class _Running(host_slowdown.Training):
 
     def __init__(self, cell: Cell, excess: float) -> None:
         super().__init__(cell)
-        self._excess, self._gauges = excess, cell in host_slowdown.GAUGES
+        self._excess = excess
+        self._gauges = cell in host_slowdown.GAUGES
         self._course = learn(self.compute, self.model, self.gradients, self.loss)
         self._operators = [anonymous(x) for x in self._course.operations]
         self._update_operator = optimizer_step.of(self.optimizer, [p.numel() for p in self.model.parameters()])
@@ -200,7 +202,8 @@ class _Running(host_slowdown.Training):
 
     def record(self, slowdowns: Sequence[float]) -> dict[str, Any]:
         """Return the fields of `Observed` as plain values; ``slowdowns`` is the machine's slowdown in each slot."""
-        course, median = self._course, statistics.median
+        course = self._course
+        median = statistics.median
         counts = (len(course.operations), course.views, course.calls)
         samples: dict[Operation, list[float]] = defaultdict(list)
         for operation, timed in zip(self._operators, self._operator_times, strict=True):

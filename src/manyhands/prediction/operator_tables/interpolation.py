@@ -37,7 +37,8 @@ def nonnegative(quantities: Numbers, values: Numbers, scale: Numbers | None = No
     scale = values if scale is None else scale
     count = quantities.shape[1]
     largest = np.maximum(np.abs(quantities).max(axis=0), 1e-300)
-    scaled_quantities, scaled_values = quantities / largest / scale[:, None], values / scale
+    scaled_quantities = quantities / largest / scale[:, None]
+    scaled_values = values / scale
     fits = [(float(np.linalg.norm(scaled_values)), np.zeros(count))]
     for terms in range(1, count + 1):
         for subset in map(list, itertools.combinations(range(count), terms)):

@@ -130,7 +130,8 @@ class Table:
             elif row.phase != GAUGE:
                 by_name[row.name].append(row)
                 self._hits[key(row)] = row
-        self._rows, self._names = by_name, dict[str, _OperatorRows]()
+        self._rows = by_name
+        self._names = dict[str, _OperatorRows]()
         operators = [x for same_name in by_name.values() for x in same_name if x.phase != "update"]
         operator_quantities = np.array([quantities(x) for x in operators]).reshape(-1, 4)
         self._roof = nonnegative(operator_quantities, np.array([x.seconds for x in operators])) if operators else None

@@ -33,7 +33,8 @@ TIMES = 300
 class WatchedLoss:
     """Wraps a loss and records that it was computed, which marks the start of backward."""
 
-    reduction, l2 = "mean", 0.0
+    reduction = "mean"
+    l2 = 0.0
 
     def __init__(self, loss: Callable[..., Any]) -> None:
         self._loss = loss
@@ -51,7 +52,8 @@ def learn(step: Callable[[], Any], model: nn.Module, gradients: Collection[Tenso
 
     ``gradients`` are the flat gradient buffers, which distinguish gradient accumulation from other additions.
     """
-    sequence, loss.computed = Course({storage(x) for x in gradients}, loss), False
+    sequence = Course({storage(x) for x in gradients}, loss)
+    loss.computed = False
     with sequence, naming(model, sequence):
         step()
     return sequence
@@ -62,7 +64,8 @@ class Course(Recorder):  # type: ignore[no-untyped-call]
 
     def __init__(self, gradients: set[int], loss: WatchedLoss) -> None:
         super().__init__()
-        self._gradients, self._loss = gradients, loss
+        self._gradients = gradients
+        self._loss = loss
         self._recorded: list[bool] = []  # for each operator that passes the dispatcher; False if it moves nothing
 
     def seconds(self, stamps: Stamps, excess: float) -> list[float] | None:
@@ -95,7 +98,8 @@ def clear_operator(numel: int, itemsize: int, dtype: str) -> Operation:
 
 def accumulate_operator(numel: int, itemsize: int, dtype: str) -> Operation:
     """Describe the operator that adds a parameter's gradient to the flat gradient buffer."""
-    shapes, size_B = ((numel,), (numel,)), numel * itemsize
+    shapes = ((numel,), (numel,))
+    size_B = numel * itemsize
     return Operation(ACCUMULATE, "backward", "", shapes, ((numel,),), dtype, numel, 2 * size_B, size_B)
 
 

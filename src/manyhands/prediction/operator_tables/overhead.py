@@ -24,7 +24,8 @@ Step = tuple[float, float, int, int, int]
 def fit(steps: Sequence[Step], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
     """Fit the overhead and return one table row per term; ``spread`` is the mean relative error of a whole step."""
     table = np.array(steps, dtype=float)
-    step_s, counts = table[:, 0], np.column_stack([np.ones(len(table)), table[:, 2:]])
+    step_s = table[:, 0]
+    counts = np.column_stack([np.ones(len(table)), table[:, 2:]])
     coefficients = nonnegative(counts, step_s - table[:, 1], step_s)
     error = float(np.mean(np.abs(table[:, 1] + counts @ coefficients - step_s) / step_s))
     return tuple(

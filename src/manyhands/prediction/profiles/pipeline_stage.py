@@ -39,7 +39,9 @@ class LoneHandover:
     """
 
     def __init__(self, schedule: Schedule, examples: dict[tuple[int, int], Handed], mirrored: Spent) -> None:
-        self._schedule, self._examples, self._mirrored = schedule, examples, mirrored
+        self._schedule = schedule
+        self._examples = examples
+        self._mirrored = mirrored
         self._rank_of = schedule.stage_rank
         self._passed_on: dict[tuple[int, int], list[Tensor]] = {}
         self._slots: dict[tuple[int, torch.Size], Tensor] = {}
@@ -61,7 +63,8 @@ class LoneHandover:
 
     def did(self, actions: int) -> None:
         """Record the time of an action that has ended."""
-        since, mirrored_s = self._action_began, self._mirrored_s
+        since = self._action_began
+        mirrored_s = self._mirrored_s
         self.begin(self._schedule)
         took_s = self._action_began - since - (self._mirrored_s - mirrored_s)
         self._seconds[self._action].append(took_s)

@@ -45,7 +45,9 @@ class Visits:
     """Times one worker's locked accesses to the parameter servers. Construction and `Visits.take` are collective."""
 
     def __init__(self, strategy: Strategy, replica: Replica, comm: Communicator, kinds: Sequence[Kind]) -> None:
-        self._comm, self._kinds, self._timed_comm = comm, sorted(kinds), _TimedCommunicator(comm)
+        self._comm = comm
+        self._kinds = sorted(kinds)
+        self._timed_comm = _TimedCommunicator(comm)
         worker: Any = strategy.start(replica, cast(Communicator, self._timed_comm))
         self._store = worker.store
         self._push = self._store.add if strategy.servers_add else self._store.push
@@ -54,7 +56,8 @@ class Visits:
 
     def take(self, compute_s: float, seconds: float = SECONDS) -> Visited:
         """Time each kind of visit for ``seconds``; ``compute_s`` is how long a step computes between visits."""
-        compute, times = computing(compute_s), self._timed_comm.times
+        compute = computing(compute_s)
+        times = self._timed_comm.times
         times.clear()
         parameters = [piece.flat.clone() for piece in self._pieces]
         self._store.rebase()
@@ -140,7 +143,8 @@ class _TimedLock:
     """A lock that reports how long it was held, including acquiring and releasing it."""
 
     def __init__(self, timed_comm: _TimedCommunicator, lock: Lock) -> None:
-        self._timed_comm, self._lock = timed_comm, lock
+        self._timed_comm = timed_comm
+        self._lock = lock
         self.lost = lock.lost
 
     def __enter__(self) -> None:

@@ -95,7 +95,8 @@ def profiles(
     Some strategies have ranks that exchange different things. For them, a plain synchronous step is measured:
     gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
     """
-    task, data_dir = context.task, context.data_dir
+    task = context.task
+    data_dir = context.data_dir
     contexts = {
         batch: dataclasses.replace(context, task=dataclasses.replace(task, batch_size=batch)) for batch in batches
     }
@@ -221,7 +222,9 @@ class Steps:
 
     def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None, step: Step) -> None:
         self._step = step
-        self._run, self._mirror, self._handover = run, mirror, handover
+        self._run = run
+        self._mirror = mirror
+        self._handover = handover
         self._batches = batches(run, run.sampler.batches(epochs=10**9, steps=None))
         self.begin()
 
@@ -239,10 +242,16 @@ class Steps:
 
         So are those of steps in which the native engine records or checks its program: a long run has few of them.
         """
-        run, replica, cut, spent = self._run, self._run.replica, self._mirror.spent_cut, self._mirror.spent
-        clock, device = time.perf_counter, device_of(run.plan, run.comm)
+        run = self._run
+        replica = self._run.replica
+        cut = self._mirror.spent_cut
+        spent = self._mirror.spent
+        clock = time.perf_counter
+        device = device_of(run.plan, run.comm)
         separate = not run.plan.strategy.updates_within  # otherwise the actions include it
-        deadline, rows_before, steps = clock() + seconds, len(self._rows), 0
+        deadline = clock() + seconds
+        rows_before = len(self._rows)
+        steps = 0
         while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
             steps += 1
             before = self._computed_s, replica.update_s, cut.here_s + spent.here_s
@@ -252,7 +261,8 @@ class Steps:
             inputs, target = to_device((inputs, target), device)
             self._step(share, inputs, target, began)
             step_s = clock() - began
-            compute_s, update_s = self._computed_s - before[0], replica.update_s - before[1] if separate else 0.0
+            compute_s = self._computed_s - before[0]
+            update_s = replica.update_s - before[1] if separate else 0.0
             mirrored_s = cut.here_s + spent.here_s - before[2]
             rest_s = max(step_s - compute_s - update_s - mirrored_s, 0.0)
             is_last_chance = steps >= FEWEST_STEPS - 1 and len(self._rows) - rows_before < 2  # a profile has two halves
@@ -275,7 +285,8 @@ class Steps:
 
     def visits(self, comm: Communicator) -> Visits | None:
         """Return a timer for server accesses; None without servers, or if not all workers are profiled."""
-        kinds, plan = self._mirror.spent.visits, self._run.plan
+        kinds = self._mirror.spent.visits
+        plan = self._run.plan
         if not kinds or not _visits_are_measured(plan):
             return None
         return Visits(plan.strategy, self._run.replica, comm, sorted(kinds))

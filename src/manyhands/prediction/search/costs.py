@@ -132,7 +132,8 @@ class Costs(Room, Pricer):
 
     def _profile_crowd(self, setup: Crowd, shares: Sequence[int], template: Decided) -> list[StepProfile]:
         """Measure or calculate the profiles of a plain synchronous step with ``setup``, at each of ``shares``."""
-        context, (side_by_side, threads, device) = self._context, setup
+        context = self._context
+        (side_by_side, threads, device) = setup
         keeps_transport = device != "cpu" or transport_named(template.transport).races()
         transport = template.transport if keeps_transport else between_processes()
         transport = ALONE if side_by_side == 1 else transport

@@ -69,7 +69,8 @@ class Findings:
         plan = prediction.plan
         if plan in self.waiting:
             self._settings[plan] = self.waiting.pop(plan).setting
-        entry, before = Ranked(plan, prediction), self._entries.get(plan)
+        entry = Ranked(plan, prediction)
+        before = self._entries.get(plan)
         if prediction.runs:
             modelled_s = None if before is None else before.epoch_s if before.timed is None else before.modelled_s
             timed = Timed(entry.epoch_s, prediction.error, prediction.runs)
@@ -109,7 +110,8 @@ class Findings:
 
         Exact plans converge identically on any number of workers; for others only their own number of replicas counts.
         """
-        plan, setting = entry.plan, self._settings[entry.plan]
+        plan = entry.plan
+        setting = self._settings[entry.plan]
         exact = plan.strategy.exact(setting)
         replicas = plan.workers if plan.strategy.updates_within else plan.mesh["data"]
         samples = self._samples.get(str(plan.strategy), {}).get(replicas) if self._samples else None

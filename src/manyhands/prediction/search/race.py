@@ -58,14 +58,16 @@ def standings(laps: Sequence[Lap]) -> dict[Decided, Standing]:
     """Estimate each plan's step time and error bar from its runs, correcting for the machine's speed in each round."""
     if not laps:
         return {}
-    runs, logs = Counter(lap.plan for lap in laps), np.log([lap.step_s for lap in laps])
+    runs = Counter(lap.plan for lap in laps)
+    logs = np.log([lap.step_s for lap in laps])
     rounds = dict.fromkeys(lap.round for lap in laps)
     of_plan = np.array([[lap.plan == plan for plan in runs] for lap in laps], dtype=float)
     of_round = np.array([[lap.round == number for number in rounds] for lap in laps], dtype=float)
     design = np.hstack([of_plan, of_round])
     solver = np.linalg.solve(design.T @ design + np.diag([0.0] * len(runs) + [STEADY] * len(rounds)), design.T)
     fitted = solver @ logs
-    squares, freedom = np.square(logs - design @ fitted).sum(), len(laps) - np.trace(design @ solver)
+    squares = np.square(logs - design @ fitted).sum()
+    freedom = len(laps) - np.trace(design @ solver)
     sigma = math.sqrt((squares + GUESSED_RUNS * GUESSED**2) / (freedom + GUESSED_RUNS))
     return {
         plan: Standing(math.exp(level), max(math.expm1(Z * sigma / math.sqrt(n)), LEAST.get(n, 0.0)))

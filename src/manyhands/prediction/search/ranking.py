@@ -232,7 +232,8 @@ def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked,
     """
     every = sorted(plans, key=key)
     by_target = any(entry.target_s is not None for entry in every)
-    known, apart = list[Ranked](), list[Ranked]()
+    known = list[Ranked]()
+    apart = list[Ranked]()
     for entry in every:
         (known if (entry.target_s is not None if by_target else entry.learning == "exact") else apart).append(entry)
     first = _safest(known)
@@ -253,7 +254,8 @@ def _safest(ordered: Sequence[Ranked]) -> Ranked | None:
 
 def _bar(entry: Ranked) -> tuple[float, float]:
     """Return the lower and upper end of the error bar of the time that a plan is ranked by."""
-    seconds, error = key(entry)[0], entry.prediction.error
+    seconds = key(entry)[0]
+    error = entry.prediction.error
     return seconds * (1 - error), seconds * (1 + error)
 
 

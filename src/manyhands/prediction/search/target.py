@@ -61,14 +61,19 @@ class Curve:
     def __init__(self, target: Target, deadline: float, most_samples: float = math.inf) -> None:
         self.history: list[Record] = []
         self.out_of_time = False
-        self._target, self._deadline, self._most_samples = target, deadline, most_samples
-        self._due, self._last_due, self._fewest_steps = {1}, 1, 1
+        self._target = target
+        self._deadline = deadline
+        self._most_samples = most_samples
+        self._due = {1}
+        self._last_due = 1
+        self._fewest_steps = 1
 
     def simulate(self, context: Given, entry: Ranked) -> float | None:
         """Train the plan of ``entry`` in a simulation; return its samples to the target, or None. Raises as `simulate`
         does.
         """
-        plan, parts = entry.plan, entry.prediction.summary.step_parts_s
+        plan = entry.plan
+        parts = entry.prediction.summary.step_parts_s
         task = dataclasses.replace(context.task, seconds=None, target_accuracy=None)
         if task.epochs is None and task.steps is None and task.schedule is None:
             task = dataclasses.replace(task, epochs=MOST_EPOCHS)

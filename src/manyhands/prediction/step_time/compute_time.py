@@ -92,9 +92,15 @@ def fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH
 
 def _calculate(context: Given, plan: Decided, compute: Source) -> StepProfile:
     """Calculate the profile of a traced step, at the largest share of a batch and at half of it."""
-    task, cluster, model, splits = context.task, context.cluster, context.model, context.splits
+    task = context.task
+    cluster = context.cluster
+    model = context.model
+    splits = context.splits
     share = math.ceil(context.share(plan))
-    loss, notes, points, spread = losses.build(task.loss), list[str](), [], 0.0
+    loss = losses.build(task.loss)
+    notes = list[str]()
+    points = []
+    spread = 0.0
     optimizer = optimizers.build(task.optimizer, model)
     update_s = 0.0
     for samples in sorted({max(share // 2, 1), share}):
@@ -107,7 +113,8 @@ def _calculate(context: Given, plan: Decided, compute: Source) -> StepProfile:
                 step, table, threads=threads, co_runners=co_runners, device=cluster.device, optimizer=optimizer
             )
             points.append((float(samples), estimate.compute_s))
-            update_s, spread = estimate.seconds["update"], estimate.error_s / estimate.total_s
+            update_s = estimate.seconds["update"]
+            spread = estimate.error_s / estimate.total_s
         else:
             points.append((float(samples), data_sheet.step_s(step, cluster.device)))
             update = operations.update(step.parameter_B, state=optimizer_step.states(optimizer))

@@ -50,9 +50,12 @@ def error_of(times_s: Sequence[float]) -> float:
 def extrapolated(context: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:
     """Extrapolate short ``runs`` to the task's whole run; a nonzero ``mean_s`` overrides their mean step time."""
     ordered = sorted((run.summary for run in runs), key=lambda summary: summary.step_s.median)
-    middle, times_s = ordered[len(runs) // 2], [summary.step_s.median for summary in ordered]
-    mean_s, error = mean_s or statistics.median(run.mean_s for run in runs), error_of(times_s)
-    steps, step_samples = context.steps, context.epoch_samples / context.steps_per_epoch
+    middle = ordered[len(runs) // 2]
+    times_s = [summary.step_s.median for summary in ordered]
+    mean_s = mean_s or statistics.median(run.mean_s for run in runs)
+    error = error_of(times_s)
+    steps = context.steps
+    step_samples = context.epoch_samples / context.steps_per_epoch
     summary = dataclasses.replace(
         middle,
         steps=steps,

@@ -150,7 +150,9 @@ def with_memory(context: Given, prediction: Prediction, memory: Memory | None = 
     ``peak_memory_B`` is the largest resident set of a worker, or on a device with its own memory what is stored there.
     """
     start = time.perf_counter()
-    plan, task, cluster = prediction.plan, context.task, context.cluster
+    plan = prediction.plan
+    task = context.task
+    cluster = context.cluster
     memory = memory or memory_of(context, plan)
     peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
     notes = prediction.notes + gpu_notes(context, plan, memory)

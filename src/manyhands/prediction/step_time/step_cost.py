@@ -116,7 +116,8 @@ def _simulate_strategy(
     context: Given, plan: Decided, profile: StepProfile, *, prices: Prices, steps: int, spans: Spans | None = None
 ) -> Outcome:
     """Run the strategy on replicas that have sizes but no values. Raise `BadInput` if it reads values."""
-    task, workers = context.task, plan.workers
+    task = context.task
+    workers = plan.workers
     optimizer = optimizers.build(task.optimizer, context.model)
     if context.here:
         shares_memory = transport_named(plan.transport).shares_memory
