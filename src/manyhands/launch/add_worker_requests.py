@@ -34,14 +34,14 @@ MAY_JOIN = "so the worker may still join: see worker_joined in events.jsonl."
 
 
 class Inbox:
-    """The launcher's side: takes one request at a time, oldest first."""
+    """The launcher's queue of join requests, which it takes one at a time, oldest first."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._taken: BinaryIO | None = None
 
     def has_request(self) -> bool:
-        """Whether a request awaits its answer; takes the next one if none does."""
+        """Return whether a request awaits an answer, taking the next one if none is pending."""
         if self._taken is None:
             with contextlib.suppress(OSError), contextlib.ExitStack() as opened:  # it may be withdrawn meanwhile
                 if path := min(self._folder.glob("*.request"), default=None):
@@ -52,7 +52,7 @@ class Inbox:
         return self._taken is not None
 
     def answer(self, **values: Any) -> None:
-        """Answer the request that was taken, if there is one: with figures, or why it is ``refused`` or ``failed``."""
+        """Answer the pending request, if any, with result values or with a ``refused`` or ``failed`` reason."""
         file, self._taken = self._taken, None
         if file is not None:
             with contextlib.suppress(OSError), file:
@@ -61,7 +61,7 @@ class Inbox:
 
 @contextlib.contextmanager
 def open_inbox(out: Path, refusal: str) -> Iterator[Inbox]:
-    """The inbox of the run that has locked ``out``; ``refusal``: why it takes no requests, empty if it does."""
+    """Open the inbox of the run that has locked ``out``; a non-empty ``refusal`` is why it rejects all requests."""
     folder = out / FOLDER
     inbox = Inbox(folder)
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was killed
@@ -79,7 +79,7 @@ def open_inbox(out: Path, refusal: str) -> Iterator[Inbox]:
 def request_worker(out: Path, *, timeout_s: float = 120.0) -> dict[str, Any]:
     """Ask the run in ``out`` for one more worker, and wait until it trains; return ``workers``, ``step``, ``pause_s``.
 
-    Raises `BadInput` if the run refuses, and `ManyhandsError` if the attempt fails or ``timeout_s`` passes.
+    Raises `BadInput` if the run rejects it, and `ManyhandsError` if the attempt fails or ``timeout_s`` passes.
     """
     if not is_positive(timeout_s):
         raise BadInput(f"--timeout {timeout_s:g}: a deadline is a positive number of seconds, e.g. --timeout 120.")
@@ -107,11 +107,11 @@ def request_worker(out: Path, *, timeout_s: float = 120.0) -> dict[str, Any]:
 
 
 def _inbox_of(out: Path) -> Path:
-    end = time.monotonic() + OPENING_S
+    deadline = time.monotonic() + OPENING_S
     while _is_going(out):
         if (out / FOLDER).is_dir():
             return out / FOLDER
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise BadInput(
                 f"join {out}: only a run whose workers `manyhands train` or `mh.train` has started can be joined, not "
                 "a study or a run under torchrun, mpirun or srun. End it, and resume it with more workers."
@@ -124,18 +124,18 @@ def _inbox_of(out: Path) -> Path:
 
 
 def _wait_for_answer(out: Path, path: Path, file: BinaryIO, timeout_s: float) -> dict[str, Any]:
-    end, line = time.monotonic() + timeout_s, b""
+    deadline, line = time.monotonic() + timeout_s, b""
     while True:
-        going = _is_going(out)  # before reading: a run answers first and ends then
+        is_running = _is_going(out)  # before reading: a run answers first and ends then
         line += file.read()
         if line.endswith(b"\n"):
             return dict(json.loads(line))
         with contextlib.suppress(FileNotFoundError):
             if refusal := path.with_name(REFUSAL).read_text(encoding="utf-8"):
                 return {"refused": refusal}
-        if not going:
+        if not is_running:
             return {"failed": ENDED}
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             state = (
                 "The request is withdrawn; try again with a longer --timeout."
                 if _withdraw(path)

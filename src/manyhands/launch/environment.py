@@ -1,4 +1,4 @@
-"""Where this process runs: the machine's memory, and the launcher (torchrun, mpirun, srun) that started it as a rank.
+"""Detect the external launcher (torchrun, mpirun, srun) that started this process, and the host's resources.
 
 Only the launchers' own variables are read.
 """
@@ -17,13 +17,13 @@ from manyhands._internal.host import cpus, quota
 
 @dataclass(frozen=True)
 class Launched:
-    """A rank that a launcher has started."""
+    """The rank and world size that an external launcher has assigned to this process."""
 
     launcher: str  # "torchrun", "mpi" or "slurm"
     rank: int
     size: int
     local_rank: int
-    local_size: int | None = None  # ranks on this host; None if the launcher does not tell
+    local_size: int | None = None  # ranks on this host; None if the launcher does not report it
 
 
 #: Variables with rank, size, local rank and local size, by launcher. Inside an allocation torchrun and mpirun may run
@@ -40,7 +40,7 @@ _SPECIAL_STEPS = 0xFFFFFFF0
 
 
 def launched() -> Launched | None:
-    """Return what a launcher says of this process; None without a launcher."""
+    """Return this process's rank as set by an external launcher; None if there is no launcher."""
     env = os.environ
     for launcher, rank, size, local, local_size in _VARIABLES:
         if rank not in env or size not in env:
@@ -59,7 +59,7 @@ def launched() -> Launched | None:
 def host_cores(rank: Launched) -> int:
     """Return how many cores the ranks on this host have together.
 
-    A rank may be bound to a part of them. Slurm says how many it gave; another launcher is an ancestor of this
+    A rank may be bound to a part of them. Slurm reports how many it gave; another launcher is an ancestor of this
     process, and may run on all of them.
     """
     cores = cpus.cores()
@@ -67,7 +67,7 @@ def host_cores(rank: Launched) -> int:
         per_task = _count("SLURM_CPUS_PER_TASK")
         cores = per_task * rank.local_size if per_task and rank.local_size else _count("SLURM_CPUS_ON_NODE") or cores
     else:
-        with contextlib.suppress(AttributeError, OSError):  # only Linux tells
+        with contextlib.suppress(AttributeError, OSError):  # only available on Linux
             cores = max(cores, len(os.sched_getaffinity(_launcher_pid(rank))))
     return min(cores, math.ceil(quota.own_quota() or cores))
 
@@ -84,7 +84,7 @@ def _launcher_pid(rank: Launched) -> int:
 
 
 def _count(variable: str) -> int | None:
-    """The variable's value if it is a positive number."""
+    """Return an environment variable's value if it is a positive integer, else None."""
     value = os.environ.get(variable, "")
     return (int(value) or None) if value.isdecimal() else None
 
@@ -100,7 +100,7 @@ def _tasks_of_this_node(counts: str) -> int | None:
 
 
 def _started_by_srun() -> bool:
-    """False in an allocation without srun, and in a shell within one: no ranks were started there."""
+    """Return whether srun started this process as a rank, as opposed to a bare allocation or a shell within one."""
     env = os.environ
     step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))
     return step.isdecimal() and int(step) < _SPECIAL_STEPS and tasks != "1" and not _is_in_pty_shell()
@@ -125,5 +125,5 @@ def _is_in_pty_shell() -> bool:
 
 
 def memory_B() -> int | None:
-    """Return the machine's memory, or the lower limit of a container or job; None if the system does not tell."""
+    """Return the machine's memory, or the lower limit of a container or job; None if it is unknown."""
     return quota.usable_memory_B()

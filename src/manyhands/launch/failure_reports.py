@@ -36,7 +36,7 @@ _FORWARDING_FILES = (
 @message_type
 @dataclass(frozen=True, kw_only=True)
 class FailureReport:
-    """How a worker has failed or died."""
+    """A description of a worker's exception or death."""
 
     rank: int
     step: int | None
@@ -70,7 +70,7 @@ def own_traceback(error: BaseException) -> str:
 
 
 def ended(exitcode: int) -> str:
-    """Return an exit status in words."""
+    """Describe a process's exit code, such as "was killed by SIGKILL"."""
     if exitcode < 0:
         with contextlib.suppress(ValueError):
             return f"was killed by {signal.Signals(-exitcode).name}"
@@ -78,7 +78,7 @@ def ended(exitcode: int) -> str:
 
 
 def raise_cause(failures: Sequence[FailureReport]) -> None:
-    """Raise the first cause: a rank's own error rather than its peers' complaints about it."""
+    """Raise the root cause of ``failures``, preferring a rank's own error to its peers' `PeerLost` errors."""
     own = [f for f in failures if not f.peer_lost]
     cause = (own or list(failures))[0]
     step = cause.step
@@ -101,7 +101,7 @@ def family(error: BaseException) -> str | None:
 
 
 def rebuilt(kind: str, message: str) -> ManyhandsError:
-    """Return an error of the class ``kind`` with ``message``, as it came from another process."""
+    """Rebuild an error that was received from another process from its class name and message."""
     error_class: type[ManyhandsError] = getattr(errors, kind)
     error = error_class.__new__(error_class)
     Exception.__init__(error, message)

@@ -2,7 +2,7 @@
 
 A run with a folder writes a checkpoint first, for which its workers have to end at the same step. They may be at
 different ones, and one that simply stopped would leave the others waiting in an exchange. So each worker is asked which
-step it has begun, and begins no other until it is told where the run ends: at the first step that none has begun.
+step it has begun, and begins no other until it learns where the run ends: at the first step that none has begun.
 Meanwhile no worker waits for another's training, and a run that is not asked pays nothing.
 """
 
@@ -23,7 +23,7 @@ PATIENCE_S = 5.0
 
 
 class Terminated(KeyboardInterrupt):
-    """SIGTERM has come: unlike Ctrl-C, it asks the whole program to end."""
+    """Raised on SIGTERM, which, unlike Ctrl-C, asks the whole program to exit."""
 
 
 @contextlib.contextmanager
@@ -56,8 +56,8 @@ def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callab
         yield arrived.set
         return
     main = threading.main_thread()
-    waiting: threading.Thread | None = None
-    over, first_at = False, 0.0
+    watchdog: threading.Thread | None = None
+    is_finished, first_at = False, 0.0
 
     def wait(number: int) -> None:
         log.warning("the run ends with a checkpoint; another Ctrl-C or SIGTERM ends it at once")
@@ -69,14 +69,14 @@ def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callab
             signal.raise_signal(number)
 
     def interrupt(number: int, _: object) -> None:
-        nonlocal waiting, first_at
-        if over or (waiting is not None and time.monotonic() - first_at < once_s):
+        nonlocal watchdog, first_at
+        if is_finished or (watchdog is not None and time.monotonic() - first_at < once_s):
             return
         first_at = time.monotonic()
-        if waiting is not None or not halt():
+        if watchdog is not None or not halt():
             raise KeyboardInterrupt
-        waiting = threading.Thread(target=wait, args=(number,), daemon=True, name="halting")
-        waiting.start()
+        watchdog = threading.Thread(target=wait, args=(number,), daemon=True, name="halting")
+        watchdog.start()
 
     old_handlers = {signal.SIGTERM: signal.signal(signal.SIGTERM, interrupt)}
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # else it is ignored, or the caller's own
@@ -84,17 +84,17 @@ def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callab
     try:
         yield arrived.set
     except Exception as e:
-        if waiting is None:
+        if watchdog is None:
             raise
         raise KeyboardInterrupt from e  # a job scheduler's signal may have ended workers, too
     finally:
-        over = True
+        is_finished = True
         arrived.set()
-        if waiting is not None:
-            waiting.join()
+        if watchdog is not None:
+            watchdog.join()
         for number, handler in old_handlers.items():
             signal.signal(number, handler)
-    if waiting is not None:
+    if watchdog is not None:
         raise KeyboardInterrupt
 
 
@@ -105,10 +105,10 @@ NEVER = 2**62
 
 
 class Halt:
-    """One worker's side of ending a run.
+    """One worker's state in the protocol that stops all workers at the same step.
 
     The run's loop calls `due`; another thread or a signal handler calls `ask` and then `settle`. ``begun`` is the last
-    step that this worker has begun. ``pauses``: the run does not end there, but is handed to another team.
+    step that this worker has begun. ``pauses``: the run does not end there, but is handed to another group.
     """
 
     def __init__(self) -> None:
@@ -119,7 +119,7 @@ class Halt:
         self._settled = threading.Event()
 
     def due(self, step: int) -> bool:
-        """Whether the run ends before ``step``; if not, that step has begun."""
+        """Return whether the run stops before ``step``; if not, that step counts as begun."""
         self.begun = step  # set before `_asked` is read: `ask` does both in the opposite order
         if not self._asked:
             return False

@@ -35,7 +35,7 @@ class StartJob:
 @message_type
 @dataclass(frozen=True)
 class EndWorker:
-    """Tells a worker to exit."""
+    """Asks a worker to exit."""
 
 
 @message_type

@@ -1,6 +1,6 @@
-"""Workers on this machine: start them, give them jobs, notice when one fails, leave nothing behind.
+"""Start a group of workers on this machine.
 
-`team(transport, size)` is a context manager. A team lasts until it is closed and runs one job after another. The first
+`team(transport, size)` is a context manager. A group lasts until it is closed and runs one job after another. The first
 worker that fails ends the job for all, and the user sees that worker's own traceback, once.
 
 The transport decides where the workers run (`communication.transport.Start`): in the caller's process, in processes
@@ -36,23 +36,25 @@ def team(
     live: Any = None,
     prints: bool = False,
 ) -> Team:
-    """Start a team; ``threads`` per worker (0 = cores / workers), ``live`` objects are sent to worker processes.
+    """Start a worker group with ``threads`` per worker (0 = cores / workers), and send it the ``live`` objects.
 
     ``prints``: what workers print is the result, so it stays on standard output under ``mpiexec``, too.
     """
-    kind = transport_named(transport)
+    transport_class = transport_named(transport)
     threads = threads or max(1, cpus.cores() // size)
-    if kind.alone() and size != 1:
+    if transport_class.alone() and size != 1:
         raise BadInput(
             f"transport {transport} with {size} workers: it has only one worker. Use shared, gloo or threads."
         )
-    if kind.in_caller():
-        return InProcessTeam(kind, size, allocator=allocator, threads=threads, timeout_s=timeout_s, live=live)
-    if (missing := kind.unstartable()) is not None:
+    if transport_class.in_caller():
+        return InProcessTeam(
+            transport_class, size, allocator=allocator, threads=threads, timeout_s=timeout_s, live=live
+        )
+    if (missing := transport_class.unstartable()) is not None:
         raise BadInput(f"transport {transport}: {missing.reason}. {missing.cure}.")
     folder = os.getcwd()
     setups = [
         Setup(transport, rank, size, threads=threads, timeout_s=timeout_s, allocator=allocator, folder=folder)
         for rank in range(size)
     ]
-    return ForkserverTeam(setups, live) if kind.forked() else MpiTeam(setups, live, prints=prints)
+    return ForkserverTeam(setups, live) if transport_class.forked() else MpiTeam(setups, live, prints=prints)

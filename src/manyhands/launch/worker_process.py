@@ -1,4 +1,4 @@
-"""A worker process: it joins the group, does the launcher's jobs, reports how they end, and never outlives it.
+"""A worker process: it joins the group, runs the launcher's jobs, reports their results, and exits with the launcher.
 
 It is started by `team` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as a program. A
 job is ``module:function`` with arguments that can be sent as `messages`; the function is called as
@@ -48,7 +48,7 @@ ABANDONED = 71
 
 @dataclass
 class Member:
-    """What a job gets from its worker: the communicator, live objects, and ways to report and to halt."""
+    """The context that a job receives: the communicator, live objects, and ways to report and to halt."""
 
     comm: Communicator
     live: Any = None  # objects handed over when the worker was started
@@ -62,7 +62,7 @@ class Member:
 @message_type
 @dataclass(frozen=True)
 class Setup:
-    """What a worker needs before it can join; plain values only."""
+    """The settings that a worker needs to join its group; plain values only."""
 
     transport: str
     rank: int
@@ -79,7 +79,7 @@ class LauncherLine:
     """The connection to the launcher; ``team_folder`` is removed if the launcher is gone.
 
     A thread reads, so that the launcher gets an answer whatever the worker is doing, and so that the worker notices
-    when the launcher is gone: then nobody is left to work for, nor to remove the team's folder.
+    when the launcher is gone: then nobody is left to work for, nor to remove the group's folder.
     """
 
     def __init__(self, connection: Connection, team_folder: str) -> None:
@@ -122,7 +122,7 @@ class LauncherLine:
         if self._closed:
             return
         self._inbox.put(None)
-        # A worker that was told to end closes by itself within a moment.
+        # A worker that was asked to end closes by itself within a moment.
         time.sleep(1.0)
         if self._team_folder:
             shutil.rmtree(self._team_folder, ignore_errors=True)
@@ -178,7 +178,7 @@ def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any =
 
 
 def prepare_process(setup: Setup) -> None:
-    """Set folder, environment and signals."""
+    """Set this worker's working directory, environment variables and signal handlers."""
     faulthandler.enable()
     if setup.environment is not None:
         # A fork server keeps the environment in which it was started; a user's factory reads the current one.

@@ -1,7 +1,7 @@
-"""Callbacks: the user's objects that are called after steps, evaluations and checkpoints, and may end the run.
+"""Callbacks: user objects that are called after steps, evaluations and checkpoints, and may stop the run.
 
-They live in worker 0's process. When one ends the run, all workers learn it at the same step if the strategy exchanges
-in every step, else the next time that all meet (`ASK_EVERY`). A run without callbacks asks nothing.
+They live in worker 0's process. If the strategy communicates in every step, all workers learn of a stop request in the
+same step; otherwise at the next synchronization (`ASK_EVERY`). A run without callbacks sends no extra messages.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from manyhands.errors import BadInput
 
 #: The methods that a callback may have; each is called with a `Moment`.
 METHODS = ("on_step", "on_evaluate", "on_checkpoint")
-#: How often, in steps, workers ask each other whether the run is over: if its time is limited, and for callbacks if the
+#: How often, in steps, workers check together whether to stop: if its time is limited, and for callbacks if the
 #: strategy does not exchange in every step.
 ASK_EVERY = 16
 
 
 @dataclass(frozen=True)
 class Moment:
-    """What a callback is told about the run."""
+    """The state of the run that is passed to a callback."""
 
     step: int
     epoch: int
@@ -40,7 +40,7 @@ class Moment:
 
 
 def check(callbacks: Sequence[Any], transport: str = "") -> tuple[str, ...]:
-    """Return the methods that ``callbacks`` have; refuse other objects, and callbacks that workers cannot receive."""
+    """Return the names of the methods that ``callbacks`` define; reject invalid or unsendable callbacks."""
     if not isinstance(callbacks, list | tuple):
         raise BadInput(f"callbacks={callbacks!r}: it must be a list of objects, e.g. callbacks=[my_callback].")
     for callback in callbacks:
@@ -57,7 +57,7 @@ def check(callbacks: Sequence[Any], transport: str = "") -> tuple[str, ...]:
 
 
 class Callbacks:
-    """Worker 0 holds the objects; all workers know which methods there are, and so when to ask."""
+    """Calls the user's callbacks on worker 0. All workers know which methods exist, and so when to synchronize."""
 
     def __init__(self, objects: Sequence[Any], out: str | None, *, rank: int, lockstep: bool) -> None:
         methods = check(objects)
@@ -69,38 +69,41 @@ class Callbacks:
 
     @classmethod
     def none(cls) -> Callbacks:
-        """No callbacks."""
+        """Return an instance without callbacks."""
         return cls((), None, rank=0, lockstep=True)
 
     def __bool__(self) -> bool:
-        """Whether this process has callbacks to call."""
+        """Return whether this process has callbacks to call."""
         return bool(self._objects)
 
-    def tell(self, method: str, **found: Any) -> None:
-        """Call ``method`` of the callbacks that have it, with the new values and those known before."""
+    def tell(self, method: str, **updates: Any) -> None:
+        """Update the `Moment` with ``updates``, and pass it to each callback that defines ``method``."""
         if not self._objects:
             return
-        self._moment = replace(self._moment, **found)
+        self._moment = replace(self._moment, **updates)
         for callback in self._objects:
             if hasattr(callback, method) and getattr(callback, method)(self._moment) is True:
                 self._run_is_over = True
 
     def meet_at(self, step: int) -> bool:
-        """Whether all workers meet after this step to learn whether the run is over."""
+        """Return whether all workers synchronize after ``step`` to check for a stop request."""
         return self._meet_every > 0 and step % self._meet_every == 0
 
     def end(self, comm: Communicator, step: int, *, together: bool) -> bool:
-        """Whether a callback has ended the run; ``together``: all workers meet now. Collective if callbacks exist."""
+        """Return whether a callback has asked to stop the run. Collective if callbacks exist.
+
+        ``together`` means that all workers synchronize at this step anyway.
+        """
         if not self._has_methods or not (together or self.meet_at(step)):
             return False
-        over = torch.tensor([float(self._run_is_over)])
+        stop_flag = torch.tensor([float(self._run_is_over)])
         with comm.counting("control"):
-            comm.broadcast(over).wait()
-        return bool(over.item())
+            comm.broadcast(stop_flag).wait()
+        return bool(stop_flag.item())
 
 
 def evaluated(record: Mapping[str, Any]) -> dict[str, float | None]:
-    """Return the figures of a record of the history, by name."""
+    """Return the metrics in a history record, by name."""
     standard: dict[str, float | None] = {name: record[name] for name in ("train_loss", "test_loss", "test_accuracy")}
     terms = {f"train_{name}": value for name, value in record.get("terms", {}).items()}
     return {**standard, **terms, **record.get("metrics", {})}

@@ -1,8 +1,8 @@
-"""Hand a run over from one team of workers to the next, when a worker joins (`api.common.add_worker`).
+"""Hand a run over from one worker group to the next, when a worker joins (`api.common.add_worker`).
 
 What is learned passes through a checkpoint. This file passes the rest through the launcher: what the steps have cost so
 far, so that the summary covers the whole run, and the user's callbacks with their state. If any of it cannot be passed
-on, the old team goes on training.
+on, the old group continues training.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> Hand
                 f"the run's callbacks cannot be sent to a new process ({type(e).__name__}: {e}). Leave open files, "
                 "locks and the like out of their state, with __getstate__."
             )
-    member.halt.settle(NEVER)  # on all workers, before the launcher hears a refusal and may ask again
+    member.halt.settle(NEVER)  # on all workers, before the launcher receives a rejection and may ask again
     totals = gather(run.comm, _measure_totals(run, whole_cost(run, cost)))
     if obstacle := from_first(run.comm, obstacle):
         metrics.event("join_refused", step=run.progress.cursor.step, reason=obstacle)
@@ -52,7 +52,7 @@ def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> Hand
 
 
 def take_over(run: Run, member: Member, metrics: MetricsLog) -> None:
-    """Continue the work of the previous team, if there was one."""
+    """Restore the callbacks of the previous worker group, if there was one, and report the handover as done."""
     handover = run.options.handover
     if handover is None or run.comm.rank != 0:
         return
@@ -63,7 +63,7 @@ def take_over(run: Run, member: Member, metrics: MetricsLog) -> None:
 
 
 def whole_cost(run: Run, cost: Cost) -> Cost:
-    """Return ``cost`` as if this process had also taken the steps of its predecessors."""
+    """Return ``cost`` extended by the steps of the workers that this one has replaced."""
     earlier = _get_earlier_totals(run)
     if earlier is None:
         return cost

@@ -55,7 +55,7 @@ class RequestTables:
 
 
 def run_job(member: Member, options: Options, tables: RequestTables | None = None) -> RunOutcome | Handover | None:
-    """Train by the request in ``tables``, or else in ``member.live``; return what `Loop.train` does. Collective."""
+    """Train as ``tables``, or else ``member.live``, requests; return the result of `Loop.train`. Collective."""
     request: TrainRequest = member.live if tables is None else tables.parse()
     plan = request.plan
     quiet = contextlib.nullcontext() if options.short_s is None else without_warnings()

@@ -1,4 +1,4 @@
-"""Gather every rank's value on rank 0, or send rank 0's to every rank, by the communicator's own messages."""
+"""Gather and broadcast Python values over a communicator, encoded as JSON and tensors."""
 
 from __future__ import annotations
 
@@ -59,20 +59,20 @@ def from_first(comm: Communicator, value: Any, *, first: int = 0) -> Any:
 
 def first_decides(comm: Communicator, decide: Callable[[], Any]) -> Any:
     """Return rank 0's result of ``decide`` on every rank; an error that it raises there is raised on all ranks."""
-    verdict: Any = None
-    refusal: ManyhandsError | None = None
+    result: Any = None
+    error: ManyhandsError | None = None
     if comm.rank == 0:
         try:
-            verdict = decide()
+            result = decide()
         except ManyhandsError as e:
-            refusal = e
-    kind = None if refusal is None else family(refusal)
-    kind, message, verdict = from_first(comm, [kind, str(refusal), verdict])
-    if refusal is not None:
-        raise refusal
+            error = e
+    kind = None if error is None else family(error)
+    kind, message, result = from_first(comm, [kind, str(error), result])
+    if error is not None:
+        raise error
     if kind is not None:
         raise rebuilt(kind, message)
-    return verdict
+    return result
 
 
 def _words(data: bytes) -> Tensor:

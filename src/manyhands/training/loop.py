@@ -42,7 +42,7 @@ _UNTRACED = contextlib.nullcontext()
 
 
 class DueWork(NamedTuple):
-    """What follows a step. Workers synchronize first, also if all that is due is to ask the callbacks."""
+    """The work that is due after a step. Workers synchronize first, even if only the callbacks are to be checked."""
 
     evaluation: bool
     checkpoint: bool
@@ -54,7 +54,7 @@ class Loop:
     """The steps of a run on one rank, and what happens between them."""
 
     def __init__(self, run: Run, metrics: MetricsLog, member: Member, *, reads_late: bool = True) -> None:
-        """``reads_late``: a GPU's losses may wait in a `Backlog`."""
+        """Set up the loop; with ``reads_late``, losses on a GPU may be read later through a `Backlog`."""
         self._run = run
         self._metrics = metrics
         self._member = member

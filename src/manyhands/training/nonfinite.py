@@ -1,4 +1,4 @@
-"""Handle a step whose loss is not finite: find the samples to blame, and go on without it (``nonfinite="skip"``)."""
+"""Handle a step whose loss is not finite: find the offending samples, and skip it if ``nonfinite="skip"``."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from manyhands.training.sampling.sampler import Share
 
 log = logging.getLogger(__name__)
 
-#: The most steps in a row that are skipped: beyond that, single samples are not the cause.
+#: The maximum number of consecutive skipped steps: beyond that, single samples are not the cause.
 MOST = 20
-#: The most samples of each worker that a message names.
+#: The maximum number of samples per worker that a message names.
 NAMED = 4
 
 
 def suspects(share: Share, inputs: Any, target: Any) -> Tensor | None:
-    """Return for each sample whether it holds numbers that are not finite, on its device; None if none can be named."""
+    """Return a mask of the samples that contain NaN or infinity, on their device; None if they cannot be identified."""
     if not isinstance(share.indices, Tensor) or not (n := len(share.indices)):
         return None
     leaves = [x for x in tree_leaves((inputs, target)) if isinstance(x, Tensor) and x.is_floating_point()]
@@ -33,7 +33,7 @@ def suspects(share: Share, inputs: Any, target: Any) -> Tensor | None:
 
 
 def blamed(run: Run, share: Share, bad: Tensor | None) -> list[int]:
-    """Return the numbers of all workers' `suspects`. Collective."""
+    """Return the data set indices of the samples that `suspects` has flagged on any worker. Collective."""
     # Each rank fills its own row, so the sum holds all of them. Sample numbers are shifted by one: zero is a free slot.
     slots = torch.zeros((run.comm.size, NAMED), dtype=torch.int64)
     if bad is not None:
@@ -45,10 +45,10 @@ def blamed(run: Run, share: Share, bad: Tensor | None) -> list[int]:
 
 
 def may_skip(run: Run, e: NonFiniteLoss) -> bool:
-    """Whether the run continues without this step. All workers agree, as they are in step."""
+    """Return whether the run may skip this step and continue. The result is the same on all workers."""
     strategy = run.plan.strategy
-    together = strategy.lockstep and e.rank is None
-    return run.task.nonfinite == "skip" and together and run.progress.skipped_in_a_row < MOST
+    is_in_lockstep = strategy.lockstep and e.rank is None
+    return run.task.nonfinite == "skip" and is_in_lockstep and run.progress.skipped_in_a_row < MOST
 
 
 def skip(run: Run, step: int, samples: list[int], metrics: MetricsLog) -> None:
@@ -61,7 +61,7 @@ def skip(run: Run, step: int, samples: list[int], metrics: MetricsLog) -> None:
 
 
 def blame_text(samples: list[int]) -> str:
-    """Return the end of a sentence, which names the samples to blame."""
+    """Return a suffix for a message that names the non-finite samples; empty if there are none."""
     if not samples:
         return ""
     which = f"sample {samples[0]} holds" if len(samples) == 1 else f"samples {', '.join(map(str, samples))} hold"

@@ -31,7 +31,7 @@ from manyhands.training.partitioning import workload
 
 @dataclass(frozen=True)
 class Part:
-    """What one worker holds and sends. Memory that several workers share counts for each of them."""
+    """The memory and traffic of one worker. Memory that several workers share counts for each of them."""
 
     rank: int
     where: dict[str, int]  # its coordinates in the mesh
@@ -41,13 +41,13 @@ class Part:
     gradients_B: int
     optimizer_B: int
     sent_B: float  # payload of the strategy in a step, on average
-    cut_B: int = 0  # payload of the cut in a step
+    cut_B: int = 0  # payload between model partitions in a step
     nodes: tuple[str, ...] = ()  # the nodes of an AMPNet graph that are here
     #: The user's parameters that are here: whole (None), or which part.
     holds: dict[str, Block | None] = field(default_factory=dict, repr=False)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the fields as JSON-compatible values."""
         values = {f.name: getattr(self, f.name) for f in dataclasses.fields(self) if f.name != "holds"}
         return {**values, "stages": list(self.stages), "nodes": list(self.nodes)}
 
@@ -68,7 +68,7 @@ class Outline:
         return None if self.schedule is None else schedules.bubble(self.schedule)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
+        """Return the outline as JSON-compatible values."""
         return {
             "plan": self.plan.as_table(),
             "engine": self.plan.engine,
@@ -87,7 +87,7 @@ def outline(
     *,
     ranks: Sequence[int] | None = None,
 ) -> Outline:
-    """Return what the workers of ``ranks`` (None: all) hold and send; ``model`` is as built, and stays so."""
+    """Return the memory and traffic of the workers ``ranks`` (None: all), without modifying ``model``."""
     mesh = plan.mesh
     cut, slots = cut_of(plan), _slots(task, model)
     held_by_rank = cut.outline(model, workload(task, splits.train), range(mesh.size) if ranks is None else ranks)
@@ -97,7 +97,7 @@ def outline(
 
 
 def _part(plan: Decided, mesh: Mesh, held: Held, whole: nn.Module, slots: int) -> Part:
-    """Return what a worker holds, and what it sends for cut and strategy."""
+    """Return the memory and traffic of one worker."""
     where = {axis: at for axis, at in mesh.coordinates(held.rank).items() if mesh[axis] > 1}
     blocks, stages, nodes = held.division.blocks, held.division.stages, held.division.nodes
     holds = {name: blocks.get(name) for name, _ in held.model.named_parameters()}
@@ -113,19 +113,19 @@ def _part(plan: Decided, mesh: Mesh, held: Held, whole: nn.Module, slots: int) -
 def _memory_and_payload(
     plan: Decided, mesh: Mesh, model: nn.Module, holds: dict[str, Block | None], slots: int
 ) -> tuple[int, int, int, int, float]:
-    """Return elements; bytes of parameters, gradients and optimizer state; payload in a step."""
+    """Return the parameter count; the bytes of parameters, gradients and optimizer state; the bytes sent per step."""
     strategy = plan.strategy
     # Shapes, by the axes along which other workers hold the same, and by bytes per element.
-    pieces: dict[tuple[frozenset[str], int], list[tuple[int, ...]]] = {}
+    shape_groups: dict[tuple[frozenset[str], int], list[tuple[int, ...]]] = {}
     for name, p in model.named_parameters():
         if p.requires_grad:
             block = holds[name]
-            cut = ({block.axis} if block is not None else set()) | {"pipeline"}
-            key = frozenset(axis for axis in mesh if axis not in cut), p.element_size()
-            pieces.setdefault(key, []).append(tuple(p.shape))
+            sharded_axes = ({block.axis} if block is not None else set()) | {"pipeline"}
+            key = frozenset(axis for axis in mesh if axis not in sharded_axes), p.element_size()
+            shape_groups.setdefault(key, []).append(tuple(p.shape))
     shared = strategy.parameters == "common" and strategy.lockstep  # each element is updated by one of its holders
     state, sent = 0.0, 0.0
-    for (axes, itemsize), shapes in pieces.items():
+    for (axes, itemsize), shapes in shape_groups.items():
         holders = math.prod(mesh[axis] for axis in axes)
         state += slots * sum(map(math.prod, shapes)) * itemsize / (holders if shared else 1)
         sent += strategy.traffic_of(shapes, holders if strategy.lockstep else mesh["data"], itemsize).sent_B_per_step

@@ -19,12 +19,12 @@ from manyhands.task import Task
 
 
 def workload(task: Task, train: Dataset) -> Workload:
-    """Return what a cut may need to know about a task."""
+    """Return the properties of a task that a partitioning may depend on."""
     return Workload(train, task.batch_size, task.steps, task.loss, task.optimizer)
 
 
 def rehearsed(decided: Resolved, model: torch.nn.Module, task: Task, train: Dataset) -> Resolved:
-    """Refuse a cut that does not fit the model, before anything is started; add notes on what is cut and how."""
+    """Fit the plan's partitioning to the model before workers start, adding notes; reject one that does not fit."""
     plan, notes = decided.plan, list(decided.notes)
     cut = cut_of(plan)
     _check_synchronised(cut, model)
@@ -33,7 +33,7 @@ def rehearsed(decided: Resolved, model: torch.nn.Module, task: Task, train: Data
 
 
 def _check_synchronised(cut: Cut, model: torch.nn.Module) -> None:
-    """Refuse normalisation over the whole batch if workers do not pass through the model together."""
+    """Reject `SyncBatchNorm` unless all workers run their forward passes at the same time."""
     strategy, mesh = cut.asked.strategy, cut.asked.mesh
     if mesh["data"] == 1 or strategy.whole_batch or cut.in_step:
         return
@@ -51,7 +51,7 @@ def _check_synchronised(cut: Cut, model: torch.nn.Module) -> None:
 
 
 def divide(model: torch.nn.Module, plan: Decided, task: Task, train: Dataset, comm: Communicator) -> MakesReplica:
-    """Reduce ``model`` to this rank's part, and return what makes a replica of it. Collective."""
+    """Reduce ``model`` to this rank's partition, and return a factory for its replica. Collective."""
     cut = cut_of(plan)
     if cut.divides:  # otherwise the replica does it
         _copy_from_first(model, comm)

@@ -45,7 +45,7 @@ if SERVES:
     watch.start()
 
 with importing():
-    # With the default transport and strategy, which each worker of each team would otherwise import for itself.
+    # With the default transport and strategy, which each worker of each group would otherwise import for itself.
     import manyhands.communication.transports.shared.communicator
     import manyhands.launch.groups.forked
     import manyhands.parallelism.data_parallel

@@ -43,7 +43,7 @@ class RunOutcome:
 @message_type
 @dataclass(frozen=True, kw_only=True)
 class WorkerTotals:
-    """What the steps of a worker and its predecessors have cost so far."""
+    """The accumulated step times and traffic of a worker and of the workers that it has replaced."""
 
     first_step: int
     began: float  # by `time.perf_counter`

@@ -37,9 +37,9 @@ class Options:
     evaluate: str | int = "epoch"  # epoch | end | never | steps between evaluations
     checkpoint: str | int = "epoch"  # epoch | end | steps between checkpoints
     keep: int = 3
-    keep_best: str | None = None  # the figure whose best checkpoint is kept, too
+    keep_best: str | None = None  # the metric whose best checkpoint is kept, too
     patience: int | None = None  # end the run after this many evaluations without a better one
-    judge: str | None = None  # the figure by which these two compare evaluations
+    judge: str | None = None  # the metric by which these two compare evaluations
     progress: bool = True
     described: str = ""  # content of plan.toml
     inherited: dict[str, list[str]] | None = None  # a resumed run's defaults (`plan.defaults.format_defaults`)
@@ -49,7 +49,7 @@ class Options:
     first_steps: int | None = None  # take this many steps instead of the task's, with the task's schedule
     short_s: float | None = None  # end when steps have been timed for this long (`training.short_run`)
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
-    handover: Handover | None = None  # from the previous team, if a worker has joined (`training.handover`)
+    handover: Handover | None = None  # from the previous worker group, if a worker has joined (`training.handover`)
 
 
 @dataclass
@@ -67,7 +67,7 @@ class Since:
         self.samples += count
 
     def so_far(self) -> tuple[float, float]:
-        """``(total, samples)``."""
+        """Return the loss total and the sample count."""
         return self.total, float(self.samples)
 
     def begin(self, total: float = 0.0, samples: float = 0.0, terms: Mapping[str, Any] | None = None) -> None:
@@ -76,13 +76,13 @@ class Since:
         self.terms.sums = {name: (total, counted) for name, (total, counted) in (terms or {}).items()}
 
     def state(self) -> list[Any]:
-        """Return what `begin` continues from."""
+        """Return the arguments with which `begin` restores this state."""
         return [*self.so_far(), {name: list(pair) for name, pair in self.terms.sums.items()}]
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunSetup:
-    """What is built once, before the first step, to train and evaluate the model."""
+    """The objects that are built once, before the first step, to train and evaluate the model."""
 
     model: torch.nn.Module  # this rank's part of it
     loss: Any
@@ -107,7 +107,7 @@ class RunProgress:
 
 @dataclass(kw_only=True)
 class RunTiming:
-    """Where this rank's time has gone."""
+    """The time that this rank has spent on training and on fetching samples."""
 
     trained_s: float = 0.0  # in steps of the whole run, without evaluations and checkpoints
     fetch_s: float = 0.0  # waiting for samples, in this process's steps
@@ -123,7 +123,7 @@ class ResumePoint(NamedTuple):
 
 @dataclass(kw_only=True)
 class CheckpointStatus:
-    """What has become of this process's attempts to load and write checkpoints."""
+    """The results of this process's attempts to load and write checkpoints."""
 
     resumed: ResumePoint | None = None
     write_error: str = ""  # why the newest checkpoint could not be written; on rank 0 only
@@ -171,7 +171,7 @@ class Run:
         return len(share.indices) if self.progress.since.sums else self.replica.count
 
     def tell_of_evaluation(self, record: Mapping[str, Any]) -> None:
-        """Tell callbacks the results of an evaluation."""
+        """Pass the results of an evaluation to the callbacks."""
         if self.callbacks:
             values = {"step": record["step"], "epoch": record["epoch"], "loss": record["train_loss"], "lr": self.lr}
             self.callbacks.tell("on_evaluate", **values, metrics=evaluated(record))
@@ -214,7 +214,7 @@ class Run:
 
     @property
     def best_due(self) -> Best | None:
-        """The best evaluation that was due: a resume drops one that was made only because the run ended."""
+        """The best scheduled evaluation. One made only because the run ended is ignored, since a resume drops it."""
         if not self.progress.cut_short or self.options.judge is None:
             return self.best
         return best_of(self.progress.history[:-1], self.options.judge, self.setup.metrics)

@@ -175,14 +175,14 @@ def build_model(
 
 
 def signature(splits: Splits) -> list[Any]:
-    """Return what tells two loads of one description apart: name, sizes, shape, classes."""
+    """Return the name, sizes, input shape and class count of the data, by which ranks compare what they loaded."""
     tested = None if splits.test is None else len(splits.test)
     shape = None if splits.inputs is None else list(splits.inputs)
     return [splits.name, len(splits.train), tested, shape, splits.classes]
 
 
 def check_same_data(splits: Splits, expected: list[Any] | None, comm: Communicator) -> None:
-    """Refuse a worker that has loaded other data than the launcher or rank 0. Collective."""
+    """Raise `BadInput` if this worker has loaded different data than the launcher or rank 0. Collective."""
     own = signature(splits)
     first = from_first(comm, own if expected is None else expected)
     if own != first:

@@ -1,4 +1,4 @@
-"""Record where a run stands, during the run and at its end, and summarize it."""
+"""Record evaluations during a run, and build its summary at the end."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from manyhands.version import VERSION
 
 log = logging.getLogger(__name__)
 
-#: Figures that summaries of older versions may lack.
+#: Entries that summaries of older versions may lack.
 LATER = {"metrics", "peak_gpu_memory_B"}
 
 
@@ -62,11 +62,11 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
     if run.splits.test is not None and run.options.evaluate not in ("end", "never"):
         parameters = run.worker.consensus()
         group = replicas(comm)
-        agreed = buffer_policy.agree(run.replica.places, group, run.plan.buffers)  # type: ignore[arg-type]
-        with run.replica.using(parameters, agreed):
+        synced_buffers = buffer_policy.agree(run.replica.places, group, run.plan.buffers)  # type: ignore[arg-type]
+        with run.replica.using(parameters, synced_buffers):
             model = run.replica.answering
             accuracy, test_loss, test_metrics = _test_figures(run, model, run.splits.test, group)
-        test_metrics |= _averaged_figures(run, agreed, group)
+        test_metrics |= _averaged_figures(run, synced_buffers, group)
         if run.options.judge is not None:  # rank 0's exact values, so that all ranks end at the same step
             accuracy, test_loss, test_metrics = from_first(comm, [accuracy, test_loss, test_metrics])
         target = run.task.target_accuracy
@@ -104,7 +104,7 @@ def _log_test_metrics(record: dict[str, Any], metrics: MetricsLog) -> None:
 
 
 def _averaged_figures(run: Run, buffers: Sequence[torch.Tensor], group: Communicator) -> dict[str, float | None]:
-    """Return the same figures for averaged weights, if there are any: ``accuracy_ema``, ``loss_ema`` … Collective."""
+    """Return the test metrics of the averaged weights, if any, such as ``accuracy_ema``. Collective."""
     if run.setup.average is None or run.setup.loss is None or run.splits.test is None:
         return {}
     with run.setup.average.shown(run.comm, buffers):
@@ -114,8 +114,8 @@ def _averaged_figures(run: Run, buffers: Sequence[torch.Tensor], group: Communic
 
 def _means_of_terms(run: Run) -> dict[str, float]:
     """Return the mean of each named term of the loss, over all samples since the last record. Collective."""
-    everybody, terms = gather(run.comm, run.progress.since.terms.sums), Terms()
-    terms.sums = added(everybody or [])
+    all_ranks, terms = gather(run.comm, run.progress.since.terms.sums), Terms()
+    terms.sums = added(all_ranks or [])
     means: dict[str, float] = from_first(run.comm, terms.means())
     return means
 
@@ -124,10 +124,10 @@ def _test_figures(
     run: Run, model: torch.nn.Module, test: Dataset, group: Communicator
 ) -> tuple[float | None, float | None, dict[str, float | None]]:
     """Return accuracy, loss and the requested metrics."""
-    figures, device = Figures(run.setup.metrics) if run.setup.metrics else None, device_of(run.plan, run.comm)
+    accumulator, device = Figures(run.setup.metrics) if run.setup.metrics else None, device_of(run.plan, run.comm)
     chunk = chunk_of(run.sampler.largest)
-    accuracy, loss = evaluate(model, run.setup.loss, test, group, device=device, chunk=chunk, figures=figures)
-    return accuracy, loss, figures.found if figures else {}
+    accuracy, loss = evaluate(model, run.setup.loss, test, group, device=device, chunk=chunk, figures=accumulator)
+    return accuracy, loss, accumulator.found if accumulator else {}
 
 
 def conclude(
@@ -137,9 +137,9 @@ def conclude(
     comm = run.comm
     run.replica.rest()
     run.worker.finish()
-    agreed = buffer_policy.agree(run.replica.places, replicas(comm), run.plan.buffers)  # type: ignore[arg-type]
+    synced_buffers = buffer_policy.agree(run.replica.places, replicas(comm), run.plan.buffers)  # type: ignore[arg-type]
     if run.plan.buffers != "local":
-        run.replica.adopt(agreed)
+        run.replica.adopt(synced_buffers)
     accuracy = run.progress.history[-1]["test_accuracy"] if run.progress.history else None
     test_metrics = run.progress.history[-1].get("metrics", {}) if run.progress.history else {}
     if run.options.evaluate == "end" and run.splits.test is not None:
@@ -180,7 +180,7 @@ def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> di
     """Return the content of ``summary.json``."""
     task, cursor = run.task, run.progress.cursor
     return Measurement(
-        # A run's summaries name its strategy alike, also if a default has changed between two of them.
+        # A run's summaries name its strategy identically, even if a default has changed between two of them.
         strategy=omit_defaults("strategy", str(run.plan.strategy), parse_defaults(run.options.inherited or {})),
         model=described(task.model),
         data=run.splits.name,
@@ -213,7 +213,7 @@ def _kept_summary(run: Run) -> dict[str, Any] | None:
 
 
 def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[float]) -> dict[str, Any]:
-    """Return the summary's figures of all workers together. Collective.
+    """Return the summary entries that combine the measurements of all workers. Collective.
 
     ``peak_memory_B`` is the largest resident set of any worker during the run, without GPU memory. Where workers
     do not wait for each other in every step, ``step_s`` is that of the slowest, who decides when the run ends.
@@ -240,7 +240,7 @@ def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[fl
 
 
 def _schedule_bubbles(replica: DataReplica) -> dict[str, Any]:
-    """Return what the bubble would be if all stages cost the same and nothing else cost time."""
+    """Return the theoretical pipeline bubbles, assuming equally expensive stages and no other overhead."""
     if replica.pipeline is None:
         return {}
     order = replica.pipeline.schedule
@@ -251,7 +251,7 @@ def _schedule_bubbles(replica: DataReplica) -> dict[str, Any]:
 
 
 def versions() -> dict[str, str]:
-    """Return the versions and the system that a run's figures depend on."""
+    """Return the versions and the system that a run's measurements depend on."""
     return {
         "manyhands": VERSION,
         "torch": torch.__version__,

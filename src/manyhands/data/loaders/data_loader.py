@@ -1,4 +1,4 @@
-"""Uses a live `torch.utils.data.DataLoader` as a data set, with its order, its batches and its way of fetching."""
+"""Use a live `torch.utils.data.DataLoader` as a data set, keeping its order, batches and fetching options."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from manyhands.errors import BadInput
 
 
 class Loaded(Collated):
-    """The loader's samples by number, joined by its ``collate_fn``. Its batches are the global ones."""
+    """A data set that indexes a loader's samples and applies its ``collate_fn``. The loader's batches are global."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         super().__init__(loader.dataset, loader.collate_fn)
@@ -40,7 +40,7 @@ class Loaded(Collated):
         return self.loader.num_workers
 
     def order(self, seed_of: Callable[[int], int]) -> Order:
-        """The batches from the loader's own sampler; see `Order`."""
+        """Return the `Order` of the batches that the loader's own sampler yields."""
         return Order(self.loader, seed_of)
 
     @cached_property
@@ -75,7 +75,7 @@ def _zero_seed(epoch: int) -> int:
 
 
 def one_pass(loader: DataLoader[Any]) -> Collated:
-    """The samples that a loader of test data yields in one pass, with numbers."""
+    """Return the samples that a test loader yields in one pass, as an indexable data set."""
     chosen = [number for batch in Order(loader, _zero_seed).epoch(0) for number in batch]
     if all(isinstance(number, int) for number in chosen):
         chosen.sort()  # so that all workers have the same order, also if the test set is shuffled

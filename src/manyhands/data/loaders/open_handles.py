@@ -1,4 +1,4 @@
-"""Keeps readers of data sets apart if something in these is open, such as a file or a database: two readers of one open
+"""Isolate the readers of a data set that holds an open handle, such as a file or a database. Two readers of one open
 file would get each other's records.
 
 Workers that are threads of one process share the data sets that they are given. So each gets a copy (`fresh`), which
@@ -30,7 +30,7 @@ _INNER = ("dataset", "datasets")
 
 
 def fresh(items: Any) -> Any:
-    """A shallow copy of a data set and of the one that it wraps; itself if it cannot be copied."""
+    """Return a shallow copy of a data set and of those that it wraps; the original if it cannot be copied."""
     if isinstance(items, list | tuple):
         return items
     try:
@@ -48,7 +48,7 @@ def fresh(items: Any) -> Any:
 
 
 def open_thing(items: Any) -> Any:
-    """The first thing in a data set that is bound to this process, such as an open file; None if there is none."""
+    """Return the first process-bound object in a data set, such as an open file; None if there is none."""
     return next(_open_things(items, _MAX_DEPTH, set()), None)
 
 
@@ -57,8 +57,8 @@ def _open_things(value: Any, depth: int, seen: set[int]) -> Iterator[Any]:
         return
     seen.add(id(value))
     if isinstance(value, Mapping | list | tuple | set | frozenset):
-        among = value.values() if isinstance(value, Mapping) else value
-        for part in islice(among, _MAX_ELEMENTS):
+        elements = value.values() if isinstance(value, Mapping) else value
+        for part in islice(elements, _MAX_ELEMENTS):
             yield from _open_things(part, depth - 1, seen)
     elif _is_open(value):
         yield value
@@ -68,7 +68,7 @@ def _open_things(value: Any, depth: int, seen: set[int]) -> Iterator[Any]:
 
 
 def _is_open(value: Any) -> bool:
-    """Whether ``value`` is open: files and sockets have a number; databases and the like cannot be pickled."""
+    """Return whether ``value`` is an open handle: it has a ``fileno``, or cannot be pickled, like a database."""
     if callable(getattr(value, "fileno", None)):
         return True
     if isinstance(value, type(threading.Lock()) | type(threading.RLock())):
@@ -82,13 +82,13 @@ def _is_open(value: Any) -> bool:
     return False
 
 
-#: The lock of each open thing by its `id`; it exists as long as a reader of that thing does.
+#: The lock of each open handle by its `id`; it exists as long as a reader of that handle does.
 _LOCKS: weakref.WeakValueDictionary[int, threading.RLock] = weakref.WeakValueDictionary()
 _LOCKS_GUARD = threading.Lock()
 
 
 def lock_of(items: Any) -> AbstractContextManager[Any]:
-    """Allows one thread at a time to read a data set that has something open, and any number otherwise."""
-    thing = open_thing(items)
+    """Return a lock that serializes reads of a data set with an open handle; a no-op context for other data sets."""
+    handle = open_thing(items)
     with _LOCKS_GUARD:
-        return contextlib.nullcontext() if thing is None else _LOCKS.setdefault(id(thing), threading.RLock())
+        return contextlib.nullcontext() if handle is None else _LOCKS.setdefault(id(handle), threading.RLock())

@@ -47,7 +47,7 @@ def draw_base_seed(generator: torch.Generator | None) -> None:
 
 
 class Order:
-    """``epoch(e)`` yields the batches of an epoch as lists of sample numbers; ``seed_of(e)`` is its seed."""
+    """The batches of a loader's sampler in each epoch, as lists of indices; ``seed_of(epoch)`` gives the seed."""
 
     def __init__(self, loader: DataLoader[Any], seed_of: Callable[[int], int]) -> None:
         self._loader, self._seed_of = loader, seed_of
@@ -57,7 +57,7 @@ class Order:
         self._by_user = False  # whether the order is drawn from a generator of the user's
 
     def epoch(self, epoch: int) -> Iterator[list[Any]]:
-        """The batches of an epoch, in order."""
+        """Return an iterator over the batches of an epoch."""
         if self._next != epoch:
             self._begin()
             if self._by_user:  # whose state continues from one epoch to the next

@@ -1,4 +1,4 @@
-"""Fetches and joins the samples of the next batches in other processes while a worker computes."""
+"""Fetch and collate the next batches in loader processes while a worker computes."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class _Batches(torch.utils.data.Dataset[Any]):
 
 
 def can_fetch(data: Any) -> bool:
-    """Whether other processes may fetch from ``data``: it has numbered samples of the user's, not in memory, and no
-    open file or the like.
+    """Return whether loader processes may fetch from ``data``.
 
-    Processes that read from a file that was opened before would share its position.
+    It must be a user's map-style data set that is not just tensors in memory and holds no open handle: processes that
+    read from an already open file would share its position.
     """
     if isinstance(data, Loaded) and data.arrays is not None:
         return False
@@ -42,7 +42,7 @@ def can_fetch(data: Any) -> bool:
 
 
 def fetched(data: Collated, requests: Iterable[Request], processes: int, *, pinned: bool) -> Generator[tuple[Any, Any]]:
-    """``data.rows`` for each request, in order, fetched by ``processes`` processes up to two batches ahead.
+    """Yield ``data.rows`` for each request in order, fetched by ``processes`` processes up to two batches ahead.
 
     Every process reads from a copy of the data set made before its first item was fetched.
     """

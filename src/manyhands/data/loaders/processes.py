@@ -1,4 +1,4 @@
-"""Runs a `DataLoader`'s processes inside a worker, which is itself a child process."""
+"""Run a `DataLoader`'s processes inside a worker, which is itself a child process."""
 
 from __future__ import annotations
 
@@ -44,10 +44,12 @@ def running(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
 
 
 class Begin:
-    """Runs first in a fetching process: makes it end when its worker ends, and calls the user's ``worker_init_fn``."""
+    """A ``worker_init_fn`` that makes a loader process exit with its parent, and then calls the user's own."""
 
     def __init__(self, items: Any, also: Callable[[int], Any] | None = None) -> None:
-        self._items, self._user_init, self._parent = items, also, os.getpid()
+        self._items = items
+        self._user_init = also
+        self._parent = os.getpid()
 
     def __call__(self, number: int) -> None:
         """Prepare the process; ``number`` is torch's worker number."""

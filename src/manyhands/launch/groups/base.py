@@ -1,4 +1,4 @@
-"""The interface of a team: ``size`` workers that do jobs together."""
+"""The interface of a worker group."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ Report = Callable[[int, Any], None]
 
 
 class Team(ABC):
-    """``size`` workers that do jobs together."""
+    """A group of ``size`` workers that run jobs together."""
 
     def __init__(self, transport: str, size: int) -> None:
-        self.transport, self.size = transport, size
+        self.transport = transport
+        self.size = size
         self.lost: set[int] = set()  # ranks that were killed while the others went on
         #: Called a few times a second while worker processes do a job, unless they are halting or pausing.
         self.poll: Callable[[], None] | None = None
@@ -29,13 +30,13 @@ class Team(ABC):
     ) -> list[Any]:
         """Call ``module:function`` as ``function(member, *arguments)`` on every worker; return results in rank order.
 
-        Raises `WorkerFailed` (or the worker's own `ManyhandsError`) if a worker fails; the team is then closed.
+        Raises `WorkerFailed` (or the worker's own `ManyhandsError`) if a worker fails; the group is then closed.
 
         report      called as ``report(rank, value)`` with values that workers send on the way
         deadline_s  ends a job that takes longer. Ignored by workers inside this process (single, threads, simulated),
                     which cannot be ended
-        may_lose    ranks without which the team goes on if they are killed, on shared and gloo; their result is None.
-                    Elsewhere, and if a worker raises, the team is told and ends
+        may_lose    ranks without which the group goes on if they are killed, on shared and gloo; their result is None.
+                    Elsewhere, and if a worker raises, the group is notified and ends
         """
 
     def halt(self) -> bool:
@@ -46,7 +47,7 @@ class Team(ABC):
         return False
 
     def pause(self) -> None:
-        """Like `halt`, but with `Halt.pauses`. Call it from `poll`; without effect until a worker has begun a step."""
+        """Ask the workers to stop for a handover (`Halt.pauses`). Call it from `poll`; ignored before step one."""
         return
 
     def end_pause(self) -> None:
@@ -54,7 +55,7 @@ class Team(ABC):
         return
 
     def end_within(self, seconds: float) -> None:
-        """Give the current job this long, also if a worker fails meanwhile. Ignored by workers inside this process."""
+        """Set the current job's deadline, which holds even if a worker fails. Ignored by in-process workers."""
         return
 
     @property
@@ -63,7 +64,7 @@ class Team(ABC):
         return []
 
     def dismiss(self) -> None:
-        """Ask the workers to end without waiting, which `close` does; so several teams end at the same time."""
+        """Ask the workers to exit without waiting for them, so that several groups can shut down concurrently."""
         return
 
     def close(self) -> None:

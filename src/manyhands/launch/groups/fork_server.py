@@ -19,10 +19,10 @@ PRELOADED = "manyhands.training.preload"
 
 def start() -> None:
     """Start the server if there is none, without waiting for it."""
-    if not hasattr(os, "fork"):  # the plan takes threads, or is refused
+    if not hasattr(os, "fork"):  # the plan takes threads, or is rejected
         return
     if getattr(multiprocessing.current_process(), "_inheriting", False):
-        # This process is a worker that runs the user's script again. The launcher says what is wrong.
+        # This process is a worker that runs the user's script again. The launcher reports the error.
         raise SystemExit(1)
     socket_paths.shorten_for_multiprocessing()
     multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED])

@@ -23,7 +23,7 @@ from manyhands.launch.groups.process_group import START_S, ProcessTeam
 from manyhands.launch.transfer.object_transfer import Belongings
 from manyhands.launch.worker_process import Setup, serve
 
-#: Errors by which starting a process says that an object cannot be sent: not found under its name, local, or of a kind
+#: Errors at the start of a process which mean that an object cannot be sent: not found under its name, local, or of a kind
 #: (a lock, a file, a process group) that cannot. The first is pickle's own, and is known by its name because no source
 #: here imports that module.
 _UNSENDABLE = ("PicklingError", "AttributeError", "TypeError", "NotImplementedError", "RuntimeError")
@@ -61,7 +61,7 @@ class ForkserverTeam(ProcessTeam):
         self._needs_main = False
         context = multiprocessing.get_context("forkserver")
         fork_server.start()
-        belongings = Belongings(live)
+        packed_objects = Belongings(live)
         self._rendezvous = transport_named(self.transport).rendezvous(self.size)
         environment, folder = dict(os.environ), self._rendezvous.folder
         try:
@@ -69,7 +69,7 @@ class ForkserverTeam(ProcessTeam):
                 own_end, worker_end = context.Pipe()
                 self._connections.append(own_end)
                 try:
-                    self._processes.append(self._started(context, setup, worker_end, belongings))
+                    self._processes.append(self._started(context, setup, worker_end, packed_objects))
                 finally:
                     worker_end.close()
             try:
@@ -82,7 +82,7 @@ class ForkserverTeam(ProcessTeam):
             self.abandon()
             raise
         finally:
-            belongings.forget()
+            packed_objects.forget()
 
     def _started(self, context: Any, setup: Setup, worker_end: Any, live: Belongings) -> Any:
         if not self._needs_main:
@@ -134,10 +134,10 @@ class ForkserverTeam(ProcessTeam):
     def _step_of(self, rank: int) -> int | None:
         return self._rendezvous.step_of(rank)
 
-    def _end(self, patience_s: float) -> None:
-        end = time.monotonic() + patience_s
+    def _end(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
         for process in self._processes:
-            process.join(max(0.0, end - time.monotonic()))
+            process.join(max(0.0, deadline - time.monotonic()))
         for process in self._processes:
             if process.exitcode is None:
                 process.kill()
@@ -149,10 +149,10 @@ class ForkserverTeam(ProcessTeam):
 
 
 def _check_main(error: Exception) -> None:
-    """Refuse objects of a main program that workers cannot run again, such as a notebook."""
+    """Reject objects defined in a main program that workers cannot rerun, such as a notebook."""
     main = sys.modules["__main__"]
     if getattr(multiprocessing.current_process(), "_inheriting", False):
-        # This process is a worker that runs the user's script again. The launcher says what is wrong.
+        # This process is a worker that runs the user's script again. The launcher reports the error.
         raise SystemExit(1)
     file = getattr(main, "__file__", None)
     if getattr(main, "__spec__", None) is None and (file is None or not Path(file).is_file()):

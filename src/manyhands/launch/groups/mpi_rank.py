@@ -1,4 +1,4 @@
-"""The program that ``mpiexec`` runs: a `member`, imported as quickly as the fork server imports it."""
+"""The program that ``mpiexec`` runs: it imports `worker_process` as quickly as the fork server does, and runs it."""
 
 import sys
 

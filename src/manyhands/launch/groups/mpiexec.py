@@ -65,10 +65,10 @@ class MpiTeam(ProcessTeam):
         is_one_group = True
         by_rank: dict[int, Any] = {}
         listener._listener._socket.settimeout(0.1)  # type: ignore[attr-defined]
-        end = time.monotonic() + START_S
+        deadline = time.monotonic() + START_S
         while len(by_rank) < self.size:
             assert self._process is not None
-            if (status := self._process.poll()) is not None or time.monotonic() > end:
+            if (status := self._process.poll()) is not None or time.monotonic() > deadline:
                 missing = sorted(set(range(self.size)) - set(by_rank))
                 what = f"stalled for {START_S:.0f} s" if status is None else f"ended with status {status}"
                 raise WorkerFailed(
@@ -105,10 +105,10 @@ class MpiTeam(ProcessTeam):
             return "ended"
         return None
 
-    def _end(self, patience_s: float) -> None:
+    def _end(self, timeout_s: float) -> None:
         if self._process is not None:
             try:
-                self._process.wait(patience_s)
+                self._process.wait(timeout_s)
             except subprocess.TimeoutExpired:
                 for pid in self._pids.values():
                     with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""The base of teams of processes: one connection per worker, jobs, failures, and the end."""
+"""The base class of groups of worker processes: connections, jobs, failure handling and shutdown."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ GRACE_S = 2.0
 START_S = 120.0
 #: How long a worker may take to end when it is asked; then it is killed.
 END_S = 10.0
-#: How often the launcher looks after its workers while none of them reports.
+#: How often the launcher checks on its workers while none of them reports.
 POLL_S = 0.2
 
 
 class ProcessTeam(Team):
-    """A team of processes, with one connection per worker."""
+    """A group of worker processes, with one connection to each."""
 
     def __init__(self, transport: str, size: int) -> None:
         super().__init__(transport, size)
@@ -50,14 +50,14 @@ class ProcessTeam(Team):
         self._closed = False
         self._halting = self._pausing = False
         self._begun: dict[int, int] | None = None  # by rank, once the workers are asked to halt or pause
-        self._settled = False  # they have been told where
+        self._settled = False  # the halt step has been sent
         self._end_at: float | None = None
 
     def end_within(self, seconds: float) -> None:
         self._end_at = time.monotonic() + seconds
 
     def halt(self) -> bool:
-        """See `Team.halt`. `run` asks the workers, as the signal may have come in the middle of a message."""
+        """Request a halt (see `Team.halt`). `run` sends it, since the signal may arrive in the middle of a message."""
         self._halting = True
         return True
 
@@ -68,11 +68,11 @@ class ProcessTeam(Team):
         self._pausing, self._begun, self._settled = False, None, False
 
     def _lose(self, rank: int) -> bool:
-        """Tell the other workers that ``rank`` has died and that they go on; False if that is impossible."""
+        """Notify the other workers to continue without ``rank``; return False if that is impossible."""
         return False
 
     def _fail(self, rank: int) -> None:
-        """Tell the other workers that ``rank`` is gone, if that is possible."""
+        """Notify the other workers that ``rank`` has failed, if that is possible."""
 
     @abstractmethod
     def _alive(self, rank: int) -> str | None:
@@ -81,8 +81,8 @@ class ProcessTeam(Team):
     def _step_of(self, rank: int) -> int | None:
         return None
 
-    def _end(self, patience_s: float) -> None:
-        """Wait for the workers to end, for ``patience_s`` at most, then make sure that none runs any more."""
+    def _end(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for the workers to exit, then kill those that remain."""
 
     def run(
         self,
@@ -94,7 +94,7 @@ class ProcessTeam(Team):
     ) -> list[Any]:
         """Send the job to all workers and collect their results."""
         if self._closed:
-            raise BadInput("this team is closed; make a new one.")
+            raise BadInput("this worker group is closed; make a new one.")
         messages = [encode(StartJob(job)), encode(arguments)]
         try:
             for connection in self._connections:
@@ -129,7 +129,7 @@ class ProcessTeam(Team):
         failures: list[FailureReport] = []
         survived: list[FailureReport] = []  # deaths after which the others go on
         ended: set[int] = set()
-        end = time.monotonic() + deadline_s if deadline_s is not None else None
+        deadline = time.monotonic() + deadline_s if deadline_s is not None else None
         self.end_pause()
         poll_at = time.monotonic() + POLL_S
         while len(results) + len(ended) < self.size:
@@ -174,10 +174,10 @@ class ProcessTeam(Team):
                 self._settle(agreed(self._begun.values()), some_are_done=bool(results))
             now = time.monotonic()
             if self._end_at is not None:
-                end = self._end_at
+                deadline = self._end_at
             elif failures:
-                end = now + GRACE_S if end is None else min(end, now + GRACE_S)
-            if end is not None and now > end:
+                deadline = now + GRACE_S if deadline is None else min(deadline, now + GRACE_S)
+            if deadline is not None and now > deadline:
                 break
         if failures:
             raise_cause([*failures, *survived])  # others may have failed for lack of one that may be lost
@@ -189,13 +189,13 @@ class ProcessTeam(Team):
         return [results.get(r) for r in range(self.size)]
 
     def _settle(self, step: int | None, *, some_are_done: bool) -> None:
-        """Tell the workers before which step they halt or pause; None: no worker has begun a step."""
-        word, self._settled = PAUSE, True
+        """Send the workers the step before which they halt or pause; None means that no worker has begun a step."""
+        command, self._settled = PAUSE, True
         if self._halting:
-            word, self._halting = HALT, False
+            command, self._halting = HALT, False
             if step is None:
                 raise KeyboardInterrupt  # nothing to save
-        self._send_to_all(word + str(NEVER if some_are_done or step is None else step).encode())
+        self._send_to_all(command + str(NEVER if some_are_done or step is None else step).encode())
         if step is None:
             self.end_pause()
 
@@ -240,8 +240,8 @@ class ProcessTeam(Team):
         if not self._closed:
             self._leave(0.0)
 
-    def _leave(self, patience_s: float) -> None:
+    def _leave(self, timeout_s: float) -> None:
         self._closed, self.poll = True, None
-        self._end(patience_s)
+        self._end(timeout_s)
         for connection in self._connections:
             connection.close()

@@ -38,18 +38,18 @@ def encode(value: Any) -> bytes:
         structure, tensors = state_tree.encode(value, _MESSAGE_TYPES)
     except BadInput as e:  # the job is wrong, not the user's request
         raise TypeError(str(e)) from None
-    places, bodies, at = {}, [], 0
+    places, bodies, offset = {}, [], 0
     for name, tensor in tensors.items():
         body = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
-        places[name] = [str(tensor.dtype).removeprefix("torch."), list(tensor.shape), at]
+        places[name] = [str(tensor.dtype).removeprefix("torch."), list(tensor.shape), offset]
         bodies.append(body)
-        at += len(body)
+        offset += len(body)
     header = json.dumps([structure, places]).encode()
     return b"".join([len(header).to_bytes(8, "little"), header, *bodies])
 
 
 def decode(data: bytes) -> Any:
-    """Return what `encode` was given."""
+    """Decode bytes produced by `encode`."""
     n = int.from_bytes(data[:8], "little")
     structure, places = json.loads(data[8 : 8 + n])
     body = memoryview(data)[8 + n :]
@@ -57,7 +57,7 @@ def decode(data: bytes) -> Any:
     return state_tree.decode(structure, tensors, _MESSAGE_TYPES)
 
 
-def _tensor(body: memoryview, name: str, shape: list[int], at: int) -> Tensor:
+def _tensor(body: memoryview, name: str, shape: list[int], offset: int) -> Tensor:
     dtype = getattr(torch, name)
-    raw = bytearray(body[at : at + math.prod(shape) * dtype.itemsize])
+    raw = bytearray(body[offset : offset + math.prod(shape) * dtype.itemsize])
     return torch.frombuffer(raw, dtype=dtype).reshape(shape) if raw else torch.empty(shape, dtype=dtype)

@@ -1,7 +1,7 @@
 """Move live objects, with the state that they have reached, from a worker to the worker that replaces it.
 
 The bytes pass only through the pipes that both have inherited from their launcher, as live objects do when a worker
-starts (`belongings`). The launcher does not unpack them, and they are never written to a file.
+starts (`object_transfer`). The launcher does not unpack them, and they are never written to a file.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _counterparts: ContextVar[Mapping[str, Any]] = ContextVar("counterparts")
 
 
 def pack(value: Any, staying: Mapping[str, Any]) -> Tensor:
-    """Return ``value`` as bytes; objects among ``staying``, of which the receiver has its own, are only named."""
+    """Serialize ``value``; objects in ``staying``, of which the receiver has its own, are stored only by name."""
     names = {id(part): name for name, part in staying.items()}
 
     class Packer(ForkingPickler):
@@ -35,7 +35,7 @@ def pack(value: Any, staying: Mapping[str, Any]) -> Tensor:
 
 
 def unpack(packed: Tensor, counterparts: Mapping[str, Any]) -> Any:
-    """Return what `pack` was given, with ``counterparts`` in place of the objects that stayed."""
+    """Deserialize the result of `pack`, substituting ``counterparts`` for the objects stored by name."""
     token = _counterparts.set(counterparts)
     try:
         return ForkingPickler.loads(packed.numpy().tobytes())

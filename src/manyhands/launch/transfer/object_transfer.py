@@ -1,4 +1,4 @@
-"""Send live objects to a starting worker, which gets every tensor in them for itself.
+"""Send live objects to a starting worker, such that its writes to their tensors stay private.
 
 PyTorch's own way shares one memory of a tensor among all processes, so what one worker counts or averages in a buffer
 appears in all others. It also needs a descriptor for each tensor, and a process has 250 of them. Here
@@ -45,7 +45,7 @@ _arriving = threading.local()
 
 
 class Belongings:
-    """``live`` objects, packed once for any number of processes that are being started."""
+    """Live objects, serialized once for any number of processes that are being started."""
 
     def __init__(self, live: Any) -> None:
         self._live = live
@@ -76,13 +76,13 @@ class _File:
         """Append ``content`` (bytes), and return where it begins."""
         if self.fd < 0:
             self.fd = memory_file.create("manyhands-live")
-        at = self.size_B
+        offset = self.size_B
         view = memoryview(content.numpy())  # type: ignore[arg-type]
         while view:
             view = view[os.pwrite(self.fd, view, self.size_B) :]
-            self.size_B = at + len(content) - len(view)
+            self.size_B = offset + len(content) - len(view)
         self.size_B = -(-self.size_B // 64) * 64
-        return at
+        return offset
 
     def close(self) -> None:
         """Close the file; its memory stays while somebody has it mapped."""
@@ -152,7 +152,7 @@ class _Packer(ForkingPickler):
 
 
 def _can_share(storage: torch.UntypedStorage) -> bool:
-    """Whether torch may move a storage to ``/dev/shm``. Half of the room is left for processes that fetch samples."""
+    """Return whether a storage may move to ``/dev/shm``, leaving half of the free space for loader processes."""
     room = quota.shm_room()
     return sys.platform == "linux" and (storage.is_shared() or room is None or storage.nbytes() <= room.free_B // 2)
 
@@ -192,7 +192,7 @@ class _ArrivingFiles:
         self._storages: dict[tuple[str, int], torch.UntypedStorage] = {}
 
     def storage(self, kind: str, place: int, size_B: int) -> torch.UntypedStorage:
-        """Return the memory that stands for a storage of the launcher's."""
+        """Return the local storage that corresponds to one of the launcher's."""
         if (kind, place) not in self._storages:
             self._storages[kind, place] = self._new_storage(kind, place, size_B)
         return self._storages[kind, place]
@@ -242,7 +242,7 @@ def _storage(kind: str, place: int, size_B: int) -> torch.UntypedStorage:
 def _parametrized(plain: type[nn.Module], names: Sequence[str]) -> nn.Module:
     """Return a module of the class that torch makes for each one with parametrized tensors; its state comes later.
 
-    Torch refuses to pickle such a module, because its class has no name to be imported by.
+    Torch cannot pickle such a module, because its class has no name to be imported by.
     """
     module = plain.__new__(plain)
     nn.Module.__init__(module)

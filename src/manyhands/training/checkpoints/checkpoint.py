@@ -1,4 +1,4 @@
-"""Checkpoints that are whole or absent, and that notice later damage.
+"""Write checkpoints atomically, and detect corruption when they are loaded.
 
     checkpoints/step-00000123/model.safetensors   the user's state_dict; tied tensors once
                               state.safetensors   every tensor of the training state, by path
@@ -165,7 +165,7 @@ def path_of(folder: Path, step: int) -> Path:
 
 
 def manifest_sum(path: Path) -> str:
-    """Return the SHA-256 of a checkpoint's manifest. It covers the sums of all else: equal ones are one checkpoint."""
+    """Return the SHA-256 of a checkpoint's manifest, which identifies it since that lists all other hashes."""
     try:
         return read_sum(path / MANIFEST).sha256
     except OSError as e:
@@ -182,14 +182,14 @@ def read_state_keys(path: Path) -> set[str] | None:
 
 
 def load_same(path: Path, manifest: str) -> Checkpoint:
-    """Load the checkpoint in ``path`` if it is the one that another rank found there, by its `manifest_sum`."""
+    """Load the checkpoint in ``path`` after checking that its `manifest_sum` equals the one that rank 0 computed."""
     if manifest_sum(path) != manifest:
         raise DamagedFile(f"{path}: differs from what rank 0 reads there. All ranks have to use the same folder")
     return load(path)
 
 
 def load(path: Path) -> Checkpoint:
-    """Verify and load the checkpoint in the folder ``path``; `DamagedFile` says what is wrong with it."""
+    """Verify and load the checkpoint in the folder ``path``; raise `DamagedFile` if it is corrupt."""
     match = _CANDIDATE.fullmatch(path.name)
     if match is None:
         raise BadInput(f"{path} is no checkpoint: checkpoints are folders with names like step-00000123.")
@@ -214,7 +214,7 @@ def load(path: Path) -> Checkpoint:
 
 
 def _without_aliases(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return the tensors to store, and for each further name of the same memory the name it is stored under."""
+    """Return the distinct tensors of a state dict, and a map from each tied name to the name that is stored."""
     stored: dict[str, Tensor] = {}
     aliases: dict[str, str] = {}
     first_names: dict[Any, str] = {}
@@ -235,7 +235,7 @@ def _without_aliases(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[
 
 
 def _dense(tensor: Tensor) -> bool:
-    """Whether a tensor has an address that identifies it; one without is either empty or refused later."""
+    """Return whether a tensor's address identifies it; other tensors are either empty or rejected later."""
     return tensor.layout is torch.strided and not tensor.is_meta and tensor.numel() > 0
 
 
@@ -268,7 +268,7 @@ def _verify(path: Path, step: int) -> None:
 
 
 def _read_manifest(path: Path, step: int) -> dict[str, FileSum]:
-    """Return the files that a manifest names. It must be exactly what we would write, so a flipped bit is noticed."""
+    """Return the files that a manifest lists. It must re-encode to the same bytes, to detect flipped bits."""
     if _regular_size(path, MANIFEST) > _MANIFEST_LIMIT_B:
         raise DamagedFile(f"{path}: {MANIFEST} is too large to be a manifest")
     raw = (path / MANIFEST).read_bytes()
@@ -331,8 +331,8 @@ def _put_in_place(writing: Path, target: Path) -> None:
 
 def _prune(folder: Path, step: int, keep: int, best: int | None) -> None:
     """Remove checkpoints up to ``step``, except the best and the newest ``keep``; later ones are another attempt's."""
-    candidates = [(at, path) for at, path in _candidates(folder) if at <= step]
-    for path in [path for at, path in candidates[keep:] if at != best]:
+    candidates = [(saved_step, path) for saved_step, path in _candidates(folder) if saved_step <= step]
+    for path in [path for saved_step, path in candidates[keep:] if saved_step != best]:
         try:
             _discard(path)
         except OSError as e:
@@ -350,7 +350,7 @@ def _remove_leftovers(folder: Path) -> None:
 
 
 def _discard(path: Path) -> None:
-    """Remove a checkpoint; it is renamed first, so that a crash leaves no half of one."""
+    """Remove a checkpoint. It is renamed first, so that a crash cannot leave a partial one."""
     if not os.path.lexists(path):
         return
     if path.is_symlink() or not path.is_dir():

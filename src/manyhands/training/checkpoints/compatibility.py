@@ -1,7 +1,7 @@
-"""Refuse to resume from a checkpoint of another run or model.
+"""Reject a checkpoint that belongs to another run or model.
 
-A resume is exact or refused: the state of one optimizer means nothing to another, a schedule stretched to another
-length is another schedule, and in the middle of an epoch another order of samples would show some twice.
+A resume is either exact or rejected: one optimizer cannot use the state of another, a schedule of another length gives
+other learning rates, and changing the sample order in the middle of an epoch would repeat some samples.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ def origin(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, data: str
 
 def optimizer_name(optimizer: Optimizer) -> str:
     """Return an optimizer's class, and the options that decide which state it keeps."""
-    kind = type(optimizer)
-    name = f"{module_of(kind)}.{kind.__qualname__}"
+    optimizer_class = type(optimizer)
+    name = f"{module_of(optimizer_class)}.{optimizer_class.__qualname__}"
     options = [k for k in _STATE_OPTIONS if any(group.get(k) for group in optimizer.param_groups)]
-    return f"{name} with {' and '.join(options)}" if options and kind.__name__ != "SGD" else name
+    return f"{name} with {' and '.join(options)}" if options and optimizer_class.__name__ != "SGD" else name
 
 
 def _same(saved: Any, now: Any) -> bool:
-    """Whether both values name the same thing.
+    """Return whether a saved and a current setting name the same object.
 
     What a script defines is ``__main__:name`` to itself and ``script:name`` to others; in older checkpoints it is
     ``__mp_main__:name`` to workers.
@@ -65,43 +65,45 @@ def _same(saved: Any, now: Any) -> bool:
 
 
 def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cursor, *, source: Path) -> None:
-    """Raise `BadInput`, with both values and what works, unless ``now`` can continue exactly where ``saved`` was."""
-    anew = f"or start a new run from its parameters, {source / 'model.safetensors'}, in another folder (--out)."
+    """Raise `BadInput` unless a run with the settings ``now`` can exactly continue the one with ``saved``."""
+    alternative = f"or start a new run from its parameters, {source / 'model.safetensors'}, in another folder (--out)."
 
-    def refuse(name: str, key: str, why: str, cure: str) -> None:
+    def reject(name: str, key: str, why: str, advice: str) -> None:
         raise BadInput(
-            f"The checkpoint {source} was made with {name} {saved[key]}, this run asks for {now[key]}: {why} {cure}"
+            f"The checkpoint {source} was made with {name} {saved[key]}, this run asks for {now[key]}: {why} {advice}"
         )
 
     if saved["n"] != now["n"]:
-        refuse("a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {anew}")
+        reject(
+            "a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {alternative}"
+        )
     if not _same(saved["optimizer"], now["optimizer"]):
-        refuse(
+        reject(
             "optimizer",
             "optimizer",
             "one optimizer cannot use the state of another.",
-            f"Resume with the old one, {anew}",
+            f"Resume with the old one, {alternative}",
         )
     if not _same(saved["schedule"], now["schedule"]):
-        refuse(
+        reject(
             "schedule",
             "schedule",
             "a schedule cannot be replaced in the middle of a run.",
-            f"Resume with the old one, {anew}",
+            f"Resume with the old one, {alternative}",
         )
     if saved["length"] != now["length"]:
-        refuse(
+        reject(
             f"schedule {saved['schedule']} of length",
             "length",
             "with another length, its learning rates would have been different from the first step on.",
-            f"Resume with the old length, {anew}",
+            f"Resume with the old length, {alternative}",
         )
     if saved["rates"] != now["rates"]:
-        refuse(
+        reject(
             f"schedule {saved['schedule']} from learning rate",
             "rates",
             "a schedule continues from the learning rate it began with.",
-            f"Leave the learning rate (--lr) as it was, {anew}",
+            f"Leave the learning rate (--lr) as it was, {alternative}",
         )
     if cursor.position == 0:
         return
@@ -111,13 +113,13 @@ def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cur
     ):
         # A function that gives data is named without its module, unless the task gave it as text.
         if str(saved[key]).rpartition(":")[2] != str(now[key]).rpartition(":")[2]:
-            refuse(key, key, why, f"Resume with the old one, {anew}")
+            reject(key, key, why, f"Resume with the old one, {alternative}")
 
 
 #: A tensor, or the shape and dtype of one.
 Signature = Tensor | tuple[Sequence[int], torch.dtype]
 
-#: How many rows, and how long names, fit a terminal with the message around them.
+#: Limits that make the table of differences fit a terminal, together with the message around it.
 ROWS, NAME_WIDTH = 20, 60
 
 

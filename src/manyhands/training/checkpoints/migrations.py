@@ -1,4 +1,4 @@
-"""Version what a run stores, so that it resumes with the values it ran with, whatever the defaults are by then.
+"""Version the files of a run, so that it resumes with its original option values even if the defaults have changed.
 
 ``plan.toml`` and a checkpoint's state have a ``format``, and ``defaults`` with each option that their specs leave out.
 
@@ -119,7 +119,7 @@ def migrate(tables: Mapping[str, Any], source: Path) -> tuple[dict[str, Any], di
 
 
 def read_run(folder: Path) -> tuple[dict[str, Any], dict[Key, Any]]:
-    """Return what `migrate` makes of a run's ``plan.toml``; both are empty if there is no readable one."""
+    """Read and `migrate` a run's ``plan.toml``; return empty tables and defaults if it cannot be read."""
     file = folder / "plan.toml"
     try:
         tables = files.parse_toml(files.read(file))
@@ -180,7 +180,7 @@ def describe_strategy(strategy: Strategy) -> StrategyEntries:
 
 
 def stored_strategies(state: Mapping[str, Any]) -> list[str]:
-    """Return the strategy that wrote a checkpoint, as a spec; without a format number, both that it may have been."""
+    """Return the spec of the strategy that wrote a checkpoint; without a format number, one per possible format."""
     # In older checkpoints workers call the main script ``__mp_main__``.
     table = {"strategy": state["strategy"].replace("__mp_main__:", "__main__:")}
     recorded = parse_defaults(state.get("defaults", {}))

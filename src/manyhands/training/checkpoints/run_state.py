@@ -1,7 +1,7 @@
 """Collect from all workers the `CommonState` that an exact resume needs, and restore it. Both loops use this.
 
 On the same number of workers a resume is exact bit for bit. On another number, parameters, optimizer and order of
-samples are exact; per-rank state (random streams, residuals, own buffers) starts anew from the agreed values. When a
+samples are exact; per-rank state (random streams, residuals, own buffers) restarts from the consensus values. When a
 worker joins, more is kept: see `restore_after_join`.
 """
 
@@ -90,8 +90,8 @@ def collect(
         "format": replica.format_state(),
         "since": since,
     }
-    everybody = gather(comm, own)
-    if everybody is None:
+    all_ranks = gather(comm, own)
+    if all_ranks is None:
         return None
     return {
         "workers": comm.size,
@@ -100,17 +100,17 @@ def collect(
         "optimizer": optimizer,
         "schedule": None if schedule is None else schedule.state_dict(),
         "groups": None if schedule is None else [hyperparameters(g) for g in schedule.optimizer.param_groups],
-        "ranks": everybody,
+        "ranks": all_ranks,
     }
 
 
 def own_process(comm: Communicator) -> bool:
-    """Whether this rank has Python's and NumPy's generators to itself."""
+    """Return whether this rank is a separate process, and so does not share Python's and NumPy's generators."""
     return transport_named(comm.transport).own_process()
 
 
 def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a schedule may have changed in a parameter group, which the schedule's own state does not hold."""
+    """Return the options of a parameter group that a schedule may change but does not store in its own state."""
     return {k: v for k, v in group.items() if k != "params" and isinstance(v, Tensor | tuple | bool | int | float)}
 
 
@@ -125,25 +125,30 @@ def put_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mappi
 
 
 def whole_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool = True) -> list[list[Any]]:
-    """Return on rank 0 what `assemble` makes of all ranks' state; ``holds``: this rank's is no copy. Collective."""
+    """Gather the full optimizer state on rank 0, in the form of `assemble`. Collective.
+
+    Pass ``holds=False`` on ranks whose state is only a replica of another rank's.
+    """
     own = [s for s in replica.optimizer_state() if holds or differs(s.parameter, replica.blocks)]
     own_blocks = {name: described(block) for name, block in replica.blocks.items()}
     slices = []
-    for of_rank, blocks in gather(comm, [[[s.parameter, s.key, s.lo, s.hi, s.values] for s in own], own_blocks]) or ():
+    for rank_slices, blocks in (
+        gather(comm, [[[s.parameter, s.key, s.lo, s.hi, s.values] for s in own], own_blocks]) or ()
+    ):
         blocks = {name: block_of(block) for name, block in blocks.items()}
-        slices += [(StateSlice(*s), blocks) for s in of_rank]
+        slices += [(StateSlice(*s), blocks) for s in rank_slices]
     return assemble(slices)
 
 
 def own_optimizer_state(whole: Sequence[Sequence[Any]], blocks: Mapping[str, Block]) -> list[StateSlice]:
-    """Return this rank's part of a `whole_optimizer_state`."""
+    """Return this rank's shard of the result of `whole_optimizer_state`."""
     return [_slice(name, key, values, blocks) for name, key, values in whole]
 
 
 def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[list[Any]]:
-    """Join slices into whole state tensors, ``[parameter, key, values]``; the first of equal slices counts.
+    """Join slices into full state tensors, ``[parameter, key, values]``; of duplicate slices the first is used.
 
-    With each slice come the blocks of what its rank holds: elements of a split parameter are counted within the part.
+    Each slice is paired with its rank's blocks, because offsets in a sharded parameter are relative to the shard.
     """
     whole: dict[tuple[str, str], Tensor] = {}
     parts: dict[tuple[str, str], list[tuple[StateSlice, Block | None]]] = {}
@@ -152,13 +157,13 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
             whole.setdefault((s.parameter, s.key), s.values)
         else:
             parts.setdefault((s.parameter, s.key), []).append((s, blocks.get(s.parameter)))
-    for name, pieces in parts.items():
-        if len(pieces) == 1 and pieces[0][1] is None:  # nothing to join, so no second copy
-            whole[name] = pieces[0][0].values.reshape(-1)
+    for name, shards in parts.items():
+        if len(shards) == 1 and shards[0][1] is None:  # nothing to join, so no second copy
+            whole[name] = shards[0][0].values.reshape(-1)
             continue
-        numel = max(s.hi if block is None else math.prod(block.shape) for s, block in pieces)
-        values = torch.zeros(numel, dtype=pieces[0][0].values.dtype)
-        for s, block in reversed(pieces):
+        numel = max(s.hi if block is None else math.prod(block.shape) for s, block in shards)
+        values = torch.zeros(numel, dtype=shards[0][0].values.dtype)
+        for s, block in reversed(shards):
             if block is None:
                 values[s.lo : s.hi] = s.values.reshape(-1)
             else:  # copies are left out
@@ -169,7 +174,7 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
 
 
 def _slice(parameter: str, key: str, values: Tensor, blocks: Mapping[str, Block]) -> StateSlice:
-    """Return this rank's part of a whole state tensor."""
+    """Return this rank's shard of a full state tensor."""
     if not values.dim():
         return StateSlice(parameter, key, _WHOLE, _WHOLE, values)
     if parameter in blocks:
@@ -177,13 +182,13 @@ def _slice(parameter: str, key: str, values: Tensor, blocks: Mapping[str, Block]
     return StateSlice(parameter, key, 0, values.numel(), values)
 
 
-def _put_buffers(places: Sequence[Buffer], kept: Mapping[str, Tensor] | Sequence[Tensor], device: str) -> None:
+def _put_buffers(places: Sequence[Buffer], saved: Mapping[str, Tensor] | Sequence[Tensor], device: str) -> None:
     """Restore buffers by name; older checkpoints have a list of them, in the order of ``places``."""
-    if not isinstance(kept, Mapping):
-        kept = dict(zip((b.name for b in places if b.tensor is not None), kept, strict=True))
+    if not isinstance(saved, Mapping):
+        saved = dict(zip((b.name for b in places if b.tensor is not None), saved, strict=True))
     for place in places:
-        if place.name in kept:
-            place.put(kept[place.name].to(device))
+        if place.name in saved:
+            place.put(saved[place.name].to(device))
 
 
 def restore(
@@ -209,13 +214,13 @@ def restore(
         return list(state["ranks"][comm.rank]["since"])
     if comm.rank > 0:
         return []
-    everybody = [rank_state["since"] for rank_state in state["ranks"]]
-    terms = added([named for _, _, *more in everybody for named in more])
-    return [sum(total for total, *_ in everybody), sum(counted for _, counted, *_ in everybody), terms]
+    all_ranks = [rank_state["since"] for rank_state in state["ranks"]]
+    terms = added([named for _, _, *more in all_ranks for named in more])
+    return [sum(total for total, *_ in all_ranks), sum(counted for _, counted, *_ in all_ranks), terms]
 
 
 def restore_after_join(state: CommonState, worker: Worker, comm: Communicator, *, seed: int, step: int) -> None:
-    """After `restore` on a team that has grown: continue random streams, buffers and the strategy. Collective."""
+    """Restore random streams, buffers and strategy state after a worker has joined. Collective; follows `restore`."""
     is_new = comm.rank >= state["workers"]
     own = state["ranks"][0 if is_new else comm.rank]
     if is_new:  # by the step, because an earlier worker may have had this rank

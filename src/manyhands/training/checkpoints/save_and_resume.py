@@ -1,4 +1,4 @@
-"""Save a run to disk, its plan and its checkpoints, and resume it from there."""
+"""Save a run's plan and checkpoints to disk, and resume the run from them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 def keep_plan(run: Run) -> None:
-    """Write ``plan.toml`` on rank 0, once the run is known to be possible: a refused resume changes nothing."""
+    """Write ``plan.toml`` on rank 0. Call it after validation, so that a rejected resume changes no file."""
     if run.comm.rank != 0 or run.options.out is None or not run.options.described:
         return
     out = Path(run.options.out)
@@ -85,7 +85,9 @@ def resume(run: Run) -> None:
     since = run_state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
     if run.options.handover is not None and saved["workers"] < comm.size:
         run_state.restore_after_join(saved, run.worker, comm, seed=run.task.seed, step=cursor.step)
-    run.progress.cursor, run.progress.history, run.timing.trained_s = cursor, list(saved["history"]), saved["trained_s"]
+    run.progress.cursor = cursor
+    run.progress.history = list(saved["history"])
+    run.timing.trained_s = saved["trained_s"]
     run.sampler.take_up(saved.get("place"))
     run.progress.cut_short = saved["cut_short"]
     run.progress.skipped = saved.get("skipped", 0)
@@ -106,7 +108,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     strategy, best = run.plan.strategy, run.best_due if run.options.keep_best is not None else None
     run.replica.rest()
     parameters = run.worker.consensus()
-    agreed = buffer_policy.agree(run.replica.places, replicas(run.comm), run.plan.buffers)  # type: ignore[arg-type]
+    synced_buffers = buffer_policy.agree(run.replica.places, replicas(run.comm), run.plan.buffers)  # type: ignore[arg-type]
     entries = TrainEntries(
         origin=_origin(run),
         cursor=list(cursor),
@@ -122,8 +124,8 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     collected = run_state.collect(
         run.worker, strategy, run.comm, run.schedule, device=device, since=run.progress.since.state()
     )
-    averaged = averaged_model(run, agreed)
-    with run.replica.using(parameters, agreed) as model:
+    averaged = averaged_model(run, synced_buffers)
+    with run.replica.using(parameters, synced_buffers) as model:
         values = together(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
         if collected is None or values is None:
             run.comm.barrier()
@@ -172,15 +174,15 @@ def _point_to_best(run: Run) -> None:
 
 
 def folder_lost(run: Run) -> str:
-    """Return a sentence that the run's folder no longer exists, or an empty text if it does."""
+    """Return an error message if the run's folder no longer exists, else an empty string."""
     out = run.options.out
     return "" if out is None or os.path.isdir(out) else f"The run's folder {out} was removed or renamed during the run."
 
 
 def _expected_shapes(stored: Mapping[str, torch.Tensor], run: Run) -> dict[str, Signature]:
     """Return the shapes of the user's ``state_dict``; buffers that training creates or lengthens may have any shape."""
-    free = {b.name for b in run.replica.places if b.use == "state" and b.name not in run.replica.blocks}
-    return run.setup.shapes | {name: (x.shape, x.dtype) for name, x in stored.items() if name in free}
+    any_shape = {b.name for b in run.replica.places if b.use == "state" and b.name not in run.replica.blocks}
+    return run.setup.shapes | {name: (x.shape, x.dtype) for name, x in stored.items() if name in any_shape}
 
 
 def _origin(run: Run) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from torch import Tensor
 
 
 class RankState(TypedDict):
-    """What differs between ranks."""
+    """The part of a checkpoint's state that differs between ranks."""
 
     generators: dict[str, Any]  # `random_state.capture`
     buffers: dict[str, Tensor]  # older checkpoints have a list
@@ -27,7 +27,7 @@ class RankState(TypedDict):
 
 
 class StrategyEntries(TypedDict):
-    """Which strategy wrote the checkpoint; see `migrations`."""
+    """The entries that identify the strategy that wrote a checkpoint; see `migrations`."""
 
     format: NotRequired[int]
     strategy: str
@@ -35,7 +35,7 @@ class StrategyEntries(TypedDict):
 
 
 class CommonState(StrategyEntries):
-    """One optimizer and the workers that run it (`run_state.collect`)."""
+    """The state of one optimizer and of the workers that run it (`run_state.collect`)."""
 
     workers: int
     mesh: NotRequired[str]
@@ -46,7 +46,7 @@ class CommonState(StrategyEntries):
 
 
 class TrainEntries(TypedDict):
-    """What `mh.train` adds."""
+    """The entries that only checkpoints of `mh.train` have."""
 
     origin: dict[str, Any]  # which run this is (`compatibility.origin`)
     cursor: list[int]  # the fields of the sampler's `Cursor`
@@ -63,7 +63,7 @@ class TrainState(CommonState, TrainEntries):
 
 
 class OptimizerEntries(TypedDict):
-    """What a user's loop adds for each optimizer."""
+    """The entries that a user's loop adds for each optimizer."""
 
     kind: str  # `compatibility.optimizer_name`
     options: list[dict[str, Any]]  # the hyperparameters of each parameter group
@@ -75,7 +75,7 @@ class UserOptimizerState(CommonState, OptimizerEntries):
 
 
 class UserLoopEntries(TypedDict):
-    """What a user's loop holds beside its first optimizer."""
+    """The state of a user's loop, apart from its first optimizer."""
 
     optimizers: list[UserOptimizerState]  # all further ones
     loaders: list[dict[str, Any]]

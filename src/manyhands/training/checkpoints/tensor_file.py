@@ -1,9 +1,9 @@
-"""Write a safetensors file as a stream: hashed on the way, forced to disk, with every failure an OSError.
+"""Stream tensors into a safetensors file, hashing and syncing it; every write failure is an OSError.
 
 The format (github.com/huggingface/safetensors, "Format"): 8 bytes little-endian header length, a JSON header
 ``{name: {dtype, shape, data_offsets}}`` padded with spaces to 8 bytes, then the tensors without gaps. The library's own
 writer is not used because it returns no hash of what it *meant* to write (with which a read-back is compared), wraps a
-full disk in an error of its own, and refuses overlapping views. Files are read by the library.
+full disk in an error of its own, and rejects overlapping views. Files are read by the library.
 
 Cost: a contiguous copy of one tensor at a time, unless it is contiguous on the CPU already.
 """
@@ -54,7 +54,7 @@ class FileSum:
 
 
 def check_storable(tensors: Mapping[str, Tensor]) -> None:
-    """Refuse, by name, tensors that the format cannot hold, before anything is written."""
+    """Raise `BadInput`, naming the tensor, if safetensors cannot store one of ``tensors``."""
     for name, tensor in tensors.items():
         kind = f"{tensor.dtype}".removeprefix("torch.")
         if tensor.dtype not in DTYPES:
@@ -65,7 +65,7 @@ def check_storable(tensors: Mapping[str, Tensor]) -> None:
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileSum:
-    """Write ``tensors`` (checked by `check_storable`) and force them to disk; return the sum of what was meant."""
+    """Write and sync ``tensors``, which have passed `check_storable`; return the checksum of the intended bytes."""
     # Widest dtype first keeps every tensor aligned, as the library's own writer does.
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
     header: dict[str, object] = {"__metadata__": {"format": "pt"}}  # some versions of transformers require it
@@ -96,7 +96,7 @@ def write_bytes(path: Path, parts: Iterable[memoryview]) -> FileSum:
 
 
 def read_sum(path: Path) -> FileSum:
-    """Return the sum of the regular file ``path`` as it is now; a link is not followed."""
+    """Return the size and SHA-256 of the regular file ``path``, without following a symbolic link."""
     digest, size_B = hashlib.sha256(), 0
     descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0))
     with open(descriptor, "rb", buffering=0) as file:

@@ -1,4 +1,4 @@
-"""Assemble the user's whole model from what the ranks hold of it, and take a rank's part out of it."""
+"""Assemble the full model from the ranks' shards, and extract a rank's shard from it."""
 
 from __future__ import annotations
 
@@ -14,21 +14,24 @@ from manyhands.training.run import Run, replicas
 
 
 def together(
-    mine: Mapping[str, Tensor], blocks: Mapping[str, Block], whole: Iterable[str], comm: Communicator
+    local_state: Mapping[str, Tensor], blocks: Mapping[str, Block], whole: Iterable[str], comm: Communicator
 ) -> dict[str, Tensor] | None:
-    """Return the whole model's ``state_dict`` on rank 0, None elsewhere. Collective, counted as ``consensus``.
+    """Return the full model's ``state_dict`` on rank 0, None elsewhere. Collective, counted as ``consensus``.
 
-    ``mine`` is that of this rank's part, ``whole`` has all names. Rank 0 needs memory for two models.
+    ``local_state`` is this rank's ``state_dict``, and ``whole`` lists the keys of the full one. Rank 0 needs memory for
+    two models.
     """
     if not blocks and all(comm.mesh[axis] == 1 for axis in comm.mesh if axis != "data"):
-        return {name: value.detach().cpu() for name, value in mine.items()} if comm.rank == 0 else None
-    first = replicas(comm).rank == 0
-    sent = {name: value.detach().cpu() for name, value in mine.items() if first or differs(name, blocks)}
-    everybody = gather(comm, [sent, {name: described(block) for name, block in blocks.items()}])
-    if everybody is None:
+        return {name: value.detach().cpu() for name, value in local_state.items()} if comm.rank == 0 else None
+    is_first_replica = replicas(comm).rank == 0
+    sent = {
+        name: value.detach().cpu() for name, value in local_state.items() if is_first_replica or differs(name, blocks)
+    }
+    all_ranks = gather(comm, [sent, {name: described(block) for name, block in blocks.items()}])
+    if all_ranks is None:
         return None
     result: dict[str, Tensor] = {}
-    for values, rank_blocks in everybody:
+    for values, rank_blocks in all_ranks:
         for name, value in values.items():
             if name not in rank_blocks:
                 result.setdefault(name, value)
@@ -37,8 +40,8 @@ def together(
                 result[name] = torch.zeros(rank_blocks[name][0], dtype=value.dtype)
             block_of(rank_blocks[name]).put(value, result[name])
     # A parameter with several names has one block for all of them, and becomes one tensor again.
-    first_of = {id(block): name for name, block in reversed(list(blocks.items()))}
-    return {name: result[first_of[id(blocks[name])] if name in blocks else name] for name in whole}
+    first_names = {id(block): name for name, block in reversed(list(blocks.items()))}
+    return {name: result[first_names[id(blocks[name])] if name in blocks else name] for name in whole}
 
 
 def averaged_model(run: Run, buffers: Sequence[Tensor]) -> dict[str, Tensor] | None:
@@ -51,24 +54,24 @@ def averaged_model(run: Run, buffers: Sequence[Tensor]) -> dict[str, Tensor] | N
 
 
 def differs(name: str, blocks: Mapping[str, Block]) -> bool:
-    """Whether workers with different batches hold different parts of a tensor."""
+    """Return whether the tensor ``name`` is sharded along the data axis."""
     return name in blocks and blocks[name].axis == "data"
 
 
 def part(whole: Tensor, name: str, blocks: Mapping[str, Block]) -> Tensor:
-    """Return this rank's part of the user's tensor ``name``."""
+    """Return this rank's shard of the full tensor ``name``."""
     return blocks[name].take(whole) if name in blocks else whole
 
 
 def described(block: Block) -> list[object]:
-    """Return a block as plain values."""
+    """Encode a block as nested lists that can be sent as JSON."""
     sides = (block.ranges, block.copies)
     plain_sides = ([[dim, [list(bounds) for bounds in ranges]] for dim, ranges in side] for side in sides)
     return [list(block.shape), list(block.order), *plain_sides]
 
 
-def block_of(described: list[object]) -> Block:
-    """Return the block that `described` was given."""
-    shape, order, *sides = described
+def block_of(encoded: list[object]) -> Block:
+    """Decode a block that was encoded by `described`."""
+    shape, order, *sides = encoded
     ranges = (tuple((dim, tuple((lo, hi) for lo, hi in bounds)) for dim, bounds in side) for side in sides)  # type: ignore[attr-defined]
     return Block(tuple(shape), *ranges, order=tuple(order))  # type: ignore[arg-type]

@@ -1,6 +1,6 @@
 """Find the best evaluation of a run so far, in the history that every checkpoint holds.
 
-It is a function of the history and has no state, so a resume on other workers has nothing more to agree on.
+It is a function of the history and has no state, so a resume on other workers needs no extra synchronization.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from typing import Any, NamedTuple
 from manyhands.launch.transfer.messages import message_type
 from manyhands.models.metrics import Metric, higher_is_better
 
-#: Figures that every evaluation has, and whether higher is better.
+#: Metrics that every evaluation has, and whether higher is better.
 OWN = {"test_loss": False, "test_accuracy": True}
-#: Suffix of the figures of the averaged weights.
+#: Suffix of the metrics of the averaged weights.
 EMA = "_ema"
 
 
 @message_type
 class Best(NamedTuple):
-    """The best evaluation, judged by one figure."""
+    """The best evaluation of a run according to one metric."""
 
     name: str
     value: float
@@ -28,7 +28,7 @@ class Best(NamedTuple):
 
 
 def best_of(history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[str, Metric]) -> Best | None:
-    """Return the best record by the figure ``name``, the first of equal ones; None if no record has it."""
+    """Return the earliest record with the best value of the metric ``name``; None if no record has it."""
     higher = more_is_better(name, metrics)
     best: Best | None = None
     for i, record in enumerate(history):
@@ -40,17 +40,17 @@ def best_of(history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[st
 
 
 def figure_in(record: Mapping[str, Any], name: str) -> float | None:
-    """Return the figure ``name`` of an evaluation; None if it has none, or NaN."""
+    """Return the metric ``name`` of an evaluation record; None if it is missing or NaN."""
     value = record.get(name) if name in OWN else record.get("metrics", {}).get(name)
     return None if value is None or value != value else float(value)
 
 
 def more_is_better(name: str, metrics: Mapping[str, Metric]) -> bool:
-    """Whether a higher value of the figure ``name`` is better."""
+    """Return whether a higher value of the metric ``name`` is better."""
     name = name.removesuffix(EMA)
     if name in OWN or f"test_{name}" in OWN:
         return OWN.get(name, f"test_{name}" != "test_loss")
-    # An object that finds several figures, such as torchmetrics' collection, knows the metric behind each.
+    # An object that computes several metrics, such as torchmetrics' collection, knows the metric behind each.
     collections = (dict(metric.items()) for metric in metrics.values() if hasattr(metric, "items"))
     inner = (collection[name] for collection in collections if name in collection)
     return higher_is_better(metrics.get(name) or next(inner, None))

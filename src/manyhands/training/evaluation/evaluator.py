@@ -19,9 +19,9 @@ from manyhands.replica.passes import arguments
 from manyhands.training.evaluation.metric_sums import Figures
 from manyhands.training.sampling.sampler import evaluation_shares
 
-#: Samples per forward pass: large enough for full speed, small enough for the cache and for memory.
+#: Maximum samples per forward pass: large enough for full speed, small enough for the cache and for memory.
 CHUNK = 500
-#: The fewest samples per forward pass: fewer would be slow for small models, and without a backward pass a few more
+#: Minimum samples per forward pass: fewer would be slow for small models, and without a backward pass a few more
 #: than in a step cost little.
 FEWEST = 64
 #: Why most tasks without an accuracy have none.
@@ -47,7 +47,7 @@ def evaluate(
     chunk: int = CHUNK,
     figures: Figures | None = None,
 ) -> tuple[float | None, float | None]:
-    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what does not exist (see `answers`). Collective.
+    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what does not exist (see `Answers`). Collective.
 
     Each worker evaluates a contiguous share; sums and counts are added, counted as ``consensus``. All workers call the
     model equally often, because they may hold parts of it and compute together: a worker that has no sample left takes
@@ -103,7 +103,7 @@ def loss_of_models_own(outputs: Any) -> Any:
 
 
 def is_loss(result: Any) -> bool:
-    """Whether ``result`` has the form of a loss: a user's model may return something else when it is not training."""
+    """Return whether ``result`` has the form of a loss; in eval mode a user's model may return something else."""
     return result.dim() == 0 if isinstance(result, Tensor) else isinstance(result, tuple) and len(result) == 2
 
 

@@ -1,4 +1,4 @@
-"""Compute the metrics of one evaluation: each worker adds up its samples, and the totals give the figures."""
+"""Compute the metrics of one evaluation from sums that each worker accumulates over its samples."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _OWN_SUMS = "itself"
 
 
 class Figures:
-    """The metrics of an evaluation, at the end in ``found``. Each sample counts once for any number of workers.
+    """Accumulates the metrics of an evaluation; each sample counts once for any number of workers.
 
-    Sums are sent once, at the end. A metric object that counts by itself (`models.metrics.is_counting`) sees every
-    sample on worker 0, to which the others send outputs and targets: exact whatever it keeps, at the cost of that
-    traffic.
+    Sums are sent once, by `finish`. A stateful metric object (`models.metrics.is_counting`) is instead updated with
+    every sample on worker 0, to which the others send their outputs and targets. That is exact for any state, at the
+    cost of this traffic.
     """
 
     def __init__(self, metrics: Mapping[str, Metric]) -> None:
@@ -47,7 +47,7 @@ class Figures:
                     sums[key] = [a + b for a, b in zip(sums[key], new_sums, strict=True)] if key in sums else new_sums
 
     def show(self, outputs: Any, target: Any, samples: int, comm: Communicator) -> None:
-        """Show the same chunk to objects that count by themselves. Collective: a worker without samples passes 0."""
+        """Update the stateful metrics on worker 0 with all workers' chunks. Collective; ``samples`` may be 0."""
         if not self._counting:
             return
         own = [_on_cpu(outputs), _on_cpu(target)] if samples else None
@@ -56,22 +56,22 @@ class Figures:
                 metric.update(*chunk)
 
     def finish(self, way: Way | None, comm: Communicator) -> None:
-        """Compute the figures over all workers' samples, with answers read in this ``way``. Collective."""
-        everybody = gather(comm, self._sums)
-        if everybody is not None:
+        """Compute the metrics over all workers' samples; ``way`` maps outputs to classes. Collective."""
+        all_ranks = gather(comm, self._sums)
+        if all_ranks is not None:
             for name, metric in self._metrics.items():
                 if name in self._counting:
                     self.found |= flat(name, self._counting[name].compute())
                     continue
                 key = str(int(way)) if getattr(metric, "of_answers", False) and way is not None else _OWN_SUMS
-                by_worker = [sums[name][key] for sums in everybody if key in sums[name]]
+                by_worker = [sums[name][key] for sums in all_ranks if key in sums[name]]
                 total = [torch.stack(column).sum(0) for column in zip(*by_worker, strict=True)]
                 self.found[name] = figure_of(metric, total) if by_worker else None
         self.found = from_first(comm, self.found)
 
 
 def _empty_copy(metric: Metric) -> Metric:
-    """Return a copy of a metric that has counted nothing; the user's own stays as it is."""
+    """Return a reset copy of a metric, leaving the user's object unchanged."""
     empty = copy.deepcopy(metric)
     if callable(getattr(empty, "reset", None)):
         empty.reset()

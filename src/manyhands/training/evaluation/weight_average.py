@@ -27,7 +27,7 @@ from manyhands.replica.data_replica import DataReplica
 
 @dataclass(frozen=True)
 class _Part:
-    """The average of one piece."""
+    """The moving average of one flat parameter buffer."""
 
     piece: Piece
     average: Tensor
@@ -40,10 +40,14 @@ class _Part:
 
 
 class Average:
-    """The average of ``replica``'s parameters. Collective; ``identical``: workers' are equal after every step."""
+    """The exponential moving average of ``replica``'s parameters. Creating it is collective.
+
+    ``identical`` means that all workers have the same parameters after every step.
+    """
 
     def __init__(self, replica: DataReplica, comm: Communicator, decay: float, *, identical: bool) -> None:
-        self._replica, self._decay = replica, decay
+        self._replica = replica
+        self._decay = decay
         self._begun = False
         self._parts = []
         for piece in replica.pieces:
@@ -72,14 +76,14 @@ class Average:
         self._begun = True
 
     def take(self, comm: Communicator, *, begun: bool) -> None:
-        """Start from the current parameters; without ``begun``, the next step replaces the average."""
+        """Reset the average to the current parameters; unless ``begun``, the next step overwrites it again."""
         self._begun = False
         self.step(comm)
         self._begun = begun
 
     @contextlib.contextmanager
     def shown(self, comm: Communicator, buffers: Sequence[Tensor]) -> Iterator[nn.Module]:
-        """Give the model averaged parameters inside the block. Collective, counted as ``consensus``."""
+        """Yield the model with the averaged parameters swapped in. Collective, counted as ``consensus``."""
         with comm.counting("consensus"), torch.no_grad():
             averages = [self._whole_average(part, comm) for part in self._parts]
             changed: list[tuple[Tensor, Tensor]] = []
@@ -105,7 +109,7 @@ class Average:
         comm.barrier()
 
     def _whole_average(self, part: _Part, comm: Communicator) -> Tensor:
-        """Return the whole average of a piece."""
+        """Return the full moving average of one flat buffer. Collective."""
         holders = comm.over(part.piece.replicated_over)
         if part.divided:
             holders.all_gather(part.average).wait()

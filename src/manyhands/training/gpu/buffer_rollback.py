@@ -1,4 +1,4 @@
-"""Undo what a failed step has done to a model's buffers, without asking the GPU whether it has failed."""
+"""Roll back a model's buffers after a failed step, without synchronizing with the GPU."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from manyhands.interfaces import Kept, takes
 
 
 class KeptOnDevice(Kept):
-    """Holds the copies in one vector for each dtype, so that the number of kernels does not grow with the model."""
+    """A snapshot of buffers in one flat tensor per dtype, so that the kernel count does not grow with the model."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -19,7 +19,10 @@ class KeptOnDevice(Kept):
         self._vectors: list[tuple[list[int], Tensor, Tensor, list[Tensor]]] = []
 
     def put_back_if(self, failed: Tensor) -> None:
-        """`put_back` if ``failed`` is not 0. It is read only if a buffer has changed its form, or is of a rare kind."""
+        """Restore the buffers if the device flag ``failed`` is not 0.
+
+        The host reads the flag only if a buffer no longer matches its copy, or is not a plain dense CUDA tensor.
+        """
         if not self._buffers:
             return
         tensors = [b.holder.get(b.key) for b in self._buffers]
@@ -56,6 +59,6 @@ def _is_ordinary(x: Tensor | None, copy: Tensor) -> bool:
     return x.is_cuda and copy.is_cuda and takes(x, copy)
 
 
-def _views(vector: Tensor, likes: list[Tensor]) -> list[Tensor]:
-    parts = vector.split_with_sizes([x.numel() for x in likes])
-    return [part.view(x.shape).detach() for part, x in zip(parts, likes, strict=True)]
+def _views(vector: Tensor, templates: list[Tensor]) -> list[Tensor]:
+    parts = vector.split_with_sizes([x.numel() for x in templates])
+    return [part.view(x.shape).detach() for part, x in zip(parts, templates, strict=True)]

@@ -1,8 +1,8 @@
-"""The steps that a GPU was given and whose outcome the host has not read yet.
+"""Track the steps that are queued on a GPU and whose losses the host has not read yet.
 
 Losses and flags stay on the device. One copy brings them to the host about twice a second, and before anything that
-depends on them. A step that ends the run is thus found late, but the `Guard` has kept the model as it was, and cursor
-and schedule are taken back: error and checkpoint are those of that step.
+depends on them. A fatal step is thus detected late, but the `Guard` has left the model unchanged, and cursor and
+schedule are rolled back, so the error and the checkpoint are those of that step.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from manyhands.training.run import Run
 from manyhands.training.sampling.sampler import Share
 from manyhands.training.sampling.to_gpu import is_plain
 
-#: The time between two readings, and the most steps.
+#: The target time between two reads, and the maximum number of steps between them.
 EVERY_S, LONGEST = BAR_EVERY_S, 1024
 
 
 class Outcome(NamedTuple):
-    """A step as the progress bar, the log and callbacks get it."""
+    """The result of a step, as reported to the progress bar, the log and callbacks."""
 
     share: Share
     loss: float  # this worker's; NaN if the step was skipped
@@ -52,7 +52,7 @@ class _Unread(NamedTuple):
 
 
 def backlog_of(run: Run, metrics: MetricsLog, cost: Cost) -> Backlog | None:
-    """Put the run's steps under a guard and return their backlog; None if the host has to judge each step itself."""
+    """Wrap the run's worker in a guard and return a backlog; None if the host has to check the loss of each step."""
     plan, replica = run.plan, run.replica
     if plan.device != "cuda" or plan.precision == "flexpoint" or not can_guard(plan.strategy, run.comm.size):
         return None
@@ -71,10 +71,13 @@ def backlog_of(run: Run, metrics: MetricsLog, cost: Cost) -> Backlog | None:
 
 
 class Backlog:
-    """The unread steps of one rank; all ranks read after the same steps."""
+    """The steps of one rank whose losses are still on the GPU; all ranks read them after the same steps."""
 
     def __init__(self, run: Run, guard: Guard, metrics: MetricsLog, cost: Cost) -> None:
-        self._run, self._guard, self._metrics, self._cost = run, guard, metrics, cost
+        self._run = run
+        self._guard = guard
+        self._metrics = metrics
+        self._cost = cost
         self.failed = guard.failed
         self.buffers = KeptOnDevice()
         self._unread: list[_Unread] = []
@@ -95,16 +98,16 @@ class Backlog:
         self._unread.append(_Unread(share, self._run.counted(share), self._guard.report, place, suspects))
 
     def read(self) -> Outcome | None:
-        """Wait for the GPU, add the steps to the run's figures, and return the last, if any. Collective.
+        """Wait for the GPU, add the unread steps to the run's metrics, and return the last one, if any. Collective.
 
         Raises `NonFiniteLoss` for a step that ends the run.
         """
         if not self._unread:
             return None
-        run, began = self._run, time.perf_counter()
+        run, start = self._run, time.perf_counter()
         steps, self._unread = self._unread, []
         reports = torch.stack([step.report for step in steps]).tolist()
-        step_s = self._spread(time.perf_counter() - began, len(steps))
+        step_s = self._spread(time.perf_counter() - start, len(steps))
         for k, (step, (loss, all_losses, failed)) in enumerate(zip(steps, reports, strict=True)):
             if failed:
                 self._skip_or_stop(step, k, what="gradient" if math.isfinite(all_losses) else "loss")
@@ -117,7 +120,7 @@ class Backlog:
         return Outcome(step.share, math.nan if failed else loss, 0.0 if failed else step.counted, step_s)
 
     def _spread(self, waited_s: float, steps: int) -> float:
-        """Give each of the steps their mean time, and return it: the host has only timed how long it queued them."""
+        """Record the mean time for each of the steps and return it, since the host has only timed their launch."""
         run, times = self._run, self._cost.times
         run.timing.trained_s += waited_s
         run.replica.compute_s += waited_s
@@ -155,7 +158,7 @@ class Backlog:
         raise error
 
     def _mark(self) -> None:
-        """Note the state before the first unread step."""
+        """Save the training time and the schedule's state before the first unread step."""
         self._trained_s, schedule = self._run.timing.trained_s, self._run.schedule
         if schedule is not None:
             groups = [{k: v for k, v in group.items() if k != "params"} for group in schedule.optimizer.param_groups]

@@ -1,4 +1,4 @@
-"""Show how far a run is, on standard error: a bar on a terminal, otherwise a line now and then.
+"""Show a run's progress on standard error: a bar on a terminal, otherwise a periodic line.
 
 Standard output is never touched; it belongs to ``--json``. rich finds out whether there is a terminal, and what it can
 show. `Progress.update` is called in the hot loop: it looks at the clock and returns (0.13 µs), and draws at most twice
@@ -41,7 +41,9 @@ class Progress:
         rank: int = 0,
         console: Console | None = None,
     ) -> None:
-        self._total, self._epochs, self._first = total_steps, epochs, first_step
+        self._total = total_steps
+        self._epochs = epochs
+        self._first = first_step
         self._began = time.monotonic()
         self._marks = deque([(self._began, first_step, 0)], maxlen=WINDOW)
         self._last: tuple[int, int, int, SupportsFloat] | None = None

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def without_warnings() -> Iterator[None]:
-    """Inside, this process logs only the library's errors. A real run warns once; its trials would do so many times."""
+    """Log only the library's errors within the block, so that trials do not repeat the warnings of the real run."""
     logger = logging.getLogger("manyhands")
     level = logger.level
     logger.setLevel(max(level, logging.ERROR))

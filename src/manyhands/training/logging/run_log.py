@@ -1,4 +1,4 @@
-"""Record a run: ``metrics.jsonl`` by step, ``events.jsonl`` of faults and recoveries, ``summary.json`` at the end.
+"""Record a run: metrics in ``metrics.jsonl``, events in ``events.jsonl``, and the result in ``summary.json``.
 
 Every line is one valid JSON object: NaN and infinity are written as null, and ``nonfinite`` beside them says which it
 was. `MetricsLog` hands each record to its sinks. The files are one sink, TensorBoard (if installed) is another, and an
@@ -43,16 +43,16 @@ class Sink(Protocol):
     """A destination for records. A method may do nothing; a sink that raises is dropped, and the run goes on."""
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """Figures of one step: epoch, loss, lr, samples_per_s …"""
+        """Record the metrics of one step, such as epoch, loss, lr and samples_per_s."""
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """A fault, a recovery, a checkpoint: rare, and wanted after a crash."""
+        """Record a rare event that should survive a crash, such as a fault, a recovery or a checkpoint."""
 
     def summary(self, values: Mapping[str, Any]) -> None:
-        """The summary at the end of the run."""
+        """Record the summary at the end of the run."""
 
     def close(self) -> None:
-        """Called last."""
+        """Flush pending records and release resources."""
 
 
 class MetricsLog:
@@ -83,11 +83,11 @@ class MetricsLog:
             self._sinks = [files, *(_tensorboard(Path(folder), resumed_step) if tensorboard else ()), *more]
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """Record figures of one step."""
+        """Record the metrics of one step."""
         self._call_sinks(lambda sink: sink.metrics(step, values))
 
     def event(self, kind: str, /, **values: Any) -> None:
-        """Record a fault, a recovery, a checkpoint …; the system has it when this returns."""
+        """Record an event such as a fault or a checkpoint; it is flushed before this returns."""
         self._call_sinks(lambda sink: sink.event(kind, values))
 
     def summary(self, values: Mapping[str, Any]) -> None:
@@ -125,7 +125,7 @@ class MetricsLog:
 
 
 class JsonFiles:
-    """The files in the run's folder."""
+    """The sink that writes the JSON files in the run's folder."""
 
     def __init__(self, folder: Path, *, resumed_step: int | None) -> None:
         self._folder = folder
@@ -152,7 +152,7 @@ class JsonFiles:
         self._events.flush()
 
     def summary(self, values: Mapping[str, Any]) -> None:
-        """Write the whole file at once."""
+        """Flush the metrics and write ``summary.json``."""
         self._metrics.flush()
         write_summary(self._folder, values)
 
@@ -163,9 +163,9 @@ class JsonFiles:
 
 
 class TensorBoard:
-    """Numbers as scalars, events and the summary as text, in ``tensorboard/``.
+    """The sink that writes numbers as scalars, and events and the summary as text, to ``tensorboard/``.
 
-    Each figure has at most one point every `POINT_EVERY_S`; ``metrics.jsonl`` has them all.
+    Each metric has at most one point every `POINT_EVERY_S`; ``metrics.jsonl`` has them all.
     """
 
     def __init__(self, folder: Path, *, resumed_step: int | None) -> None:
@@ -177,7 +177,7 @@ class TensorBoard:
         self._due: dict[str, float] = {}
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """Add a point for each number; text has no curve."""
+        """Add a scalar for each numeric value, and ignore the others."""
         self._step = step
         now = time.monotonic()
         for name, value in values.items():
@@ -186,9 +186,9 @@ class TensorBoard:
                 self._writer.add_scalar(name, value, step)
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """Add the event as text at its step; an evaluation's figures also become points of their curves."""
-        if figures := evaluated(kind, values):
-            self.metrics(values["step"], figures)
+        """Add the event as text at its step; an evaluation's metrics also become points of their curves."""
+        if scalars := evaluated(kind, values):
+            self.metrics(values["step"], scalars)
         self._writer.add_text("events", f"{kind}: {json_text(values)}", self._step)
         self._writer.flush()
 
@@ -267,7 +267,7 @@ class _Lines:
 
 
 def forget_after(path: Path, step: int) -> None:
-    """Drop the lines of ``path`` about steps after ``step``, and a last line that a crash cut short."""
+    """Drop the lines of ``path`` about steps after ``step``, and a last line that a crash truncated."""
     if not path.exists():
         return
     with open(path, encoding="utf-8", errors="replace") as old, replacing(path) as new:
@@ -282,7 +282,7 @@ def _step_of(line: str) -> float:
 
 
 def write_summary(folder: Path, values: Mapping[str, Any]) -> Path:
-    """Write ``summary.json``, which is old or new but never half of it."""
+    """Write ``summary.json`` atomically, and return its path."""
     path = folder / SUMMARY
     with replacing(path) as file:
         file.write(json_text(values, indent=2) + "\n")

@@ -1,7 +1,7 @@
-"""Log steps now and then: loss, learning rate, speed.
+"""Periodically log the loss, learning rate and speed of steps.
 
-If a strategy exchanges in every step, the loss is that of the whole batch: the workers add theirs up, in a step that
-worker 0 chose by its clock the last time they did. Otherwise there is no whole batch, and the loss is worker 0's.
+If the strategy communicates in every step, the logged loss is that of the global batch. The workers all-reduce it at a
+step that worker 0 chose by its clock during the previous all-reduce. Otherwise the loss is worker 0's.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ class StepLog:
 
     def __init__(self, run: Run, metrics: MetricsLog, cost: Cost) -> None:
         strategy = run.plan.strategy
-        self._run, self._metrics, self._cost = run, metrics, cost
+        self._run = run
+        self._metrics = metrics
+        self._cost = cost
         self._in_step = strategy.lockstep and run.comm.size > 1
         self._has_folder = run.options.out is not None
         self._next_step, self._wait = run.progress.cursor.step + 1, 1

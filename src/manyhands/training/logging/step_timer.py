@@ -1,4 +1,4 @@
-"""Measure what the steps of a run cost this rank: times, their parts, bytes."""
+"""Measure this rank's step times, their breakdown, and the bytes sent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WARM_UP = 5
 
 @dataclass(kw_only=True)
 class Cost:
-    """The cost of this process's steps for this rank; begun before the first step, `measured` after the last."""
+    """This rank's step times and traffic. Create it before the first step, and call `measured` after the last."""
 
     first_step: int
     began: float
@@ -45,7 +45,7 @@ class Cost:
 
     @classmethod
     def begun(cls, run: Run) -> Cost:
-        """Start counting now."""
+        """Return a timer that starts counting now."""
         step = run.progress.cursor.step
         meter = run.comm.counters.compression
         return cls(
@@ -61,7 +61,7 @@ class Cost:
         )
 
     def took(self, run: Run, step_s: float) -> None:
-        """Add a step. Times and their parts count from the end of the warm-up."""
+        """Record the duration of a step. Only steps after the warm-up enter the statistics."""
         if len(self.times) < STEP_TIMES:
             self.times.append(step_s)
             if run.comm.mesh["pipeline"] > 1:
@@ -93,7 +93,7 @@ class Cost:
 
     @contextlib.contextmanager
     def aside(self, run: Run) -> Iterator[None]:
-        """Exclude what happens inside (an evaluation or a checkpoint) from the cost of steps."""
+        """Exclude the block, such as an evaluation or a checkpoint, from the step measurements."""
         before, sent_B = _part_times_s(run), _sent_B(run)
         yield
         self.sent_before_B += _sent_B(run) - sent_B
@@ -103,7 +103,7 @@ class Cost:
         self.parts_so_far = _part_times_s(run)
 
     def compressing(self, run: Run) -> dict[str, float]:
-        """Return the cost of compression since the last call, with error and kept mass if they were measured since."""
+        """Return the compression metrics since the last call, omitting those that were not measured."""
         since, steps = (
             run.comm.counters.compression - self.compressed_logged,
             run.progress.cursor.step - self.logged_step,
@@ -112,7 +112,7 @@ class Cost:
         return {k: v for k, v in _compression_figures(since, steps).items() if v is not None}
 
     def measured(self, run: Run, wall_s: float) -> dict[str, Any]:
-        """Return the summary's figures of cost."""
+        """Return the time and traffic entries of the run's summary."""
         steps = run.progress.cursor.step - self.first_step
         trained_s = run.timing.trained_s - self.trained_before_s
         sent_B = _sent_B(run) - self.sent_before_B
@@ -129,7 +129,7 @@ class Cost:
 
     @property
     def mean_s(self) -> float:
-        """The mean step after the warm-up."""
+        """The mean step time after the warm-up."""
         return statistics.fmean(self._list_steady_s() or [0.0])
 
     def _list_steady_s(self) -> list[float]:
@@ -137,13 +137,13 @@ class Cost:
         return [seconds for index, seconds in times if index not in self.checked] or self.times
 
     def _bubble(self) -> list[float]:
-        """Return this rank's idle share of a step; an empty list without a pipeline."""
+        """Return a list with this rank's median idle fraction of a step; an empty list without a pipeline."""
         idle = self.idle[self.parts_from :] or self.idle
         return [statistics.median(idle)] if idle else []
 
 
 def _compression_figures(meter: Meter, steps: int) -> dict[str, float | None]:
-    """Return the summary's figures of compression."""
+    """Return the compression entries of the run's summary."""
     return {
         "compression_ratio": meter.ratio,
         "compression_error": meter.error,
@@ -158,7 +158,7 @@ def _busy_s(run: Run) -> float:
 
 
 def _sent_B(run: Run) -> int:
-    """Return the payload that the strategy has sent, and the cut if there is one."""
+    """Return the payload bytes sent so far by the strategy and between model partitions."""
     return sum(run.comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
 
 

@@ -1,7 +1,7 @@
 """Write what each worker did when, as a file for chrome://tracing and Perfetto with one row per worker.
 
 The file is the JSON of the Trace Event Format (Google, 2016): complete events, ``ts`` and ``dur`` in µs. Its spans come
-from `recorder` for a real run, and from `simulation.spans` for a simulated one.
+from `trace_recorder` for a real run, and from `simulation.spans` for a simulated one.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from manyhands.errors import BadInput
 
-#: The most spans in a file; no viewer opens a larger one (100 bytes each).
+#: The maximum number of spans in a file; no viewer opens a larger one (100 bytes each).
 MOST = 1_000_000
-#: What a worker may be doing, each with one of the viewer's colours.
+#: What a worker may be doing, each with one of the viewer's colors.
 COLOURS = {
     "compute": "good",
     "update": "olive",
@@ -29,7 +29,7 @@ COLOURS = {
 
 
 class Span(NamedTuple):
-    """Part of a worker's time, in seconds."""
+    """An interval, in seconds, that a worker spent on one activity."""
 
     rank: int
     kind: str
@@ -42,7 +42,7 @@ class Span(NamedTuple):
 def write(
     file: Path, spans: Iterable[Span], workers: Iterable[int], *, title: str = "", said: Mapping[str, Any] | None = None
 ) -> None:
-    """Write the file, with ``said`` beside the events. Raises `BadInput` if it cannot be written."""
+    """Write a trace file, with ``said`` as its metadata. Raises `BadInput` if it cannot be written."""
     try:
         with open(file, "w", encoding="utf-8") as out:
             out.write('{"displayTimeUnit": "ms",\n"otherData": ' + json.dumps(dict(said or {})))

@@ -60,7 +60,7 @@ class WorkerSpans:
 
 
 class Recorder:
-    """The spans of one worker, up to ``most``; each takes some 150 bytes."""
+    """Records up to ``most`` spans of one worker; each takes about 150 bytes."""
 
     def __init__(self, context: Context, most: int) -> None:
         self.left_out = 0
@@ -93,7 +93,7 @@ class Recorder:
 
     @contextlib.contextmanager
     def during(self, kind: str) -> Iterator[None]:
-        """Record what happens inside, except what has a kind of its own."""
+        """Record the block as a span of ``kind``; spans recorded within it take precedence."""
         begun = _clock()
         try:
             yield
@@ -142,7 +142,7 @@ class Recorder:
 
 
 class _Watched(Counters):
-    """Counters that tell a recorder what is added to them; it has ended when it is added."""
+    """Counters that record each added duration as a span that ends at the time of the addition."""
 
     def __init__(self, recorder: Recorder, before: Counters) -> None:
         self._recorder = recorder
@@ -183,7 +183,7 @@ class _Watched(Counters):
 
 
 class _Operations(defaultdict[str, Tally]):
-    """The tallies of a purpose; reading one means that its operation is about to begin."""
+    """Tallies by operation; looking one up marks that operation as the recorder's current one."""
 
     def __init__(self, recorder: Recorder) -> None:
         super().__init__(Tally)
@@ -195,22 +195,22 @@ class _Operations(defaultdict[str, Tally]):
 
 
 def flat(spans: Iterable[Timed]) -> Iterator[Timed]:
-    """Yield the spans ``(begun, ended, …)`` of one worker without overlap: an inner span is cut out of the outer one.
+    """Yield the spans ``(begun, ended, …)`` of one worker without overlap: an inner span splits the outer one.
 
     >>> list(flat([(2.0, 3.0, "wait"), (1.0, 5.0, "compute")]))
     [(1.0, 2.0, 'compute'), (2.0, 3.0, 'wait'), (3.0, 5.0, 'compute')]
     """
     open_spans: list[Timed] = []  # spans under way, the innermost last
-    at = -math.inf
+    position = -math.inf
 
     def until(time: float) -> Iterator[Timed]:
-        """Yield what ends by ``time``, and of the innermost span that goes on the part before it."""
-        nonlocal at
-        while open_spans and at < time:
+        """Yield the parts of the open spans that lie before ``time``."""
+        nonlocal position
+        while open_spans and position < time:
             end = open_spans[-1][1]
-            if min(end, time) > at:
-                yield at, min(end, time), *open_spans[-1][2:]
-                at = min(end, time)
+            if min(end, time) > position:
+                yield position, min(end, time), *open_spans[-1][2:]
+                position = min(end, time)
             if end <= time:
                 open_spans.pop()
 
@@ -218,7 +218,7 @@ def flat(spans: Iterable[Timed]) -> Iterator[Timed]:
         yield from until(span[0])
         while open_spans and open_spans[-1][1] < span[1]:  # the clock was read twice; the later reading counts
             open_spans.pop()
-        at = max(at, span[0])
+        position = max(position, span[0])
         open_spans.append(span)
     yield from until(math.inf)
 

@@ -31,12 +31,12 @@ IDS = "trackers.json"
 
 #: How long a run waits at its end for a tracker to take the remaining records.
 PATIENCE_S = 30.0
-#: How often figures are sent to MLflow's server, and how many at once: a request takes milliseconds.
+#: How often metrics are sent to MLflow's server, and how many at once: a request takes milliseconds.
 SEND_EVERY_S, SEND_MOST = 2.0, 1000
 
 
 def named(log: str | Sequence[str] | None, *, kept: bool) -> list[str] | None:
-    """Return the trackers that ``log`` names, all of them installed; None for None. ``kept``: the run has a folder."""
+    """Parse ``log`` into tracker names and check that they are installed; ``kept`` means the run has a folder."""
     if log is None:
         return None
     names = [name.strip() for name in log.split(",")] if isinstance(log, str) else list(log)
@@ -64,7 +64,7 @@ def trackers(names: Sequence[str], folder: Path, *, resumed: bool, about: Mappin
 
 
 class Beside:
-    """A sink that is made and called on a thread of its own."""
+    """A sink that creates and calls another sink on a background thread."""
 
     def __init__(self, name: str, make: Callable[[], Sink]) -> None:
         self._name, self._make = name, make
@@ -108,7 +108,7 @@ class Beside:
 
 
 class WeightsAndBiases:
-    """Figures by step, and the run's summary; task and plan are its configuration."""
+    """The sink for Weights & Biases: logs metrics and the summary, with task and plan as the run's config."""
 
     def __init__(self, folder: Path, resumed: bool, about: Mapping[str, Any]) -> None:
         import wandb
@@ -124,18 +124,18 @@ class WeightsAndBiases:
             settings=wandb.Settings(console="off"),
         )
         _store_id(folder, WANDB, self._run.id)  # a sweep or WANDB_RUN_ID may have chosen it
-        # A resume repeats steps, which the client refuses in its own count of steps.
+        # A resume repeats steps, which the client rejects in its own count of steps.
         self._run.define_metric("*", step_metric="step")
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """Log the figures of one step."""
+        """Log the metrics of one step."""
         self._run.log({"step": step, **values})
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """Remember a failure; log an evaluation's figures as points of their curves."""
+        """Remember a failure; log an evaluation's metrics as points of their curves."""
         self._failed = self._failed or kind == "failed"
-        if figures := evaluated(kind, values):
-            self.metrics(values["step"], figures)
+        if scalars := evaluated(kind, values):
+            self.metrics(values["step"], scalars)
 
     def summary(self, values: Mapping[str, Any]) -> None:
         """Set the run's summary, in plain values."""
@@ -147,7 +147,7 @@ class WeightsAndBiases:
 
 
 class MLflow:
-    """Figures by step, with those of the summary at the last one; task and plan are parameters."""
+    """The sink for MLflow: logs metrics, the summary at the last step, and task and plan as parameters."""
 
     def __init__(self, folder: Path, resumed: bool, about: Mapping[str, Any]) -> None:
         from mlflow import MlflowClient
@@ -175,7 +175,7 @@ class MLflow:
         return str(self._client.create_experiment(name) if experiment is None else experiment.experiment_id)
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """Collect the numbers, and send many at once."""
+        """Buffer the numeric values, and send them in batches."""
         self._step, now_ms = step, int(time.time() * 1000)
         numbers = [(name, value) for name, value in values.items() if isinstance(value, int | float)]
         self._waiting += [self._metric(_name(name), float(value), now_ms, step) for name, value in numbers]
@@ -189,13 +189,13 @@ class MLflow:
             del self._waiting[:SEND_MOST]
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """Remember a failure; log an evaluation's figures as points of their curves."""
+        """Remember a failure; log an evaluation's metrics as points of their curves."""
         self._failed = self._failed or kind == "failed"
-        if figures := evaluated(kind, values):
-            self.metrics(values["step"], figures)
+        if scalars := evaluated(kind, values):
+            self.metrics(values["step"], scalars)
 
     def summary(self, values: Mapping[str, Any]) -> None:
-        """Log the summary as figures of the last step."""
+        """Log the summary as metrics of the last step."""
         self.metrics(self._step, {f"summary.{name}": value for name, value in _flat(values)})
 
     def close(self) -> None:

@@ -1,6 +1,4 @@
-"""Reject ranks that were given different things to train, before the first step; for `train` and for own loops.
+"""Check before the first step that all ranks have the same settings and data, in `mh.train` and in a user's loop.
 
-settings       describes plans, models, optimizers and loaders, and compares the descriptions
-samples        compares checksums of a few samples of a data set
-isolated_read  reads those samples without side effects on this process
+Start with `settings`.
 """

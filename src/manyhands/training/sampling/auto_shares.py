@@ -7,7 +7,7 @@ Own time is a step, fetching included, without waiting and communicating. It is 
 partly taken loses whole time slices in a few steps, which a median would hide. What a step costs whatever its share
 makes a correction too small, and later ones do the rest.
 
-Cost: after each window the workers meet and gather four numbers each, from which all compute the same shares.
+Cost: after each window the workers all-gather four numbers each, from which all compute the same shares.
 Guarantee: a step has the samples that it has with equal shares. Who takes which depends on the clock, so two runs agree
 only as runs on different numbers of workers do. A resumed run begins with equal shares.
 """
@@ -46,7 +46,9 @@ Step = Callable[[Share, Any, Any, float], torch.Tensor | None]
 
 
 def rebalanced(weights: Weights, windows: Sequence[Sequence[float]], batch: int, least: int) -> Weights:
-    """Return better weights if all ``windows`` agree, else ``weights``. A window has each worker's seconds per sample.
+    """Return new weights if they are better in all ``windows``, else ``weights``.
+
+    A window lists each worker's seconds per sample.
 
     >>> rebalanced((1, 1), [(1.0, 3.0), (1.0, 3.0)], batch=64, least=1)
     (24, 8)
@@ -62,12 +64,14 @@ def rebalanced(weights: Weights, windows: Sequence[Sequence[float]], batch: int,
     if excess(sample_s) < TOLERANCE / 2:
         return (1,) * len(weights)
     better = apportion(min(UNITS * len(weights), batch), tuple(1 / s for s in sample_s), 1)
-    pays = (excess(times(weights, w)) > TOLERANCE and max(times(better, w)) < max(times(weights, w)) for w in windows)
-    return better if all(pays) else weights
+    improves = (
+        excess(times(weights, w)) > TOLERANCE and max(times(better, w)) < max(times(weights, w)) for w in windows
+    )
+    return better if all(improves) else weights
 
 
-def balanced(step: Step, run: Run, metrics: MetricsLog, meet: Callable[[], None]) -> Step:
-    """Return ``step``, which under ``shares=auto`` also adapts the shares; ``meet`` lets all workers meet."""
+def balanced(step: Step, run: Run, metrics: MetricsLog, synchronize: Callable[[], None]) -> Step:
+    """Return ``step``, wrapped to adapt the shares under ``shares=auto``; ``synchronize`` synchronizes all workers."""
     proportions, batch = run.sampler.proportions, run.sampler.full_batch
     if proportions is None:
         return step
@@ -77,7 +81,7 @@ def balanced(step: Step, run: Run, metrics: MetricsLog, meet: Callable[[], None]
             log.warning(text, run.plan.shares, batch, proportions.least)
         return step
     if run.plan.shares == AUTO:
-        return Balancer(step, run, metrics, meet).step
+        return Balancer(step, run, metrics, synchronize).step
     metrics.event(
         "shares", step=run.progress.cursor.step, samples=apportion(batch, proportions.weights, proportions.least)
     )
@@ -87,8 +91,11 @@ def balanced(step: Step, run: Run, metrics: MetricsLog, meet: Callable[[], None]
 class Balancer:
     """Times one worker's steps, and changes its sampler's proportions together with the other workers."""
 
-    def __init__(self, step: Step, run: Run, metrics: MetricsLog, meet: Callable[[], None]) -> None:
-        self._step, self._run, self._metrics, self._meet = step, run, metrics, meet
+    def __init__(self, step: Step, run: Run, metrics: MetricsLog, synchronize: Callable[[], None]) -> None:
+        self._step = step
+        self._run = run
+        self._metrics = metrics
+        self._synchronize = synchronize
         self._steps = WINDOW_STEPS
         self._previous: list[float] = []  # the last window's seconds per sample, if it had the current shares
         self._begin_window(run.progress.cursor.step + WARM_UP)
@@ -104,7 +111,7 @@ class Balancer:
             self._own_s += step_s - (counters.wait_s + counters.communicate_s - exchanged_s)
             self._samples += len(share.indices)
             if share.after.step >= self._first + self._steps:
-                self._meet()  # lost workers are left out there, before anything is gathered
+                self._synchronize()  # lost workers are left out there, before anything is gathered
                 self._begin_window(self._compare(share.after.step))
         return loss
 
@@ -112,7 +119,7 @@ class Balancer:
         self._first, self._samples, self._own_s, self._window_s = first, 0, 0.0, 0.0
 
     def _compare(self, step: int) -> int:
-        """Compare the workers and change their shares if that pays; return the next window's first step. Collective."""
+        """Compare the workers' speeds and rebalance if that helps; return the next window's first step. Collective."""
         comm, proportions, batch = self._run.comm, self._run.sampler.proportions, self._run.sampler.full_batch
         assert proportions is not None
         own = torch.tensor([self._samples, self._own_s, self._window_s, proportions.undivided], dtype=torch.float64)

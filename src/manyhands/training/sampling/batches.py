@@ -1,4 +1,4 @@
-"""Fetch the samples of every step to come: in the step, or ahead of it by processes (``fetchers=``)."""
+"""Fetch the samples of each step, either on demand or ahead of time in loader processes (``fetchers=``)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from manyhands.training.sampling.sampler import Share, fetch_seed
 
 
 class Fed(NamedTuple):
-    """What a step starts with."""
+    """The fetched samples of one step on this worker."""
 
     share: Share
     inputs: Any
@@ -30,7 +30,7 @@ class Fed(NamedTuple):
 
 
 def fed(run: Run) -> Generator[Fed]:
-    """Yield what every step to come starts with, on its device. Batches are divided anew when a worker is lost."""
+    """Yield the batch of each remaining step, on the run's device. Batches are split anew when a worker is lost."""
     on_device = _source(run)
     while not run.finished:
         sampler = run.sampler
@@ -67,7 +67,7 @@ def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, An
     data = run.splits.train
 
     def derive_seed(share: Share) -> int:
-        # Ranks that read the same samples have one rank in the sampler, and so augment them alike.
+        # Ranks that read the same samples have one rank in the sampler, and so augment them identically.
         return fetch_seed(run.task.seed, run.sampler.rank, share.before.step)
 
     if not run.setup.fetchers or not isinstance(data, Collated):

@@ -1,4 +1,4 @@
-"""Keep every pass from getting a single sample if the model normalises over its batch: one number has no variance."""
+"""Avoid forward passes with a single sample if the model has batch normalization, which needs a variance."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ from manyhands.training.partitioning import workload
 
 
 def normalises(model: nn.Module) -> bool:
-    """Whether the model has a batch normalisation."""
+    """Return whether the model has a batch normalization layer."""
     return any(isinstance(module, BatchNormBase) for module in model.modules())
 
 
 def fewest(task: Task, model: nn.Module, splits: Splits, workers: int, micro_batches: int = 1) -> int:
-    """Return how many samples a pass through the model needs, 1 or 2; a copy is tried only if a pass may get one."""
+    """Return the minimum number of samples per forward pass, 1 or 2.
+
+    A copy of the model is tried on one sample only if a pass could be that small.
+    """
     parts = [hi - lo for size in _sizes(task, splits) for lo, hi in shares(size, workers)]
     may_get_one = not parts or any(0 < part < 2 * micro_batches for part in parts)
     return 2 if may_get_one and normalises(model) and _fails_on_one(task, model, splits) else 1
@@ -42,7 +45,7 @@ def _fails_on_one(task: Task, model: nn.Module, splits: Splits) -> bool:
 
 
 def check(task: Task, model: nn.Module, splits: Splits) -> None:
-    """Refuse batches of one sample that the model cannot learn from."""
+    """Reject a batch size that leaves a batch of one sample, if batch normalization would fail on it."""
     if 1 in _sizes(task, splits) and fewest(task, model, splits, workers=1) > 1:
         n, size = len(splits.train), task.batch_size
         better = next(other for other in range(size + 1, size + 4) if n % other != 1)

@@ -56,7 +56,7 @@ class LoaderSampler(Sampler):
 
 
 def _as_tensor(numbers: list[object]) -> object:
-    """Return whole numbers as a tensor, which every data set takes; other keys go to the user's data set unchanged."""
+    """Return integer keys as a tensor, which every data set takes; other keys go to the user's data set unchanged."""
     return torch.tensor(numbers, dtype=torch.int64) if all(type(n) is int for n in numbers) else numbers
 
 

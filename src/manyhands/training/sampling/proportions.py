@@ -28,7 +28,7 @@ def apportion(count: int, weights: Weights, least: int = 0) -> tuple[int, ...]:
 
 
 class Proportions:
-    """The weights by which each step's batch is divided. Every worker holds a copy, and all change theirs alike.
+    """The weights by which each step's batch is divided. Every worker holds a copy, and all change theirs equally.
 
     Each worker gets at least ``least`` samples; a batch that is too small for that is left to the sampler.
     """
@@ -45,11 +45,11 @@ class Proportions:
         self._earlier, self.weights, self._since = self.weights, weights, step
 
     def among(self, ranks: Sequence[int]) -> Proportions:
-        """Return the proportions of the workers that are left."""
+        """Return the proportions restricted to ``ranks``, the workers that remain."""
         return Proportions(tuple(self.weights[rank] for rank in ranks), self.least)
 
     def apply_to(self, count: int) -> bool:
-        """Whether a batch of ``count`` samples is large enough."""
+        """Return whether a batch of ``count`` samples is large enough to give each worker its minimum."""
         return count >= self.least * len(self.weights)
 
     def bounds(self, count: int, rank: int, step: int) -> tuple[int, int] | None:

@@ -1,4 +1,4 @@
-"""Choose the samples of a worker at a step: one order for each (seed, epoch), cut into batches, cut into shares.
+"""Choose each worker's samples: one permutation per (seed, epoch), split into batches and then into shares.
 
     order(epoch)      = permutation of 0 … n-1, drawn from (seed, epoch) alone
     step's positions  = [p, min(p + B, n))             p = cursor.position, B = global batch
@@ -31,7 +31,7 @@ from manyhands.training.sampling.proportions import Proportions
 class Cursor(NamedTuple):
     """Where a run stands: ``position`` samples of ``epoch`` are done, after ``step`` steps since the start.
 
-    Always normalised: the end of an epoch is the start of the next one.
+    Always normalized: the end of an epoch is the start of the next one.
     """
 
     epoch: int = 0
@@ -41,12 +41,12 @@ class Cursor(NamedTuple):
 
 START = Cursor()
 
-#: Steps whose shares are cut in one call, which takes torch half as long as one by one (0.5 µs against 0.9 µs).
+#: Steps whose shares are sliced in one call, which takes torch half as long as one by one (0.5 µs against 0.9 µs).
 BLOCK = 64
 
 
 class Share(NamedTuple):
-    """One worker's part of one step."""
+    """One worker's share of the global batch of one step."""
 
     before: Cursor
     after: Cursor
@@ -96,7 +96,7 @@ def _hashed_seed(purpose: str, seed: int, epoch: int) -> int:
     """Return 63 bits of SHA-256 over the text ``manyhands/purpose/seed/epoch``, least significant byte first.
 
     A hash, because torch's CPU generator reads only the low 32 bits of a seed (2.13: seeds 5 and 5 + 2**32 shuffle
-    alike) and because seed + epoch would let epoch 1 of seed 0 repeat epoch 0 of seed 1.
+    equally) and because seed + epoch would let epoch 1 of seed 0 repeat epoch 0 of seed 1.
     """
     digest = hashlib.sha256(f"manyhands/{purpose}/{seed}/{epoch}".encode()).digest()
     return int.from_bytes(digest[:8], "little") >> 1
@@ -145,7 +145,7 @@ class Sampler:
         return steps_per_epoch(self.n, self.batch_size)
 
     def seen(self, cursor: Cursor) -> int:
-        """Return how many samples all workers together have had at ``cursor``."""
+        """Return the number of samples that all workers together have consumed at ``cursor``."""
         return cursor.epoch * self.n + cursor.position
 
     def epochs(self, cursor: Cursor) -> float:
@@ -153,11 +153,11 @@ class Sampler:
         return cursor.epoch + cursor.position / self.n
 
     def place(self, cursor: Cursor) -> Any:
-        """Return what a checkpoint needs beside the cursor."""
+        """Return the stream position that a checkpoint stores with ``cursor``; None for indexed data."""
         return None
 
     def take_up(self, place: Any) -> None:
-        """Continue from a `place`."""
+        """Resume from a position returned by `place`."""
 
     def batches(
         self, cursor: Cursor = START, *, epochs: int | None = None, steps: int | None = None
@@ -173,7 +173,7 @@ class Sampler:
         return self._batches(cursor, epochs, steps)
 
     def _check(self, cursor: Cursor) -> None:
-        """Refuse a position that this data set does not have."""
+        """Reject a cursor that lies outside this data set."""
         _check(cursor, self.n)
 
     def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
@@ -212,8 +212,8 @@ class Sampler:
         """Return this rank's part of ``count`` samples; if parts would be too small, only the first workers get one."""
         if self.proportions is not None and (bounds := self.proportions.bounds(count, self.rank, step)):
             return bounds
-        busy = self.workers if count >= self.fewest * self.workers else max(count // self.fewest, 1)
-        return shares(count, busy)[self.rank] if self.rank < busy else (count, count)
+        active_workers = self.workers if count >= self.fewest * self.workers else max(count // self.fewest, 1)
+        return shares(count, active_workers)[self.rank] if self.rank < active_workers else (count, count)
 
     def _samples(self, epoch: int) -> Tensor:
         if epoch != self._epoch:

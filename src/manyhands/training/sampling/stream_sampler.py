@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class StreamSampler(Sampler):
-    """`Sampler` of a `Stream`."""
+    """A `Sampler` that reads its batches from a `Stream`."""
 
     def __init__(
         self, data: Stream, *, batch_size: int, workers: int, rank: int, seed: int, processes: int = 0, fewest: int = 1
@@ -36,11 +36,11 @@ class StreamSampler(Sampler):
         return None if self.n == UNKNOWN else super().epoch_steps
 
     def seen(self, cursor: Cursor) -> int:
-        """See `Sampler.seen`; here samples are counted as they come."""
+        """Return the number of samples consumed at ``cursor``, as counted while reading the stream."""
         return self._mark(cursor)[0] + cursor.position
 
     def epochs(self, cursor: Cursor) -> float:
-        """See `Sampler.epochs`; whole epochs only, if the stream does not say how long it is."""
+        """Return the epochs done at ``cursor``; only completed ones if the stream's length is unknown."""
         return float(cursor.epoch) if self.n == UNKNOWN else super().epochs(cursor)
 
     def place(self, cursor: Cursor) -> Any:

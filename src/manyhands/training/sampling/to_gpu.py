@@ -17,7 +17,7 @@ from manyhands.data.pixels import Pixels
 from manyhands.models.host_copies import remember
 from manyhands.training.sampling.sampler import Share
 
-#: The part of a GPU's free memory that samples may take; activations and optimizer state are yet to come.
+#: The fraction of a GPU's free memory that samples may take; activations and optimizer state are yet to come.
 ROOM = 0.25
 #: The host may be this many steps ahead of the GPU while it copies batches, each of which takes memory on both.
 QUEUED = 2
@@ -28,19 +28,19 @@ cuda: Any = torch.cuda
 
 
 def is_plain(data: Dataset) -> TypeGuard[Arrays]:
-    """Whether a batch is just rows of tensors, whenever it is fetched. A user's subclass may do anything."""
+    """Return whether fetching a batch only indexes tensors, without side effects. Subclasses do not qualify."""
     return type(data) in (Arrays, Pixels)
 
 
 def resident(data: Dataset, device: str, workers: int) -> Resident | None:
-    """Return the samples on ``device``, or None if they cannot lie there. ``workers`` may share that GPU."""
+    """Copy the whole data set to ``device``; return None if it does not qualify or fit. ``workers`` share that GPU."""
     if not is_plain(data) or data.size_B * workers > ROOM * cuda.mem_get_info(device)[0]:
         return None
     return Resident(data, device)
 
 
 class Resident:
-    """Samples that lie on a GPU; a step sends only their numbers."""
+    """A data set that resides on a GPU, so that a step transfers only sample indices."""
 
     def __init__(self, data: Arrays, device: str) -> None:
         self._data, self._device, self._host_targets = data.to(device), device, tensors(data.target)
@@ -66,10 +66,10 @@ def copied(batches: Batches, device: str, *, ahead: bool) -> Batches:
         if not x.is_cpu or x.layout is not torch.strided or x.is_nested:
             return x.to(device)
         with cuda.stream(copying):
-            there = _send(x, device)
-        there.record_stream(computing)
-        remember(there, lambda: x)
-        return there
+            on_device = _send(x, device)
+        on_device.record_stream(computing)
+        remember(on_device, lambda: x)
+        return on_device
 
     started = ((share, tree_map_only(Tensor, start, batch), copying.record_event()) for share, *batch in batches)
     steps: deque[Any] = deque()
@@ -88,14 +88,14 @@ def _send(x: Tensor, device: str) -> Tensor:
 
 
 def _one_ahead(items: Iterator[Any]) -> Iterator[Any]:
-    """Yield each item after the next has been made; an error still comes in its own turn."""
-    made: deque[Any] = deque()
+    """Yield each item after the next one has been produced; an error is raised only after all earlier items."""
+    pending: deque[Any] = deque()
     try:
         for item in items:
-            made.append(item)
-            if len(made) > 1:
-                yield made.popleft()
+            pending.append(item)
+            if len(pending) > 1:
+                yield pending.popleft()
     except Exception:
-        yield from made
+        yield from pending
         raise
-    yield from made
+    yield from pending
