@@ -1,4 +1,4 @@
-"""Ranks that were given different things all name the difference before the first step; hosts may differ otherwise."""
+"""Ranks with different settings or data all report the difference before the first step; host options may differ."""
 
 import contextlib
 import functools
@@ -115,7 +115,7 @@ def train_each_request(member, folder):
     return messages
 
 
-def test_train_rejects_other_requests_on_every_rank(tmp_path):
+def test_train_rejects_differing_requests_on_every_rank(tmp_path):
     with team("gloo", 2, threads=1, timeout_s=60) as workers:
         first, second = workers.run(f"{__name__}:train_each_request", str(tmp_path), deadline_s=250)
     assert first == second
@@ -148,7 +148,7 @@ def train_with_other_timings(member, folder):
     return outcomes
 
 
-def test_ranks_with_other_timings_take_the_choices_of_rank_0(tmp_path):
+def test_ranks_with_different_timings_use_rank_0s_choices(tmp_path):
     with team("gloo", 2, threads=1, timeout_s=60) as workers:
         first, second = workers.run(f"{__name__}:train_with_other_timings", str(tmp_path), deadline_s=250)
     assert first == second
@@ -196,7 +196,7 @@ def prepare_each(worker):
     return sum("different data" in message and "Random numbers" in message for message in messages)
 
 
-def test_prepare_rejects_other_objects_on_every_worker():
+def test_prepare_rejects_differing_objects_on_every_worker():
     assert on_workers(prepare_each) == [1, 0]
 
 

@@ -1,4 +1,4 @@
-"""Ranks meet in a store, whatever earlier processes have left in it."""
+"""Ranks rendezvous through a store, whatever earlier processes have left in it."""
 
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +16,7 @@ def attend(store, rank, timeout_s=20):
 
 
 @pytest.mark.parametrize("came_before", [(), (0,), (1,), (1, 0), (2, 2, 0, 1, 0)])
-def test_all_ranks_get_the_same_unused_keys_at_each_meeting(came_before):
+def test_each_rendezvous_gives_all_ranks_the_same_unused_keys(came_before):
     store = dist.HashStore()
     for rank in came_before:
         with pytest.raises(DeadlineExceeded, match="for rank 0" if rank else r"for ranks 1\D+2"):
@@ -26,7 +26,7 @@ def test_all_ranks_get_the_same_unused_keys_at_each_meeting(came_before):
     assert [sorted(meeting) for meeting in zip(*counts, strict=True)] == [[1, 2, 3]] * 5
 
 
-def test_a_store_that_has_ended_is_reported():
+def test_closed_store_is_reported():
     listener = socket.create_server(("127.0.0.1", 0))
     place = listener.getsockname()
     server = dist.TCPStore(*place, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())

@@ -58,7 +58,7 @@ def test_each_mpiexec_gets_its_own_options(monkeypatch, tmp_path, version, user,
     assert launcher.mpiexec(3)[1:] == [*options.split(), "-n", "3"]
 
 
-def test_a_refusal_is_shown_in_mpiexecs_own_words(monkeypatch, tmp_path, capfd):
+def test_mpiexec_error_output_is_shown(monkeypatch, tmp_path, capfd):
     needs("mpi")
     stand_in(monkeypatch, tmp_path, "another")
     with pytest.raises(WorkerFailed, match=r"ended with status 7.*above"), team("mpi", 2):
@@ -76,7 +76,7 @@ def test_inside_an_allocation_all_ranks_start_on_this_host():
 @pytest.mark.parametrize(
     ("size", "cure"), [("OMPI_COMM_WORLD_SIZE", "MPI4PY_LIBMPI"), ("SLURM_STEP_NUM_TASKS", "pmi2")]
 )
-def test_launched_ranks_that_see_only_themselves_are_refused(monkeypatch, size, cure):
+def test_launched_ranks_that_see_only_themselves_are_rejected(monkeypatch, size, cure):
     monkeypatch.setattr(MpiCommunicator, "join", lambda **_: SimpleNamespace(size=1))
     monkeypatch.setenv(size, "2")
     with pytest.raises(BadInput, match=cure):
@@ -92,7 +92,7 @@ def describe(member):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("allocation")
-def test_open_mpi_starts_more_workers_than_slots_unbound_and_without_listeners(open_mpi, monkeypatch, capfd):
+def test_open_mpi_oversubscribes_without_binding_or_listeners(open_mpi, monkeypatch, capfd):
     monkeypatch.setenv("MPI4PY_LIBMPI", str(open_mpi / "lib/libmpi.so.40"))
     with team("mpi", 3) as workers:
         assert workers.run(f"{__name__}:describe") == [["Open MPI", len(os.sched_getaffinity(0)), []]] * 3
@@ -100,7 +100,7 @@ def test_open_mpi_starts_more_workers_than_slots_unbound_and_without_listeners(o
 
 
 @pytest.mark.slow
-def test_the_mpiexec_of_one_mpi_with_the_library_of_another_is_refused(open_mpi, monkeypatch, tmp_path):
+def test_mismatched_mpiexec_and_library_are_rejected(open_mpi, monkeypatch, tmp_path):
     if not (mpich := Path(sys.executable).with_name("mpiexec")).exists():
         pytest.skip("needs the mpich wheel")
     monkeypatch.setattr(launcher, "find_mpiexec", lambda: str(mpich))

@@ -36,7 +36,7 @@ def test_a_program_that_is_the_task_itself_is_a_rank(monkeypatch):
 
 
 @pytest.mark.parametrize("has_terminal", [True, False], ids=["the shell", "a script of a further srun"])
-def test_another_process_group_is_a_typed_command_only_if_the_task_has_a_terminal(monkeypatch, has_terminal):
+def test_other_process_group_is_a_shell_command_only_with_a_terminal(monkeypatch, has_terminal):
     ours, theirs = os.openpty() if has_terminal else reversed(os.pipe())
     command = [sys.executable, "-S", "-c", TASK]
     with subprocess.Popen(command, stdin=theirs, stdout=subprocess.PIPE, start_new_session=True) as task:

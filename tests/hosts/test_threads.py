@@ -50,7 +50,7 @@ def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota,
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or cpus.cores() < 2, reason="binds a rank to one of several cores")
-def test_a_bound_rank_behind_shell_scripts_sees_the_cores_of_its_launcher(tmp_path):
+def test_bound_rank_behind_shell_scripts_sees_its_launchers_cores(tmp_path):
     (tmp_path / "rank.py").write_text("from manyhands.launch.environment import *; print(host_cores(launched()))")
     bound = ["env", *OPEN_MPI.split(), "taskset", "-c", str(min(os.sched_getaffinity(0)))]
     script = ["sh", "-c", '"$@"; exit', "script"]
@@ -81,6 +81,6 @@ def test_ranks_of_unequal_hosts_take_the_same_number_of_threads():
     assert testing.run_ranks(agreed_threads, 3, on="threads") == [3, 3, 3]
 
 
-def test_the_only_task_of_srun_may_start_workers_also_where_slurm_offers_mpi(monkeypatch):
+def test_single_srun_task_may_start_workers_even_with_slurm_mpi(monkeypatch):
     set_variables(monkeypatch, f"{SRUN} SLURM_STEP_NUM_TASKS=1 PMI_RANK=0 PMI_SIZE=1")
     assert environment.launched() is None

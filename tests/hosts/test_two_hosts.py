@@ -1,4 +1,4 @@
-"""Ranks on two hosts whose own names stand for loopback."""
+"""Ranks on two hosts whose own host names resolve to loopback."""
 
 import sys
 from pathlib import Path

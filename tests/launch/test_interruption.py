@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM: the first ends a run with a checkpoint from which it goes on exactly, the second at once."""
+"""The first Ctrl-C or SIGTERM ends a run with a checkpoint that resumes exactly; the second ends it at once."""
 
 import contextlib
 import json
@@ -75,7 +75,7 @@ def train(folder: Path, *, number=signal.SIGINT, stuck=False, steps=10**7, plan=
     ],
     ids=str,
 )
-def test_an_interrupted_run_goes_on_as_if_it_had_not_been(tmp_path, plan, number):
+def test_interrupted_run_resumes_exactly(tmp_path, plan, number):
     before = [signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)]
     with pytest.raises(KeyboardInterrupt):
         train(tmp_path, number=number, plan=plan, out=tmp_path / "run")
@@ -99,14 +99,14 @@ def test_an_interrupted_run_goes_on_as_if_it_had_not_been(tmp_path, plan, number
         pytest.param("mpi", "synchronous", marks=pytest.mark.slow),
     ],
 )
-def test_all_workers_keep_one_step(tmp_path, transport, strategy):
+def test_all_workers_checkpoint_the_same_step(tmp_path, transport, strategy):
     with pytest.raises(KeyboardInterrupt):
         train(tmp_path, plan={"transport": transport, "strategy": strategy}, out=tmp_path / "run")
     kept = checkpoint.load_newest(tmp_path / "run" / "checkpoints")
     assert kept.state["cursor"][2] == kept.step >= STEP
 
 
-def test_a_run_that_does_not_come_to_its_checkpoint_is_ended_without(tmp_path, monkeypatch):
+def test_run_that_halts_too_late_ends_without_a_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(interruption, "PATIENCE_S", 0.2)
     with pytest.raises(KeyboardInterrupt):
         train(tmp_path, stuck=True, plan={"transport": "shared"}, out=tmp_path / "run")
@@ -127,11 +127,11 @@ def test_a_second_signal_ends_at_once():
     assert passed(lambda: True, signal.SIGINT, signal.SIGTERM, signal.SIGINT) == 1
 
 
-def test_before_the_first_step_there_is_nothing_to_wait_for():
+def test_signal_before_the_first_step_ends_the_run_at_once():
     assert passed(lambda: halt_together([Halt(), Halt()]), signal.SIGINT) == 0
 
 
-def test_workers_at_different_steps_stop_at_the_first_step_that_none_has_begun():
+def test_workers_halt_at_the_first_step_that_none_has_begun():
     halts = [Halt() for _ in range(4)]
     begun = [2, 7, 0, 5]
     for halt, last in zip(halts, begun, strict=True):
@@ -143,7 +143,7 @@ def test_workers_at_different_steps_stop_at_the_first_step_that_none_has_begun()
     assert stops == [8] * 4
 
 
-def test_a_worker_that_was_asked_begins_no_step_until_the_stop_is_settled():
+def test_queried_worker_waits_until_the_halt_step_is_set():
     halt = Halt()
     assert not halt.due(3)
     assert halt.ask() == 3

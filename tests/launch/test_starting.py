@@ -1,4 +1,4 @@
-"""What starts before it is needed, and what is not loaded because nobody needs it."""
+"""Start-up: the fork server starts early, and unneeded modules are not imported."""
 
 import os
 import subprocess
@@ -34,7 +34,7 @@ def ran(code):
     return done.stdout.split()
 
 
-def test_a_fork_server_that_nobody_waits_for_leaves_with_its_launcher():
+def test_unused_fork_server_exits_with_its_launcher():
     (pid,) = ran(EARLY)
 
     def has_exited():
@@ -47,7 +47,7 @@ def test_a_fork_server_that_nobody_waits_for_leaves_with_its_launcher():
     wait_until(has_exited)
 
 
-def test_what_says_that_workers_are_forked_loads_no_torch():
+def test_deciding_whether_to_fork_does_not_import_torch():
     """So that the command line can start their server first, and both load torch at the same time."""
     code = """
 import sys
@@ -60,7 +60,7 @@ print(*forked)
 
 
 @pytest.mark.parametrize(("optimizer", "value"), [("adagrad(lr=0.5)", 0.5)])
-def test_an_optimizer_is_made_without_the_compiler_and_works_as_ever(optimizer, value):
+def test_optimizer_works_without_importing_the_compiler(optimizer, value):
     found, groups = ran(OPTIMIZER.format(optimizer))
     assert float(found) == pytest.approx(value)
     assert groups == "2"

@@ -1,4 +1,4 @@
-"""Worker teams: jobs in, results in rank order out, the first failure named, nothing left behind."""
+"""Worker groups run jobs, return results in rank order, report the first failure and clean up."""
 
 import os
 import signal
@@ -90,12 +90,12 @@ def test_results_come_in_rank_order(on):
 
 
 @pytest.mark.parametrize("on", ["threads", "shared", "gloo"])
-def test_a_team_does_one_job_after_another(on):
+def test_group_runs_jobs_in_sequence(on):
     with team(on, 2) as crew:
         assert [crew.run(f"{HERE}:echo", i) for i in range(5)] == [[[i]] * 2 for i in range(5)]
 
 
-def test_workers_are_processes_of_their_own_in_the_callers_folder_with_the_threads_asked_for():
+def test_workers_are_processes_with_callers_folder_and_requested_threads():
     with team("shared", 2, threads=3) as crew:
         said = crew.run(f"{HERE}:place")
         assert [s[:4] for s in said] == [[0, 2, "shared", 3], [1, 2, "shared", 3]]
@@ -107,7 +107,7 @@ def test_workers_are_processes_of_their_own_in_the_callers_folder_with_the_threa
 @pytest.mark.parametrize(
     "value", [1, 1.5, True, None, "text", [1, [2]], (1, (2,)), {"a": {"b": 1}}, float("inf"), 2**70, ""]
 )
-def test_plain_values_travel_both_ways_with_their_types(value):
+def test_plain_values_round_trip_with_their_types(value):
     (got,) = testing.standing_team("shared", 2).run(f"{HERE}:echo", value)[1]
     assert got == value
     assert type(got) is type(value)
@@ -115,7 +115,7 @@ def test_plain_values_travel_both_ways_with_their_types(value):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int8, torch.bool])
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0), (2, 3)])
-def test_tensors_travel_bit_for_bit(dtype, shape):
+def test_tensors_round_trip_bit_for_bit(dtype, shape):
     sent = (torch.arange(6).reshape(2, 3) if shape == (2, 3) else torch.ones(shape)).to(dtype)
     (got,) = testing.standing_team("shared", 2).run(f"{HERE}:echo", sent)[1]
     assert got.dtype == dtype
@@ -123,7 +123,7 @@ def test_tensors_travel_bit_for_bit(dtype, shape):
     assert torch.equal(got, sent)
 
 
-def test_a_tensor_that_is_a_view_travels_as_it_looks():
+def test_tensor_view_round_trips_by_value():
     sent = torch.arange(12.0).view(3, 4).t()[1:]
     (got,) = testing.standing_team("shared", 2).run(f"{HERE}:echo", sent)[0]
     assert torch.equal(got, sent)
@@ -137,7 +137,7 @@ def test_live_objects_reach_every_worker(on):
 
 
 @pytest.mark.parametrize("on", ["threads", "shared"])
-def test_reports_arrive_on_the_way_in_each_workers_order(on):
+def test_each_workers_reports_arrive_in_order(on):
     seen = []
     with team(on, 2) as crew:
         assert crew.run(f"{HERE}:reports", 5, report=lambda rank, value: seen.append((rank, value))) == [0, 1]
@@ -150,7 +150,7 @@ def test_reports_arrive_on_the_way_in_each_workers_order(on):
 
 @pytest.mark.parametrize("rank", [0, 2])
 @pytest.mark.parametrize("on", ["threads", "simulated", "shared", "gloo"])
-def test_the_worker_that_raised_is_named_and_not_those_that_waited_for_it(on, rank):
+def test_failure_names_the_raising_worker_not_its_peers(on, rank):
     with pytest.raises(WorkerFailed) as e, team(on, 3, timeout_s=10) as crew:
         crew.run(f"{HERE}:raises", rank)
     assert e.value.rank == rank
@@ -161,7 +161,7 @@ def test_the_worker_that_raised_is_named_and_not_those_that_waited_for_it(on, ra
         assert "member.py" not in e.value.traceback  # our own frames are no help
 
 
-def test_a_team_in_which_a_worker_failed_is_closed():
+def test_group_is_closed_after_a_worker_fails():
     with team("shared", 2) as crew:
         with pytest.raises(WorkerFailed):
             crew.run(f"{HERE}:raises", 0)
@@ -170,7 +170,7 @@ def test_a_team_in_which_a_worker_failed_is_closed():
             crew.run(f"{HERE}:echo")
 
 
-def test_run_ranks_gets_a_fresh_team_after_a_failure():
+def test_run_ranks_gets_a_fresh_group_after_a_failure():
     before = testing.standing_team("shared", 2).pids
     with pytest.raises(WorkerFailed):
         testing.run_ranks(fails_on_one, 2)
@@ -184,7 +184,7 @@ def fails_on_one(comm: Communicator) -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM])
-def test_a_worker_ended_by_a_signal_is_named_with_it(how):
+def test_killed_worker_is_reported_with_its_signal(how):
     with pytest.raises(WorkerFailed) as e, team("shared", 2) as crew:
         crew.run(f"{HERE}:dies", 1, int(how))
     assert (e.value.rank, e.value.step) == (1, 7)
@@ -199,7 +199,7 @@ def test_a_worker_that_dies_between_jobs_is_noticed_at_the_next():
             crew.run(f"{HERE}:raises", 5)
 
 
-def test_ctrl_c_does_not_reach_workers_by_themselves():
+def test_workers_ignore_ctrl_c():
     with team("shared", 2) as crew:
         for pid in crew.pids:
             wait_until_asleep(pid)
@@ -207,7 +207,7 @@ def test_ctrl_c_does_not_reach_workers_by_themselves():
         assert crew.run(f"{HERE}:echo", 1) == [[1], [1]]
 
 
-def test_what_cannot_travel_back_is_a_failure_that_says_what_can():
+def test_unsendable_result_fails_and_lists_supported_types():
     with pytest.raises(WorkerFailed, match="can hold only tensors, numbers, text"), team("shared", 2) as crew:
         crew.run(f"{HERE}:returns_what_cannot_travel")
 
@@ -217,7 +217,7 @@ def test_a_job_that_outlasts_its_deadline_is_ended():
         crew.run(f"{HERE}:hangs", deadline_s=0.2)
 
 
-def test_a_job_that_is_not_there_is_bad_input():
+def test_unknown_job_raises_bad_input():
     with pytest.raises(BadInput, match="no_such_job"), team("shared", 2) as crew:
         crew.run(f"{HERE}:no_such_job")
 
@@ -231,13 +231,13 @@ def test_a_job_that_is_not_there_is_bad_input():
         ("shared", 2, {"live": lambda: 0}, "my_module:factory"),
     ],
 )
-def test_a_team_that_cannot_be_is_refused(on, size, options, said):
+def test_invalid_group_is_rejected(on, size, options, said):
     with pytest.raises(BadInput, match=said):
         team(on, size, **options)
     assert issubclass(UnknownName, BadInput)
 
 
-def test_closing_twice_is_closing_once():
+def test_close_is_idempotent():
     crew = team("shared", 2)
     crew.close()
     crew.close()
@@ -245,7 +245,7 @@ def test_closing_twice_is_closing_once():
 
 
 @pytest.mark.parametrize("on", ["shared", pytest.param("mpi", marks=pytest.mark.slow)])
-def test_teams_that_are_dismissed_end_by_themselves_and_are_closed_all_the_same(on):
+def test_groups_asked_to_exit_do_so_and_can_still_be_closed(on):
     crews = [team(on, 2), team(on, 2)]
     pids = [pid for crew in crews for pid in crew.pids]
     assert len(pids) == 4
@@ -257,7 +257,7 @@ def test_teams_that_are_dismissed_end_by_themselves_and_are_closed_all_the_same(
         crew.close()
 
 
-def test_an_exit_status_in_words():
+def test_exit_code_is_described():
     assert ended(-9) == "was killed by SIGKILL"
     assert ended(3) == "exited with status 3"
     assert ended(-200) == "exited with status -200"
@@ -272,7 +272,7 @@ def reserves(member: Member) -> int:
     return before
 
 
-def test_a_standing_team_gives_a_jobs_memory_back():
+def test_reused_group_releases_the_previous_jobs_memory():
     with team("shared", 2) as crew:
         ends = [crew.run(f"{HERE}:reserves") for _ in range(4)]
     assert ends[1:] == [ends[0]] * 3

@@ -1,7 +1,4 @@
-"""Accidents: a run ends soon, says which worker failed at which step, and leaves nothing behind.
-
-What is left behind (processes, /dev/shm, memory files, sockets) is found by the guard around every test.
-"""
+"""After a failure a run ends promptly, reports the worker and the step, and leaves nothing behind."""
 
 import contextlib
 import errno
@@ -68,7 +65,7 @@ def phases():
 
 
 @pytest.mark.parametrize(("where", "step", "rank"), list(phases()))
-def test_a_killed_worker_ends_the_run_which_names_it_and_its_step(tmp_path, where, step, rank):
+def test_killed_worker_ends_the_run_and_is_named_with_its_step(tmp_path, where, step, rank):
     with pytest.raises(WorkerFailed) as e:
         run(fragile(tmp_path, on=rank, **where), tmp_path)
     assert (e.value.rank, e.value.step) == (rank, step)
@@ -94,7 +91,7 @@ def test_a_worker_killed_before_its_first_checkpoint_leaves_none(tmp_path):
     assert not list((tmp_path / "out" / "checkpoints").glob("step-*"))
 
 
-def test_a_worker_killed_while_it_writes_a_checkpoint_leaves_the_older_one_to_go_on_from(tmp_path):
+def test_kill_during_a_save_leaves_the_older_checkpoint_resumable(tmp_path):
     out = tmp_path / "out"
     with pytest.raises(WorkerFailed, match=r"worker 0 at step 9 .*SIGKILL"):
         run(fragile(tmp_path, on=0, where="writing", step=2), tmp_path)  # two files, then half of a third
@@ -118,14 +115,14 @@ def test_a_worker_that_exits_on_its_own_is_named_with_its_status(tmp_path):
 
 
 @pytest.mark.parametrize("transport", ["single", "threads", "shared"])
-def test_an_exception_called_like_one_of_ours_is_the_users_own(transport):
+def test_user_exception_with_a_library_name_is_not_mistaken_for_ours(transport):
     task = mh.Task(model=f"{HERE}:Confusing", data=f"{HERE}:data", batch_size=10)
     with pytest.raises(WorkerFailed, match="BadInput: not yours") as e:
         mh.train(task, mh.Plan(workers=1 if transport == "single" else 2, transport=transport), progress=False)
     assert "factories.py" in e.value.traceback
 
 
-def test_a_single_worker_that_raises_is_told_like_any_other(tmp_path):
+def test_single_worker_error_is_reported_like_any_other(tmp_path):
     task = mh.Task(model=f"{HERE}:Confusing", data=f"{HERE}:data", batch_size=10)
     with pytest.raises(WorkerFailed, match="worker 0 at step 0 failed") as e:
         mh.train(task, mh.Plan(workers=1), progress=False)
@@ -160,7 +157,7 @@ def test_a_worker_that_raises_shows_its_own_traceback_once(tmp_path, where, tran
     assert "ValueError: the user's own words" in str(e.value)
 
 
-def test_a_frozen_worker_is_a_deadline_exceeded_that_names_it_and_the_step(tmp_path):
+def test_frozen_worker_raises_deadline_exceeded_with_rank_and_step(tmp_path):
     with pytest.raises(DeadlineExceeded) as e:
         run(fragile(tmp_path, how="freeze", step=3), tmp_path, timeout_s=1.0)
     assert "rank 1" in str(e.value)
@@ -170,7 +167,7 @@ def test_a_frozen_worker_is_a_deadline_exceeded_that_names_it_and_the_step(tmp_p
 
 @pytest.mark.parametrize("model", ["model", "normed"])
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_loss_that_is_not_finite_stops_all_at_one_step_and_the_last_good_state_is_kept(tmp_path, workers, model):
+def test_nonfinite_loss_stops_all_workers_and_saves_the_last_good_state(tmp_path, workers, model):
     task = mh.Task(model=f"{HERE}:{model}", data=f"{HERE}:poisoned(at=17)", batch_size=10, epochs=2)
     step = order(50, 0, 0).tolist().index(17) // 10
     with pytest.raises(NonFiniteLoss) as e:
@@ -188,7 +185,7 @@ def test_a_loss_that_is_not_finite_stops_all_at_one_step_and_the_last_good_state
 # -- a full disk -------------------------------------------------------------------------------------------------------
 
 
-def test_a_disk_that_is_full_costs_a_checkpoint_and_not_the_run(tmp_path):
+def test_full_disk_skips_a_checkpoint_and_training_continues(tmp_path):
     result = run(fragile(tmp_path, how="fail once", on=0, where="writing", step=0), tmp_path)
     assert result.summary.steps == 10
     events = (tmp_path / "out" / "events.jsonl").read_text()
@@ -198,7 +195,7 @@ def test_a_disk_that_is_full_costs_a_checkpoint_and_not_the_run(tmp_path):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_last_checkpoint_that_is_not_written_is_a_failure_that_carries_the_result(tmp_path, workers, monkeypatch):
+def test_failed_final_checkpoint_raises_an_error_with_the_result(tmp_path, workers, monkeypatch):
     monkeypatch.setattr(checkpoint, "write_tensors", checkpoint.write_tensors)  # one worker breaks this process's
     monkeypatch.setattr("tests.training.factories.rank", lambda: 0 if workers == 1 else rank())
     with pytest.raises(LastCheckpointNotWritten, match=r"10 steps.* No space left") as e:
@@ -219,7 +216,7 @@ def test_a_last_checkpoint_that_is_not_written_is_a_failure_that_carries_the_res
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # of TensorBoard's own thread
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_folder_that_vanishes_is_named_at_the_end_and_not_made_anew(tmp_path, workers, monkeypatch):
+def test_removed_run_folder_is_reported_and_not_recreated(tmp_path, workers, monkeypatch):
     monkeypatch.setattr("tests.training.factories.rank", lambda: 0 if workers == 1 else rank())
     task = fragile(tmp_path, how="remove the folder", on=0, where="forward", step=7)
     with pytest.raises(LastCheckpointNotWritten, match=rf"folder {tmp_path}/out was removed or renamed") as e:
@@ -230,7 +227,7 @@ def test_a_folder_that_vanishes_is_named_at_the_end_and_not_made_anew(tmp_path, 
     assert not (tmp_path / "out").exists()
 
 
-def test_a_summary_that_cannot_be_written_costs_only_itself(tmp_path, monkeypatch, caplog):
+def test_unwritable_summary_does_not_fail_the_run(tmp_path, monkeypatch, caplog):
     from manyhands.training.logging import run_log
 
     def full(*_: object) -> None:
@@ -317,7 +314,7 @@ def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, tran
             process.communicate()
 
 
-def test_a_team_that_was_killed_as_a_whole_leaves_its_folder_until_the_next_one_starts(tmp_path, monkeypatch):
+def test_next_group_removes_the_folder_of_a_killed_group(tmp_path, monkeypatch):
     said = "import os; from manyhands.communication.rendezvous_folder import TeamFolder"
     said += "; print(TeamFolder().path, flush=True)"
     killed = f"{said}; os.kill(os.getpid(), 9)"
@@ -333,7 +330,7 @@ def test_a_team_that_was_killed_as_a_whole_leaves_its_folder_until_the_next_one_
     assert [p.name for p in tmp_path.iterdir()] == ["manyhands-bench-mine"]
 
 
-def test_a_buffer_made_on_the_way_does_not_hide_a_loss_that_is_not_finite():
+def test_late_buffer_does_not_hide_a_nonfinite_loss():
     task = mh.Task(model=f"{HERE}:LateBuffer", data=f"{HERE}:data", batch_size=10, steps=5)
     with pytest.raises(NonFiniteLoss, match="step 2"):
         mh.train(task, mh.Plan(workers=1, threads=1), evaluate="never", progress=False)

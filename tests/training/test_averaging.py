@@ -1,4 +1,4 @@
-"""An exponential moving average of the weights is that of a plain loop, whoever keeps it."""
+"""The exponential moving average of the weights matches that of a plain PyTorch loop."""
 
 import copy
 import json
@@ -60,7 +60,7 @@ def apart(state, model):
         pytest.param(2, {"transport": "gloo", "shard": 2}, marks=pytest.mark.slow),
     ],
 )
-def test_the_average_is_that_of_a_plain_loop(workers, plan):
+def test_ema_matches_a_plain_loop(workers, plan):
     result, plain = trained(workers, **plan), in_a_loop()
     assert apart(result.ema, plain) < 1e-12
     assert apart(trained(ema=None).state, result.model) < 1e-12
@@ -70,13 +70,13 @@ def test_the_average_is_that_of_a_plain_loop(workers, plan):
 
 
 @pytest.mark.parametrize("strategy", ["hogwild", "ssp(staleness=1)", "gossip"])
-def test_workers_that_differ_have_the_average_of_their_mean(strategy):
+def test_diverging_workers_get_the_ema_of_their_mean(strategy):
     result = trained(2, transport="threads", strategy=strategy, steps=40, ema=0.01)
     assert apart(result.ema, result.model) < 0.5  # nearly the newest weights
 
 
 @pytest.mark.parametrize(("workers", "tolerance"), [(1, 0.0), (2, 1e-12)])
-def test_the_average_goes_on_where_a_run_is_resumed(tmp_path, workers, tolerance):
+def test_ema_continues_after_a_resume(tmp_path, workers, tolerance):
     whole = trained()
     trained(steps=5, options={"out": tmp_path})
     resumed = trained(
@@ -97,7 +97,7 @@ def test_a_run_without_an_average_can_be_resumed_with_one(tmp_path):
     assert all(torch.equal(first.state[k], v) for k, v in resumed.ema.items())
 
 
-def test_the_best_may_be_told_by_the_average(tmp_path):
+def test_best_checkpoint_can_be_chosen_by_an_ema_metric(tmp_path):
     result = trained(options={"out": tmp_path, "keep_best": "loss_ema", "evaluate": 3})
     values = [record["metrics"]["loss_ema"] for record in result.history]
     assert result.best.value == min(values)
@@ -105,6 +105,6 @@ def test_the_best_may_be_told_by_the_average(tmp_path):
     assert [line["test_loss_ema"] for line in lines if "test_loss_ema" in line] == values
 
 
-def test_a_decay_lies_between_0_and_1():
+def test_decay_must_be_between_0_and_1():
     with pytest.raises(BadInput, match="between 0 and 1"):
         trained(ema=1.5)

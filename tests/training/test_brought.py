@@ -1,4 +1,4 @@
-"""What people bring gives what a plain loop gives: losses that leave labels out, noise, factories that count."""
+"""User code trains as in a plain loop: losses that ignore labels, random layers, and optimizer factories."""
 
 import copy
 import functools
@@ -71,7 +71,7 @@ def from_logarithms(outputs, target):
     ],
     ids=str,
 )
-def test_labels_that_are_left_out_have_no_weight(loss, options):
+def test_ignored_labels_have_no_weight(loss, options):
     model = nn.Linear(4, 3)
     plain = in_a_loop(model, X, Y, F.cross_entropy if isinstance(loss, str) else loss)
     for workers in (1, 2):
@@ -90,7 +90,7 @@ class Own(nn.Module):
         return F.cross_entropy(self.layer(x), y)
 
 
-def test_a_models_own_loss_weighs_by_its_labels():
+def test_models_own_loss_is_weighted_by_its_labels():
     model = Own()
     one, two = (trained(model, (X, Y), workers, loss=None) for workers in (1, 2))
     assert apart(one, two) < 1e-6
@@ -108,7 +108,7 @@ class Halves(nn.Module):
         return (1.0 + (target < 0)).sum()
 
 
-def test_a_loss_may_say_what_it_counted():
+def test_loss_may_return_its_own_count():
     target = torch.linspace(-1, 3, 16)
     model = nn.Linear(4, 1)
     plain = in_a_loop(model, X, target, Halves())
@@ -225,13 +225,13 @@ def normalising():
 
 
 @pytest.mark.parametrize("samples", [11, 10])
-def test_no_worker_normalises_a_single_sample(samples):
+def test_no_worker_normalizes_a_single_sample(samples):
     """The last batch has three samples or two, and one worker gets them all: one alone would fail."""
     found = trained(normalising(), (X[:samples], torch.arange(samples) % 3), 2, batch_size=8, steps=4)
     assert int(found[1].num_batches_tracked) == 4
 
 
-def test_a_batch_of_one_sample_is_refused_before_the_start():
+def test_batch_of_one_sample_is_rejected_before_training():
     with pytest.raises(mh.errors.BadInput, match=r"batch_size=8 with 9 samples.*e\.g\. 9"):
         trained(normalising(), (X[:9], torch.arange(9) % 3), 2, batch_size=8, steps=4)
     trained(nn.Linear(4, 3), (X[:9], torch.arange(9) % 3), 2, batch_size=8, steps=4)

@@ -1,4 +1,4 @@
-"""Buffers that a forward changes: of any shape, and alike on all workers where training reads them."""
+"""Buffers that a forward pass changes may have any shape, and are identical on all workers if training reads them."""
 
 import pytest
 import torch
@@ -69,7 +69,7 @@ def passing():
 
 
 @pytest.mark.parametrize(("workers", "transport", "policy"), PLACES)
-def test_a_buffer_may_grow_on_some_workers_alone(tmp_path, workers, transport, policy):
+def test_buffer_may_grow_on_only_some_workers(tmp_path, workers, transport, policy):
     task = mh.Task(model=f"{__name__}:kept", data=f"{__name__}:texts", batch_size=4, epochs=2)
     plan = mh.Plan(workers=workers, transport=transport, threads=1, buffers=policy)
     result = mh.train(task, plan, out=tmp_path, evaluate=3, checkpoint=3, progress=False)
@@ -81,7 +81,7 @@ def test_a_buffer_may_grow_on_some_workers_alone(tmp_path, workers, transport, p
     assert mh.train(longer, plan, out=tmp_path, resume=True, progress=False).summary.steps == 15
 
 
-def test_what_is_not_stored_may_grow_too(tmp_path):
+def test_nonpersistent_buffer_may_grow(tmp_path):
     for resume in (False, True):
         task = mh.Task(model=f"{__name__}:passing", data=f"{__name__}:texts", batch_size=4, epochs=2 + resume)
         result = mh.train(task, mh.Plan(workers=2, threads=1), out=tmp_path, resume=resume, progress=False)
@@ -111,7 +111,7 @@ def centred(inputs, classes):
 
 @pytest.mark.parametrize("model", ["centred", "queue"])
 @pytest.mark.parametrize(("workers", "transport"), [(3, "shared"), (2, "gloo")])
-def test_what_training_reads_is_as_with_one_worker(model, workers, transport):
+def test_buffers_read_in_training_match_one_worker(model, workers, transport):
     """An epoch's last batch has 2 samples: of three workers one has none."""
     task = mh.Task(model=f"{__name__}:{model}", data=f"{factories.HERE}:data", batch_size=8, epochs=2)
     alone = mh.train(task, mh.Plan(workers=1, threads=1), progress=False).state
@@ -181,7 +181,7 @@ def clusters():
     return Splits(Arrays(x, x), Arrays(x, x), (2,), None, "clusters", "clusters")
 
 
-def test_a_codebook_stays_one_codebook():
+def test_codebook_stays_identical_on_all_workers():
     """Quotients of averages are not averages of quotients, so workers come near one worker and no nearer."""
     task = mh.Task(
         model=f"{__name__}:quantised",

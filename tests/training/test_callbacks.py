@@ -1,4 +1,4 @@
-"""Objects of the user's that are told what happens around a step, and may end the run on all workers."""
+"""Callbacks are notified of steps, evaluations and checkpoints, and may stop the run on all workers."""
 
 import dataclasses
 import json
@@ -59,7 +59,7 @@ def train(callbacks, workers=1, transport="auto", **options):
     return mh.train(TASK, plan, callbacks=callbacks, **options)
 
 
-def test_callbacks_are_told_what_the_history_has(tmp_path):
+def test_callbacks_receive_the_values_in_the_history(tmp_path):
     seen = Writes(tmp_path / "seen")
     result = train([seen], out=tmp_path / "run")
     names = [line["name"] for line in seen.lines]
@@ -78,7 +78,7 @@ def test_callbacks_are_told_what_the_history_has(tmp_path):
     ("workers", "transport"),
     [(1, "single"), (2, "threads"), (2, "shared"), pytest.param(2, "gloo", marks=pytest.mark.slow)],
 )
-def test_one_that_returns_true_ends_the_run_at_that_step(tmp_path, workers, transport):
+def test_callback_returning_true_ends_the_run_at_that_step(tmp_path, workers, transport):
     seen = Writes(tmp_path / "seen", end=7)
     result = train([seen], workers, transport, out=tmp_path / "run")
     assert result.summary.steps == 7
@@ -92,7 +92,7 @@ def test_each_method_may_end_the_run(tmp_path, method, steps):
     assert result.summary.steps == steps
 
 
-def test_workers_that_go_their_own_ways_end_together():
+def test_workers_without_lockstep_stop_together():
     result = train([Ends("on_step")], 2, "threads", strategy="ssp(staleness=2)", evaluate=99, checkpoint="end")
     assert result.summary.steps == ASK_EVERY
 
@@ -113,14 +113,14 @@ def test_a_run_that_was_ended_can_be_resumed(tmp_path):
         ([Ends("on_step")], "mpi", "callbacks with transport=mpi"),
     ],
 )
-def test_what_cannot_be_called_is_refused_before_the_start(tmp_path, callbacks, transport, said):
+def test_invalid_callbacks_are_rejected_before_training(tmp_path, callbacks, transport, said):
     with pytest.raises(BadInput, match=said):
         train(callbacks, 2, transport, out=tmp_path / "run")
     assert not (tmp_path / "run" / "plan.toml").exists()
 
 
 @pytest.mark.parametrize("loss", ["cross_entropy", "tests.training.factories:summed"])
-def test_the_loss_of_a_step_is_that_of_the_whole_batch(tmp_path, monkeypatch, loss):
+def test_step_loss_covers_the_global_batch(tmp_path, monkeypatch, loss):
     monkeypatch.setattr(step_log, "EVERY_S", 0.0)
     told, logged = [], []
     for workers in (1, 3):  # of a batch of 10 they have 4, 3 and 3

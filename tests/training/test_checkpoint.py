@@ -1,4 +1,4 @@
-"""Checkpoints under torture: whole or absent, and never silently wrong."""
+"""Checkpoints are written atomically, and corruption is always detected."""
 
 import builtins
 import errno
@@ -134,7 +134,7 @@ def test_a_checkpoint_round_trips(tmp_path, model, state):
     assert same(found.state, state)
 
 
-def test_paths_that_look_alike_stay_apart():
+def test_similar_state_paths_do_not_collide():
     state = {"a/b": torch.tensor(1), "a": {"b": torch.tensor(2)}, 0: torch.tensor(3), "0": torch.tensor(4)}
     structure, found = encode(state)
     assert len(found) == 4
@@ -173,7 +173,7 @@ def test_empty_tensors_are_not_taken_for_tied_ones(tmp_path):
     assert same(load(path).model, model)
 
 
-def test_overlapping_strided_and_channels_last_tensors_are_stored_as_they_read(tmp_path):
+def test_overlapping_strided_and_channels_last_tensors_round_trip(tmp_path):
     base = torch.arange(24.0)
     model = {
         "all": base,
@@ -210,13 +210,13 @@ def test_loaded_tensors_outlive_the_files(tmp_path):
         ({}, {"a": 10**5000}, "JSON"),
     ],
 )
-def test_what_cannot_be_stored_is_refused_by_name_before_anything_is_written(tmp_path, model, state, message):
+def test_unstorable_value_is_rejected_by_name_before_writing(tmp_path, model, state, message):
     with pytest.raises(BadInput, match=message):
         save(tmp_path / "checkpoints", 1, model=model, state=state)
     assert not (tmp_path / "checkpoints").exists()
 
 
-def test_a_state_that_contains_itself_is_refused(tmp_path):
+def test_cyclic_state_is_rejected(tmp_path):
     state = {}
     state["self"] = state
     with pytest.raises(BadInput, match="contains itself"):
@@ -258,7 +258,7 @@ def test_a_step_written_again_replaces_the_old_one(tmp_path):
     assert_is(load_newest(tmp_path), 7)
 
 
-def test_an_old_checkpoint_that_cannot_be_removed_costs_a_warning(tmp_path, monkeypatch, caplog):
+def test_unremovable_old_checkpoint_only_warns(tmp_path, monkeypatch, caplog):
     save_some(tmp_path, 1)
 
     def refuse(*_, **__):
@@ -271,7 +271,7 @@ def test_an_old_checkpoint_that_cannot_be_removed_costs_a_warning(tmp_path, monk
 
 
 @pytest.mark.parametrize(("step", "keep"), [(-1, 3), (1, 0)])
-def test_nonsense_is_refused(tmp_path, step, keep):
+def test_invalid_arguments_are_rejected(tmp_path, step, keep):
     with pytest.raises(BadInput):
         save(tmp_path, step, model={}, state={}, keep=keep)
 
@@ -305,7 +305,7 @@ def test_every_flipped_bit_is_detected(tmp_path, name):
 
 
 @pytest.mark.slow
-def test_every_single_bit_of_a_manifest_counts(tmp_path):
+def test_every_flipped_manifest_bit_is_detected(tmp_path):
     path = save_some(tmp_path, 3)
     raw = (path / "manifest.json").read_bytes()
     for bit in range(8 * len(raw)):
@@ -357,7 +357,7 @@ def test_a_checkpoint_renamed_to_another_step_is_detected(tmp_path):
         load_newest(tmp_path)
 
 
-def test_nothing_to_resume_from_is_said(tmp_path):
+def test_missing_checkpoint_is_reported(tmp_path):
     for folder in (tmp_path, tmp_path / "absent"):
         with pytest.raises(BadInput, match="no checkpoint") as caught:
             load_newest(folder)
@@ -419,7 +419,7 @@ for call in ("rename", "fsync", "unlink"):
 """
 
 
-def test_all_is_forced_to_disk_before_the_rename_and_the_rename_after_it(tmp_path, disk_calls):
+def test_files_are_synced_before_the_rename_and_the_folder_after(tmp_path, disk_calls):
     path = save_some(tmp_path / "checkpoints", 1)
     made, *files, folder, rename, parent = disk_calls
     assert made == ("fsync", tmp_path.name)
@@ -471,7 +471,7 @@ def test_a_full_disk_keeps_the_old_checkpoints_and_leaves_nothing(small_disk):
     assert_is(load_newest(small_disk), 3)
 
 
-def test_a_disk_that_fills_up_run_by_run_is_never_left_with_less(small_disk):
+def test_gradually_filling_disk_never_loses_checkpoints(small_disk):
     (small_disk / "ballast").write_bytes(bytes(900_000))
     newest = None
     for step in range(60):
@@ -513,7 +513,7 @@ def test_an_error_while_any_file_is_written_leaves_the_old_ones(tmp_path, monkey
     assert_is(load_newest(tmp_path), 1)
 
 
-def test_a_write_that_lies_is_found_by_the_read_back(tmp_path, monkeypatch):
+def test_read_back_detects_a_corrupt_write(tmp_path, monkeypatch):
     save_some(tmp_path, 1)
     write = checkpoint.write_tensors
 
@@ -567,7 +567,7 @@ def rewrite_manifest(path, change):
 
 
 @pytest.mark.parametrize("name", ["../outside", "/etc/hostname", "..", "a/b", "a\\b", "", ".hidden", "x\0y", "x\n"])
-def test_a_manifest_that_names_a_file_elsewhere_is_refused(tmp_path, name):
+def test_manifest_naming_an_outside_file_is_rejected(tmp_path, name):
     path = save_some(tmp_path, 1)
     (tmp_path / "outside").write_bytes(b"")
 
@@ -581,7 +581,7 @@ def test_a_manifest_that_names_a_file_elsewhere_is_refused(tmp_path, name):
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_a_symlink_in_a_checkpoint_is_refused(tmp_path, name):
+def test_symlink_in_a_checkpoint_is_rejected(tmp_path, name):
     path = save_some(tmp_path, 1)
     (path / name).rename(tmp_path / "elsewhere")
     (path / name).symlink_to(tmp_path / "elsewhere")
@@ -589,7 +589,7 @@ def test_a_symlink_in_a_checkpoint_is_refused(tmp_path, name):
         load(path)
 
 
-def test_a_symlink_to_a_checkpoint_is_refused_and_a_pipe_is_not_waited_for(tmp_path):
+def test_symlinked_checkpoint_is_rejected_and_a_pipe_does_not_block(tmp_path):
     path = save_some(tmp_path, 1)
     path.rename(tmp_path / "elsewhere")
     path.symlink_to(tmp_path / "elsewhere")
@@ -625,21 +625,21 @@ def test_the_folder_of_checkpoints_may_be_a_symlink(tmp_path):
         b" " * (2 << 20),
     ],
 )
-def test_a_manifest_that_is_none_is_refused(tmp_path, raw):
+def test_malformed_manifest_is_rejected(tmp_path, raw):
     path = save_some(tmp_path, 1)
     (path / "manifest.json").write_bytes(raw)
     with pytest.raises(DamagedFile):
         load(path)
 
 
-def test_a_manifest_that_leaves_a_file_out_is_refused(tmp_path):
+def test_incomplete_manifest_is_rejected(tmp_path):
     path = save_some(tmp_path, 1)
     rewrite_manifest(path, lambda content: content["files"].pop("state.json"))
     with pytest.raises(DamagedFile, match=r"does not name state\.json"):
         load(path)
 
 
-def test_a_checkpoint_of_a_later_version_says_so(tmp_path):
+def test_newer_checkpoint_version_is_reported(tmp_path):
     path = save_some(tmp_path, 1)
     rewrite_manifest(path, lambda content: content.update(version=2))
     with pytest.raises(DamagedFile, match="newer manyhands is needed"):
@@ -690,7 +690,7 @@ def test_a_pickle_under_a_matching_manifest_runs_nothing(tmp_path, name):
         '{"names": [], "aliases": {}, "state": ' + "[" * 900 + "]" * 900 + "}",
     ],
 )
-def test_a_forged_structure_is_refused(tmp_path, document):
+def test_forged_structure_is_rejected(tmp_path, document):
     path = save_some(tmp_path, 1)
     forged(path, "state.json", document.encode())
     with pytest.raises(DamagedFile, match="not have the form"):
@@ -724,7 +724,7 @@ def test_missing_extra_and_different_tensors_are_listed():
         check_same_model(signatures(a=(2, 4)), found, source="step-7")
 
 
-def test_a_long_table_is_cut():
+def test_long_difference_table_is_truncated():
     table = difference_table({f"layer{i}." + "x" * 300: ((i,), torch.float32) for i in range(1000)}, {})
     lines = table.splitlines()
     assert len(lines) == 22
@@ -732,7 +732,7 @@ def test_a_long_table_is_cut():
     assert max(map(len, lines)) < 110
 
 
-def test_the_file_is_safetensors_to_the_reference_reader(tmp_path):
+def test_safetensors_library_reads_the_file(tmp_path):
     values = {"wide": torch.ones(3, dtype=torch.float64), "odd": torch.ones(3, dtype=torch.int8), "x": torch.ones(())}
     promised = tensor_file.write_tensors(tmp_path / "x.safetensors", values)
     assert promised == tensor_file.read_sum(tmp_path / "x.safetensors")

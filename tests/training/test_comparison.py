@@ -1,4 +1,4 @@
-"""Checksums of samples find other data, raise no false alarm, and leave the data set as it was."""
+"""Sample checksums detect different data, raise no false alarms, and leave the data set unchanged."""
 
 import functools
 import os
@@ -97,7 +97,7 @@ def test_only_real_differences_of_data_are_found():
         assert first[name].startswith(expected)
 
 
-def test_a_read_in_the_child_leaves_generators_tensors_files_and_sockets_alone(tmp_path):
+def test_read_in_the_child_has_no_side_effects(tmp_path):
     (tmp_path / "records").write_bytes(b"abcd")
     generator = random.Random(0)
     tensor = torch.zeros(1)

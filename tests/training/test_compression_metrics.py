@@ -1,4 +1,4 @@
-"""A compressed run tells what compressing came to: in its summary, in its metrics and in the lines for people."""
+"""A compressed run reports its compression in the summary, the metrics and the printed report."""
 
 import json
 
@@ -17,7 +17,7 @@ def every_step_is_logged(monkeypatch):
     monkeypatch.setattr(step_log, "EVERY_S", 0.0)
 
 
-def test_a_compressed_run_tells_ratio_error_mass_and_time(tmp_path, every_step_is_logged):
+def test_compressed_run_reports_ratio_error_mass_and_time(tmp_path, every_step_is_logged):
     task = mh.Task(model="perceptron(hidden=12)", data="digits", steps=FIRST + 3, batch_size=30)
     plan = mh.Plan(workers=2, transport="threads", threads=1, compress="top_k(ratio=0.05)")
     result = mh.train(task, plan, progress=False, evaluate="never", out=tmp_path)
@@ -40,7 +40,7 @@ def test_a_compressed_run_tells_ratio_error_mass_and_time(tmp_path, every_step_i
     assert f"error {said.compression_error:.3g}, kept mass {said.compression_kept:.3g}" in told
 
 
-def test_a_run_that_compresses_nothing_says_nothing_of_it(tmp_path, every_step_is_logged):
+def test_uncompressed_run_reports_no_compression_metrics(tmp_path, every_step_is_logged):
     task = mh.Task(model="perceptron(hidden=12)", data="digits", steps=3, batch_size=30)
     plan = mh.Plan(workers=2, transport="threads", threads=1)
     result = mh.train(task, plan, progress=False, evaluate="never", out=tmp_path)

@@ -13,7 +13,7 @@ STEP_S = (1.0, 3.0, 2.0)
 @pytest.mark.parametrize(
     ("strategy", "rank"), [("hogwild", 1), ("asynchronous", 1), ("local(every=100)", 1), ("synchronous", 0)]
 )
-def test_the_step_of_a_run_is_the_slowest_workers_unless_all_wait_in_every_step(strategy, rank, monkeypatch):
+def test_step_time_is_the_slowest_workers_unless_in_lockstep(strategy, rank, monkeypatch):
     took = Cost.took
     monkeypatch.setattr(Cost, "took", lambda cost, run, _: took(cost, run, STEP_S[run.comm.rank]))
     task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=200)", batch_size=6, steps=8)

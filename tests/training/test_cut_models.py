@@ -1,4 +1,4 @@
-"""Training a model that is cut, from a user's side: results, checkpoints that know no mesh, what is refused."""
+"""Training a partitioned model: results, checkpoints that are independent of the mesh, and rejected plans."""
 
 import sys
 
@@ -33,7 +33,7 @@ def close(a, b):
 
 @pytest.mark.parametrize("axis", ["tensor", "pipeline"])
 @pytest.mark.parametrize("transport", ["threads", "shared"])
-def test_a_cut_model_is_trained_as_the_whole_one(transport, axis):
+def test_partitioned_model_trains_like_the_full_one(transport, axis):
     whole, part = trained("data=1"), trained(f"{axis}=2", transport)
     close(whole.model.state_dict(), part.model.state_dict())
     assert part.summary.test_accuracy == pytest.approx(whole.summary.test_accuracy, abs=0.02)
@@ -58,13 +58,13 @@ def test_a_cut_model_is_trained_as_the_whole_one(transport, axis):
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", ["tensor=2", "data=2,tensor=2", "pipeline=3", "data=2,tensor=2,pipeline=2"])
 @pytest.mark.parametrize("transport", ["gloo", "mpi", "shared"])
-def test_a_cut_model_is_trained_as_the_whole_one_everywhere(transport, mesh):
+def test_partitioned_model_trains_like_the_full_one_everywhere(transport, mesh):
     close(trained("data=1").model.state_dict(), trained(mesh, transport).model.state_dict())
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "zero_bubble", "interleaved(cut='hidden2, activation2, output')"])
 @pytest.mark.parametrize("recompute", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_every_schedule_trains_alike(schedule, recompute):
+def test_all_schedules_give_the_same_result(schedule, recompute):
     how = {"pipeline": schedule, "recompute": recompute, "micro_batches": 5}
     close(trained("data=1").model.state_dict(), trained("pipeline=2", how=how).model.state_dict())
 
@@ -79,7 +79,7 @@ def test_every_schedule_trains_alike(schedule, recompute):
         ("data=2", "pipeline=2"),
     ],
 )
-def test_a_run_begun_on_one_mesh_goes_on_on_another(tmp_path, first, then):
+def test_run_resumes_on_another_mesh(tmp_path, first, then):
     trained(first, out=tmp_path, steps=7)
     kept = checkpoint.load_newest(tmp_path / "checkpoints")
     again = trained(then, out=tmp_path, resume=True, steps=7)  # nothing left to do: what was kept, bit for bit
@@ -87,7 +87,7 @@ def test_a_run_begun_on_one_mesh_goes_on_on_another(tmp_path, first, then):
     close(trained("data=1").model.state_dict(), trained(then, out=tmp_path, resume=True).model.state_dict())
 
 
-def test_weights_in_channels_last_memory_go_on_on_another_mesh(tmp_path):
+def test_channels_last_weights_resume_on_another_mesh(tmp_path):
     of_cnn = {"model": "cnn", "data": "synthetic(samples=120, inputs=(1, 8, 8))", "optimizer": "adam(lr=0.01)"}
     once = trained("data=1", **of_cnn, steps=9)
     trained("data=1", out=tmp_path, **of_cnn, steps=3)
@@ -105,7 +105,7 @@ def test_a_resume_on_the_same_mesh_is_exact(tmp_path, mesh):
     assert all(torch.equal(v, again.model.state_dict()[n]) for n, v in once.model.state_dict().items())
 
 
-def test_the_payload_of_a_step_holds_what_the_cut_exchanges():
+def test_step_payload_includes_traffic_between_partitions():
     found = trained("tensor=2").summary
     # hidden1 is cut by outputs, hidden2 by inputs and output is whole. A sum of the batch goes forward and none back,
     # as nobody wants the gradient of the samples; what both hold, hidden2's bias and output, is summed and gathered.
@@ -127,7 +127,7 @@ def test_the_payload_of_a_step_holds_what_the_cut_exchanges():
         ({"mesh": "tensor=2", "workers": 3}, "extents is the number of workers"),
     ],
 )
-def test_a_plan_that_cannot_be_is_refused(plan, says):
+def test_invalid_plan_is_rejected(plan, says):
     with pytest.raises(InvalidPlan, match=says):
         mh.train(task(), mh.Plan(**{"transport": "threads", **plan}))
 
@@ -145,14 +145,14 @@ def test_a_plan_that_cannot_be_is_refused(plan, says):
         ({"pipeline": "pipedream"}, "Use strategy=pipedream"),
     ],
 )
-def test_a_cut_that_does_not_fit_is_refused_before_anything_starts(tmp_path, how, says):
+def test_unsuitable_partitioning_is_rejected_before_workers_start(tmp_path, how, says):
     with pytest.raises(BadInput, match=says):
         trained(f"{next(iter(how))}=2", "shared", how=how, out=tmp_path / "run")
     assert not list(tmp_path.glob("run/checkpoints"))
 
 
 @pytest.mark.parametrize("strategy", ["synchronous", "pipedream"])
-def test_what_no_stage_uses_is_kept_as_it_was(strategy):
+def test_state_unused_by_any_stage_is_unchanged(strategy):
     """Also under a weight decay, as torch leaves alone what has no gradient."""
     how = {"model": "tests.training.factories:partly_used", "steps": 3, "optimizer": "sgd(lr=0.1, weight_decay=0.1)"}
     plan = {
@@ -166,7 +166,7 @@ def test_what_no_stage_uses_is_kept_as_it_was(strategy):
 
 
 @pytest.mark.parametrize("axis", ["tensor", pytest.param("pipeline", marks=pytest.mark.slow)])
-def test_from_the_command_line_a_users_model_is_cut_without_editing_it(tmp_path, monkeypatch, capsys, axis):
+def test_cli_partitions_an_unmodified_user_model(tmp_path, monkeypatch, capsys, axis):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "theirs.py").write_text(
@@ -204,7 +204,7 @@ def test_distbelief_learns_on_split_replicas(tmp_path, strategy):
 
 
 @pytest.mark.parametrize("strategy", ["asynchronous", "local(every=3)", "synchronous"])
-def test_a_loss_that_is_not_finite_stops_all_stages_of_all_replicas(strategy):
+def test_nonfinite_loss_stops_all_stages_of_all_replicas(strategy):
     how = {"strategy": strategy, "pipeline": "gpipe(cut='hidden2')", "micro_batches": 2}
     with pytest.raises(NonFiniteLoss):
         trained("data=2,pipeline=2", "shared", how=how, steps=200, optimizer="sgd(lr=1e30)")
@@ -224,7 +224,7 @@ def test_a_live_model_of_a_notebook_stays_whole(axis):
     assert [tuple(p.shape) for p in model.parameters()] == [(8, 6), (8,), (3, 8), (3,)]
 
 
-def test_a_live_model_stays_whole_where_dense_layers_are_cut_along_the_data_axis():
+def test_live_model_stays_whole_when_sharded_along_the_data_axis():
     model = torch.nn.Sequential(torch.nn.Conv2d(1, 2, 3), torch.nn.Flatten(), torch.nn.Linear(2 * 16, 5))
     data = torch.randn(24, 1, 6, 6), torch.randint(5, (24,))
     plan = mh.Plan(mesh="data=2", tensor="one_weird_trick(scheme=a)", transport="threads")
@@ -234,7 +234,7 @@ def test_a_live_model_stays_whole_where_dense_layers_are_cut_along_the_data_axis
     assert model(data[0]).shape == (24, 5), "and no hook of a worker's is left in it"
 
 
-def test_batchnorm_is_told_how_small_a_micro_batch_is():
+def test_micro_batch_size_is_reported_for_batchnorm():
     of_norm = {"model": "tests.training.factories:batchnorm", "steps": 2}
     found = trained("pipeline=2", **of_norm, batch_size=24)
     assert any("BatchNorm normalises within a micro-batch, of 3 samples" in note for note in found.notes)

@@ -1,4 +1,4 @@
-"""Processes that fetch samples beside the steps change when they are there, and nothing else."""
+"""Loader processes change only when samples are fetched, not what is trained."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_the_same_samples_come_in_the_same_order_from_other_processes():
     assert found.summary.step_parts_s.fetch > 0
 
 
-def test_what_is_drawn_for_samples_depends_on_the_seed_and_not_on_who_draws():
+def test_augmentation_depends_on_the_seed_not_on_the_process():
     one, two, other = (train(Items(noisy=True), fetchers, seed=seed)[0] for fetchers, seed in ((1, 0), (2, 0), (1, 1)))
     assert torch.equal(one, two)
     assert not torch.equal(one.sort(0)[0], other.sort(0)[0])
@@ -81,14 +81,14 @@ def begin(number: int) -> None:
     info.dataset.began_by = number  # type: ignore[attr-defined]
 
 
-def test_a_loaders_processes_and_their_beginning_are_kept():
+def test_loaders_num_workers_and_worker_init_fn_are_kept():
     loader: Any = DataLoader(Items(), 8, num_workers=2, worker_init_fn=begin)
     seen, found = train(loader, "auto", batch_size=100)
     assert found.plan.fetchers == 2
     assert set(seen[:, 2].tolist()) == {0, 1}
 
 
-def test_workers_that_are_processes_have_theirs():
+def test_worker_processes_have_their_own_loader_processes():
     task = mh.Task(model=nn.Linear(3, 2).double(), data=Items(), batch_size=8, epochs=2)
     results = [
         mh.train(task, mh.Plan(workers=2, threads=1, transport="shared", fetchers=n, engine="eager"), progress=False)
@@ -119,13 +119,13 @@ def train_on_random_pairs(**options: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("mesh", "fetchers"), [("pipeline=2", 0), ("pipeline=2", 1), ("tensor=2", 1)])
-def test_ranks_of_one_replica_augment_their_samples_alike(mesh: str, fetchers: int):
+def test_ranks_of_one_replica_augment_identically(mesh: str, fetchers: int):
     expected = train_on_random_pairs(workers=1, fetchers=1)
     # Micro-batches and shards change the order of sums.
     torch.testing.assert_close(train_on_random_pairs(mesh=mesh, fetchers=fetchers), expected, rtol=0, atol=1e-12)
 
 
-def test_an_exception_in_a_data_set_is_told_with_its_step():
+def test_data_set_exception_is_reported_with_its_step():
     class Broken(Items):
         def __getitem__(self, i: int) -> tuple[Tensor, int]:
             if i == N - 1:
@@ -173,7 +173,7 @@ def test_auto_starts_processes_where_steps_would_wait_long(
     assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == fetchers
 
 
-def test_the_time_to_join_a_batch_does_not_count_for_each_sample(monkeypatch: pytest.MonkeyPatch):
+def test_collate_time_is_not_counted_per_sample(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(fetching, "_item_s", lambda _, count: (1e-6 + 1e-3 / count, 0.0))
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=N, steps=10**6)
     found = mh.api.resolved(task, mh.Plan(workers=1))
@@ -181,7 +181,7 @@ def test_the_time_to_join_a_batch_does_not_count_for_each_sample(monkeypatch: py
     assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == 0
 
 
-def test_data_in_memory_needs_nobody(monkeypatch: pytest.MonkeyPatch):
+def test_in_memory_data_needs_no_loader_processes(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(fetching, "_item_s", lambda *_: (1.0, 1.0))
     monkeypatch.setattr("torch.utils.data.DataLoader.__iter__", None)
     x = torch.rand(N, 3, dtype=torch.float64)
@@ -191,7 +191,7 @@ def test_data_in_memory_needs_nobody(monkeypatch: pytest.MonkeyPatch):
             mh.train(task, mh.Plan(workers=1, threads=1, fetchers=fetchers), evaluate="never", progress=False)
 
 
-def test_threads_that_share_samples_augment_them_alike():
+def test_threads_that_share_samples_augment_identically():
     def train_with(**options: Any) -> Any:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2)).double()

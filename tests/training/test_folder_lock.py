@@ -1,4 +1,4 @@
-"""One run at a time writes to a folder, and nothing that a killed one leaves keeps the next one out."""
+"""Only one run at a time writes to a folder, and a killed run does not keep it locked."""
 
 import errno
 import fcntl
@@ -27,7 +27,7 @@ def train(out, **options):
     return mh.train(task, plan, out=out, evaluate="never", progress=False, **options)
 
 
-def test_a_second_run_is_refused_and_told_who_writes(tmp_path):
+def test_second_run_is_rejected_naming_the_lock_holder(tmp_path):
     held = FolderLock(tmp_path, "the run's")
     with pytest.raises(BadInput, match=rf"{tmp_path} is in use by process {os.getpid()} on .*another folder with out="):
         train(tmp_path)
@@ -40,7 +40,7 @@ def test_a_released_folder_holds_no_lock_file(tmp_path):
     assert not (tmp_path / LOCK).exists()
 
 
-def test_a_killed_holder_keeps_nobody_out(tmp_path):
+def test_killed_holder_releases_the_lock(tmp_path):
     done = subprocess.run([sys.executable, "-c", HOLDER, tmp_path, str(int(signal.SIGKILL))], check=False)
     assert done.returncode == -signal.SIGKILL
     assert (tmp_path / LOCK).exists()
@@ -73,7 +73,7 @@ def test_a_process_that_was_forked_meanwhile_does_not_hold_the_folder(tmp_path):
         child.join(20)
 
 
-def test_a_folder_that_was_removed_and_made_anew_keeps_its_new_holders_lock(tmp_path):
+def test_recreated_folder_keeps_its_new_holders_lock(tmp_path):
     first = FolderLock(tmp_path, "the run's")
     (tmp_path / LOCK).unlink()
     second = FolderLock(tmp_path, "the run's")
@@ -99,7 +99,7 @@ def test_a_resume_makes_no_folder(tmp_path):
 
 
 @pytest.mark.parametrize("resume", [False, True])
-def test_a_folder_that_may_not_be_entered_is_refused(tmp_path, monkeypatch, resume):
+def test_inaccessible_folder_is_rejected(tmp_path, monkeypatch, resume):
     """Root may enter any, so the system's answer is given in its place."""
 
     def closed(path, **_):
@@ -110,7 +110,7 @@ def test_a_folder_that_may_not_be_entered_is_refused(tmp_path, monkeypatch, resu
         train(tmp_path / "run", resume=resume)
 
 
-def test_a_studys_folder_that_may_not_be_entered_is_refused(tmp_path, monkeypatch):
+def test_inaccessible_study_folder_is_rejected(tmp_path, monkeypatch):
     from manyhands.studies import store
 
     def closed(path):

@@ -1,4 +1,4 @@
-"""A worker is killed in mid-run: strategies that can do without it go on, all others end at once."""
+"""When a worker is killed during a run, fault-tolerant strategies continue and all others end at once."""
 
 import multiprocessing
 import os
@@ -139,7 +139,7 @@ def train(
 
 
 @pytest.mark.parametrize(("strategy", "transport"), CASES)
-def test_the_others_go_on_and_it_is_logged_who_was_lost(tmp_path, strategy, transport, caplog):
+def test_survivors_continue_and_the_lost_worker_is_logged(tmp_path, strategy, transport, caplog):
     result = train(strategy, tmp_path, transport=transport)
     assert result.summary.epochs == len(result.history) == 6
     assert result.summary.test_accuracy > 0.8
@@ -170,7 +170,7 @@ def test_all_but_the_first_may_be_lost(tmp_path):
         ("hogwild", "shared"),
     ],
 )
-def test_one_after_the_other_may_be_lost_until_worker_0_is_alone(tmp_path, strategy, transport):
+def test_workers_may_be_lost_in_sequence_until_only_worker_0_remains(tmp_path, strategy, transport):
     result = train(strategy, tmp_path, model="one_after_the_other", transport=transport)
     assert result.summary.epochs == 6
     assert [(e["ranks"], e["left"]) for e in events(tmp_path, "workers_lost")] == [([1], [0, 2]), ([2], [0])]
@@ -184,7 +184,7 @@ def test_one_after_the_other_may_be_lost_until_worker_0_is_alone(tmp_path, strat
         pytest.param("ssp(cached=false)", "gloo", marks=pytest.mark.slow),
     ],
 )
-def test_what_was_sent_by_half_is_not_received(tmp_path, strategy, transport):
+def test_partial_message_is_not_received(tmp_path, strategy, transport):
     result = train(strategy, tmp_path, model="doomed_at_send", transport=transport)
     assert result.summary.test_accuracy > 0.8
     (lost,) = events(tmp_path, "workers_lost")
@@ -207,7 +207,7 @@ def test_what_was_sent_by_half_is_not_received(tmp_path, strategy, transport):
         ),
     ],
 )
-def test_what_is_left_can_be_resumed_by_as_many_and_by_the_full_number(tmp_path, strategy, transport, workers):
+def test_run_resumes_with_the_reduced_or_the_full_worker_count(tmp_path, strategy, transport, workers):
     train(strategy, tmp_path, transport=transport)
     result = train(
         strategy, tmp_path, model="doomed(at=-1)", epochs=8, workers=workers, transport=transport, resume=True
@@ -235,9 +235,7 @@ def test_what_is_left_can_be_resumed_by_as_many_and_by_the_full_number(tmp_path,
         ),
     ],
 )
-def test_where_the_others_cannot_go_on_the_run_ends_within_seconds_and_names_the_worker(
-    tmp_path, strategy, model, transport
-):
+def test_unrecoverable_loss_ends_the_run_promptly_and_names_the_worker(tmp_path, strategy, model, transport):
     with pytest.raises(WorkerFailed, match=r"worker \d at step \d+ failed: its process was killed by SIGKILL"):
         train(strategy, tmp_path, model=model, transport=transport, timeout_s=UNREACHABLE_TIMEOUT_S)
 
@@ -265,7 +263,7 @@ def doomed_beside_diverging(step: int) -> Doomed:
     ("strategy", "step"),  # an epoch is 24 steps; asynchronous workers may be some steps apart
     [*((s, step) for s in ("gossip", "push_sum", "local") for step in (12, 30)), ("asynchronous", 30), ("ssp", 30)],
 )
-def test_a_loss_that_is_not_finite_still_stops_those_who_are_left(tmp_path, strategy, transport, step):
+def test_nonfinite_loss_still_stops_the_survivors(tmp_path, strategy, transport, step):
     with pytest.raises(NonFiniteLoss, match=f"is not finite at step {step}"):
         train(
             strategy, tmp_path, model=f"doomed_beside_diverging(step={step})", workers=5, transport=transport, epochs=2
@@ -276,7 +274,7 @@ def test_a_loss_that_is_not_finite_still_stops_those_who_are_left(tmp_path, stra
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shared", "gloo"])
 @pytest.mark.parametrize("strategy", ["gossip", "push_sum"])
-def test_where_the_news_cross_a_loss_the_run_ends_by_the_deadline(tmp_path, strategy, transport):
+def test_stop_notice_racing_a_worker_loss_ends_the_run_by_the_deadline(tmp_path, strategy, transport):
     """The gap in `strategies.common.neighbours`: worker 1 dies in the step in which worker 2's loss is not finite."""
     with pytest.raises((NonFiniteLoss, DeadlineExceeded), match=r"at step|waited"):
         train(
@@ -307,7 +305,7 @@ def a_loss_in_the_group(member, *, again: bool = False):
 
 
 @pytest.mark.parametrize("transport", [pytest.param("shared", marks=pytest.mark.slow), "gloo"])
-def test_those_who_are_left_are_a_group_of_their_own(transport):
+def test_survivors_form_a_new_group(transport):
     with team(transport, 4) as crew:
         results = crew.run(f"{HERE}:a_loss_in_the_group", may_lose=range(1, 4))
     assert results == [[[1], rank, 3, [3.0] * 3] if rank is not None else None for rank in (0, None, 1, 2)]
@@ -347,7 +345,7 @@ def dies_before(doing, message):
         pytest.param("a_second_loss", "gloo", marks=pytest.mark.slow),
     ],
 )
-def test_who_dies_while_the_others_meet_ends_them_at_once(job, transport):
+def test_death_during_synchronization_ends_the_others_at_once(job, transport):
     workers = team(transport, 4, timeout_s=UNREACHABLE_TIMEOUT_S)
     with workers, pytest.raises(WorkerFailed, match="killed by SIGKILL"):
         workers.run(f"{HERE}:{job}", may_lose=range(1, 4))
@@ -384,7 +382,7 @@ def rows_left(mixing, lost):
 
 
 @given(losses(BOTH_WAYS))
-def test_what_is_left_of_a_graph_that_goes_both_ways_is_doubly_stochastic(case):
+def test_undirected_graph_stays_doubly_stochastic_after_a_loss(case):
     w = rows_left(*round_of(*case))
     ones = torch.ones(len(w), dtype=torch.float64)
     assert (w >= 0).all()
@@ -394,7 +392,7 @@ def test_what_is_left_of_a_graph_that_goes_both_ways_is_doubly_stochastic(case):
 
 
 @given(losses(BOTH_WAYS + ONE_WAY[:3]))
-def test_what_a_worker_is_left_with_in_gossip_is_a_mean(case):
+def test_gossip_still_computes_a_mean_after_a_loss(case):
     w = rows_left(*round_of(*case))
     assert (w >= 0).all()
     torch.testing.assert_close(w.sum(1), torch.ones(len(w), dtype=torch.float64), rtol=0, atol=1e-12)
@@ -410,7 +408,7 @@ def test_push_sum_keeps_what_it_cannot_send(case):
 
 
 @given(st.sampled_from([Gossip, PushSum]), st.data(), st.integers(1, 13))
-def test_who_says_that_it_goes_on_has_a_graph_for_fewer(kind, data, size):
+def test_fault_tolerant_strategy_has_a_graph_for_fewer_workers(kind, data, size):
     strategy = kind(graph=data.draw(st.sampled_from(kind.choices)))
     assert not strategy.survives or strategy.rounds(size)[0].size == size
 
@@ -444,6 +442,6 @@ WAITING = ("hogwild", "ssp(staleness=2)", "asynchronous_gossip", "local")
     "strategy",
     [s if s in WAITING else pytest.param(s, marks=pytest.mark.slow) for s in (*GO_ON, "local", "gossip")],
 )
-def test_who_has_to_stop_meets_those_who_wait_at_the_end_of_the_epoch(tmp_path, strategy):
+def test_stopping_worker_synchronizes_with_those_waiting_at_epoch_end(tmp_path, strategy):
     with pytest.raises(NonFiniteLoss, match="of worker 1 is not finite at step 23"):
         train(strategy, tmp_path, model="diverging", epochs=2)

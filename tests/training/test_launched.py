@@ -1,4 +1,4 @@
-"""Ranks that a launcher has started, and one folder for all of them."""
+"""Ranks started by an external launcher share one run folder."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def torchrun(*arguments: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_under_a_launcher_a_folder_that_holds_a_run_is_refused_by_every_rank(tmp_path):
+def test_under_a_launcher_every_rank_rejects_a_used_folder(tmp_path):
     (tmp_path / "checkpoints" / "step-00000005").mkdir(parents=True)
     (tmp_path / "summary.json").write_text("{}")
     done = torchrun(tmp_path)
@@ -58,7 +58,7 @@ def test_under_a_launcher_rank_0_writes_the_folder(tmp_path):
 
 
 @pytest.mark.slow
-def test_under_a_launcher_an_interrupted_run_keeps_one_checkpoint_of_all_ranks(tmp_path):
+def test_under_a_launcher_an_interrupt_saves_one_joint_checkpoint(tmp_path):
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     typed = [
         "-m",

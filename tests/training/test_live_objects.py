@@ -1,4 +1,4 @@
-"""What is handed to workers live: every tensor is one worker's own, and there may be any number of them."""
+"""Live objects sent to workers: each worker's tensors are private, and there may be any number of them."""
 
 import functools
 
@@ -39,7 +39,7 @@ def count(member: Member, times: int) -> list:
 
 
 @pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
-def test_what_one_worker_writes_to_a_tensor_no_other_sees(transport):
+def test_tensor_writes_are_private_to_each_worker(transport):
     model, x = Counting(), torch.ones(1 << 18, 4)
     with team(transport, 2, threads=1, live=(model, x)) as crew:
         assert crew.run(f"{HERE}:count", 3) == [[3.0, 3.0, 3.0, float(1 << 20), True]] * 2
@@ -53,7 +53,7 @@ def views(member: Member) -> list:
     return [float(b[0, 0]), len(many), float(sum(x.sum() for x in many)), list(empty.shape)]
 
 
-def test_views_stay_views_and_a_thousand_tensors_come_along():
+def test_views_are_preserved_and_a_thousand_tensors_can_be_sent():
     whole = torch.arange(6.0)
     many = [torch.full((3,), 1.0) for _ in range(1000)]
     with team("shared", 2, threads=1, live=((whole, whole.view(2, 3), many), torch.zeros(0, 3))) as crew:
@@ -67,7 +67,7 @@ def network():
 
 
 @pytest.mark.parametrize("transport", ["shared", "threads", pytest.param("gloo", marks=pytest.mark.slow)])
-def test_a_live_model_learns_what_its_factory_would(transport):
+def test_live_model_trains_like_its_factory(transport):
     generator = torch.Generator().manual_seed(1)
     x = 3 + torch.randn(128, 4, generator=generator)
     data, found = (x, (x[:, 0] > 3).long()), []
@@ -80,7 +80,7 @@ def test_a_live_model_learns_what_its_factory_would(transport):
         assert torch.equal(value, found[1][name]), name
 
 
-def test_numbers_of_live_objects_are_never_given_twice():
+def test_live_object_ids_are_never_reused():
     from manyhands.prediction.profiles.cache import number
 
     numbers = set()

@@ -190,7 +190,7 @@ def test_workers_share_the_batches_of_a_plain_loop(kind: str, workers: int):
     assert (found.summary.steps, found.summary.epochs) == (steps, 2)
 
 
-def test_an_outline_is_of_the_loaders_batches():
+def test_outline_uses_the_loaders_batches():
     task = mh.Task(model=model(), data=LOADERS["collate_fn"](), optimizer="sgd(lr=0.1)")
     notes = api.outlined(task, mh.Plan(workers=3, threads=1, transport="threads", engine="eager")).notes
     assert notes[0] == "the global batch is the DataLoader's: 8 samples"
@@ -198,12 +198,12 @@ def test_an_outline_is_of_the_loaders_batches():
 
 
 @pytest.mark.parametrize("kind", ["weighted sampler", "stream"])
-def test_worker_processes_take_the_loader_along(kind: str):
+def test_loader_is_sent_to_worker_processes(kind: str):
     same(train(LOADERS[kind](), workers=2, transport="shared", epochs=2).model, plain(LOADERS[kind](), 2)[0])
 
 
 @pytest.mark.parametrize("data", [lambda: DataLoader(Items(), 8, shuffle=True), Shuffled], ids=["loader", "stream"])
-def test_an_order_without_a_generator_of_its_own_is_drawn_from_the_seed_alike_for_all(data: Callable[[], Any]):
+def test_order_without_a_generator_follows_the_seed_on_all_workers(data: Callable[[], Any]):
     sized = {} if data is not Shuffled else {"batch_size": 8}
     alone, pair, again, other = (
         train(data(), workers=workers, seed=seed, epochs=2, **sized)
@@ -220,7 +220,7 @@ def numbers() -> Iterator[tuple[Tensor, Tensor]]:
 
 
 @pytest.mark.parametrize("data", [Numbers(), numbers, f"{__name__}:numbers", f"{__name__}:Numbers"])
-def test_a_stream_without_a_loader_comes_in_the_tasks_batches(data: Any):
+def test_stream_without_a_loader_uses_the_tasks_batch_size(data: Any):
     same(train(data, workers=2, batch_size=8, epochs=2).model, plain(DataLoader(Numbers(), 8), 2)[0])
 
 
@@ -236,7 +236,7 @@ def test_an_endless_stream_ends_after_its_steps():
 
 @pytest.mark.parametrize("data", [Numbers, Kept, LOADERS["weighted sampler"]], ids=["stream", "with a place", "loader"])
 @pytest.mark.parametrize("stop", [2, 4, 6])  # an epoch has four steps
-def test_a_run_that_is_taken_up_goes_on_with_the_next_sample(data: Callable[[], Any], stop: int, tmp_path: Path):
+def test_resumed_run_continues_with_the_next_sample(data: Callable[[], Any], stop: int, tmp_path: Path):
     sized = {} if data is LOADERS["weighted sampler"] else {"batch_size": 8}
     whole = train(data(), steps=9, **sized)
     train(data(), steps=stop, out=tmp_path, **sized)
@@ -246,7 +246,7 @@ def test_a_run_that_is_taken_up_goes_on_with_the_next_sample(data: Callable[[], 
     assert found.history[-1]["samples"] == whole.history[-1]["samples"]
 
 
-def test_a_stream_with_a_place_is_not_read_again(tmp_path: Path):
+def test_stream_with_a_saved_position_is_not_reread(tmp_path: Path):
     train(Kept(), steps=2, batch_size=8, out=tmp_path)
     source = Kept()
     train(source, steps=3, batch_size=8, out=tmp_path, resume=True)
@@ -254,7 +254,7 @@ def test_a_stream_with_a_place_is_not_read_again(tmp_path: Path):
 
 
 @pytest.mark.parametrize("test", [Numbers(), DataLoader(Numbers(), 7), DataLoader(Items(), 7, shuffle=True)])
-def test_test_samples_may_come_by_a_loader_or_a_stream(test: Any):
+def test_test_set_may_be_a_loader_or_a_stream(test: Any):
     found = mh.data.load((Items(), test))
     assert found.test is not None
     assert len(found.test) == N
@@ -268,7 +268,7 @@ def test_a_test_loader_keeps_its_sampler():
     torch.testing.assert_close(found.rows(torch.arange(3))[0], X[[3, 5, 9]])
 
 
-def test_tensors_in_memory_stay_one_access_by_a_loader_too():
+def test_loader_of_in_memory_tensors_indexes_once_per_batch():
     found = mh.data.load(DataLoader(TensorDataset(X, Y), 8))
     assert isinstance(found.train, Loaded)
     assert found.train.arrays is not None
@@ -293,19 +293,19 @@ def test_the_users_loader_is_left_as_it_was():
         (Numbers(), {"schedule": "cosine"}, "Give steps="),
     ],
 )
-def test_what_cannot_be_shared_out_is_refused_with_what_works(data: Any, task: dict[str, Any], said: str):
+def test_unsplittable_data_is_rejected_with_advice(data: Any, task: dict[str, Any], said: str):
     with pytest.raises(BadInput) as e:
         train(data, **task)
     assert said in str(e.value)
 
 
-def test_virtual_workers_want_numbered_samples():
+def test_virtual_workers_require_indexed_samples():
     task = mh.Task(model=model(), data=Numbers(), batch_size=8, steps=2)
     with pytest.raises(BadInput, match="read samples by number"):
         mh.simulate(task, mh.Plan(workers=2, engine="eager"), compute_s=0.01)
 
 
-def test_an_endless_test_set_is_refused(monkeypatch: pytest.MonkeyPatch):
+def test_endless_test_set_is_rejected(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("manyhands.data.stream.MOST_TESTED", 20)
     with pytest.raises(BadInput, match="has more than 20"):
         Stream(Numbers()).tested()

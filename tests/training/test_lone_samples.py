@@ -1,4 +1,4 @@
-"""However batches are made and divided, batch normalisation never gets a single sample of a larger batch."""
+"""However batches are made and split, batch normalization never gets a single sample of a larger batch."""
 
 import pytest
 import torch
@@ -31,14 +31,14 @@ def normalising():
     ],
     ids=["loader", "stream", "micro-batches", "one worker", "shares"],
 )
-def test_a_short_last_batch_goes_to_fewer_workers_and_passes(data, plan, passes):
+def test_short_last_batch_uses_fewer_workers_and_micro_batches(data, plan, passes):
     task = mh.Task(normalising, data, batch_size=8, epochs=1)
     result = mh.train(task, mh.Plan(**{"transport": "threads", "engine": "eager"} | plan), progress=False)
     assert int(result.state["1.num_batches_tracked"]) == passes
 
 
 @pytest.mark.parametrize("make", [lambda rows: rows, lambda rows: DataLoader(rows, 3)], ids=["rows", "loader"])
-def test_a_batch_that_stays_whole_keeps_its_whole_weight(make):
+def test_unsplit_batch_keeps_its_full_weight(make):
     """Three samples make one pass on one worker. The idle worker and the unused pass must not dilute its gradient."""
 
     def parameters(**plan):

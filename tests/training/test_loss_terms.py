@@ -1,4 +1,4 @@
-"""Losses of named terms: the sum is trained, and each term is told as the mean over all workers' samples."""
+"""Losses with named terms: the sum is trained, and each term is reported as the mean over all workers' samples."""
 
 import copy
 import json
@@ -86,7 +86,7 @@ def test_each_term_is_the_mean_over_all_workers_samples(workers, plan):
 
 
 @pytest.mark.parametrize("mesh", ["pipeline=2", "tensor=2"])
-def test_a_model_that_is_cut_has_the_same_terms(mesh):
+def test_partitioned_model_has_the_same_terms(mesh):
     model = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3)).double()
     one = trained(means, model=model)
     two = trained(means, 2, model=model, plan={"transport": "threads", "mesh": mesh})
@@ -94,7 +94,7 @@ def test_a_model_that_is_cut_has_the_same_terms(mesh):
 
 
 @pytest.mark.parametrize("loss", [totals, sums])
-def test_totals_are_told_by_what_they_count(loss):
+def test_totals_are_reported_per_counted_item(loss):
     one, three = (trained(loss, workers, plan={"transport": "threads"}) for workers in (1, 3))
     for record, other in zip(one.history, three.history, strict=True):
         assert sum(record["terms"].values()) == pytest.approx(record["train_loss"], rel=1e-12)
@@ -107,7 +107,7 @@ def test_a_model_may_return_its_own_terms():
         assert record["terms"] == pytest.approx(in_a_loop(means), rel=1e-12)
 
 
-def test_terms_are_in_the_log_and_go_on_where_a_run_is_resumed(tmp_path):
+def test_terms_are_logged_and_continue_after_a_resume(tmp_path):
     whole = trained(means, out=tmp_path / "whole")
     for workers, folder in ((1, "same"), (2, "more")):
         trained(means, out=tmp_path / folder, steps=3)
@@ -119,6 +119,6 @@ def test_terms_are_in_the_log_and_go_on_where_a_run_is_resumed(tmp_path):
     assert logged == [record["terms"]["fit"] for record in whole.history]
 
 
-def test_what_is_no_number_is_refused():
+def test_non_numeric_term_is_rejected():
     with pytest.raises(ManyhandsError, match="Named terms must be numbers"):
         trained(nested)

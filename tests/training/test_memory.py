@@ -1,4 +1,4 @@
-"""The peak of memory is that of a run, and not of all that went before in this process; nor that of its evaluations."""
+"""A run's peak memory excludes earlier work of the process, and evaluations do not raise it."""
 
 import gc
 
@@ -12,7 +12,7 @@ from manyhands.training.evaluation.evaluator import chunk_of, evaluate
 from manyhands.training.sampling.sampler import Sampler
 
 
-def test_a_peak_is_forgotten():
+def test_peak_memory_can_be_reset():
     # Earlier tests leave a higher peak, and freed memory in which the tensor would fit without raising it.
     gc.collect()
     process_memory.give_back()
@@ -29,19 +29,19 @@ def test_a_peak_is_forgotten():
     assert after < before + 60_000_000
 
 
-def test_without_proc_the_system_is_asked(monkeypatch, tmp_path):
+def test_peak_memory_has_a_fallback_without_proc(monkeypatch, tmp_path):
     monkeypatch.setattr(process_memory, "_PROCESS", tmp_path / "none")
     process_memory.forget_peak()
     assert process_memory.peak_B() > 10_000_000
 
 
-def test_an_evaluation_takes_as_many_samples_at_once_as_a_step_but_not_few():
+def test_evaluation_chunk_follows_the_step_size_above_a_minimum():
     assert [chunk_of(samples) for samples in (1, 64, 200, 5000)] == [64, 64, 200, 500]
     assert [Sampler(100, batch_size=n, workers=3).largest for n in (9, 10, 1000)] == [3, 4, 34]
 
 
 @pytest.mark.parametrize("chunk", [1, 7, 29, 500])
-def test_how_many_at_once_changes_no_figure(chunk):
+def test_chunk_size_does_not_change_metrics(chunk):
     torch.manual_seed(0)
     model = torch.nn.Linear(6, 4).double()
     data = Arrays(torch.randn(29, 6, dtype=torch.float64), torch.randint(4, (29,)))

@@ -1,4 +1,4 @@
-"""What a run tells, in files that are valid whatever happens."""
+"""A run's log files stay valid whatever happens."""
 
 import json
 import logging
@@ -86,7 +86,7 @@ def test_an_event_and_the_metrics_before_it_are_on_disk_at_once(tmp_path, withou
     log.close()
 
 
-def test_metrics_are_flushed_now_and_then(tmp_path, without_tensorboard, monkeypatch):
+def test_metrics_are_flushed_periodically(tmp_path, without_tensorboard, monkeypatch):
     monkeypatch.setattr(run_log, "FLUSH_EVERY_S", 0.0)
     log = MetricsLog(tmp_path)
     log.metrics(1, {"loss": 1.0})
@@ -95,7 +95,7 @@ def test_metrics_are_flushed_now_and_then(tmp_path, without_tensorboard, monkeyp
     log.close()
 
 
-def test_what_is_not_finite_is_null_and_says_what_it_was(tmp_path, without_tensorboard):
+def test_nonfinite_value_is_written_as_null_and_named(tmp_path, without_tensorboard):
     with MetricsLog(tmp_path) as log:
         log.metrics(1, {"loss": math.nan, "lr": 0.1, "norm": -math.inf})
         log.summary({"train_loss": math.inf, "step_s": {"median": math.nan, "all": [1.0, math.nan]}})
@@ -158,7 +158,7 @@ def test_a_run_that_does_not_resume_starts_its_metrics_anew(tmp_path, without_te
 
 
 @pytest.mark.parametrize("torn", ['{"step": 3, "lo', '{"step": 3}', "\x00\x00", '{"loss": 1}\n', "[]\n", '"x"\n', "\n"])
-def test_a_line_cut_short_by_a_crash_is_dropped(tmp_path, torn):
+def test_line_truncated_by_a_crash_is_dropped(tmp_path, torn):
     path = tmp_path / "metrics.jsonl"
     path.write_text('{"step": 1}\n{"step": 2}\n' + torn)
     forget_after(path, 5)
@@ -238,7 +238,7 @@ class FullDisk:
         return getattr(self.file, name)
 
 
-def test_half_a_line_is_taken_back(tmp_path, caplog):
+def test_partial_write_is_rolled_back(tmp_path, caplog):
     out = run_log._Lines(tmp_path / "x.jsonl")
     real, out._file = out._file, FullDisk(out._file, room=25)
     for step in range(3):
@@ -250,7 +250,7 @@ def test_half_a_line_is_taken_back(tmp_path, caplog):
     assert [line["step"] for line in lines(tmp_path / "x.jsonl")] == [0, 1, 2]
 
 
-def test_what_is_lost_at_last_is_counted(tmp_path, caplog, monkeypatch):
+def test_lines_lost_at_close_are_counted(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(run_log, "PENDING_LIMIT", 10)
     out = run_log._Lines(tmp_path / "x.jsonl")
     out._file = FullDisk(out._file, room=0)
@@ -270,7 +270,7 @@ def test_a_folder_that_cannot_be_made_is_bad_input(tmp_path):
 # TensorBoard.
 
 
-def test_tensorboard_gets_numbers_and_forgets_what_is_done_again(tmp_path, monkeypatch):
+def test_tensorboard_gets_scalars_and_purges_repeated_steps(tmp_path, monkeypatch):
     accumulators = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     monkeypatch.setattr(run_log, "POINT_EVERY_S", 0.0)
     logging.getLogger("tensorboard").setLevel(logging.ERROR)
@@ -298,7 +298,7 @@ def test_tensorboard_is_not_written_at_every_step(tmp_path):
     assert 1 <= len(points) < 300
 
 
-def test_without_tensorboard_nothing_is_said(tmp_path, monkeypatch, caplog):
+def test_missing_tensorboard_logs_no_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with MetricsLog(tmp_path) as log:
         log.metrics(1, {"loss": 1.0})
@@ -306,7 +306,7 @@ def test_without_tensorboard_nothing_is_said(tmp_path, monkeypatch, caplog):
     assert not caplog.records
 
 
-def test_a_tensorboard_that_does_not_start_costs_a_warning(tmp_path, monkeypatch, caplog):
+def test_broken_tensorboard_only_warns(tmp_path, monkeypatch, caplog):
     def fail(*_, **__):
         raise ImportError("protobuf is of another age")
 

@@ -1,4 +1,4 @@
-"""A loss that is not finite: the run ends and names the samples, or goes on without the step, on all workers alike."""
+"""On a non-finite loss, all workers either stop and name the samples, or skip the step."""
 
 import pytest
 import torch
@@ -42,7 +42,7 @@ def test_the_default_stops_and_names_the_samples(workers):
         pytest.param("synchronous(update='replicated')", "threads", marks=pytest.mark.slow),
     ],
 )
-def test_a_step_is_left_out_on_all_workers(strategy, transport, caplog):
+def test_step_is_skipped_on_all_workers(strategy, transport, caplog):
     one = trained(spoilt(17), 1, nonfinite="skip")
     assert "step" in caplog.text
     assert "sample 17 holds NaN or infinite values" in caplog.text
@@ -54,12 +54,12 @@ def test_a_step_is_left_out_on_all_workers(strategy, transport, caplog):
         assert found.history == [] or found.history[-1]["train_loss"] > 0
 
 
-def test_a_loss_that_is_never_finite_ends_the_run_all_the_same():
+def test_persistently_nonfinite_loss_ends_the_run_despite_skip():
     with pytest.raises(mh.errors.NonFiniteLoss):
         trained((X, Y), 1, nonfinite="skip", epochs=8, loss=lambda o, y: F.cross_entropy(o, y) * float("inf"))
 
 
-def test_another_word_is_refused():
+def test_unknown_nonfinite_option_is_rejected():
     with pytest.raises(mh.errors.InvalidPlan, match="nonfinite='ignore'"):
         trained((X, Y), 1, nonfinite="ignore")
 

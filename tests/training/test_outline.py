@@ -1,4 +1,4 @@
-"""What a plan comes to, told before anything runs, is what training then counts."""
+"""The memory and traffic that an outline predicts match what training measures."""
 
 import json
 import math
@@ -29,7 +29,7 @@ def plan(mesh):
 
 
 @pytest.mark.parametrize("mesh", PLANS)
-def test_bytes_that_are_told_are_the_bytes_that_are_counted(mesh):
+def test_predicted_bytes_match_counted_bytes(mesh):
     told = api.outlined(TASK, plan(mesh)).parts[0]
     found = mh.train(TASK, plan(mesh), progress=False, evaluate="never").summary
     assert found.sent_B_per_step == told.sent_B + told.cut_B
@@ -49,13 +49,13 @@ def test_the_parts_hold_the_whole_model(mesh):
         assert part.parameters_B == part.gradients_B == 4 * part.parameters
 
 
-def test_state_of_the_optimizer_is_shared_where_the_update_is():
+def test_optimizer_state_is_sharded_when_the_update_is():
     alone, shared = (api.outlined(TASK, mh.Plan(mesh=m, transport="threads")).parts for m in ("data=1", "data=2"))
     assert alone[0].optimizer_B == 2 * alone[0].parameters_B
     assert shared[0].optimizer_B == alone[0].optimizer_B / 2
 
 
-def test_a_model_that_is_outlined_stays_as_it_is():
+def test_outline_leaves_the_model_unchanged():
     before = api.outlined(TASK, plan("tensor=2"))
     again = api.outlined(TASK, plan("tensor=2"))
     assert before.as_dict() == again.as_dict()
@@ -84,7 +84,7 @@ def manyhands(folder, *arguments):
 
 
 @pytest.mark.slow
-def test_from_the_command_line(tmp_path):
+def test_outline_works_from_the_command_line(tmp_path):
     asked = ["plan", "--model", "perceptron(hidden=16)", "--data", "digits", "--mesh", "pipeline=2"]
     done = manyhands(tmp_path, *asked, "--draw", "it.svg")
     assert done.returncode == 0, done.stderr
@@ -97,7 +97,7 @@ def test_from_the_command_line(tmp_path):
 
 
 @pytest.mark.slow
-def test_another_kind_of_picture_is_refused(tmp_path):
+def test_unsupported_picture_format_is_rejected(tmp_path):
     done = manyhands(tmp_path, "plan", "--data", "digits", "--draw", "it.png")
     assert done.returncode == 2
     assert "name that ends in .svg" in done.stderr

@@ -1,4 +1,4 @@
-"""The progress display: on standard error only, and hardly there."""
+"""The progress display writes only to standard error, and costs little."""
 
 import io
 
@@ -38,7 +38,7 @@ def run(clock, console, seconds, *, first_step=0, **options):
     return console.file.getvalue()
 
 
-def test_lines_come_every_few_seconds_and_say_all(clock):
+def test_lines_are_printed_periodically_with_all_fields(clock):
     text = run(clock, plain(), 12.0)
     assert text.splitlines() == [
         "epoch 2/3  step 40/1,000  loss 0.25  400 samples/s  0:02:00 left",
@@ -52,7 +52,7 @@ def test_a_resumed_run_shows_its_own_speed(clock):
     assert "step 940/1,000  loss 0.25  400 samples/s  0:00:08 left" in text
 
 
-def test_the_speed_shown_is_that_of_late(clock):
+def test_shown_speed_is_the_recent_speed(clock):
     console = plain()
     shown = Progress(10_000, console=console)
     for step in range(1, 2001):
@@ -101,11 +101,11 @@ def test_a_terminal_leaves_standard_output_alone(clock, capsys):
     assert "user" not in console.file.getvalue()
 
 
-def test_a_run_without_steps_says_nothing(clock):
+def test_run_without_steps_prints_nothing(clock):
     assert run(clock, plain(), 0) == ""
 
 
-def test_close_twice_says_it_once(clock):
+def test_closing_twice_prints_once(clock):
     console = plain()
     shown = Progress(10, console=console)
     shown.update(1, 0, 1, float("nan"))

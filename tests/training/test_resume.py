@@ -1,4 +1,4 @@
-"""Resume: a run that stopped anywhere goes on as if it had not, bit for bit on as many workers."""
+"""A run that stopped anywhere resumes exactly: bit for bit on the same number of workers."""
 
 import dataclasses
 import functools
@@ -58,7 +58,7 @@ def untimed(history: list[dict]) -> list[dict]:
     return [{k: v for k, v in record.items() if k != "train_s"} for record in history]
 
 
-def test_the_pieces_of_this_file_stop_in_the_middle_of_an_epoch(tmp_path):
+def test_stop_points_of_these_tests_are_in_mid_epoch(tmp_path):
     train(task(steps=10), out=tmp_path)
     assert checkpoint.load_newest(tmp_path / "checkpoints").state["cursor"] == [1, 24, 10]
 
@@ -205,7 +205,7 @@ def test_stopping_at_every_few_steps_changes_nothing(tmp_path):
     assert same_bits(result, whole)
 
 
-def test_looking_and_writing_change_nothing(tmp_path):
+def test_evaluating_and_checkpointing_do_not_change_training(tmp_path):
     """Checkpoints and evaluations on the way draw no random numbers and touch no state."""
     what = {**NORMED, "epochs": 3, "steps": None}
     quiet = train(task(**what), evaluate="never", transport="shared")
@@ -213,14 +213,14 @@ def test_looking_and_writing_change_nothing(tmp_path):
     assert same_bits(quiet, watched)
 
 
-def test_the_history_goes_on_where_it_was(tmp_path):
+def test_history_continues_after_a_resume(tmp_path):
     whole = train(task(steps=None, epochs=3))
     train(task(steps=None, epochs=2), out=tmp_path)
     resumed = train(task(steps=None, epochs=3), out=tmp_path, resume=True)
     assert untimed(resumed.history) == untimed(whole.history)
 
 
-def test_a_finished_run_resumes_to_itself_and_says_so(tmp_path, caplog):
+def test_resuming_a_finished_run_changes_nothing_and_reports_it(tmp_path, caplog):
     done = train(task(), out=tmp_path)
     again = train(task(), out=tmp_path, resume=True)
     assert "so nothing was done" in caplog.text
@@ -243,7 +243,7 @@ def test_a_finished_run_that_is_resumed_keeps_its_summary_and_plan(tmp_path, len
     assert files(tmp_path) == before
 
 
-def test_a_run_that_ended_in_mid_epoch_has_the_history_of_one_that_did_not(tmp_path):
+def test_mid_epoch_resume_has_the_history_of_an_uninterrupted_run(tmp_path):
     length = {"steps": None, "epochs": 3}
     whole = train(task(**length))
     for i, stop in enumerate((3, 10, 12)):
@@ -253,7 +253,7 @@ def test_a_run_that_ended_in_mid_epoch_has_the_history_of_one_that_did_not(tmp_p
     assert resumed.history[-1]["train_s"] > resumed.history[0]["train_s"] > 0
 
 
-def test_the_loss_of_a_resumed_epoch_is_of_all_of_it_on_another_number_of_workers_too(tmp_path):
+def test_resumed_epoch_loss_covers_the_epoch_on_any_worker_count(tmp_path):
     whole = train(task(), workers=1)
     train(task(steps=10), workers=3, out=tmp_path)
     resumed = train(task(), workers=2, out=tmp_path, resume=True)
@@ -263,7 +263,7 @@ def test_the_loss_of_a_resumed_epoch_is_of_all_of_it_on_another_number_of_worker
 
 
 @pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
-def test_pythons_and_numpys_generators_go_on_where_they_were(tmp_path, transport):
+def test_python_and_numpy_generators_are_restored(tmp_path, transport):
     """In processes of their own: the type checker of this one (beartype) draws from ``random`` as it goes."""
     what = {"model": f"{HERE}:Drawing"}
     whole = train(task(**what), transport=transport)
@@ -280,7 +280,7 @@ def test_extra_state_that_is_a_tensor_is_kept(tmp_path, workers):
     assert same_bits(train(task(**what), workers, out=tmp_path, resume=True), whole)
 
 
-def test_which_checkpoint_was_taken_up_is_an_event(tmp_path):
+def test_resumed_checkpoint_is_logged_as_an_event(tmp_path):
     train(task(steps=10), out=tmp_path, checkpoint=4)
     damage(tmp_path / "checkpoints" / "step-00000010" / "model.safetensors")
     train(task(), out=tmp_path, resume=True)
@@ -321,7 +321,7 @@ def test_every_rank_takes_the_checkpoint_that_rank_0_chose(tmp_path, other, foun
     assert second == found[1] or found[1] in second
 
 
-def test_what_rank_0_refuses_all_refuse(tmp_path):
+def test_rejection_on_rank_0_is_raised_on_all_ranks(tmp_path):
     assert run_ranks(refusing, 3) == [["DamagedFile", "spoilt"]] * 3
 
 
@@ -358,7 +358,7 @@ def moves():
 
 
 @pytest.mark.parametrize(("update", "optimizer", "before", "after"), list(moves()))
-def test_a_resume_on_another_number_of_workers_goes_on_to_rounding(tmp_path, before, after, optimizer, update):
+def test_resume_on_another_worker_count_matches_up_to_rounding(tmp_path, before, after, optimizer, update):
     """Every sample is still seen once an epoch, or the results would differ by far more than 1e-12."""
     strategy = f"synchronous(update={update!r})"
     whole = train(task(optimizer=optimizer), workers=1)
@@ -374,7 +374,7 @@ def test_workers_that_average_parameters_resume_with_their_own_momentum(tmp_path
     assert difference(resumed, train(task(optimizer=optimizer), **plan)) == 0
 
 
-def test_a_resume_under_another_strategy_and_transport_goes_on_to_rounding(tmp_path):
+def test_resume_with_another_strategy_and_transport_matches_up_to_rounding(tmp_path):
     whole = train(task(), workers=1)
     stops = {5: ("synchronous(update='sharded')", 2, "shared"), 9: ("replica_average", 3, "threads")}
     for i, (stop, (strategy, workers, transport)) in enumerate(stops.items()):
@@ -404,7 +404,7 @@ def damage(path):
     path.write_bytes(raw)
 
 
-def test_when_the_newest_checkpoint_is_damaged_the_one_before_is_used_and_it_is_said(tmp_path, caplog):
+def test_damaged_newest_checkpoint_is_reported_and_the_previous_used(tmp_path, caplog):
     whole = train(task(), workers=1)
     train(task(steps=10), workers=1, out=tmp_path, checkpoint=4)
     damage(tmp_path / "checkpoints" / "step-00000010" / "state.safetensors")
@@ -422,7 +422,7 @@ def test_when_every_checkpoint_is_damaged_nothing_is_trained(tmp_path):
         train(task(), out=tmp_path, resume=True)
 
 
-def test_there_must_be_something_to_resume(tmp_path):
+def test_resume_without_a_checkpoint_is_rejected(tmp_path):
     with pytest.raises(BadInput, match="no checkpoint"):
         train(task(), out=tmp_path, resume=True)
     with pytest.raises(BadInput, match="out"):
@@ -457,7 +457,7 @@ OTHER_RUNS = {
 
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize(("before", "after", "said"), OTHER_RUNS.values(), ids=OTHER_RUNS)
-def test_another_run_is_refused_naming_both_values_and_what_works(tmp_path, before, after, said, workers):
+def test_incompatible_run_is_rejected_with_both_values_and_advice(tmp_path, before, after, said, workers):
     train(task(**{"steps": 10, **before}), workers, out=tmp_path)
     kept = files(tmp_path)
     with pytest.raises(BadInput) as e:
@@ -485,7 +485,7 @@ def rated(parameters):
 
 @pytest.mark.parametrize("now", ["__main__", "my_script"])
 @pytest.mark.parametrize("then", ["__main__", "__mp_main__", "my_script"])
-def test_what_a_script_defines_is_the_same_by_whichever_name_a_process_knows_it(tmp_path, monkeypatch, then, now):
+def test_script_objects_match_under_any_main_module_name(tmp_path, monkeypatch, then, now):
     """``__mp_main__`` is its module in workers that ran the script again, ``my_script`` where another imports it."""
     own = [halving, Own]
     for thing in own:
@@ -498,7 +498,7 @@ def test_what_a_script_defines_is_the_same_by_whichever_name_a_process_knows_it(
     assert same_bits(gone_on, train(task(**parts), workers=1))
 
 
-def test_another_schedule_of_the_same_script_is_another(tmp_path, monkeypatch):
+def test_different_schedules_of_one_script_do_not_match(tmp_path, monkeypatch):
     monkeypatch.setattr(halving, "__module__", "__main__")
     monkeypatch.setattr(staying, "__module__", "__main__")
     train(task(steps=10, schedule=halving), workers=1, out=tmp_path)
@@ -511,13 +511,13 @@ def pairs():
     return found.train.inputs, found.train.target
 
 
-def test_data_from_a_function_goes_on_when_it_is_asked_for_by_name(tmp_path):
+def test_data_function_resumes_when_given_by_name(tmp_path):
     train(task(steps=10, data=pairs), workers=1, out=tmp_path)
     named = task(data="tests.training.test_resume:pairs")
     assert train(named, workers=1, out=tmp_path, resume=True).summary.steps == STEPS
 
 
-def test_what_may_change_at_an_epochs_end_does(tmp_path):
+def test_permitted_changes_apply_at_an_epoch_boundary(tmp_path):
     train(task(steps=7), out=tmp_path)
     assert train(task(seed=5), out=tmp_path, resume=True).summary.seed == 5
 
@@ -542,7 +542,7 @@ def test_a_tied_model_is_stored_once_and_resumes_exactly(tmp_path):
 # -- from the command line ---------------------------------------------------------------------------------------------
 
 
-def test_a_resume_on_another_number_of_workers_decides_anew_how_they_meet(tmp_path):
+def test_resume_on_another_worker_count_chooses_the_transport_anew(tmp_path):
     """``plan.toml`` says what was decided for one worker: transport=single, all cores' threads."""
     from manyhands.cli import options
     from manyhands.cli.arguments import request

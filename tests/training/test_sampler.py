@@ -1,4 +1,4 @@
-"""The order of samples: one permutation of (seed, epoch), whoever reads it."""
+"""The sample order is one permutation per (seed, epoch), for any number of workers."""
 
 import cProfile
 import itertools
@@ -65,7 +65,7 @@ def test_each_sample_once_per_epoch(n, batch_size, workers, seed):
 
 
 @given(sizes, batch_sizes, worker_counts, seeds)
-def test_the_worker_count_cuts_a_batch_and_never_changes_it(n, batch_size, workers, seed):
+def test_worker_count_does_not_change_the_global_batch(n, batch_size, workers, seed):
     assert global_batches(n, batch_size, workers, seed, epochs=2) == global_batches(n, batch_size, 1, seed, epochs=2)
 
 
@@ -79,7 +79,7 @@ def test_shares_of_a_step_differ_by_at_most_one(n, batch_size, workers, seed):
 
 
 @given(sizes, st.lists(st.tuples(batch_sizes, worker_counts, st.integers(0, 30)), min_size=1, max_size=5), seeds)
-def test_each_sample_once_although_the_run_resumes_on_other_worker_counts_and_batch_sizes(n, lives, seed):
+def test_each_sample_once_across_worker_count_and_batch_size_changes(n, lives, seed):
     cursor, seen = START, []
     for batch_size, workers, more_steps in [*lives, (7, 2, None)]:
         length = {"epochs": 20} if more_steps is None else {"steps": cursor.step + more_steps}
@@ -96,13 +96,13 @@ def test_each_sample_once_although_the_run_resumes_on_other_worker_counts_and_ba
 
 
 @given(sizes, batch_sizes, worker_counts, seeds, st.integers(0, 60))
-def test_resuming_continues_as_if_nothing_had_happened(n, batch_size, workers, seed, stop):
+def test_resume_continues_the_same_order(n, batch_size, workers, seed, stop):
     whole = global_batches(n, batch_size, workers, seed, steps=60)
     cursor = whole[stop - 1][0] if stop else START
     assert whole[stop:] == global_batches(n, batch_size, workers, seed, cursor, steps=60)
 
 
-def test_the_order_of_version_one():
+def test_order_is_unchanged_since_version_one():
     """Golden: a checkpoint's cursor means these samples. Should torch ever shuffle otherwise, we hear of it here."""
     assert order(10, 0, 0).tolist() == [8, 9, 4, 5, 0, 1, 6, 3, 7, 2]
     assert order(10, 0, 1).tolist() == [6, 7, 2, 4, 5, 0, 3, 1, 9, 8]
@@ -161,7 +161,7 @@ def test_no_steps_left_gives_nothing():
         ((10, 5, 1, 0, 0, Cursor(0, -1, 0)), {"epochs": 3}, "negative"),
     ],
 )
-def test_what_cannot_work_is_refused_at_once(arguments, length, message):
+def test_invalid_arguments_are_rejected_immediately(arguments, length, message):
     with pytest.raises(BadInput, match=message):
         batches(*arguments, **length)
 

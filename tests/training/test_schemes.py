@@ -1,4 +1,4 @@
-"""Training a network that a scheme cuts, from a user's side."""
+"""Training a network that is partitioned by a scheme, through the public API."""
 
 import subprocess
 import sys
@@ -67,7 +67,7 @@ def test_schemes_work_everywhere(whole, scheme, transport):
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_a_run_begun_with_a_scheme_goes_on_with_another_or_none(tmp_path, whole, scheme):
+def test_run_resumes_with_another_scheme_or_none(tmp_path, whole, scheme):
     mesh, model = SCHEMES[scheme]
     trained(scheme, mesh, model, out=tmp_path, steps=5)
     kept = checkpoint.load_newest(tmp_path / "checkpoints")
@@ -100,13 +100,13 @@ def test_a_resume_on_the_same_mesh_is_exact(tmp_path, scheme):
         ({"mesh": "tensor=2,pipeline=2", "tensor": "rotate"}, "a scheme cuts a whole network"),
     ],
 )
-def test_what_cannot_be_is_refused_before_anything_starts(plan, says):
+def test_invalid_scheme_is_rejected_before_workers_start(plan, says):
     with pytest.raises((BadInput, InvalidPlan), match=says):
         mh.train(mh.Task(model=PERCEPTRON, data="digits", steps=2), mh.Plan(**plan, transport="threads"))
 
 
 @pytest.mark.slow
-def test_from_the_command_line(tmp_path):
+def test_scheme_works_from_the_command_line(tmp_path):
     said = ["--model", PERCEPTRON, "--data", "digits", "--steps", "4", "--mesh", "tensor=4", "--tensor", "cannon"]
     done = subprocess.run(
         [sys.executable, "-m", "manyhands", "train", *said, "--transport", "threads", "-q"],

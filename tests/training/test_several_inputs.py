@@ -99,7 +99,7 @@ def plain() -> nn.Module:
         (OwnLoss, ITEMS, None),
     ],
 )
-def test_inputs_come_as_the_signature_says(model: type[nn.Module], data: Any, loss: Any):
+def test_inputs_are_passed_according_to_the_signature(model: type[nn.Module], data: Any, loss: Any):
     live = model()
     task = mh.Task(model=live, data=(data, data), loss=loss, optimizer="sgd(lr=0.1)", batch_size=N, steps=4)
     found = mh.train(task, mh.Plan(workers=2, threads=1, transport="threads"), progress=False)
@@ -108,7 +108,7 @@ def test_inputs_come_as_the_signature_says(model: type[nn.Module], data: Any, lo
     assert not live._forward_pre_hooks, "the model is the user's again"
 
 
-def test_mappings_without_a_target_want_a_model_with_a_loss():
+def test_mappings_without_a_target_require_a_model_with_a_loss():
     with pytest.raises(BadInput, match="use loss=None"):
         mh.train(mh.Task(model=OwnLoss(), data=WHOLE, steps=1), mh.Plan(workers=1), progress=False)
 

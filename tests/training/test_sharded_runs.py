@@ -1,4 +1,4 @@
-"""Training with gradients and parameters shared out, from a user's side: results, resumes, what a plan tells."""
+"""Training with sharded gradients and parameters: results, resumes, and what the plan predicts."""
 
 import pytest
 import torch
@@ -36,7 +36,7 @@ def close(a, b):
         *(pytest.param(3, shard, on, marks=pytest.mark.slow) for shard in (2, 3) for on in ("shared", "gloo", "mpi")),
     ],
 )
-def test_it_trains_as_one_worker_does(workers, shard, transport):
+def test_sharded_run_matches_one_worker(workers, shard, transport):
     one, several = trained(1, None), trained(workers, shard, transport)
     close(one, several)
     for found, expected in zip(several.history, one.history, strict=True):
@@ -50,7 +50,7 @@ def test_it_trains_as_one_worker_does(workers, shard, transport):
 @pytest.mark.parametrize(
     ("first", "then"), [((2, 3), (1, None)), ((1, None), (3, 3)), pytest.param((3, 2), (2, 3), marks=pytest.mark.slow)]
 )
-def test_a_run_goes_on_on_another_number_of_workers_and_with_another_stage(tmp_path, first, then):
+def test_run_resumes_with_another_worker_count_and_shard_stage(tmp_path, first, then):
     trained(*first, out=tmp_path, steps=5)
     kept = checkpoint.load_newest(tmp_path / "checkpoints")
     again = trained(*then, out=tmp_path, resume=True, steps=5)  # nothing left to do: what was kept, bit for bit
@@ -73,7 +73,7 @@ def test_a_tensor_under_two_names_is_kept_once(tmp_path):
 
 
 @pytest.mark.parametrize("shard", [2, 3])
-def test_a_plan_tells_what_is_held_and_what_is_counted(shard):
+def test_plan_predicts_memory_and_counted_traffic(shard):
     plan = mh.Plan(workers=2, shard=shard, transport="threads", threads=1, micro_batches=2)
     parts = api.outlined(task(), plan).parts
     found = mh.train(task(), plan, progress=False, evaluate="never").summary

@@ -89,7 +89,7 @@ def changes(out):
 
 
 @given(st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=6), st.integers(0, 3), st.integers(0, 500))
-def test_shares_add_up_and_no_sample_would_be_done_sooner_elsewhere(weights, least, more):
+def test_shares_add_up_and_are_optimal(weights, least, more):
     count = least * len(weights) + more
     sizes = apportion(count, tuple(weights), least)
     assert sum(sizes) == count
@@ -98,7 +98,7 @@ def test_shares_add_up_and_no_sample_would_be_done_sooner_elsewhere(weights, lea
     assert all(n / w <= soonest * (1 + 1e-9) for n, w in zip(sizes, weights, strict=True) if n > least)
 
 
-def test_a_change_keeps_every_batch_whole_however_far_each_worker_has_read_ahead():
+def test_changing_shares_keeps_batches_complete_despite_prefetching():
     taken = []
     for rank, ahead in enumerate((1, 3)):
         sampler = Sampler(49, batch_size=12, workers=2, rank=rank)
@@ -118,7 +118,7 @@ def test_small_differences_and_single_stalls_change_nothing(windows):
     assert rebalanced((1, 1), windows, 256, 1) == (1, 1)
 
 
-def test_shares_settle_near_the_best_in_spite_of_a_fixed_cost_and_follow_changes():
+def test_shares_converge_despite_fixed_costs_and_follow_speed_changes():
     weights = (1, 1)
     for slowness in (2, 50, 0.5, 1):
         for _ in range(8):
@@ -170,7 +170,7 @@ def test_a_resume_is_exact_and_may_have_other_shares(tmp_path):
     assert changes(tmp_path) == [[8, 4], [8, 4], [2, 4, 6]]
 
 
-def test_batch_normalisation_gets_two_samples_in_every_pass(tmp_path):
+def test_batch_normalization_gets_two_samples_in_every_pass(tmp_path):
     train(task(model=factories.normed, data=factories.data, steps=2), tmp_path, shares="100,1", micro_batches=2)
     assert changes(tmp_path) == [[8, 4]]
 
@@ -217,13 +217,13 @@ def test_the_workers_that_are_left_keep_their_proportions(shares, sizes, tmp_pat
         ({"device": "cuda"}, "Give proportions"),
     ],
 )
-def test_plans_that_cannot_work_are_refused(plan, message):
+def test_invalid_plans_are_rejected(plan, message):
     with pytest.raises(BadInput, match=message):
         resolve(mh.Plan(**{"workers": 2, "shares": "auto", "device": "cpu"} | plan), Facts(cores=2, gpus=2))
 
 
 @slow
-def test_what_would_ignore_shares_refuses_them():
+def test_shares_are_rejected_where_they_would_be_ignored():
     for verb in (partial(mh.simulate, cluster="laptop"), mh.predict, mh.search):
         with pytest.raises(BadInput, match="divide every batch equally"):
             verb(task(), plan=mh.Plan(workers=2, shares="2,1"))

@@ -1,4 +1,4 @@
-"""A run ends at its ``target_accuracy``, and says so at once where there is no accuracy to reach."""
+"""A run ends at its ``target_accuracy``, and warns early if it has no accuracy."""
 
 import logging
 
@@ -27,7 +27,7 @@ def own(outputs: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
 
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize(("target", "loss"), [(X.sum(1, keepdim=True), nn.MSELoss()), (RAIN, own)], ids=["sum", "rain"])
-def test_a_regression_goes_on_to_its_full_length_and_says_why(caplog, workers, target, loss):
+def test_regression_runs_to_full_length_with_a_warning(caplog, workers, target, loss):
     with caplog.at_level(logging.WARNING, "manyhands"):
         result = train(target, loss, workers)
     assert [record["test_accuracy"] for record in result.history] == [None] * 3
@@ -41,7 +41,7 @@ def test_two_classes_in_floating_point_end_a_run_at_their_target():
     assert result.summary.test_accuracy >= 0.4
 
 
-def test_without_a_test_set_it_is_said_before_the_start(caplog):
+def test_missing_test_set_is_reported_before_training(caplog):
     with caplog.at_level(logging.WARNING, "manyhands"):
         result = train(X.sum(1, keepdim=True), nn.MSELoss(), data=(X, X.sum(1, keepdim=True)))
     assert any("there is no test set" in note for note in result.notes)

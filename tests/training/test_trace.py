@@ -1,4 +1,4 @@
-"""The trace of a real run: one row a worker, one thing at a time, and the amounts that the summary counts."""
+"""The trace of a real run has one row per worker, no overlapping spans, and totals that match the summary."""
 
 import itertools
 import json
@@ -46,7 +46,7 @@ def check(events, found, workers=2):
 @pytest.mark.parametrize(
     "transport", ["threads", *(pytest.param(t, marks=pytest.mark.slow) for t in ("shared", "gloo", "mpi"))]
 )
-def test_a_row_holds_what_the_summary_counts(tmp_path, transport):
+def test_row_totals_match_the_summary(tmp_path, transport):
     result, events, found = traced(tmp_path, workers=2, transport=transport)
     check(events, found)
     mine = row(events, 0)
@@ -79,12 +79,12 @@ def test_a_pipeline_shows_its_schedule(tmp_path):
         {"mesh": "tensor=2"},
     ],
 )
-def test_other_strategies_and_cuts_have_rows_too(tmp_path, plan):
+def test_other_strategies_and_partitionings_are_traced(tmp_path, plan):
     _, events, found = traced(tmp_path, **plan)
     check(events, found)
 
 
-def test_a_place_that_cannot_be_written_is_refused_before_anything_starts(tmp_path):
+def test_unwritable_trace_path_is_rejected_before_workers_start(tmp_path):
     task = mh.Task(data="digits")
     with pytest.raises(BadInput, match="there is no folder"):
         mh.train(task, mh.Plan(workers=2), trace=tmp_path / "no" / "trace.json")
@@ -92,7 +92,7 @@ def test_a_place_that_cannot_be_written_is_refused_before_anything_starts(tmp_pa
         mh.train(task, mh.Plan(workers=2), trace=tmp_path)
 
 
-def test_of_an_operation_waiting_is_drawn_first():
+def test_wait_of_an_operation_is_drawn_first():
     context = Context()
     recorder = Recorder(context, 100)
     counters = _Watched(recorder, context.counters)
@@ -112,7 +112,7 @@ def test_of_an_operation_waiting_is_drawn_first():
     assert counters.tallies["step"]["all_reduce"].calls == 1
 
 
-def test_what_is_too_much_is_counted_and_left_out():
+def test_spans_over_the_limit_are_counted_and_dropped():
     recorder = Recorder(Context(), 2)
     for i in range(5):
         recorder.add("compute", "compute", i, i + 1)
@@ -120,7 +120,7 @@ def test_what_is_too_much_is_counted_and_left_out():
 
 
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 20)), max_size=12))
-def test_flat_is_one_thing_at_a_time_and_all_of_the_time(spans):
+def test_flattened_spans_do_not_overlap_and_cover_all_time(spans):
     given_ = [(float(begun), float(begun + length), i) for i, (begun, length) in enumerate(spans)]
     found = list(flat(given_))
     for (_, ended, _), (begun, _, _) in itertools.pairwise(found):

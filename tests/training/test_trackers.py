@@ -1,4 +1,4 @@
-"""What `log` names is told of the run, by the clients that are installed; none can stop training."""
+"""The trackers named by `log` receive the run's records, and none of them can stop training."""
 
 import importlib.util
 import json
@@ -51,7 +51,7 @@ class Sink:
         self._meet("close")
 
 
-def test_a_tracker_is_told_everything_in_order():
+def test_tracker_receives_all_records_in_order():
     sink = Sink()
     beside = trackers.Beside("mine", lambda: sink)
     beside.metrics(1, {})
@@ -62,7 +62,7 @@ def test_a_tracker_is_told_everything_in_order():
 
 
 @pytest.mark.parametrize("fails", ["made", "metrics", "close"])
-def test_a_tracker_that_fails_is_given_up_with_a_warning(tmp_path, caplog, fails):
+def test_failing_tracker_is_dropped_with_a_warning(tmp_path, caplog, fails):
     beside = trackers.Beside("mine", lambda: Sink(fails))
     with MetricsLog(tmp_path, tensorboard=False, more=[beside]) as log:
         log.metrics(1, {"loss": 1.0})
@@ -70,7 +70,7 @@ def test_a_tracker_that_fails_is_given_up_with_a_warning(tmp_path, caplog, fails
     assert json.loads((tmp_path / "metrics.jsonl").read_text())["loss"] == 1.0
 
 
-def test_what_is_not_installed_or_known_is_refused_before_the_start(tmp_path, monkeypatch):
+def test_missing_or_unknown_tracker_is_rejected_before_training(tmp_path, monkeypatch):
     with pytest.raises(UnknownName, match="Did you mean 'wandb'"):
         train(tmp_path / "run", log="wandv")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
@@ -79,7 +79,7 @@ def test_what_is_not_installed_or_known_is_refused_before_the_start(tmp_path, mo
     assert not (tmp_path / "run").exists()
 
 
-def test_a_tracker_needs_a_folder_and_mlflow_a_place(tmp_path, monkeypatch, here):
+def test_trackers_need_a_folder_and_mlflow_a_tracking_store(tmp_path, monkeypatch, here):
     with pytest.raises(BadInput, match="log=wandb without out"):
         trackers.named("wandb", kept=False)
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "sqlalchemy" else object())
@@ -98,7 +98,7 @@ def test_tensorboard_is_written_unless_others_are_named(tmp_path):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_mlflow_has_the_runs_figures(tmp_path, monkeypatch, workers):
+def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     mlflow = pytest.importorskip("mlflow")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "store").as_uri())
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
@@ -115,7 +115,7 @@ def test_mlflow_has_the_runs_figures(tmp_path, monkeypatch, workers):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_wandb_has_the_runs_figures(tmp_path, monkeypatch, workers):
+def test_wandb_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     wandb = pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "offline")
     train(tmp_path / "run", workers, log="wandb")

@@ -52,7 +52,7 @@ def test_user_loop_continues_from_the_weights_of_a_run(tmp_path, size, plan):
         torch.testing.assert_close(seen["stepped"], weights_after_step(result.state), rtol=0, atol=1e-6)
 
 
-def test_user_loop_warns_that_it_loads_only_weights_and_does_not_overwrite_the_run(tmp_path):
+def test_user_loop_warns_of_weights_only_load_and_keeps_the_run(tmp_path):
     train(network(), out=tmp_path)
     with warnings_logged() as messages, mh.join(allocator="plain") as worker:
         model, optimizer, loader = usual(worker)
@@ -75,7 +75,7 @@ def test_user_loop_rejects_the_weights_of_another_model(tmp_path):
         assert torch.equal(weights(model), before)
 
 
-def test_train_starts_from_the_weights_of_a_user_loop_as_its_error_message_says(tmp_path):
+def test_train_starts_from_user_loop_weights_as_its_error_advises(tmp_path):
     with mh.join(allocator="plain") as worker:
         model, optimizer, loader = usual(worker)
         for inputs, target in loader:

@@ -1,4 +1,4 @@
-"""What looks at the whole batch sees all of it, whoever computes it: results are those of one worker."""
+"""Layers and losses that need the global batch see all of it, so results match those of one worker."""
 
 import collections
 import dataclasses
@@ -54,13 +54,13 @@ def synchronised(inputs, classes, **options):
 
 
 @pytest.mark.parametrize(("workers", "transport"), PLACES)
-def test_synchronised_batch_normalisation_is_that_of_one_worker(workers, transport):
+def test_sync_batchnorm_matches_one_worker(workers, transport):
     there, here = (task(model=f"{__name__}:{name}") for name in ("normed", "synchronised"))
     equal(there, here, workers=workers, transport=transport)
 
 
 @pytest.mark.parametrize("options", ["momentum=None", "affine=False"])
-def test_so_it_is_with_other_options(options):
+def test_sync_batchnorm_matches_one_worker_with_other_options(options):
     there, here = (task(model=f"{__name__}:{name}({options})") for name in ("normed", "synchronised"))
     equal(there, here, workers=3)
 
@@ -70,11 +70,11 @@ def images(inputs, classes):
     return nn.Sequential(*layers).double()
 
 
-def test_of_images_every_pixel_counts():
+def test_sync_batchnorm_on_images_counts_every_pixel():
     equal(task(model=f"{__name__}:images"), workers=3)
 
 
-def test_a_live_model_is_as_it_was_afterwards():
+def test_live_model_is_restored_after_training():
     model = synchronised((factories.INPUTS,), factories.CLASSES)
     result = mh.train(task(model=model), mh.Plan(workers=2, transport="threads", threads=1), progress=False)
     assert "forward" not in vars(result.model[1])
@@ -83,7 +83,7 @@ def test_a_live_model_is_as_it_was_afterwards():
 @pytest.mark.parametrize(
     "plan", [{"strategy": "local(every=4)"}, {"shard": 2}, {"strategy": "ssp(staleness=1)"}], ids=str
 )
-def test_workers_that_are_not_in_step_are_refused_before_they_start(plan):
+def test_workers_without_lockstep_are_rejected_before_they_start(plan):
     with pytest.raises(InvalidPlan, match=r"SyncBatchNorm \(1\) with .*strategy=synchronous"):
         mh.train(task(model=f"{__name__}:synchronised"), mh.Plan(workers=2, threads=1, **plan), progress=False)
 
@@ -129,7 +129,7 @@ def test_a_contrastive_loss_sees_all_negatives(workers, transport):
 
 
 @pytest.mark.parametrize("loss", ["supervised", "counted", "added"])
-def test_gradients_find_the_workers_whose_rows_they_are_whatever_a_loss_counts(loss):
+def test_gradients_reach_the_owner_of_each_row_for_any_loss_weighting(loss):
     """A share of two samples may count nothing by itself."""
     equal(task(model=f"{__name__}:encoder", loss=f"{__name__}:{loss}"), workers=3)
 
@@ -139,7 +139,7 @@ def spread(z, target):
 
 
 @pytest.mark.parametrize("loss", [spread, counted])
-def test_with_micro_batches_those_of_all_workers_go_together(loss):
+def test_micro_batches_are_gathered_across_workers(loss):
     """Twelve samples on three workers: each has four, in two passes of two."""
     what = task(model=f"{__name__}:encoder", loss=f"{__name__}:{loss.__name__}", optimizer="sgd(lr=0.1)", batch_size=12)
     what = dataclasses.replace(what, steps=1, epochs=None)
@@ -184,7 +184,7 @@ def centred(inputs, classes):
     return Centred(inputs, classes).double()
 
 
-def test_a_models_forward_may_ask_too_and_in_an_evaluation_has_its_own():
+def test_forward_may_gather_and_sees_only_local_rows_in_evaluation():
     equal(task(model=f"{__name__}:centred"), workers=3)
 
 
@@ -193,7 +193,7 @@ def wide(inputs, classes):
 
 
 @pytest.mark.slow  # gradients of several buckets, which leave beside backward unless it exchanges by itself
-def test_gradients_leave_after_what_backward_exchanges():
+def test_gradients_are_sent_after_the_collectives_of_backward():
     equal(task(model=f"{__name__}:wide", optimizer="sgd(lr=1e-6)", epochs=1), workers=2, transport="gloo")
 
 
@@ -202,18 +202,18 @@ def unlike(z, target):
 
 
 @pytest.mark.parametrize("transport", ["shared", "gloo"])
-def test_rows_that_differ_between_workers_are_refused_in_words(transport):
+def test_mismatched_rows_are_rejected_with_a_clear_error(transport):
     what = task(model=f"{__name__}:encoder", loss=f"{__name__}:unlike", batch_size=7)
     with pytest.raises(BadInput, match=r"the workers' rows have \[1, 2\] elements"):
         mh.train(what, mh.Plan(workers=2, transport=transport, threads=1), progress=False)
 
 
-def test_outside_of_a_run_it_is_what_it_was_given():
+def test_gathering_outside_a_run_returns_its_input():
     x = torch.ones(3)
     assert mh.gather(x) is x
 
 
-def test_workers_that_go_their_own_ways_are_told_in_the_first_step():
+def test_gathering_without_lockstep_fails_in_the_first_step():
     plan = mh.Plan(workers=2, strategy="local(every=4)", threads=1)
     with pytest.raises(BadInput, match=r"mh\.gather needs the whole batch.*strategy=synchronous"):
         mh.train(task(model=f"{__name__}:encoder", loss=f"{__name__}:info_nce"), plan, progress=False)
