@@ -53,9 +53,9 @@ class Signalling(nn.Module):
 
 
 def train(folder: Path, *, number=signal.SIGINT, stuck=False, steps=10**7, plan=None, **options):
-    said = f"flag={str(folder / 'flag')!r}, pid={os.getpid()}, number={int(number)}, stuck={stuck}"
+    arguments = f"flag={str(folder / 'flag')!r}, pid={os.getpid()}, number={int(number)}, stuck={stuck}"
     task = mh.Task(
-        model=f"{HERE}:Signalling({said})",
+        model=f"{HERE}:Signalling({arguments})",
         data=f"{factories.HERE}:data",
         optimizer=f"{factories.HERE}:momentum",
         batch_size=10,

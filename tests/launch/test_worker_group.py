@@ -81,7 +81,7 @@ def catches(comm: Communicator) -> str:
     return ""
 
 
-# -- what a team does --------------------------------------------------------------------------------------------------
+# -- what a group does -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("on", ALL)
@@ -91,17 +91,17 @@ def test_results_come_in_rank_order(on):
 
 @pytest.mark.parametrize("on", ["threads", "shared", "gloo"])
 def test_group_runs_jobs_in_sequence(on):
-    with team(on, 2) as crew:
-        assert [crew.run(f"{HERE}:echo", i) for i in range(5)] == [[[i]] * 2 for i in range(5)]
+    with team(on, 2) as group:
+        assert [group.run(f"{HERE}:echo", i) for i in range(5)] == [[[i]] * 2 for i in range(5)]
 
 
 def test_workers_are_processes_with_callers_folder_and_requested_threads():
-    with team("shared", 2, threads=3) as crew:
-        said = crew.run(f"{HERE}:place")
-        assert [s[:4] for s in said] == [[0, 2, "shared", 3], [1, 2, "shared", 3]]
-        assert [s[4] for s in said] == crew.pids
-        assert len({os.getpid(), *crew.pids}) == 3
-        assert {s[5] for s in said} == {os.getcwd()}
+    with team("shared", 2, threads=3) as group:
+        results = group.run(f"{HERE}:place")
+        assert [s[:4] for s in results] == [[0, 2, "shared", 3], [1, 2, "shared", 3]]
+        assert [s[4] for s in results] == group.pids
+        assert len({os.getpid(), *group.pids}) == 3
+        assert {s[5] for s in results} == {os.getcwd()}
 
 
 @pytest.mark.parametrize(
@@ -132,15 +132,15 @@ def test_tensor_view_round_trips_by_value():
 @pytest.mark.parametrize("on", ["single", "threads", "shared"])
 def test_live_objects_reach_every_worker(on):
     size = 1 if on == "single" else 2
-    with team(on, size, live={"a": [1, 2]}) as crew:
-        assert crew.run(f"{HERE}:live") == [{"a": [1, 2]}] * size
+    with team(on, size, live={"a": [1, 2]}) as group:
+        assert group.run(f"{HERE}:live") == [{"a": [1, 2]}] * size
 
 
 @pytest.mark.parametrize("on", ["threads", "shared"])
 def test_each_workers_reports_arrive_in_order(on):
     seen = []
-    with team(on, 2) as crew:
-        assert crew.run(f"{HERE}:reports", 5, report=lambda rank, value: seen.append((rank, value))) == [0, 1]
+    with team(on, 2) as group:
+        assert group.run(f"{HERE}:reports", 5, report=lambda rank, value: seen.append((rank, value))) == [0, 1]
     for rank in range(2):
         assert [v for r, v in seen if r == rank] == [{"rank": rank, "i": i} for i in range(5)]
 
@@ -151,8 +151,8 @@ def test_each_workers_reports_arrive_in_order(on):
 @pytest.mark.parametrize("rank", [0, 2])
 @pytest.mark.parametrize("on", ["threads", "simulated", "shared", "gloo"])
 def test_failure_names_the_raising_worker_not_its_peers(on, rank):
-    with pytest.raises(WorkerFailed) as e, team(on, 3, timeout_s=10) as crew:
-        crew.run(f"{HERE}:raises", rank)
+    with pytest.raises(WorkerFailed) as e, team(on, 3, timeout_s=10) as group:
+        group.run(f"{HERE}:raises", rank)
     assert e.value.rank == rank
     assert "what went wrong" in str(e.value)
     if on in PROCESSES:
@@ -162,12 +162,12 @@ def test_failure_names_the_raising_worker_not_its_peers(on, rank):
 
 
 def test_group_is_closed_after_a_worker_fails():
-    with team("shared", 2) as crew:
+    with team("shared", 2) as group:
         with pytest.raises(WorkerFailed):
-            crew.run(f"{HERE}:raises", 0)
-        assert crew.pids == []
+            group.run(f"{HERE}:raises", 0)
+        assert group.pids == []
         with pytest.raises(BadInput, match="closed"):
-            crew.run(f"{HERE}:echo")
+            group.run(f"{HERE}:echo")
 
 
 def test_run_ranks_gets_a_fresh_group_after_a_failure():
@@ -185,41 +185,41 @@ def fails_on_one(comm: Communicator) -> None:
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM])
 def test_killed_worker_is_reported_with_its_signal(how):
-    with pytest.raises(WorkerFailed) as e, team("shared", 2) as crew:
-        crew.run(f"{HERE}:dies", 1, int(how))
+    with pytest.raises(WorkerFailed) as e, team("shared", 2) as group:
+        group.run(f"{HERE}:dies", 1, int(how))
     assert (e.value.rank, e.value.step) == (1, 7)
     assert how.name in str(e.value)
 
 
 def test_a_worker_that_dies_between_jobs_is_noticed_at_the_next():
-    with team("shared", 2) as crew:
-        crew.run(f"{HERE}:echo")
-        os.kill(crew.pids[0], signal.SIGKILL)
+    with team("shared", 2) as group:
+        group.run(f"{HERE}:echo")
+        os.kill(group.pids[0], signal.SIGKILL)
         with pytest.raises(WorkerFailed, match=r"worker 0 .*SIGKILL"):
-            crew.run(f"{HERE}:raises", 5)
+            group.run(f"{HERE}:raises", 5)
 
 
 def test_workers_ignore_ctrl_c():
-    with team("shared", 2) as crew:
-        for pid in crew.pids:
+    with team("shared", 2) as group:
+        for pid in group.pids:
             wait_until_asleep(pid)
             os.kill(pid, signal.SIGINT)
-        assert crew.run(f"{HERE}:echo", 1) == [[1], [1]]
+        assert group.run(f"{HERE}:echo", 1) == [[1], [1]]
 
 
 def test_unsendable_result_fails_and_lists_supported_types():
-    with pytest.raises(WorkerFailed, match="can hold only tensors, numbers, text"), team("shared", 2) as crew:
-        crew.run(f"{HERE}:returns_what_cannot_travel")
+    with pytest.raises(WorkerFailed, match="can hold only tensors, numbers, text"), team("shared", 2) as group:
+        group.run(f"{HERE}:returns_what_cannot_travel")
 
 
 def test_a_job_that_outlasts_its_deadline_is_ended():
-    with pytest.raises(DeadlineExceeded, match=r"rank 0 .*its own job"), team("shared", 2) as crew:
-        crew.run(f"{HERE}:hangs", deadline_s=0.2)
+    with pytest.raises(DeadlineExceeded, match=r"rank 0 .*its own job"), team("shared", 2) as group:
+        group.run(f"{HERE}:hangs", deadline_s=0.2)
 
 
 def test_unknown_job_raises_bad_input():
-    with pytest.raises(BadInput, match="no_such_job"), team("shared", 2) as crew:
-        crew.run(f"{HERE}:no_such_job")
+    with pytest.raises(BadInput, match="no_such_job"), team("shared", 2) as group:
+        group.run(f"{HERE}:no_such_job")
 
 
 @pytest.mark.parametrize(
@@ -231,30 +231,30 @@ def test_unknown_job_raises_bad_input():
         ("shared", 2, {"live": lambda: 0}, "my_module:factory"),
     ],
 )
-def test_invalid_group_is_rejected(on, size, options, said):
-    with pytest.raises(BadInput, match=said):
+def test_invalid_group_is_rejected(on, size, options, results):
+    with pytest.raises(BadInput, match=results):
         team(on, size, **options)
     assert issubclass(UnknownName, BadInput)
 
 
 def test_close_is_idempotent():
-    crew = team("shared", 2)
-    crew.close()
-    crew.close()
-    assert crew.pids == []
+    group = team("shared", 2)
+    group.close()
+    group.close()
+    assert group.pids == []
 
 
 @pytest.mark.parametrize("on", ["shared", pytest.param("mpi", marks=pytest.mark.slow)])
 def test_groups_asked_to_exit_do_so_and_can_still_be_closed(on):
-    crews = [team(on, 2), team(on, 2)]
-    pids = [pid for crew in crews for pid in crew.pids]
+    groups = [team(on, 2), team(on, 2)]
+    pids = [pid for group in groups for pid in group.pids]
     assert len(pids) == 4
-    for crew in crews:
-        crew.dismiss()
+    for group in groups:
+        group.dismiss()
     wait_until(lambda: all(guards._status(pid)[0] in ("", "Z") for pid in pids))
-    for crew in crews:
-        crew.dismiss()
-        crew.close()
+    for group in groups:
+        group.dismiss()
+        group.close()
 
 
 def test_exit_code_is_described():
@@ -273,6 +273,6 @@ def reserves(member: Member) -> int:
 
 
 def test_reused_group_releases_the_previous_jobs_memory():
-    with team("shared", 2) as crew:
-        ends = [crew.run(f"{HERE}:reserves") for _ in range(4)]
+    with team("shared", 2) as group:
+        ends = [group.run(f"{HERE}:reserves") for _ in range(4)]
     assert ends[1:] == [ends[0]] * 3

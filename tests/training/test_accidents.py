@@ -306,7 +306,7 @@ def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, tran
         assert process.returncode in status, said
         assert "Traceback" not in said
         wait_until(lambda: not any(map(is_running, workers)))
-        # Neither the team's folder nor that of the fork server's socket; the server goes after its workers.
+        # Neither the group's folder nor that of the fork server's socket; the server goes after its workers.
         wait_until(lambda: not any(temporary.iterdir()))
     finally:
         if process.poll() is None:
@@ -323,7 +323,7 @@ def test_next_group_removes_the_folder_of_a_killed_group(tmp_path, monkeypatch):
     left = Path(found.stdout.strip())
     assert found.returncode == -signal.SIGKILL
     assert [*left.iterdir()]
-    (tmp_path / "manyhands-bench-mine").mkdir()  # no team's
+    (tmp_path / "manyhands-bench-mine").mkdir()  # not a group's folder
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with contextlib.closing(TeamFolder()) as first, contextlib.closing(TeamFolder()) as second:
         assert {*tmp_path.iterdir()} == {first.path, second.path, tmp_path / "manyhands-bench-mine"}

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 import manyhands as mh
 from tests.matrices import halved
 
-HERE = "tests.training.test_brought"
+HERE = __name__
 
 
 def trained(model, data, workers, **options):
@@ -98,7 +98,7 @@ def test_models_own_loss_is_weighted_by_its_labels():
 
 
 class Halves(nn.Module):
-    """A mean that says how much it weighs: samples below zero count twice."""
+    """A mean that reports its weight: samples below zero count twice."""
 
     def forward(self, outputs, target):
         weights = 1.0 + (target < 0)

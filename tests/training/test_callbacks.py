@@ -64,8 +64,8 @@ def test_callbacks_receive_the_values_in_the_history(tmp_path):
     result = train([seen], out=tmp_path / "run")
     names = [line["name"] for line in seen.lines]
     assert names == [*["step"] * 5, "evaluate", "checkpoint"] * 4
-    told = [line for line in seen.lines if line["name"] == "evaluate"]
-    for line, record in zip(told, result.history, strict=True):
+    received = [line for line in seen.lines if line["name"] == "evaluate"]
+    for line, record in zip(received, result.history, strict=True):
         assert (line["step"], line["epoch"], line["loss"]) == (record["step"], record["epoch"], record["train_loss"])
         assert line["metrics"]["test_accuracy"] == record["test_accuracy"]
     last = seen.lines[-1]
@@ -122,7 +122,7 @@ def test_invalid_callbacks_are_rejected_before_training(tmp_path, callbacks, tra
 @pytest.mark.parametrize("loss", ["cross_entropy", "tests.training.factories:summed"])
 def test_step_loss_covers_the_global_batch(tmp_path, monkeypatch, loss):
     monkeypatch.setattr(step_log, "EVERY_S", 0.0)
-    told, logged = [], []
+    received, logged = [], []
     for workers in (1, 3):  # of a batch of 10 they have 4, 3 and 3
         seen, out = Writes(tmp_path / f"seen-{workers}"), tmp_path / f"run-{workers}"
         mh.train(
@@ -132,11 +132,11 @@ def test_step_loss_covers_the_global_batch(tmp_path, monkeypatch, loss):
             out=out,
             progress=False,
         )
-        told.append([line["loss"] for line in seen.lines if line["name"] == "step"])
+        received.append([line["loss"] for line in seen.lines if line["name"] == "step"])
         lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
         logged.append([line["loss"] for line in lines])
-    assert told[1] == pytest.approx(told[0], rel=1e-9)
-    assert logged[1] == pytest.approx(told[0], rel=1e-9)
+    assert received[1] == pytest.approx(received[0], rel=1e-9)
+    assert logged[1] == pytest.approx(received[0], rel=1e-9)
 
 
 @pytest.mark.parametrize(("workers", "transport"), [(1, "single"), (2, "threads")])

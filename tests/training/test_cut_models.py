@@ -107,7 +107,7 @@ def test_a_resume_on_the_same_mesh_is_exact(tmp_path, mesh):
 
 def test_step_payload_includes_traffic_between_partitions():
     found = trained("tensor=2").summary
-    # hidden1 is cut by outputs, hidden2 by inputs and output is whole. A sum of the batch goes forward and none back,
+    # hidden1 is split by outputs, hidden2 by inputs; output is whole. A sum of the batch goes forward and none back,
     # as nobody wants the gradient of the samples; what both hold, hidden2's bias and output, is summed and gathered.
     summed, held = 24 * 10 * 4, (10 + 10 * 10 + 10) * 4
     assert found.sent_B_per_step == summed + held
@@ -183,7 +183,7 @@ def test_cli_partitions_an_unmodified_user_model(tmp_path, monkeypatch, capsys, 
     assert cli.main(["train", "--model", "theirs:Net", "--mesh", f"{axis}=2", *how]) == 0
     sys.modules.pop("theirs")
     said = capsys.readouterr().err
-    assert ("20×64 → 10×64" if axis == "tensor" else "stage 1 from fc2") in said, "what was cut is told"
+    assert ("20×64 → 10×64" if axis == "tensor" else "stage 1 from fc2") in said, "the partitioning is reported"
     state = checkpoint.load_newest(tmp_path / "run" / "checkpoints").model
     assert {name: tuple(value.shape) for name, value in state.items()}["fc1.weight"] == (20, 64)
 

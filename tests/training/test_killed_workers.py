@@ -306,8 +306,8 @@ def a_loss_in_the_group(member, *, again: bool = False):
 
 @pytest.mark.parametrize("transport", [pytest.param("shared", marks=pytest.mark.slow), "gloo"])
 def test_survivors_form_a_new_group(transport):
-    with team(transport, 4) as crew:
-        results = crew.run(f"{HERE}:a_loss_in_the_group", may_lose=range(1, 4))
+    with team(transport, 4) as group:
+        results = group.run(f"{HERE}:a_loss_in_the_group", may_lose=range(1, 4))
     assert results == [[[1], rank, 3, [3.0] * 3] if rank is not None else None for rank in (0, None, 1, 2)]
 
 

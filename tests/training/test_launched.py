@@ -83,10 +83,10 @@ def test_under_a_launcher_an_interrupt_saves_one_joint_checkpoint(tmp_path):
         wait_until(lambda: (metrics.is_file() and metrics.stat().st_size) or process.poll() is not None)
         assert process.poll() is None, process.stderr.read()
         process.terminate()
-        _, said = process.communicate(timeout=30)
+        _, stderr = process.communicate(timeout=30)
     finally:
         process.kill()
         process.wait()
-    assert (tmp_path / "run" / "checkpoints").is_dir(), said
+    assert (tmp_path / "run" / "checkpoints").is_dir(), stderr
     assert checkpoint.load_newest(tmp_path / "run" / "checkpoints").step > 0
     assert '"interrupted"' in (tmp_path / "run" / "events.jsonl").read_text().splitlines()[-1]

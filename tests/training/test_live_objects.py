@@ -41,8 +41,8 @@ def count(member: Member, times: int) -> list:
 @pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
 def test_tensor_writes_are_private_to_each_worker(transport):
     model, x = Counting(), torch.ones(1 << 18, 4)
-    with team(transport, 2, threads=1, live=(model, x)) as crew:
-        assert crew.run(f"{HERE}:count", 3) == [[3.0, 3.0, 3.0, float(1 << 20), True]] * 2
+    with team(transport, 2, threads=1, live=(model, x)) as group:
+        assert group.run(f"{HERE}:count", 3) == [[3.0, 3.0, 3.0, float(1 << 20), True]] * 2
     assert float(model.calls) == float(model.plain) == float(model.large[0]) == 0
 
 
@@ -56,8 +56,8 @@ def views(member: Member) -> list:
 def test_views_are_preserved_and_a_thousand_tensors_can_be_sent():
     whole = torch.arange(6.0)
     many = [torch.full((3,), 1.0) for _ in range(1000)]
-    with team("shared", 2, threads=1, live=((whole, whole.view(2, 3), many), torch.zeros(0, 3))) as crew:
-        assert crew.run(f"{HERE}:views") == [[7.0, 1000, 3000.0, [0, 3]]] * 2
+    with team("shared", 2, threads=1, live=((whole, whole.view(2, 3), many), torch.zeros(0, 3))) as group:
+        assert group.run(f"{HERE}:views") == [[7.0, 1000, 3000.0, [0, 3]]] * 2
     assert whole[0] == 0
 
 

@@ -30,9 +30,9 @@ def plan(mesh):
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_predicted_bytes_match_counted_bytes(mesh):
-    told = api.outlined(TASK, plan(mesh)).parts[0]
+    predicted = api.outlined(TASK, plan(mesh)).parts[0]
     found = mh.train(TASK, plan(mesh), progress=False, evaluate="never").summary
-    assert found.sent_B_per_step == told.sent_B + told.cut_B
+    assert found.sent_B_per_step == predicted.sent_B + predicted.cut_B
 
 
 @pytest.mark.parametrize("mesh", PLANS)
@@ -91,9 +91,9 @@ def test_outline_works_from_the_command_line(tmp_path):
     assert "stage 0 from flatten" in done.stdout
     assert "rank 0  F0 F1" in done.stdout
     assert (tmp_path / "it.svg").read_text().startswith("<svg")
-    told = json.loads(manyhands(tmp_path, *asked, "--json").stdout)
-    assert told["bubble"] == pytest.approx(1 / 9)  # (p - 1) / (m + p - 1) with m = 8
-    assert [worker["stages"] for worker in told["workers"]] == [[0], [1]]
+    predicted = json.loads(manyhands(tmp_path, *asked, "--json").stdout)
+    assert predicted["bubble"] == pytest.approx(1 / 9)  # (p - 1) / (m + p - 1) with m = 8
+    assert [worker["stages"] for worker in predicted["workers"]] == [[0], [1]]
 
 
 @pytest.mark.slow

@@ -99,7 +99,7 @@ def test_wait_of_an_operation_is_drawn_first():
     with_lock = time.perf_counter()
     counters.wait_s += 0.001  # a lock
     counters.tallies["step"]["all_reduce"].calls += 1
-    counters.wait_s += 0.002  # told as a sum at the end of the operation
+    counters.wait_s += 0.002  # added as a sum at the end of the operation
     counters.communicate_s += 0.003
     times = [span[:2] for span in recorder.spans]
     lengths = [ended - begun for begun, ended in times]

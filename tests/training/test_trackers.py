@@ -27,7 +27,7 @@ def here(monkeypatch):
 
 
 class Sink:
-    """Keeps what it is told; ``fails`` in one of its methods, or when it is made."""
+    """Stores the records that it receives; ``fails`` in one of its methods, or when it is made."""
 
     def __init__(self, fails=""):
         self.seen, self.fails = [], fails

@@ -23,7 +23,7 @@ from manyhands.launch.groups.process_group import START_S, ProcessTeam
 from manyhands.launch.transfer.object_transfer import Belongings
 from manyhands.launch.worker_process import Setup, serve
 
-#: Errors at the start of a process which mean that an object cannot be sent: not found under its name, local, or of a kind
+#: Errors from starting a process that mean an object cannot be sent: not found under its name, local, or of a kind
 #: (a lock, a file, a process group) that cannot. The first is pickle's own, and is known by its name because no source
 #: here imports that module.
 _UNSENDABLE = ("PicklingError", "AttributeError", "TypeError", "NotImplementedError", "RuntimeError")
