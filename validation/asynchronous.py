@@ -1,21 +1,20 @@
-"""Asynchronous SGD: the simulated server against Oyama's formulas, and both against real runs of two workers.
+"""Asynchronous SGD: compare the simulated server with Oyama's formulas, and both with real runs of two workers.
 
     python -m validation.asynchronous [--write] [--no-runs]
 
-Three figures are compared, as Oyama et al. (2016) report them: the time of an epoch, the effective batch (samples that
-arrive while the server waits for so long, here 2.5 of a worker's cycles), and the staleness of an update. Each is read
-off the times at which gradients arrive, of all workers while all are at it. The distance of two distributions is half
-the sum of what their probabilities differ by.
+Three metrics are compared, as Oyama et al. (2016) report them: the time of an epoch, the effective batch (samples that
+arrive within a fixed interval, here 2.5 of a worker's cycles), and the staleness of an update. Each is computed from
+the arrival times of gradients while all workers are running. Distributions are compared by total variation distance.
 
-A prediction knows a worker's own steps beside the other's, without the server; what the store does under its lock; and
-how late who waits for it is woken (`prediction.profiles`). The strategy's own code puts these together in
-virtual time. Runs and what predicts them take turns of an eighth of a second in the same processes (`interleaved`), and
-what is compared is a turn with itself; a task's error is the median over its turns. A busy machine tells nothing here:
-both workers want a core of their own.
+A prediction uses a worker's step times next to the other worker but without the server, the time that the store holds
+its lock, and the latency of waking a waiting worker (`prediction.profiles`). The strategy's own code combines these in
+virtual time. Real runs and profiles alternate in rounds of an eighth of a second in the same processes (`interleaved`)
+and are compared within a round; a task's error is the median over its rounds. Results on a busy machine are
+meaningless, since each worker needs its own core.
 
-The formulas take workers' phases as independent. Equal workers that begin together keep theirs, so gradients come in
-volleys and the effective batch is distributed otherwise; its mean is the same. Not predicted: Adam's averages for
-weights whose gradients are zero become denormal numbers after some 800 steps, and its update takes half as long again.
+The formulas assume that workers' phases are independent. Equal workers that start together stay in phase, so gradients
+arrive in bursts and the effective batch has another distribution, with the same mean. Not predicted: Adam's moments for
+weights with zero gradients become denormal after some 800 steps, which makes its update 1.5 times as slow.
 """
 
 from __future__ import annotations
@@ -41,9 +40,9 @@ from manyhands.prediction.context import Given
 from manyhands.simulation.spans import Spans
 from validation import interleaved, page, scores
 
-#: An update gathers what arrives within so many of a worker's cycles.
+#: An update gathers what arrives within this many of a worker's cycles.
 GATHERS = 2.5
-#: Steps of a turn at least: a few times as many as an update gathers.
+#: The minimum steps per round: a few times as many as an update gathers.
 FEWEST = 16
 #: As Oyama et al. report for their own model, in percent: time of a sweep, batch, staleness.
 TARGETS = (5.0, 9.0, 19.0)
@@ -56,7 +55,7 @@ CLAIMS = (
 
 @dataclass(frozen=True)
 class Statistics:
-    """What the times of arrival say."""
+    """Statistics of the gradients' arrival times."""
 
     epoch_s: float
     batch: Mapping[int, float]  # probabilities
@@ -69,7 +68,7 @@ class Statistics:
 
 
 def of_arrivals(arrivals: Sequence[Sequence[float]], batch: int, samples: int, gather_s: float) -> Statistics:
-    """From when each worker's gradients of ``batch`` samples arrived, from the first common moment to the last one."""
+    """Summarize each worker's arrival times of gradients of ``batch`` samples, while all workers are running."""
     begun, ended = max(each[0] for each in arrivals), min(each[-1] for each in arrivals)
     inside = [[t for t in each if begun <= t <= ended] for each in arrivals]
     staleness: Counter[int] = Counter()
@@ -85,31 +84,31 @@ def of_arrivals(arrivals: Sequence[Sequence[float]], batch: int, samples: int, g
 
 
 def of_formulas(batch: int, samples: int, cycles_s: Sequence[float], gather_s: float) -> Statistics:
-    """Oyama's distributions for workers with these cycles."""
+    """Compute Oyama's distributions for workers with these cycle times."""
     total = oyama.Distribution(0, (1.0,), batch)
     for cycle_s in cycles_s:
         total += oyama.effective_batch(1, batch, cycle_s, gather_s)
     rates = [1 / cycle_s for cycle_s in cycles_s]
     late: Counter[int] = Counter()
     for worker, rate in enumerate(rates):
-        found = oyama.server_staleness(cycles_s, worker)
-        for value, p in zip(found.values, found.probabilities, strict=True):
+        result = oyama.server_staleness(cycles_s, worker)
+        for value, p in zip(result.values, result.probabilities, strict=True):
             late[value] += p * rate / sum(rates)  # type: ignore[assignment]
     epoch_s = samples / (batch * sum(rates))
     return Statistics(epoch_s, dict(zip(total.values, total.probabilities, strict=True)), dict(late))
 
 
 def arrivals_of(spans: Spans, workers: int) -> list[list[float]]:
-    """When each simulated worker's pushes had arrived."""
-    found: list[list[float]] = [[] for _ in range(workers)]
+    """Return the arrival times of each simulated worker's pushes."""
+    result: list[list[float]] = [[] for _ in range(workers)]
     for span in spans.spans:
         if span.name == "push" and span.kind == "communicate":
-            found[span.rank].append(span.ended)
-    return found
+            result[span.rank].append(span.ended)
+    return result
 
 
 def distance(a: Mapping[int, float], b: Mapping[int, float]) -> float:
-    """Half the sum of the differences: 0 alike, 1 nothing in common."""
+    """Compute the total variation distance: 0 for identical distributions, 1 for disjoint ones."""
     return 0.5 * sum(abs(a.get(x, 0.0) - b.get(x, 0.0)) for x in {*a, *b})
 
 
@@ -137,7 +136,7 @@ class Case:
 
     @property
     def stragglers(self) -> list[str]:
-        """As `simulate` takes them."""
+        """The straggler descriptions to pass to `simulate`."""
         slow = [f"slow(workers={self.slow}, factor={self.factor})"] if self.slow else []
         return slow + ([self.late] if self.late else [])
 
@@ -150,19 +149,19 @@ CASES = (
     Case("8 workers, two 3.3 times slower", 8, 0.010, 2, 3.3),
     Case("8 workers, lognormal steps (sigma 0.3)", 8, 0.010, late="lognormal(sigma=0.3)"),
 )
-#: Of a worker in the simulated cases.
+#: The batch size and steps of each worker in the simulated cases.
 BATCH, STEPS = 32, 400
 
 
 def simulated_case(case: Case, *, steps: int = STEPS) -> tuple[Statistics, Statistics]:
-    """The simulated server's statistics, and the formulas'."""
+    """Return the statistics of the simulated server and those of the formulas."""
     cluster = load("ethernet_1g")
     # Fewer samples than a batch are taken as a batch, so that all steps are whole.
     task = mh.Task(
         model="perceptron(hidden=8)", data="digits(limit=50)", batch_size=BATCH * case.workers, steps=steps, seed=1
     )
     plan = mh.Plan(strategy="asynchronous(servers=1)", workers=case.workers)
-    found = api.simulate(
+    result = api.simulate(
         task,
         plan,
         cluster,
@@ -172,9 +171,9 @@ def simulated_case(case: Case, *, steps: int = STEPS) -> tuple[Statistics, Stati
         evaluate="never",
         trace="/dev/null",
     )
-    assert found.trace is not None
-    arrivals = arrivals_of(found.trace, case.workers)
-    service_s = 2 * cluster.link(cluster.level(case.workers)).seconds(4 * found.summary.parameters)
+    assert result.trace is not None
+    arrivals = arrivals_of(result.trace, case.workers)
+    service_s = 2 * cluster.link(cluster.level(case.workers)).seconds(4 * result.summary.parameters)
     own = [case.compute_s * (case.factor if w >= case.workers - case.slow else 1.0) for w in range(case.workers)]
     cycles_s = [max(c + service_s, case.workers * service_s) for c in own]
     gather_s = GATHERS * min(cycles_s)
@@ -187,7 +186,7 @@ def simulated_case(case: Case, *, steps: int = STEPS) -> tuple[Statistics, Stati
 
 @dataclass(frozen=True)
 class Setup:
-    """A real task on two workers; ``new``: nothing of how it is predicted was looked for with it."""
+    """A real task on two workers; ``new``: it was not used to develop the prediction."""
 
     model: str
     batch: int  # of one worker
@@ -214,7 +213,7 @@ SETUPS = (
 
 
 def asked(setup: Setup) -> tuple[mh.Task, mh.Plan]:
-    """What is run and predicted."""
+    """Build the task and the resolved plan to run and predict."""
     task = mh.Task(
         model=setup.model, data=setup.data, batch_size=2 * setup.batch, steps=1000, optimizer=setup.optimizer
     )
@@ -223,22 +222,22 @@ def asked(setup: Setup) -> tuple[mh.Task, mh.Plan]:
 
 
 def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, Statistics]]:
-    """Of each turn what its real steps say, and what is predicted from its profile and its prices."""
+    """Return, for each round, the statistics of its real steps and those predicted from its profile."""
     task, plan = asked(setup)
     assert plan.workers is not None
     model, splits = api.built(task, None)
     given = Given(task, calibration.cached() or load("laptop"), model, splits, here=True)
     tables = {"task": task.as_table(), "plan": plan.as_table()}
-    with team(plan.transport, plan.workers, threads=plan.threads) as crew:  # type: ignore[arg-type]
-        found = interleaved.alternated(crew, plan, tables, turns, (), (), fewest=FEWEST)
+    with team(plan.transport, plan.workers, threads=plan.threads) as workers:  # type: ignore[arg-type]
+        result = interleaved.alternated(workers, plan, tables, turns, (), (), fewest=FEWEST)
     pairs = []
-    for turn, (profile,) in enumerate(found.profiles):
-        ends, spans = found.ends[:, turn], Spans()
+    for turn, (profile,) in enumerate(result.profiles):
+        ends, spans = result.ends[:, turn], Spans()
         steps = interleaved.FIRST + ends.shape[1]
         step_time.predicted(given, plan, profile=profile, steps=steps, spans=spans)
-        said = [each[interleaved.FIRST :] for each in arrivals_of(spans, plan.workers)]
-        gather_s = GATHERS * (said[0][-1] - said[0][0]) / (len(said[0]) - 1)
-        each = (of_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), said))
+        predicted = [each[interleaved.FIRST :] for each in arrivals_of(spans, plan.workers)]
+        gather_s = GATHERS * (predicted[0][-1] - predicted[0][0]) / (len(predicted[0]) - 1)
+        each = (of_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), predicted))
         pairs.append((next(each), next(each)))
     return pairs
 
@@ -248,32 +247,32 @@ def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, S
 HEAD = ("", "epoch s", "formula", "%", "batch", "formula", "%", "distance", "staleness", "formula", "%", "distance")
 
 
-def _row(name: str, is_: Statistics, said: Statistics) -> list[str]:
+def _row(name: str, observed: Statistics, predicted: Statistics) -> list[str]:
     cells = [name]
-    for i, (a, b) in enumerate(zip(is_.means, said.means, strict=True)):
+    for i, (a, b) in enumerate(zip(observed.means, predicted.means, strict=True)):
         cells += [f"{a:.4g}", f"{b:.4g}", f"{100 * (b / a - 1):+.1f}" if a else "–"]
         if i == 1:
-            cells.append(f"{distance(is_.batch, said.batch):.3f}")
-    return [*cells, f"{distance(is_.staleness, said.staleness):.3f}"]
+            cells.append(f"{distance(observed.batch, predicted.batch):.3f}")
+    return [*cells, f"{distance(observed.staleness, predicted.staleness):.3f}"]
 
 
 def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
-    """The median over turns of what was said over what is; of turns in which there is something."""
+    """Return the median of predicted over measured, over the rounds in which the measured value is not 0."""
     return statistics.median([a / b for a, b in pairs if b] or [1.0])
 
 
 def of_the_simulation() -> Iterator[str]:
-    """The simulated server against the formulas."""
+    """Yield the report that compares the simulated server with the formulas."""
     yield from ("### The simulated server against Oyama's formulas", "")
     yield from scores.table(HEAD, [_row(case.name, *simulated_case(case)) for case in CASES])
 
 
-#: Of each task by how many percent the three figures are off.
+#: For each task, the errors of the three metrics in percent.
 Errors = list[tuple[Setup, list[float]]]
 
 
 def run(turns: int, only: str = "") -> tuple[list[list[str]], Errors]:
-    """Real runs against predictions: the rows of a table, and the errors."""
+    """Compare real runs with predictions; return the table rows and the errors."""
     rows, errors = [], Errors()
     for setup in SETUPS:
         if only not in str(setup):
@@ -281,47 +280,51 @@ def run(turns: int, only: str = "") -> tuple[list[list[str]], Errors]:
         pairs = measured_and_predicted(setup, turns)
         middle = sorted(pairs, key=lambda pair: pair[0].epoch_s)[len(pairs) // 2]
         rows.append(_row(f"{setup}{' (new)' if setup.new else ''}", *middle))
-        off = [100 * (_ratio([(said.means[i], is_.means[i]) for is_, said in pairs]) - 1) for i in range(3)]
+        off = [
+            100 * (_ratio([(predicted.means[i], observed.means[i]) for observed, predicted in pairs]) - 1)
+            for i in range(3)
+        ]
         errors.append((setup, off))
         print(f"{setup}: {', '.join(f'{x:+.1f} %' for x in off)}", file=sys.stderr)
     return rows, errors
 
 
 def figures(errors: Errors) -> dict[str, tuple[str, bool]]:
-    """The mean error of each of the three, for the page."""
+    """Compute the mean error of each metric, for the results page."""
     means = [statistics.fmean(abs(off[i]) for _, off in errors) for i in range(3)]
-    return {c: (f"{mean:.1f} %", mean <= most) for c, mean, most in zip(CLAIMS, means, TARGETS, strict=True)}
+    return {c: (f"{mean:.1f} %", mean <= limit) for c, mean, limit in zip(CLAIMS, means, TARGETS, strict=True)}
 
 
 def of_runs(rows: Sequence[Sequence[str]], errors: Errors) -> Iterator[str]:
-    """What `run` gives, to read."""
+    """Format the result of `run` as report lines."""
     yield from ("", "### Real runs of two workers against predictions", "")
     yield from scores.table([x.replace("formula", "predicted") for x in HEAD], rows)
     yield ""
-    for i, (name, most) in enumerate(zip(("epoch time", "effective batch", "staleness"), TARGETS, strict=True)):
-        found = [abs(off[i]) for _, off in errors]
+    for i, (name, limit) in enumerate(zip(("epoch time", "effective batch", "staleness"), TARGETS, strict=True)):
+        result = [abs(off[i]) for _, off in errors]
         new = [abs(off[i]) for setup, off in errors if setup.new] or [0.0]
-        missed = "" if statistics.fmean(found) <= most else "**missed**: "
+        missed = "" if statistics.fmean(result) <= limit else "**missed**: "
         yield (
-            f"- {name}: {missed}{statistics.fmean(found):.1f} % in the mean of {len(found)} tasks, {max(found):.1f} % "
-            f"at most; {statistics.fmean(new):.1f} % in the mean of the {len(new)} new ones. Target {most:g} %."
+            f"- {name}: {missed}{statistics.fmean(result):.1f} % in the mean of {len(result)} tasks, "
+            f"{max(result):.1f} % at most; {statistics.fmean(new):.1f} % in the mean of the {len(new)} new ones. "
+            f"Target {limit:g} %."
         )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the report; with ``--write`` also into the page."""
+    """Print the report; with ``--write`` also update the results page."""
     parser = argparse.ArgumentParser(prog="python -m validation.asynchronous", description=__doc__)
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
     parser.add_argument("--no-runs", action="store_true", help="only simulations against formulas")
     parser.add_argument("--turns", type=int, default=16, help="of each task, real and predicted")
     parser.add_argument("--only", default="", help="tasks whose text contains this")
-    said = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     lines = list(of_the_simulation())
-    rows, errors = ([], Errors()) if said.no_runs else run(said.turns, said.only)
+    rows, errors = ([], Errors()) if args.no_runs else run(args.turns, args.only)
     if errors:
         lines += of_runs(rows, errors)
     print("\n".join(lines))
-    if said.write and errors:
+    if args.write and errors:
         page.write(figures(errors))
     return 0
 

@@ -1,8 +1,8 @@
-"""What predictions, searches and simulations cost themselves: ``python -m validation.costs [--write]``.
+"""Measure how long predictions, searches and simulations take: ``python -m validation.costs [--write]``.
 
-Seconds of one process on this machine, whatever else it does, so they are those of a quiet one or too large. Steps and
-exchanges are measured before they count, but for the first row. Larger simulations are in `validation.scale`.
-``--write`` puts the figures into docs/results.md.
+Times are wall seconds of one process, so a busy machine overstates them. Except in the first row, steps and exchanges
+are profiled before the timing starts. Larger simulations are in `validation.scale`. ``--write`` puts the results into
+docs/results.md.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ Row = tuple[str, float, str]
 
 
 def rows() -> Iterator[Row]:
-    """One after the other, in the order of `CLAIMS`."""
+    """Measure the rows in the order of `CLAIMS`."""
     for (what, target), value in zip(CLAIMS.items(), _measured(), strict=True):
         yield what, value, target
 
@@ -59,8 +59,8 @@ def _measured() -> Iterator[float]:
     yield _seconds(lambda: mh.predict(TASK, plan, fresh=True))
     yield statistics.median(_seconds(lambda: mh.predict(TASK, plan)) for _ in range(5))
     _search()
-    found = _search()
-    yield 1000 * found.took_s / found.looked_at
+    result = _search()
+    yield 1000 * result.took_s / result.looked_at
     yield _sizes("synchronous", 1024, 1000)
     yield _sizes("synchronous", 10_000, 100)
     yield _sizes("synchronous", 1024, 1000, LATE)
@@ -68,9 +68,9 @@ def _measured() -> Iterator[float]:
 
 
 def _seconds(do: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    start = time.perf_counter()
     do()
-    return time.perf_counter() - began
+    return time.perf_counter() - start
 
 
 def _search() -> Ranking:
@@ -95,7 +95,7 @@ def _sizes(strategy: str, workers: int, steps: int, late: str | None = None) -> 
 
 
 def _values() -> float:
-    """One process that takes 64 times as many steps of 50 samples computes the same gradients."""
+    """Time 64 virtual workers relative to one process that computes the same gradients in 64 times the steps."""
     many = mh.Task(model="perceptron(hidden=50)", data="mnist", batch_size=64 * 50, epochs=1)
     one = mh.Task(model="perceptron(hidden=50)", data="mnist", batch_size=50, epochs=1)
     plan, alone = mh.Plan(workers=64), mh.Plan(workers=1, transport="single", threads=1)
@@ -107,37 +107,37 @@ def _values() -> float:
     return statistics.median(ratios)
 
 
-def report(found: Sequence[Row]) -> list[str]:
-    """Markdown."""
-    targets = {what: target for what, _, target in found}
+def report(result: Sequence[Row]) -> list[str]:
+    """Format the report as Markdown."""
+    targets = {what: target for what, _, target in result}
     lines = [
-        [what, value, targets[what], "" if reached else "missed"] for what, (value, reached) in figures(found).items()
+        [what, value, targets[what], "" if reached else "missed"] for what, (value, reached) in figures(result).items()
     ]
     peak_GB = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
     return [*scores.table(("what", "measured", "at most", ""), lines), "", f"Largest resident set: {peak_GB:.1f} GB."]
 
 
-def figures(found: Sequence[Row]) -> dict[str, tuple[str, bool]]:
-    """By what was measured: the figure with its unit, and whether it reaches the target."""
+def figures(result: Sequence[Row]) -> dict[str, tuple[str, bool]]:
+    """Return, for each claim, the value with its unit and whether it reaches the target."""
     return {
-        what: (f"{value:.2f} {target.split()[1]}", value <= float(target.split()[0])) for what, value, target in found
+        what: (f"{value:.2f} {target.split()[1]}", value <= float(target.split()[0])) for what, value, target in result
     }
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure, print."""
+    """Measure and print the report."""
     parser = argparse.ArgumentParser(prog="python -m validation.costs", description=__doc__)
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
-    said = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     logging.getLogger("manyhands").setLevel(logging.ERROR)
-    found = []
+    result = []
     for row in rows():
         print(f"{row[0]}: {row[1]:.2f}", file=sys.stderr, flush=True)
-        found.append(row)
-    lines = report(found)
+        result.append(row)
+    lines = report(result)
     print("\n".join(lines))
-    if said.write:
-        page.write(figures(found))
+    if args.write:
+        page.write(figures(result))
     return 0
 
 

@@ -1,7 +1,7 @@
 """How the programs of the published tables exchange gradients, as their documents and sources describe it.
 
-Each way is two prices in seconds a byte, of parameters on their way to a device before they are used and of gradients
-on their way from it, and what follows the step. The timeline over the layers is wait-free back-propagation
+Each scheme has two costs in seconds per byte, for pulling parameters before use and for pushing gradients, and a
+fixed time after the step. The timeline over the layers is wait-free back-propagation
 (`manyhands.literature.formulas.wait_free`); links are those of the cluster file, all devices of a node sending at once.
 
 TensorFlow's ``tf_cnn_benchmarks`` of May 2017 ("High-Performance Models" guide):
@@ -14,7 +14,7 @@ TensorFlow's ``tf_cnn_benchmarks`` of May 2017 ("High-Performance Models" guide)
 - distributed_replicated: within a node as replicated; between nodes each pushes its sum to S servers, which stand on
   the nodes, and copies the parameters back. Node and server share a port.
 
-MXNet's ``dist_device_sync``: within a node each array is added up on the least loaded device; between nodes it is cut
+MXNet's ``dist_device_sync``: within a node each array is added up on the least loaded device; between nodes it is split
 over as many servers as nodes; pushes and pulls go on under backward and the next forward (its engine's dependencies).
 """
 
@@ -29,7 +29,7 @@ from manyhands.literature.formulas.thakur import Hop, ring_all_reduce_s
 
 @dataclass(frozen=True)
 class Exchange:
-    """Seconds a byte and a message of each phase, and what is left after the step for a network's parameters.
+    """The seconds per byte and per message of each phase, and the fixed time after the step.
 
     What has been pushed is then added up by a host, one gradient after another.
     """
@@ -42,7 +42,7 @@ class Exchange:
 
 
 def largest_load(sizes_B: Sequence[float], devices: int) -> float:
-    """Bytes on the fullest device when each array, largest first, is put on the emptiest."""
+    """Return the bytes on the fullest device if each array, largest first, is placed on the emptiest."""
     loads = [0.0] * devices
     for size in sorted(sizes_B, reverse=True):
         loads[loads.index(min(loads))] += size
@@ -50,7 +50,7 @@ def largest_load(sizes_B: Sequence[float], devices: int) -> float:
 
 
 def of(way: str, cluster: Cluster, devices: int, parameter_B: Mapping[str, float], servers: int | None) -> Exchange:
-    """The exchange of ``devices`` in all, packed into the nodes of ``cluster``."""
+    """Build the exchange costs of ``devices`` devices in total, packed into the nodes of ``cluster``."""
     here = min(devices, cluster.devices_per_node)
     nodes = -(-devices // here)
     sizes = list(parameter_B.values())

@@ -1,8 +1,8 @@
-"""Real steps and mirrored ones in turn, in the same processes: what both meet of the host's moods is the same.
+"""Alternate real and mirrored steps in the same processes, so that both see the same host load.
 
-A shared host changes its speed by half within seconds, and not for all cores alike. So a run and the profile that
-predicts it (those at other batches half as long) alternate every `TURN_S`, and so do rounds of the plan's exchanges by
-themselves; what is compared is a turn with itself.
+A shared host changes its speed by half within seconds, and not equally for all cores. So a run, the profile that
+predicts it (those at other batch sizes take half as long), and the plan's exchanges alone alternate every `TURN_S`.
+Measurements are compared only within a round.
 """
 
 from __future__ import annotations
@@ -47,30 +47,30 @@ from manyhands.training.setup import prepare
 
 TURN_S = 0.12
 TURNS = 8
-#: Of a turn, for each kind of exchange.
+#: Seconds per round for each kind of exchange.
 EXCHANGE_S = 0.05
-#: Of a turn, for how quick the machine is, and for fetching batches.
+#: Seconds per round for measuring the machine's speed, and for fetching batches.
 GAUGE_S, FETCH_S = 0.06, 0.01
-#: Of a turn's steps the first are not counted: caches hold the other's.
+#: The first steps of a round are not counted: the caches still hold the other workload's data.
 FIRST = 2
 
 
 class Turns(NamedTuple):
-    """What workers have found, turn by turn."""
+    """The workers' measurements, round by round."""
 
-    #: Of worker 0's real steps (turn × step), seconds each.
+    #: The seconds of worker 0's real steps (round × step).
     times: NDArray[np.float64]
-    #: When those of each worker ended (worker × turn × step), by one clock.
+    #: When each worker's steps ended (worker × round × step), by one clock.
     ends: NDArray[np.float64]
-    #: By turn, at the task's batch and at others.
+    #: By round, at the task's batch and at others.
     profiles: list[list[StepProfile]]
-    #: By turn, how many times as long as at its calibration the machine took, and seconds to fetch a batch.
+    #: By round, how many times as long as at its calibration the machine took, and seconds to fetch a batch.
     slower: list[float]
     fetches: list[float]
 
 
 def alternated(
-    crew: Team,
+    workers: Team,
     plan: Decided,
     tables: dict[str, Any],
     turns: int,
@@ -78,12 +78,12 @@ def alternated(
     asked: Sequence[Operation],
     fewest: int = 3,
 ) -> Turns:
-    """Real steps and profiles, at the task's batch and at ``batches``, by turn.
+    """Measure real steps and profiles in rounds, at the task's batch size and at ``batches``.
 
-    ``asked``: what a strategy exchanges that is measured as a plain one. What exchanges take is the median of turns;
-    what is done to servers' memory that of each turn. A turn has so many steps at the ``fewest``.
+    ``asked``: the exchanges of a strategy that is profiled as a plain one. Exchange times are medians over rounds;
+    accesses to servers' memory are kept per round. A round has at least ``fewest`` steps.
     """
-    by_rank = measure(crew, job, turns, tables, list(batches), [list(x) for x in asked], fewest, extra_s=240.0)
+    by_rank = measure(workers, job, turns, tables, list(batches), [list(x) for x in asked], fewest, extra_s=240.0)
     assert plan.workers is not None
     oversubscribed = plan.workers > cpus.cores()
     tries = [[Try(each, None, None, oversubscribed) for each in turn] for turn in by_rank[0]["exchanges"]]
@@ -94,13 +94,13 @@ def alternated(
         [statistics.median(one[name][turn] for one in by_rank) for turn in range(turns)]
         for name in ("slower", "fetches")
     )
-    found = []
+    result = []
     for turn in range(turns):
         visited = server_timing.curves([one["visits"][turn] for one in by_rank], plan.transport, plan.workers)
         each = [join_records([one["profiles"][turn][i] for one in by_rank]) for i in range(1 + len(batches))]
-        found.append([dataclasses.replace(one, **more, curves=(*curves, *visited)) for one in each])
+        result.append([dataclasses.replace(one, **more, curves=(*curves, *visited)) for one in each])
     return Turns(
-        by_rank[0]["times"].numpy(), np.stack([one["ends"].numpy() for one in by_rank]), found, slower, fetches
+        by_rank[0]["times"].numpy(), np.stack([one["ends"].numpy() for one in by_rank]), result, slower, fetches
     )
 
 
@@ -119,7 +119,7 @@ def job(
     asked: Sequence[Sequence[Any]],
     fewest: int,
 ) -> dict[str, Any]:
-    """What a worker does: in each turn real steps, mirrored ones at every batch, and rounds of the plan's exchanges."""
+    """Run one worker's rounds: real steps, mirrored steps at every batch size, and the plan's exchanges."""
     task, plan = from_table(Task, tables["task"], "[task]"), from_table(Decided, tables["plan"], "[plan]")
     cluster, options = calibration.cached(), Options()
     real = prepare(member, task, plan, options)
@@ -175,13 +175,13 @@ def _gauge(cluster: Cluster | None, plan: Decided) -> Gauge:
 
 
 def _asked(member: Member, record: dict[str, Any]) -> list[Operation]:
-    """What a step exchanges; of a pipeline what any rank hands over."""
+    """List the exchanges of a step; for a pipeline, the sends of any rank."""
     hops = torch.zeros(member.comm.size, dtype=torch.float64)
     hops[member.comm.rank] = max((n for _, n in record["hops"]), default=0)
     with member.comm.counting("control"):
         member.comm.all_reduce(hops).wait()
-    found = [operation(fields) for *fields, _ in record["exchanges"]]
-    return found + [Operation("send", int(n), 2, (0, 1), 0, 1, False, "cut") for n in set(hops.tolist()) - {0.0}]
+    result = [operation(fields) for *fields, _ in record["exchanges"]]
+    return result + [Operation("send", int(n), 2, (0, 1), 0, 1, False, "cut") for n in set(hops.tolist()) - {0.0}]
 
 
 def _meters(
@@ -200,16 +200,16 @@ def _meters(
 
 def _mirrored(member: Member, task: Any, plan: Decided) -> tuple[Steps, bool]:
     try:
-        found = steps_on_mirror(member, task, plan, None)
-        found.take(0.0)
+        result = steps_on_mirror(member, task, plan, None)
+        result.take(0.0)
     except NotAlike:
         plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
         return steps_on_mirror(member, task, plain, None), True
-    return found, False
+    return result, False
 
 
 def _steps(run: Run, shares: Any, count: int) -> tuple[list[float], list[float]]:
-    """As the training loop times them, and when they ended."""
+    """Time steps as the training loop does; return their durations and end times."""
     clock, times, ends = time.perf_counter, list[float](), list[float]()
     for _ in range(count):
         share = next(shares)

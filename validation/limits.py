@@ -1,4 +1,4 @@
-"""What documents say that a device does not do at its specified peaks: the part of a constant that needs no fit.
+"""Documented reasons why a device stays below its specified peaks: the part of a constant that needs no fit.
 
     peak        clock of boost × operations a clock; memory's clock × its width
     clock       base clock: boost is for as long as power and heat allow, and both halves of a K80 share one limit
@@ -19,7 +19,7 @@ from manyhands.cluster import Device
 
 
 class Limit(IntEnum):
-    """Up to which of them; in the order of the file's head."""
+    """The last limit that is applied, in the order of the module docstring."""
 
     PEAK = 0
     CLOCK = 1
@@ -46,7 +46,7 @@ LEFT = {
 
 
 def limited(device: Device, limit: Limit) -> Device:
-    """The device as far as ``limit`` leaves it; one of which no document is known here stays as it is."""
+    """Return the device with its peaks reduced up to ``limit``; a device without known limits is unchanged."""
     clock, ecc, issue = LEFT.get(device.name, (1.0, 1.0, 1.0))
     arithmetic = (clock if limit >= Limit.CLOCK else 1.0) * (issue if limit >= Limit.ISSUE else 1.0)
     memory = ecc if limit >= Limit.ECC else 1.0

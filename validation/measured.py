@@ -73,7 +73,7 @@ PLANS: tuple[dict[str, Any], ...] = (
     {"workers": 2, "threads": 1, "transport": "shared", "strategy": "ssp(staleness=2)"},
     {"workers": 2, "threads": 1, "transport": "shared", "strategy": "gossip"},
 )
-#: For models that can be cut so.
+#: For models that can be partitioned this way.
 CUTS: tuple[dict[str, Any], ...] = (
     {"mesh": "tensor=2", "threads": 1, "transport": "shared"},
     {"mesh": "pipeline=2", "threads": 1, "transport": "shared"},
@@ -92,7 +92,7 @@ REGRET, MOST_REGRET = "time lost by taking the plan predicted as fastest", 0.03
 
 @dataclass
 class Row:
-    """One configuration, and what came of it."""
+    """One configuration and its results."""
 
     model: str
     data: str
@@ -105,31 +105,31 @@ class Row:
 
     @property
     def step_s(self) -> float:
-        """The median of turns' medians."""
+        """The median of the rounds' medians."""
         return statistics.median(self.runs_s)
 
     @property
     def floor(self) -> float:
-        """By how much its odd turns differ from its even ones."""
+        """The noise floor: the relative difference between odd and even rounds."""
         return abs(statistics.median(self.runs_s[::2]) - statistics.median(self.runs_s[1::2])) / self.step_s
 
     @property
     def case(self) -> tuple[str, int]:
-        """What plans are chosen for."""
+        """The model and batch size for which a plan is chosen."""
         return self.model, self.batch
 
     def best_guess(self, way: str) -> float | None:
-        """What one way predicts: of a prediction a turn, the step times the median of what they say of theirs."""
-        found = self.predicted_s.get(way)
-        if not found:
+        """Return one method's prediction; per-round ones scale the step by their median ratio to the rounds."""
+        result = self.predicted_s.get(way)
+        if not result:
             return None
-        if len(found) == len(self.runs_s):
-            return self.step_s * statistics.median(a / b for a, b in zip(found, self.runs_s, strict=True))
-        return statistics.median(found)
+        if len(result) == len(self.runs_s):
+            return self.step_s * statistics.median(a / b for a, b in zip(result, self.runs_s, strict=True))
+        return statistics.median(result)
 
     @property
     def knots(self) -> tuple[int, ...]:
-        """Batches between which its own one is read off a grid; a model that is cut has none."""
+        """The two batch sizes between which this one is interpolated; a partitioned model has none."""
         return () if "mesh" in self.plan else (self.batch // 2, 2 * self.batch)
 
     def __str__(self) -> str:
@@ -137,12 +137,12 @@ class Row:
         return f"{self.model}, batch {self.batch}, {plan}"
 
     def task(self, steps: int) -> mh.Task:
-        """The task of so many steps."""
+        """Build the task with ``steps`` steps."""
         return mh.Task(model=self.model, data=self.data, batch_size=self.batch, steps=steps, optimizer="sgd(lr=0.01)")
 
 
 def rows(quick: bool) -> Iterator[Row]:
-    """Every configuration; of the quick form a few."""
+    """Yield every configuration, or only a few if ``quick``."""
     cores = cpus.cores()
     for model, data, batches in MODELS[:1] + MODELS[3:4] if quick else MODELS:
         for batch in batches[:1] if quick else batches:
@@ -153,7 +153,7 @@ def rows(quick: bool) -> Iterator[Row]:
 
 
 def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None:
-    """Run and profile in turn, then predict by what was profiled; and by every other way."""
+    """Alternate runs and profiles, then predict the step by each method."""
     try:
         task = row.task(200)
         decided = api.resolved(task, mh.Plan(**row.plan))
@@ -162,9 +162,9 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
         assert plan.workers is not None
         tables = {"task": task.as_table(), "plan": plan.as_table()}
         transport = "shared" if plan.workers == 1 else plan.transport
-        with team(transport, plan.workers, threads=plan.threads) as crew:
+        with team(transport, plan.workers, threads=plan.threads) as workers:
             turned = interleaved.alternated(
-                crew,
+                workers,
                 plan,
                 tables,
                 turns,
@@ -174,20 +174,20 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
     except ManyhandsError as e:
         row.failures["run"] = str(e).splitlines()[0]
         return
-    found = turned.profiles
+    result = turned.profiles
     row.runs_s = [float(np.median(turn)) for turn in turned.times]
     for way in ways:
         if way == "grid" and not row.knots:
             continue
         try:
             if way == "measured":
-                profiles = [turn[0] for turn in found]
+                profiles = [turn[0] for turn in result]
             elif way == "grid":
-                profiles = [grid(turn) for turn in found]
+                profiles = [grid(turn) for turn in result]
             else:
                 elsewhere = dataclasses.replace(given, here=False)
                 calculated = computing(elsewhere, plan, compute=way, fresh=False)
-                calculated = dataclasses.replace(calculated, curves=found[0][0].curves)
+                calculated = dataclasses.replace(calculated, curves=result[0][0].curves)
                 profiles = [calculated]
                 if way == "operators":  # each turn says how quick the machine was in it
                     each_turn = zip(turned.slower, turned.fetches, strict=True)
@@ -201,15 +201,15 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 row.error = statistics.median(guess.error for guess in guesses)
 
 
-def grid(found: Sequence[StepProfile]) -> StepProfile:
-    """By the two at other batches alone, a straight line between them; the rest as at the nearer one."""
-    _, near, far = found
+def grid(result: Sequence[StepProfile]) -> StepProfile:
+    """Interpolate linearly between the profiles at the two other batch sizes; take the rest from the nearer one."""
+    _, near, far = result
     points = tuple((p.samples, p.compute_s) for p in (near, far))
     return dataclasses.replace(near, points=points, source="grid")
 
 
 def baselines(every: Sequence[Row]) -> None:
-    """One factor on the roofline, from single workers; and the single worker's step as everybody's."""
+    """Add the baselines: the roofline with one factor fitted to single workers, and perfect scaling of one worker."""
     single = [r for r in every if r.runs_s and r.plan.get("workers") == 1 and r.plan["threads"] == 1]
     ratios = [r.step_s / guess for r in single if (guess := r.best_guess("roofline"))]
     factor = statistics.geometric_mean(ratios) if ratios else 1.0
@@ -222,21 +222,21 @@ def baselines(every: Sequence[Row]) -> None:
 
 
 def regrets(every: Sequence[Row]) -> list[tuple[str, float, str, str]]:
-    """Of each model and batch: what was lost by following the predictions, the plan chosen and the best one."""
+    """Return, per model and batch size, the time lost by following the predictions, the chosen plan and the best."""
     cases: dict[tuple[str, int], list[Row]] = {}
     for r in every:
         if r.runs_s and r.best_guess("measured") is not None:
             cases.setdefault(r.case, []).append(r)
-    found = []
+    result = []
     for (model, batch), each in cases.items():
         chosen = min(each, key=lambda r: r.best_guess("measured") or math.inf)
         best = min(each, key=lambda r: r.step_s)
-        found.append((f"{model}, batch {batch}", chosen.step_s / best.step_s - 1, _plan(chosen), _plan(best)))
-    return found
+        result.append((f"{model}, batch {batch}", chosen.step_s / best.step_s - 1, _plan(chosen), _plan(best)))
+    return result
 
 
 def processes_or_threads(every: Sequence[Row]) -> tuple[int, int]:
-    """How often the prediction says rightly whether two workers or two threads are quicker; of how many cases."""
+    """Count the cases that correctly predict whether two workers or two threads are faster, and all cases."""
     right = asked = 0
     cases: dict[tuple[str, int], dict[str, Row]] = {}
     for r in every:
@@ -259,11 +259,11 @@ def _plan(row: Row) -> str:
 
 
 def report(every: Sequence[Row], command: str) -> list[str]:
-    """Markdown."""
+    """Format the report as Markdown."""
     ran = [r for r in every if r.runs_s]
     floors = sorted(r.floor for r in ran)
     p90 = floors[min(len(floors) - 1, int(0.9 * len(floors)))]
-    said = [
+    output = [
         f"{len(ran)} configurations on {cpus.cores()} cores, `{command}`; torch {_torch()}. By how much runs of one "
         f"configuration differ, the noise floor: median {statistics.median(floors):.1%}, mean "
         f"{statistics.fmean(floors):.1%}, 90 % under {p90:.1%}.",
@@ -274,11 +274,15 @@ def report(every: Sequence[Row], command: str) -> list[str]:
         pairs = [(r.best_guess(way), r.step_s) for r in ran if way in r.predicted_s or way in r.failures]
         if pairs:
             table.append([way, *scores.Score.of(pairs).cells()])
-    said += scores.table(HEAD, table)
+    output += scores.table(HEAD, table)
     quiet = [r for r in ran if r.floor <= statistics.median(floors)]
     pairs = [(r.best_guess("measured"), r.step_s) for r in quiet]
-    said += ["", f"On the quieter half of the rows, where runs differ by {statistics.median(floors):.1%} or less:", ""]
-    said += scores.table(HEAD, [["measured", *scores.Score.of(pairs).cells()]])
+    output += [
+        "",
+        f"On the quieter half of the rows, where runs differ by {statistics.median(floors):.1%} or less:",
+        "",
+    ]
+    output += scores.table(HEAD, [["measured", *scores.Score.of(pairs).cells()]])
     for title, key in (("model", lambda r: r.model), ("plan", _plan)):
         groups: dict[str, list[Row]] = {}
         for r in ran:
@@ -287,11 +291,11 @@ def report(every: Sequence[Row], command: str) -> list[str]:
             [name, *scores.Score.of([(r.best_guess("measured"), r.step_s) for r in group]).cells()]
             for name, group in groups.items()
         ]
-        said += ["", f"By {title}, computing measured:", "", *scores.table((title, *HEAD[1:]), each)]
+        output += ["", f"By {title}, computing measured:", "", *scores.table((title, *HEAD[1:]), each)]
     lost = regrets(ran)
     right, asked = processes_or_threads(ran)
     inside = [r for r in ran if (g := r.best_guess("measured")) is not None and abs(g / r.step_s - 1) <= 2 * r.error]
-    said += [
+    output += [
         "",
         f"Planner regret: mean {statistics.fmean(x[1] for x in lost):.1%}, worst {max(x[1] for x in lost):.1%} over "
         f"{len(lost)} models and batches. Two processes or two threads: right in {right} of {asked}. Within twice "
@@ -302,8 +306,8 @@ def report(every: Sequence[Row], command: str) -> list[str]:
         ),
     ]
     worst = sorted(ran, key=lambda r: -abs((r.best_guess("measured") or r.step_s) / r.step_s - 1))[:10]
-    said += ["", "The ten worst:", ""]
-    said += scores.table(
+    output += ["", "The ten worst:", ""]
+    output += scores.table(
         ("configuration", "measured ms", "predicted ms", "error %", "runs differ by %"),
         [
             [
@@ -317,20 +321,20 @@ def report(every: Sequence[Row], command: str) -> list[str]:
         ],
     )
     failed = {f"{way}: {why}" for r in every for way, why in r.failures.items()}
-    return said + (["", "Not predicted or not run:", "", *(f"- {x}" for x in sorted(failed))] if failed else [])
+    return output + (["", "Not predicted or not run:", "", *(f"- {x}" for x in sorted(failed))] if failed else [])
 
 
 def figures(every: Sequence[Row]) -> dict[str, tuple[str, bool]]:
-    """For the page."""
+    """Compute the values for the results page."""
     ran = [r for r in every if r.runs_s]
-    found = {}
+    result = {}
     for way, (claim, mean, p90) in CLAIMS.items():
         score = scores.Score.of([(r.best_guess(way), r.step_s) for r in ran if way in r.predicted_s])
         reached = score.mean <= mean and score.p90 <= p90
-        found[claim] = (f"{100 * score.mean:.1f} %, nine in ten under {100 * score.p90:.1f} %", reached)
+        result[claim] = (f"{100 * score.mean:.1f} %, nine in ten under {100 * score.p90:.1f} %", reached)
     lost = [regret for _, regret, _, _ in regrets(ran)]
     mean = statistics.fmean(lost)
-    return {**found, REGRET: (f"{100 * mean:.1f} %, at most {100 * max(lost):.1f} %", mean <= MOST_REGRET)}
+    return {**result, REGRET: (f"{100 * mean:.1f} %, at most {100 * max(lost):.1f} %", mean <= MOST_REGRET)}
 
 
 def _torch() -> str:
@@ -340,35 +344,35 @@ def _torch() -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure, predict, print."""
+    """Measure, predict and print the report."""
     parser = argparse.ArgumentParser(prog="python -m validation.measured", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="a few configurations, once: a smoke run")
     parser.add_argument("--turns", type=int, default=interleaved.TURNS, help="of runs and of profiles, each")
     parser.add_argument("--only", default="", help="rows whose text contains this")
     parser.add_argument("--json", type=Path, help="all rows as one JSON document")
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
-    said = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     logging.getLogger("manyhands").setLevel(logging.ERROR)
     ways: tuple[Way, ...] = ("measured", "grid", "operators", "roofline")
     cluster = calibration.cached()
     if cluster is None:
         raise BadInput("this machine is not calibrated; first: manyhands calibrate.")
-    every = [r for r in rows(said.quick) if said.only in str(r)]
+    every = [r for r in rows(args.quick) if args.only in str(r)]
     if not every:
-        raise BadInput(f"--only {said.only!r}: no configuration's text contains it.")
-    began = time.perf_counter()
+        raise BadInput(f"--only {args.only!r}: no configuration's text contains it.")
+    start = time.perf_counter()
     for i, row in enumerate(every):
-        measure(row, ways, said.turns, cluster)
+        measure(row, ways, args.turns, cluster)
         guess = row.best_guess("measured")
         error = f"{100 * (guess / row.step_s - 1):+.1f} %" if guess and row.runs_s else str(row.failures)
-        print(f"[{i + 1}/{len(every)}, {time.perf_counter() - began:.0f} s] {row}: {error}", file=sys.stderr)
+        print(f"[{i + 1}/{len(every)}, {time.perf_counter() - start:.0f} s] {row}: {error}", file=sys.stderr)
     baselines(every)
-    command = "python -m validation.measured" + (" --quick" if said.quick else "")
+    command = "python -m validation.measured" + (" --quick" if args.quick else "")
     lines = report(every, command)
     print("\n".join(lines))
-    if said.json:
-        said.json.write_text(json.dumps([r.__dict__ for r in every], indent=1))
-    if said.write:
+    if args.json:
+        args.json.write_text(json.dumps([r.__dict__ for r in every], indent=1))
+    if args.write:
         page.write(figures(every))
     return 0
 

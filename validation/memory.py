@@ -1,12 +1,12 @@
 """Predicted memory against measured: ``python -m validation.memory [--quick] [--write]``.
 
-Real runs, each in a team of its own; the measured figure is ``peak_memory_B`` of the run's summary, the largest
+Real runs, each in its own worker group; the measured value is ``peak_memory_B`` of the run's summary, the largest
 resident set of any worker. The rows of `SEEN` were looked at when the rules were written, those of `HELD_OUT` were not,
 and are the ones that count. A resident set does not depend on how busy a machine is.
 
 ``--write`` puts the main figure into docs/results.md; ``--quick`` takes every fifth row.
 
-Models that are cut are predicted 5 to 12 % too low: several passes a step leave more places for small things that last
+Partitioned models are predicted 5 to 12 % too low: several passes a step leave more places for small things that last
 than the one that the heap's rules know. And what malloc keeps is partly chance: the same run may end with a large block
 more or less (470 and 502 MB were measured of one).
 """
@@ -29,9 +29,9 @@ from validation import page
 from validation.scores import Score
 
 CLAIM = "peak memory of a process, runs that no rule was made from"
-#: Of the mean error.
+#: The bound on the mean error.
 TARGET = 0.05
-#: Enough for the heap to have found its form.
+#: Enough steps for the heap to reach a steady state.
 TURNS = 6
 
 SGD, MOMENTUM, ADAM = "sgd(lr=0.01)", "sgd(lr=0.01,momentum=0.9)", "adam(lr=0.001)"
@@ -52,8 +52,8 @@ class Row:
     plan: dict[str, Any] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        said = ", ".join(f"{k}={v}" for k, v in self.plan.items())
-        return f"{self.model}, {self.data}, {self.optimizer}, batch {self.batch_size}, {said}"
+        options = ", ".join(f"{k}={v}" for k, v in self.plan.items())
+        return f"{self.model}, {self.data}, {self.optimizer}, batch {self.batch_size}, {options}"
 
 
 def _plan(workers: int, transport: str, **more: Any) -> dict[str, Any]:
@@ -131,7 +131,7 @@ HELD_OUT = (
 
 @dataclass(frozen=True)
 class Found:
-    """What was predicted of a row, and measured."""
+    """The predicted and measured memory of a row."""
 
     row: Row
     predicted: Memory
@@ -157,10 +157,10 @@ def run(row: Row) -> Found:
     return Found(row, predicted, int(summary.peak_memory_B))
 
 
-def report(found: Sequence[Found], failed: Sequence[str]) -> list[str]:
-    """As Markdown."""
-    held_out = [f for f in found if f.row in HELD_OUT]
-    seen = [f for f in found if f.row in SEEN]
+def report(results: Sequence[Found], failed: Sequence[str]) -> list[str]:
+    """Format the report as Markdown."""
+    held_out = [f for f in results if f.row in HELD_OUT]
+    seen = [f for f in results if f.row in SEEN]
     groups = {
         "**resident peak, held out**": _pairs(held_out),
         "resident peak, seen": _pairs(seen),
@@ -175,7 +175,7 @@ def report(found: Sequence[Found], failed: Sequence[str]) -> list[str]:
         "| run | measured MB | predicted MB | error % | beyond the process: measured | predicted |",
         "|---|---|---|---|---|---|",
     ]
-    for f in found:
+    for f in results:
         error = 100 * (f.predicted.resident_B / f.measured_B - 1)
         ours, real = (f"{x / 1e6:.0f}" for x in f.beyond)
         name = f"{f.row} (seen)" if f.row in SEEN else str(f.row)
@@ -184,42 +184,42 @@ def report(found: Sequence[Found], failed: Sequence[str]) -> list[str]:
     return [*lines, *(f"\nFailed: {why}" for why in failed)]
 
 
-def figures(found: Sequence[Found]) -> dict[str, tuple[str, bool]]:
-    """Of the rows that were held out, for the page."""
-    error = Score.of(_pairs([f for f in found if f.row in HELD_OUT])).mean
+def figures(results: Sequence[Found]) -> dict[str, tuple[str, bool]]:
+    """Compute the error of the held-out rows, for the results page."""
+    error = Score.of(_pairs([f for f in results if f.row in HELD_OUT])).mean
     return {CLAIM: (f"{100 * error:.1f} %", error <= TARGET)}
 
 
-def _pairs(found: Sequence[Found]) -> list[tuple[float | None, float]]:
-    return [(f.predicted.resident_B, f.measured_B) for f in found]
+def _pairs(results: Sequence[Found]) -> list[tuple[float | None, float]]:
+    return [(f.predicted.resident_B, f.measured_B) for f in results]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the report; with ``--write`` also into the page."""
+    """Print the report; with ``--write`` also update the results page."""
     parser = argparse.ArgumentParser(prog="python -m validation.memory", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="every fifth row")
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
-    said = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     logging.disable(logging.WARNING)
-    found, failed = [], []
-    for row in (HELD_OUT + SEEN)[:: 5 if said.quick else 1]:
+    results, failed = [], []
+    for row in (HELD_OUT + SEEN)[:: 5 if args.quick else 1]:
         try:
-            found.append(run(row))
+            results.append(run(row))
         except Exception as e:  # counted, and the others go on
             failed.append(f"{row}: {type(e).__name__}: {str(e)[:200]}")
             print(failed[-1], file=sys.stderr, flush=True)
             continue
-        told = found[-1]
+        latest = results[-1]
         print(
-            f"{row}: {told.measured_B / 1e6:.1f} MB, predicted {told.predicted.resident_B / 1e6:.1f} "
-            f"({100 * (told.predicted.resident_B / told.measured_B - 1):+.1f} %)",
+            f"{row}: {latest.measured_B / 1e6:.1f} MB, predicted {latest.predicted.resident_B / 1e6:.1f} "
+            f"({100 * (latest.predicted.resident_B / latest.measured_B - 1):+.1f} %)",
             file=sys.stderr,
             flush=True,
         )
-    lines = report(found, failed)
+    lines = report(results, failed)
     print("\n".join(lines))
-    if said.write:
-        page.write(figures(found))
+    if args.write:
+        page.write(figures(results))
     return 1 if failed else 0
 
 

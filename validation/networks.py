@@ -2,7 +2,7 @@
 
 As the programs of the tables have them, not as they are usual today: ResNet's stride in the first 1×1 convolution of
 a block (He et al. 2015; TensorFlow's benchmarks) or in its 3×3 (MXNet's symbols), AlexNet with 64 (Krizhevsky 2014,
-with a wider fourth layer) or 96 first channels (2012, ungrouped, with local response normalisation).
+with a wider fourth layer) or 96 first channels (2012, ungrouped, with local response normalization).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Bottleneck(nn.Module):
         self.relu = nn.ReLU()
 
     def forward(self, x: Tensor) -> Tensor:
-        """The sum of both ways."""
+        """Add the shortcut to the main path."""
         y: Tensor = self.relu(self.shortcut(x) + self.path(x))
         return y
 
@@ -90,7 +90,7 @@ def alexnet_2012() -> nn.Sequential:
 
 
 class _OnePass(nn.Softplus):
-    """Stands for local response normalisation, which libraries do in one pass; torch composes it of eight operators."""
+    """Stands for local response normalization, which libraries do in one pass; torch composes it of eight operators."""
 
 
 def _dense(features: int) -> list[nn.Module]:
@@ -101,14 +101,14 @@ def _dense(features: int) -> list[nn.Module]:
 
 
 class Branches(nn.Module):
-    """Several ways side by side, their channels put together; a branch may itself end in branches."""
+    """Parallel branches whose outputs are concatenated along the channels; they may be nested."""
 
     def __init__(self, *ways: nn.Module) -> None:
         super().__init__()
         self.ways = nn.ModuleList(ways)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Along the channels."""
+        """Concatenate the branches' outputs along the channels."""
         return torch.cat([way(x) for way in self.ways], 1)
 
 
@@ -182,12 +182,12 @@ NETWORKS: dict[tuple[str, str], tuple[Callable[[], nn.Sequential], int]] = {
 
 
 def build(program: str, name: str) -> nn.Sequential:
-    """On ``meta``: no memory is taken."""
+    """Build a network on the ``meta`` device, which allocates no memory."""
     with torch.device("meta"):
         return NETWORKS[program, name][0]()
 
 
 def batch(program: str, name: str, images: int) -> tuple[Tensor, Tensor]:
-    """Images and labels without contents."""
+    """Create images and labels on the ``meta`` device."""
     side = NETWORKS[program, name][1]
     return torch.empty(images, 3, side, side, device="meta"), torch.empty(images, dtype=torch.long, device="meta")

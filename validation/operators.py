@@ -1,13 +1,13 @@
-"""How well steps are told from operator tables alone, for networks that the table has never seen.
+"""Measure how well operator tables alone predict the steps of networks that the tables have never seen.
 
     python -m validation.operators             about six minutes on a quiet machine
     python -m validation.operators --quick     one, with fewer networks
 
-One run measures all networks in rounds: in each slot steps with stamps, of which tables are made, alternate with steps
-without, which are what is to be told. Then each network is held out in turn: a table is made of all others, its step is
-traced on fake tensors, priced, and compared with what it took. `STRANGERS` are in no table at all. For one batch size
-held out the table has the network at its other batches. The noise floor is how far the medians of a step's rounds, some
-minutes apart, lie from their middle: nobody can tell a step better than it tells itself.
+One run measures all networks in rounds: in each slot, steps with timestamps, from which tables are made, alternate with
+steps without, which are to be predicted. Then each network is held out in turn: a table is made from all others, and
+its step is traced on fake tensors, estimated, and compared with the measurement. `STRANGERS` are in no table at all. If
+one batch size is held out, the table has the network at its other batch sizes. The noise floor is the deviation of a
+step's per-round medians, some minutes apart, from their median: no prediction can be more accurate.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ STRANGERS: tuple[Network, ...] = (
 )
 ROUNDS = 4
 SECONDS, QUICK_SECONDS = 330.0, 60.0
-#: Of a quick run.
+#: The number of table networks in a quick run.
 FEW = 10
 
 HEAD = ("held out", "mean %", "median %", "p90 %", "max %", "bias %", "steps", "failures")
@@ -56,7 +56,7 @@ HEAD = ("held out", "mean %", "median %", "p90 %", "max %", "bias %", "steps", "
 
 @dataclass(frozen=True)
 class Told:
-    """One step, as it was and as it was told."""
+    """The measured and predicted time of one step."""
 
     held_out: str  # network, batch or stranger
     model: str
@@ -72,7 +72,7 @@ class Told:
 
 
 def validate(*, quick: bool, threads: int, co_runners: int) -> list[Told]:
-    """Measure, then hold out."""
+    """Measure all networks, then predict each from tables that leave it out."""
     networks = (*NETWORKS, *STRANGERS)
     if quick:
         networks = (*NETWORKS[:FEW], *STRANGERS[:4])
@@ -82,7 +82,7 @@ def validate(*, quick: bool, threads: int, co_runners: int) -> list[Told]:
     cells = list(dict.fromkeys(x.cell for x in seen))
     traced = {cell: _traced(cell) for cell in cells}
     usual = [x for x in seen if x.cell.network not in strange]
-    found = []
+    results = []
     for cell in cells:
         ways: dict[str, Callable[[Observed], bool]] = {"stranger": lambda _: True}
         if cell.network not in strange:
@@ -92,8 +92,8 @@ def validate(*, quick: bool, threads: int, co_runners: int) -> list[Told]:
             }
         for held_out, stays in ways.items():
             table = table_of([x for x in usual if stays(x)])
-            found.append(_told(held_out, cell, traced[cell], seen, table, threads, co_runners))
-    return found
+            results.append(_told(held_out, cell, traced[cell], seen, table, threads, co_runners))
+    return results
 
 
 def _traced(cell: Cell) -> Operations:
@@ -121,16 +121,16 @@ def _told(
     )  # fmt: skip
 
 
-def report(found: Sequence[Told]) -> list[str]:
-    """The lines of the report, Markdown."""
+def report(results: Sequence[Told]) -> list[str]:
+    """Format the report as Markdown."""
     lines = [f"{platform.machine()}, torch {torch.__version__}; errors of a whole step with its update, %.", ""]
-    by = {k: [x for x in found if x.held_out == k] for k in ("stranger", "network", "batch")}
+    by = {k: [x for x in results if x.held_out == k] for k in ("stranger", "network", "batch")}
     rows = []
     for name, some in by.items():
         if some:
             cells = scores.Score.of([(x.predicted_s, x.measured_s) for x in some]).cells()
             rows.append([f"one {name}" if name != "stranger" else "strangers to all tables", *cells])
-    whole = [x for x in found if x.held_out != "batch"]
+    whole = [x for x in results if x.held_out != "batch"]
     rows.append(["networks and strangers", *scores.Score.of([(x.predicted_s, x.measured_s) for x in whole]).cells()])
     lines += scores.table(HEAD, rows)
     repeated = [x for x in whole if x.rounds > 1]
@@ -150,7 +150,7 @@ def report(found: Sequence[Told]) -> list[str]:
     ]
     ordered = sorted(whole, key=lambda x: -abs(x.predicted_s / x.measured_s - 1))
     lines += scores.table(
-        ("step", "batch", "optimizer", "measured ms", "told ms", "error %", "bar %", "floor %"),
+        ("step", "batch", "optimizer", "measured ms", "predicted ms", "error %", "bar %", "floor %"),
         [
             [
                 x.model.removeprefix(f"{_OURS}:"), str(x.batch), x.optimizer.partition("(")[0],
@@ -173,11 +173,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--threads", type=int, default=1, help="of a worker")
     parser.add_argument("--co-runners", type=int, default=1, help="workers side by side")
     parser.add_argument("--json", type=Path, metavar="FILE", help="every step, for other programs")
-    said = parser.parse_args(arguments)
-    found = validate(quick=said.quick, threads=said.threads, co_runners=said.co_runners)
-    print("\n".join(report(found)))
-    if said.json:
-        said.json.write_text(json.dumps([dataclasses.asdict(x) for x in found], indent=1), encoding="utf-8")
+    args = parser.parse_args(arguments)
+    results = validate(quick=args.quick, threads=args.threads, co_runners=args.co_runners)
+    print("\n".join(report(results)))
+    if args.json:
+        args.json.write_text(json.dumps([dataclasses.asdict(x) for x in results], indent=1), encoding="utf-8")
     return 0
 
 

@@ -62,7 +62,7 @@ Constants = Mapping[tuple[str, str], float]
 
 @functools.cache
 def step(program: str, model: str, batch: int) -> Operations:
-    """A training step of a network of the tables, traced without its memory."""
+    """Trace a training step of a network from the tables, without allocating its memory."""
     return operations.count(networks.build(program, model), *networks.batch(program, model, batch), F.cross_entropy)
 
 
@@ -70,7 +70,7 @@ def step(program: str, model: str, batch: int) -> Operations:
 def timeline(
     program: str, model: str, batch: int, cluster: str, limit: Limit = Limit.PEAK
 ) -> tuple[list[tuple[float, str]], ...]:
-    """Forward and backward: seconds of each operator at its roof, and the parameters that travel before or after it."""
+    """List, for forward and backward, each operator's roofline time and the parameters sent before or after it."""
     traced, device = step(program, model, batch), limits.limited(load(cluster).device, limit)
     phases: list[list[tuple[float, str]]] = []
     for phase in ("forward", "backward"):
@@ -89,7 +89,7 @@ def timeline(
 
 
 def predicted_s(row: Row, constant: float, limit: Limit = Limit.PEAK) -> float:
-    """Seconds of a step: operators take their roof's time over ``constant``, links what they take."""
+    """Predict the seconds of a step: roofline times divided by ``constant``, plus communication."""
     name = tables.CLUSTERS[row.platform]
     cluster = load(name)
     sizes = step(row.program, row.model, row.batch).parameter_B
@@ -98,12 +98,12 @@ def predicted_s(row: Row, constant: float, limit: Limit = Limit.PEAK) -> float:
     alone = row.devices == 1 and row.way != "parameter_server/cpu"
 
     def timed(phase: list[tuple[float, str]], s_per_B: float) -> list[tuple[float, float, float]]:
-        found = []
+        result = []
         for compute_s, names in phase:
             travels_B = sum(sizes[n] for n in names.split())
             travel_s = 0.0 if alone or not s_per_B else travels_B * s_per_B + len(names.split()) * way.message_s
-            found.append((compute_s / constant, travel_s, travels_B * way.add_s_per_B))
-        return found
+            result.append((compute_s / constant, travel_s, travels_B * way.add_s_per_B))
+        return result
 
     pulled = [(compute_s, travel_s) for compute_s, travel_s, _ in timed(forward, way.pull_s_per_B)]
     computed = wait_free.forward_s(pulled) + wait_free.backward_s(timed(backward, way.push_s_per_B))
@@ -115,16 +115,16 @@ def predicted_s(row: Row, constant: float, limit: Limit = Limit.PEAK) -> float:
 
 
 def constants(rows: Sequence[Row], limit: Limit = Limit.PEAK) -> dict[tuple[str, str], float]:
-    """One for each (device, program): the geometric mean of those that make each row of a single device exact."""
-    found: dict[tuple[str, str], list[float]] = {}
+    """Fit one constant per (device, program): the geometric mean of those that make each single-device row exact."""
+    result: dict[tuple[str, str], list[float]] = {}
     for row in rows:
         if row.devices == 1:
-            found.setdefault(row.constant, []).append(_exact(row, limit))
-    return {key: statistics.geometric_mean(each) for key, each in found.items()}
+            result.setdefault(row.constant, []).append(_exact(row, limit))
+    return {key: statistics.geometric_mean(each) for key, each in result.items()}
 
 
 def _exact(row: Row, limit: Limit) -> float:
-    """The constant with which a row is predicted exactly, by bisection: a step is the shorter the larger it is."""
+    """Find the constant that predicts a row exactly, by bisection: a larger constant gives a shorter step."""
     low, high = 1e-3, 10.0
     for _ in range(60):
         middle = math.sqrt(low * high)
@@ -136,7 +136,7 @@ def _exact(row: Row, limit: Limit) -> float:
 
 
 def roofline_s(row: Row) -> float:
-    """Each operator at its roof, every gradient over the slowest link, one after the other; no more is known."""
+    """Estimate a step as roofline times plus all gradients over the slowest link, without overlap."""
     device = load(tables.CLUSTERS[row.platform]).device
     peak, memory = device.peak_of("float32"), device.memory_bandwidth.si
     traced = step(row.program, row.model, row.batch)
@@ -147,7 +147,7 @@ def roofline_s(row: Row) -> float:
 
 
 def paleo_s(row: Row, percent: float) -> float:
-    """Paleo with one percent of peak: a layer reads, computes and writes in turn; a tree over the slowest link."""
+    """Estimate a step by Paleo: a layer reads, computes and writes in sequence; a tree over the slowest link."""
     workers, link_Bps = _slowest(row)
     device = load(tables.CLUSTERS[row.platform]).device
     platform = paleo.Platform(device.peak_of("float32"), device.memory_bandwidth.si, link_Bps, percent)
@@ -157,7 +157,7 @@ def paleo_s(row: Row, percent: float) -> float:
 
 
 def _slowest(row: Row) -> tuple[int, float]:
-    """Between nodes, if there are several: how many, and a port. Else between the devices of one."""
+    """Return the participants and bandwidth of the slowest level: between nodes if several, else within one."""
     cluster = load(tables.CLUSTERS[row.platform])
     nodes = cluster.nodes_for(row.devices)
     if nodes > 1:
@@ -167,7 +167,7 @@ def _slowest(row: Row) -> tuple[int, float]:
 
 
 def paleo_percents(rows: Sequence[Row]) -> dict[tuple[str, str], float]:
-    """Paleo's constant for each (device, program), from the same rows of a single device."""
+    """Fit Paleo's constant for each (device, program) to the same single-device rows."""
     pairs: dict[tuple[str, str], list[tuple[float, float]]] = {}
     for row in rows:
         if row.devices == 1:
@@ -176,7 +176,7 @@ def paleo_percents(rows: Sequence[Row]) -> dict[tuple[str, str], float]:
 
 
 def last_known_s(row: Row, rows: Sequence[Row]) -> float | None:
-    """The measured step of the same series on the next fewer devices: it has seen what the others have not."""
+    """Return the measured step of the same series on the next smaller device count, which no other method sees."""
     fewer = [r for r in rows if r.series == row.series and r.devices < row.devices]
     return max(fewer, key=lambda r: r.devices).step_s if fewer else None
 
@@ -192,7 +192,7 @@ TRANSFORMERS = {
 
 
 def language_s(row: tables.Language, cluster: Cluster, constant: float = 1.0) -> float:
-    """Operations at the peak over ``constant``, tensor traffic within the node, the pipeline's bubble; no overlap."""
+    """Estimate a Megatron step: FLOPs at peak times ``constant``, tensor traffic and pipeline bubble; no overlap."""
     model, micro_batches = TRANSFORMERS[row.model], row.batch // row.micro_batch
     stages, link = row.pipeline, cluster.link("within")
     hop = thakur.Hop(link.latency.si, 1 / link.bandwidth_Bps(row.tensor))
@@ -208,7 +208,7 @@ def language_s(row: tables.Language, cluster: Cluster, constant: float = 1.0) ->
 
 
 def reduction_s(row: tables.Reduction) -> float:
-    """A ring over NVLink at what the cluster file says of it."""
+    """Estimate a ring all-reduce over NVLink from the cluster file."""
     link = load({"A100": "dgx_a100", "V100": "dgx1_v100"}[row.device]).link("within")
     hop = thakur.Hop(link.latency.si, 1 / link.bandwidth_Bps(row.devices))
     return thakur.ring_all_reduce_s(row.size_B, row.devices, hop)
@@ -218,7 +218,7 @@ def reduction_s(row: tables.Reduction) -> float:
 
 
 def digest(fitted: Constants, percents: Constants) -> str:
-    """Of the constants and of all code that turns them into predictions."""
+    """Hash the constants and all code that turns them into predictions."""
     package = Path(data_sheet.__file__).parents[1]
     files = [*sorted(package.rglob("*.py")), *sorted((package.parent / "cluster").rglob("*.*[lyp]"))]
     files += [Path(m.__file__) for m in (networks, exchange, limits, tables)] + [Path(__file__)]  # type: ignore[arg-type]
@@ -227,17 +227,17 @@ def digest(fitted: Constants, percents: Constants) -> str:
 
 
 def report(folder: Path) -> list[str]:
-    """The page's lines; calibration is over before a held-out row is predicted."""
+    """Build the report; the constants are fitted before any held-out row is predicted."""
     rows = tables.images(folder)
     single, held_out = [r for r in rows if r.devices == 1], [r for r in rows if r.devices > 1]
-    said = ["### Audit of the tables", "", *(f"- {x}" for x in tables.audit(folder)), ""]
+    output = ["### Audit of the tables", "", *(f"- {x}" for x in tables.audit(folder)), ""]
     fitted, percents = constants(single), paleo_percents(single)
 
     def of(key: tuple[str, str]) -> list[Row]:
         return [r for r in single if r.constant == key]
 
-    said += ["### Constants, from rows of one device alone", ""]
-    said += scores.table(
+    output += ["### Constants, from rows of one device alone", ""]
+    output += scores.table(
         ("device, program", "rows of one device", "our constant", "error on those rows %", "Paleo's percent of peak"),
         [
             (
@@ -250,7 +250,7 @@ def report(folder: Path) -> list[str]:
             for (device, program), e in fitted.items()
         ],
     )
-    said += ["", f"Digest of constants and code: `{digest(fitted, percents)}`", ""]
+    output += ["", f"Digest of constants and code: `{digest(fitted, percents)}`", ""]
     methods: dict[str, Callable[[Row], float | None]] = {
         "**one constant for device and program**": lambda r: predicted_s(r, fitted[r.constant]),
         "no constant: peaks as specified": lambda r: predicted_s(r, 1.0),
@@ -260,14 +260,14 @@ def report(folder: Path) -> list[str]:
         "baseline: Paleo, one percent of peak": lambda r: paleo_s(r, percents[r.constant]),
         "baseline: last known configuration": lambda r: last_known_s(r, rows),
     }
-    found = {name: [(f(r), r.step_s) for r in held_out] for name, f in methods.items()}
-    ours = found["**one constant for device and program**"]
-    said += [f"### Held out: {len(held_out)} rows of several devices", ""]
-    said += scores.table(
+    result = {name: [(f(r), r.step_s) for r in held_out] for name, f in methods.items()}
+    ours = result["**one constant for device and program**"]
+    output += [f"### Held out: {len(held_out)} rows of several devices", ""]
+    output += scores.table(
         (*HEAD, "rank, images/s", "rank, step"),
-        [(name, *Score(pairs).cells(), *_ranks(held_out, pairs)) for name, pairs in found.items()],
+        [(name, *Score(pairs).cells(), *_ranks(held_out, pairs)) for name, pairs in result.items()],
     )
-    said += ["", "By platform and by network, one constant:", ""]
+    output += ["", "By platform and by network, one constant:", ""]
     groups: dict[str, Callable[[Row], str]] = {
         "platform": lambda r: r.platform,
         "network": lambda r: r.model,
@@ -278,10 +278,10 @@ def report(folder: Path) -> list[str]:
         for name in dict.fromkeys(key(r) for r in sorted(held_out, key=lambda r: (r.program, r.devices))):
             pairs = [p for p, r in zip(ours, held_out, strict=True) if key(r) == name]
             parts.append((f"{kind} {name}", *Score(pairs).cells()))
-    said += scores.table(HEAD, parts)
-    said += ["", "The ten worst:", ""]
+    output += scores.table(HEAD, parts)
+    output += ["", "The ten worst:", ""]
     worst = sorted(zip(ours, held_out, strict=True), key=lambda x: -abs((x[0][0] or 0) / x[0][1] - 1))[:10]
-    said += scores.table(
+    output += scores.table(
         ("row", "measured ms", "predicted ms", "error %"),
         [
             (
@@ -293,23 +293,23 @@ def report(folder: Path) -> list[str]:
             for (p, m), r in worst
         ],
     )
-    said += ["", *_made_of(single, held_out), "", *_others(folder)]
-    return said
+    output += ["", *_made_of(single, held_out), "", *_others(folder)]
+    return output
 
 
 def figures(folder: Path) -> dict[str, tuple[str, bool]]:
-    """For the page."""
+    """Compute the values for the results page."""
     rows = tables.images(folder)
     fitted, held_out = constants([r for r in rows if r.devices == 1]), [r for r in rows if r.devices > 1]
     ours = [(predicted_s(r, fitted[r.constant]), r.step_s) for r in held_out]
     errors = Score(ours).mean, Score([(predicted_s(r, 1.0), r.step_s) for r in held_out]).mean
     ranks = _ranks(held_out, ours)[1]
-    found = {claim: (f"{100 * e:.1f} %", e <= most) for claim, e, most in zip(CLAIMS, errors, TARGETS, strict=False)}
-    return {**found, CLAIMS[2]: (ranks, float(ranks) >= TARGETS[2])}
+    result = {claim: (f"{100 * e:.1f} %", e <= most) for claim, e, most in zip(CLAIMS, errors, TARGETS, strict=False)}
+    return {**result, CLAIMS[2]: (ranks, float(ranks) >= TARGETS[2])}
 
 
 def _made_of(single: Sequence[Row], held_out: Sequence[Row]) -> list[str]:
-    """How much of a constant documents explain, limit by limit."""
+    """Report how much of a constant the documented limits explain, limit by limit."""
     kinds = list(dict.fromkeys(r.constant for r in single))
     rows = []
     for limit in Limit:
@@ -324,10 +324,12 @@ Score = scores.Score.of
 
 
 def _ranks(rows: Sequence[Row], pairs: Sequence[tuple[float | None, float]]) -> tuple[str, str]:
-    """Median rank correlation within model × platform: of images a second, and of the time of a step."""
-    said = [(r, p, m) for r, (p, m) in zip(rows, pairs, strict=True) if p is not None]
-    speed, n = scores.within_groups([(r.group, r.batch * r.devices / p, r.batch * r.devices / m) for r, p, m in said])
-    times, _ = scores.within_groups([(r.group, p, m) for r, p, m in said])
+    """Compute median rank correlations within model × platform, of images per second and of step time."""
+    predictions = [(r, p, m) for r, (p, m) in zip(rows, pairs, strict=True) if p is not None]
+    speed, n = scores.within_groups(
+        [(r.group, r.batch * r.devices / p, r.batch * r.devices / m) for r, p, m in predictions]
+    )
+    times, _ = scores.within_groups([(r.group, p, m) for r, p, m in predictions])
     return f"{speed:.3f} ({n} groups)", f"{times:.3f}"
 
 
@@ -353,18 +355,18 @@ def _others(folder: Path) -> list[str]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print the report; with ``--write`` also into the page."""
+    """Print the report; with ``--write`` also update the results page."""
     parser = argparse.ArgumentParser(prog="python -m validation.published", description=__doc__)
     parser.add_argument("folder", nargs="?", default=os.environ.get("MANYHANDS_MEASURED"), help="of the tables")
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
-    said = parser.parse_args(arguments)
-    if not said.folder or not (Path(said.folder) / tables.TENSORFLOW).is_file():
-        print(f"no tables in {said.folder!r}: name their folder, or set MANYHANDS_MEASURED", file=sys.stderr)
+    args = parser.parse_args(arguments)
+    if not args.folder or not (Path(args.folder) / tables.TENSORFLOW).is_file():
+        print(f"no tables in {args.folder!r}: name their folder, or set MANYHANDS_MEASURED", file=sys.stderr)
         return 2
-    lines = report(Path(said.folder))
+    lines = report(Path(args.folder))
     print("\n".join(lines))
-    if said.write:
-        page.write(figures(Path(said.folder)))
+    if args.write:
+        page.write(figures(Path(args.folder)))
     return 0
 
 

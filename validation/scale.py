@@ -75,15 +75,15 @@ CASES = (
 def run_of(
     strategy: str, workers: int, steps: int, compute_s: float, late: str = "", numel: int = 100_000
 ) -> sizes.Sized:
-    """A run on a model of ``numel`` parameters."""
-    piece = Sizes("model", 0, numel, torch.float32, ((0, numel),), ((numel,),))
-    run = sizes.few_steps(strategy_from(strategy), workers, piece, steps, StepCost(compute_s, 0.0, 1, numel))
+    """Build a size-only run on a model of ``numel`` parameters."""
+    buffer_spec = Sizes("model", 0, numel, torch.float32, ((0, numel),), ((numel,),))
+    run = sizes.few_steps(strategy_from(strategy), workers, buffer_spec, steps, StepCost(compute_s, 0.0, 1, numel))
     delays = Delays([stragglers_from(late)] if late else [], workers, 0)
     return dataclasses.replace(run, delays=delays, shares_memory=False)
 
 
 def cluster_of(workers: int, sites: int) -> Cluster:
-    """Nodes on 100 Gigabit Ethernet, of which ``workers`` fill ``sites`` sites."""
+    """Build a cluster on 100 Gigabit Ethernet in which ``workers`` fill ``sites`` sites."""
     nodes = load("ethernet_100g")
     per_site = Figure(-(-nodes.nodes_for(workers) // sites), "count", "assumed")
     links = {**nodes.links, "sites": load("h100_sites").link("sites")}
@@ -91,14 +91,14 @@ def cluster_of(workers: int, sites: int) -> Cluster:
 
 
 def error_of(strategy: str, workers: int, steps: int, compute_s: float, late: str, sites: int) -> float:
-    """The relative error of the approximated run's length."""
+    """Compute the relative error of the approximated run's duration."""
     run, cluster = run_of(strategy, workers, steps, compute_s, late), cluster_of(workers, sites)
     exact = sizes.run(run, lambda: large.prices_for(run.strategy, cluster, workers))
     return max(large.run(run, cluster).clocks.last) / max(exact.clocks.last) - 1
 
 
 def error() -> Figures:
-    """Of all `CASES`."""
+    """Measure the approximation error over all `CASES`."""
     errors = []
     for case in CASES:
         errors.append(error_of(*case))
@@ -109,15 +109,15 @@ def error() -> Figures:
 
 def _processor_s(strategy: str, workers: int, steps: int, cluster: str, compute_s: float) -> float:
     task = mh.Task(model="perceptron(hidden=50)", data="digits", batch_size=8 * workers, steps=steps)
-    plan, began = mh.Plan(strategy=strategy, workers=workers), time.process_time()
+    plan, start = mh.Plan(strategy=strategy, workers=workers), time.process_time()
     result = mh.simulate(task, plan, cluster, sizes=True, compute_s=compute_s, stragglers=LATE, failures="failures")
-    took_s = time.process_time() - began
+    took_s = time.process_time() - start
     print(f"{took_s:6.1f} s  {strategy}, {workers:,} × {steps:,}, {result.how}", flush=True)
     return took_s
 
 
 def speed() -> Figures:
-    """Of every strategy that has a price."""
+    """Time the simulation of every strategy that runs without values."""
     slowest_s = max(_processor_s(name, 100_000, 10_000, "h100_sites", 0.5) for name in PRICED)
     stale_s = _processor_s("ssp(staleness=3, servers=1)", 1024, 1000, "ethernet_10g", 0.01)
     return {claim: (f"{s:.1f} s", s <= MOST_S) for claim, s in zip(CLAIMS, (slowest_s, stale_s), strict=False)}
@@ -129,7 +129,7 @@ def _parameters(program: str, model: str) -> int:
 
 
 def published(folder: Path) -> Figures:
-    """Of every row of several devices whose series has a row of one."""
+    """Compare with every multi-device row whose series has a single-device row."""
     rows = tables.images(folder)
     alone_s = {row.series: row.step_s for row in rows if row.devices == 1}
     errors: dict[int, list[tuple[float, float]]] = {}
@@ -149,7 +149,7 @@ def published(folder: Path) -> Figures:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure, print."""
+    """Measure and print the results."""
     parser = argparse.ArgumentParser(prog="python -m validation.scale", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help="speed, error or published (default: all)")
     parser.add_argument("--folder", type=Path, default=os.environ.get("MANYHANDS_MEASURED", "."), help="of the tables")
@@ -162,11 +162,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "published" in chosen and not (args.folder / tables.TENSORFLOW).is_file():
         parser.error(f"no tables in {args.folder}: give --folder, or set MANYHANDS_MEASURED")
     logging.getLogger("manyhands").setLevel(logging.ERROR)
-    figures = {claim: figure for name in chosen for claim, figure in parts[name]().items()}
-    for claim, (figure, reached) in figures.items():
-        print(f"{claim}: {figure}{'' if reached else ', missed'}")
+    results = {claim: value for name in chosen for claim, value in parts[name]().items()}
+    for claim, (value, reached) in results.items():
+        print(f"{claim}: {value}{'' if reached else ', missed'}")
     if args.write:
-        page.write(figures)
+        page.write(results)
     return 0
 
 

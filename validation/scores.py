@@ -12,7 +12,7 @@ import numpy as np
 
 @dataclass(frozen=True)
 class Score:
-    """Of predictions against measurements; relative errors, signed ones positive where the prediction is too slow."""
+    """Relative errors of predictions against measurements; a positive bias means that predictions are too slow."""
 
     n: int
     failures: int
@@ -24,7 +24,7 @@ class Score:
 
     @classmethod
     def of(cls, pairs: Sequence[tuple[float | None, float]]) -> Score:
-        """(predicted, measured); None where nothing was predicted."""
+        """Score (predicted, measured) pairs; predicted is None where the prediction failed."""
         signed = [p / m - 1 for p, m in pairs if p is not None]
         errors = sorted(map(abs, signed))
         if not errors:
@@ -35,23 +35,23 @@ class Score:
         return cls(len(errors), len(pairs) - len(errors), mean, statistics.median(errors), p90, errors[-1], bias)
 
     def cells(self) -> list[str]:
-        """As columns: mean, median, p90, max, bias in percent; rows; failures."""
+        """Format the table cells: mean, median, p90, max and bias in percent, then rows and failures."""
         percent = [f"{100 * x:.1f}" for x in (self.mean, self.median, self.p90, self.worst)]
         return [*percent, f"{100 * self.bias:+.1f}", str(self.n), str(self.failures)]
 
 
 def spearman(x: Sequence[float], y: Sequence[float]) -> float:
-    """Rank correlation, ties sharing their mean rank; nan where one side has a single rank."""
+    """Compute the rank correlation, with ties sharing their mean rank; NaN if one side is constant."""
     a, b = _ranks(x), _ranks(y)
     if np.ptp(a) == 0 or np.ptp(b) == 0:
         return float("nan")
     return float(np.corrcoef(a, b)[0, 1])
 
 
-def within_groups(found: Sequence[tuple[Hashable, float, float]], least: int = 4) -> tuple[float, int]:
-    """The median rank correlation within groups of at least so many rows, and how many groups; (group, x, y)."""
+def within_groups(points: Sequence[tuple[Hashable, float, float]], least: int = 4) -> tuple[float, int]:
+    """Return the median rank correlation of (group, x, y) in groups of at least ``least`` rows, and their number."""
     groups: dict[Hashable, list[tuple[float, float]]] = defaultdict(list)
-    for group, x, y in found:
+    for group, x, y in points:
         groups[group].append((x, y))
     ranks = [spearman(*zip(*g, strict=True)) for g in groups.values() if len(g) >= least]
     ranks = [r for r in ranks if r == r]
@@ -67,7 +67,7 @@ def _ranks(values: Sequence[float]) -> np.ndarray:
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Markdown, columns as wide as they need."""
+    """Format a Markdown table with aligned columns."""
     widths = [max(len(r[i]) for r in (head, *rows)) for i in range(len(head))]
 
     def line(cells: Sequence[str]) -> str:

@@ -46,25 +46,25 @@ class Answer(NamedTuple):
 
 
 def batch_size(network: str) -> int:
-    """The networks take the frozen batch sizes in turn."""
+    """Return a network's batch size; the networks cycle through the frozen sizes."""
     return unseen.BATCH_SIZES[list(unseen.NETWORKS).index(network) % len(unseen.BATCH_SIZES)]
 
 
 def searched(task: mh.Task) -> Answer:
-    """Start the command as a user does."""
+    """Run the search command as a user would."""
     options = [f"--{name}={getattr(task, name)}" for name in ("model", "data", "loss", "optimizer", "epochs")]
     command = [sys.executable, "-m", "manyhands", "search", *options, f"--batch-size={task.batch_size}", "--json"]
-    began = time.monotonic()
+    start = time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as search:
         assert search.stderr is not None
-        first_s = next(time.monotonic() - began for line in search.stderr if "best after" in line)
+        first_s = next(time.monotonic() - start for line in search.stderr if "best after" in line)
         choice = json.loads(search.communicate()[0])["choice"]
     plan = mh.Plan(**choice | {"fetchers": "auto"})
-    return Answer(resolved(task, plan).plan, first_s, time.monotonic() - began)
+    return Answer(resolved(task, plan).plan, first_s, time.monotonic() - start)
 
 
 def rivals(task: mh.Task) -> list[Decided]:
-    """The plans that a patient user would try."""
+    """List the plans that a patient user would try."""
     cores, updates = cpus.cores(), ("synchronous", "synchronous(update='replicated')")
     alone = (mh.Plan(workers=1, threads=threads) for threads in {1, cores})
     together = (mh.Plan(workers=cores, threads=1, strategy=strategy) for strategy in updates)
@@ -73,14 +73,14 @@ def rivals(task: mh.Task) -> list[Decided]:
 
 
 def step_s(task: mh.Task, plan: Decided, about_s: float) -> float:
-    """The mean step of a real run, without its first quarter."""
+    """Measure the mean step of a real run, without its first quarter."""
     quarter = max(4, round(RUN_S / about_s / 4))
     run = mh.train(dataclasses.replace(task, epochs=None, steps=4 * quarter), plan, evaluate=quarter, progress=False)
     return float(run.history[-1]["train_s"] - run.history[0]["train_s"]) / (3 * quarter)
 
 
 def trained(task: mh.Task, chosen: Sequence[Decided]) -> dict[Decided, list[float]]:
-    """The steps of `ROUNDS` runs of the chosen plans, the best with one worker, and all that are near the fastest."""
+    """Time `ROUNDS` runs of the chosen plans, the best single-worker plan, and all that are near the fastest."""
     about_s = {}
     for plan in dict.fromkeys((*chosen, *rivals(task))):
         try:
@@ -96,7 +96,7 @@ def trained(task: mh.Task, chosen: Sequence[Decided]) -> dict[Decided, list[floa
 
 
 def over_fastest(plan: Decided, times_s: dict[Decided, list[float]], among: Sequence[Decided]) -> float:
-    """The step of ``plan`` over that of the fastest of ``among``, less 1."""
+    """Compute the step time of ``plan`` relative to the fastest of ``among``, minus 1."""
     ratios = []
     for half in (0, 1):
         fastest = min(among, key=lambda other: statistics.geometric_mean(times_s[other][half::2]))
@@ -133,7 +133,7 @@ def main() -> None:
     every = [answer for of_case in answers.values() for answer in of_case]
     first_s, whole_s = (max(getattr(answer, name) for answer in every) for name in ("first_s", "whole_s"))
     lost = {kind: (statistics.fmean(own), max(own)) for kind, own in regrets.items()}
-    figures = {
+    results = {
         REGRET: (
             "; ".join(f"{kind} {100 * mean:.1f} %, at most {100 * most:.0f} %" for kind, (mean, most) in lost.items()),
             all(mean <= 0.02 and most <= 0.1 for mean, most in lost.values()),
@@ -141,10 +141,10 @@ def main() -> None:
         SLOWER: (f"at most {1 + max(slower):.2f} times" if slower else "always one", max(slower, default=0) <= 0),
         TIME: (f"at most {first_s:.1f} s; {whole_s:.0f} s", first_s <= 10 and whole_s <= 60),
     }
-    for claim, (figure, reached) in figures.items():
-        print(f"{claim}: {figure}{'' if reached else ', missed'}")
+    for claim, (value, reached) in results.items():
+        print(f"{claim}: {value}{'' if reached else ', missed'}")
     if args.write:
-        page.write(figures)
+        page.write(results)
 
 
 if __name__ == "__main__":

@@ -51,22 +51,22 @@ class Row:
 
     @property
     def constant(self) -> tuple[str, str]:
-        """What one efficiency constant is for."""
+        """The (device, program) key of this row's efficiency constant."""
         return self.device, self.program
 
     @property
     def series(self) -> tuple[object, ...]:
-        """All but the number of devices."""
+        """The configuration without the number of devices."""
         return self.program, self.platform, self.model, self.batch, self.data
 
     @property
     def servers(self) -> int | None:
-        """Of parameters, where the document says how many; None: one a node."""
+        """The number of parameter servers if the document gives it; None means one per node."""
         return SERVERS.get((self.model, self.batch, self.devices)) if "cluster" in self.platform else None
 
 
 def images(folder: Path) -> list[Row]:
-    """TensorFlow's and MXNet's tables."""
+    """Read TensorFlow's and MXNet's tables."""
     rows = []
     for r in _read(folder / TENSORFLOW):
         way = r["variable_update"] + ("/" + r["param_device"] if r["variable_update"] == "parameter_server" else "")
@@ -109,7 +109,7 @@ class Language:
 
 
 def languages(folder: Path) -> list[Language]:
-    """Iteration times; the table's rows of memory are calculated ones and no measurements."""
+    """Read Megatron's iteration times; the table's memory rows are calculated, not measured."""
     return [
         Language(
             r["model"], int(r["tp"]), int(r["pp"]), int(r["vp"]), int(r["gpus"]), int(r["global_batch"]),
@@ -132,7 +132,7 @@ class Reduction:
 
 
 def reductions(folder: Path) -> list[Reduction]:
-    """NCCL's all-reduce, out of place."""
+    """Read the times of NCCL's out-of-place all-reduce."""
     return [
         Reduction(r["gpu"], int(r["n_gpus"]), int(r["bytes"]), float(r["time_out_of_place_us"]) * 1e-6)
         for r in _read(folder / NCCL)
@@ -148,7 +148,7 @@ def _read(path: Path) -> list[dict[str, str]]:
 
 
 def audit(folder: Path) -> list[str]:
-    """Units, rounding, repeats, exact straightness: what a simulator's table would show and a measured one not."""
+    """Check units, rounding, repeats and exact linearity, which would reveal simulated instead of measured data."""
     rows = images(folder)
     return [*_audit_images(folder, rows), *_audit_languages(folder), *_audit_reductions(folder)]
 

@@ -1,7 +1,7 @@
 """`predict` against `train`, on ten networks that it was not tuned to, on a quiet machine and with one core busy.
 
     python -m validation.trials [--turns 5] [--machines quiet busy] [--rows FILE] [--write]
-    python -m validation.trials --parts      # where a modelled step differs from a real one
+    python -m validation.trials --parts      # where a modeled step differs from a real one
 
 A turn visits every network, number of workers and batch size: it predicts, and then trains for `TRAIN_S`. The error of
 a case is the median of its turns' ratios, as in the benchmarks; that of a single prediction includes the machine's
@@ -39,7 +39,7 @@ Row = dict[str, Any]
 
 
 def task_of(network: str, batch_size: int) -> mh.Task:
-    """The task of one of the frozen networks."""
+    """Build the task of one of the frozen networks."""
     data, loss, optimizer = unseen.NETWORKS[network]
     model, data = (f"{unseen.__name__}:{name}" for name in (network, data))
     return mh.Task(model=model, data=data, loss=loss, optimizer=optimizer, batch_size=batch_size, epochs=1000)
@@ -47,7 +47,7 @@ def task_of(network: str, batch_size: int) -> mh.Task:
 
 @contextlib.contextmanager
 def machine(kind: str) -> Iterator[None]:
-    """Inside, another process keeps one core busy if ``kind`` is ``busy``."""
+    """Keep one core busy with another process during this context if ``kind`` is ``busy``."""
     if kind != "busy":
         yield
         return
@@ -59,14 +59,14 @@ def machine(kind: str) -> Iterator[None]:
 
 
 def trained(task: mh.Task, plan: mh.Plan) -> Measurement:
-    """The summary of the first `TRAIN_S` of the task's run; a shorter task might get other engines or fetchers."""
+    """Train for `TRAIN_S` and return the summary; a shorter task might get other engines or fetchers."""
     summary = mh.train(dataclasses.replace(task, seconds=TRAIN_S), plan, progress=False).summary
     assert summary is not None
     return summary
 
 
 def measured(turns: int, machines: Sequence[str]) -> Iterator[Row]:
-    """A row for each prediction and the run after it. Both decide every ``auto`` on their own."""
+    """Yield a row for each prediction and the run after it. Both resolve every ``auto`` on their own."""
     for _, kind in itertools.product(range(turns), machines):
         with machine(kind):
             for network, batch_size, workers in itertools.product(unseen.NETWORKS, unseen.BATCH_SIZES, (1, 2)):
@@ -78,7 +78,7 @@ def measured(turns: int, machines: Sequence[str]) -> Iterator[Row]:
 
 
 def scores(rows: Sequence[Row]) -> dict[str, Score]:
-    """The errors of single predictions, of each case's median ratio over the turns, and of one run for the next."""
+    """Score single predictions, each case's median ratio over the rounds, and each run as a predictor of the next."""
     cases = defaultdict(list)
     for row in rows:
         cases[row["case"]].append((row["predicted_s"], row["real_s"]))
@@ -95,27 +95,27 @@ def _figure(score: Score) -> tuple[str, bool]:
 
 def report(rows: Sequence[Row]) -> dict[str, tuple[str, bool]]:
     """Print the errors, and return the figures for the page of results."""
-    figures, lines, single, covered = {}, [], {}, {}
+    results, lines, single, covered = {}, [], {}, {}
     for kind, claim in CLAIMS.items():
         if not (own := [row for row in rows if row["machine"] == kind]):
             continue
-        found = scores(own)
-        lines += [[kind, name, *score.cells()] for name, score in found.items()]
-        figures[claim] = _figure(found["median of the turns"])
-        text, reached = _figure(found["each"])
-        single[f"{kind} {text} (two runs differ by {100 * found['the run before'].mean:.0f} %)"] = reached
+        by_method = scores(own)
+        lines += [[kind, name, *score.cells()] for name, score in by_method.items()]
+        results[claim] = _figure(by_method["median of the turns"])
+        text, reached = _figure(by_method["each"])
+        single[f"{kind} {text} (two runs differ by {100 * by_method['the run before'].mean:.0f} %)"] = reached
         share = statistics.fmean(row["range_s"][0] <= row["real_s"] <= row["range_s"][1] for row in own)
         bar = statistics.median(row["range_s"][1] / row["predicted_s"] - 1 for row in own)
         covered[f"{kind} {100 * share:.0f} % (median bar ± {100 * bar:.0f} %)"] = share >= 0.9
-    figures[SINGLE] = "; ".join(single), all(single.values())
-    figures[COVERED] = ", ".join(covered), all(covered.values())
+    results[SINGLE] = "; ".join(single), all(single.values())
+    results[COVERED] = ", ".join(covered), all(covered.values())
     print(*table(["machine", "error in %", "mean", "median", "p90", "max", "bias", "n", "failed"], lines), sep="\n")
-    print(f"{COVERED}: {figures[COVERED][0]}")
-    return figures
+    print(f"{COVERED}: {results[COVERED][0]}")
+    return results
 
 
 def parts(turns: int) -> None:
-    """Print by how much each part of a modelled step differs from the real one, in percent of the real step.
+    """Print by how much each part of a modeled step differs from the real one, in percent of the real step.
 
     Parts are means, and the step is a median, so they need not add up.
     """
@@ -154,9 +154,9 @@ def main() -> None:
         for row in measured(args.turns, args.machines):
             rows.append(row)
             print(json.dumps(row), file=file, flush=True)
-    figures = report(rows)
+    results = report(rows)
     if args.write:
-        page.write(figures)
+        page.write(results)
 
 
 if __name__ == "__main__":

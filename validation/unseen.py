@@ -21,7 +21,7 @@ def _labels() -> Tensor:
 
 
 def images() -> tuple[Tensor, Tensor]:
-    """Colour images of 16 × 16."""
+    """Color images of 16 × 16."""
     return torch.randn(SAMPLES, 3, 16, 16, generator=_seeded()), _labels()
 
 
@@ -48,7 +48,7 @@ def text() -> tuple[Tensor, Tensor]:
 
 
 class Signals(Dataset[tuple[Tensor, int]]):
-    """Signals that are read and normalised one by one."""
+    """Signals that are read and normalized one by one."""
 
     def __init__(self) -> None:
         self.rows = torch.randn(SAMPLES, 2, 64, generator=_seeded())
@@ -69,7 +69,7 @@ class Shortcut(nn.Sequential):
     """Layers beside a shortcut."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """The sum of both ways."""
+        """Add the shortcut to the main path."""
         return torch.relu(x + super().forward(x))
 
 

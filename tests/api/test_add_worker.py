@@ -1,4 +1,4 @@
-"""`manyhands join`: a run gets one worker more and its accounts stay exact, or it refuses and goes on."""
+"""`manyhands join`: a run gains one worker and still uses each sample once, or rejects the join and continues."""
 
 import dataclasses
 import json
@@ -33,8 +33,8 @@ slow = pytest.mark.slow
 STRATEGIES = ["ssp", "asynchronous", "downpour(fetch=2, push=3)", "gossip", "diloco", "local"]
 
 
-def samples_of(steps):
-    """How often an undisturbed run takes each sample."""
+def count_expected_samples(steps):
+    """Count how often an undisturbed run takes each sample."""
     epochs = [order(N, 0, epoch) for epoch in range(steps * BATCH // N + 1)]
     return Counter(torch.cat(epochs)[: steps * BATCH].tolist())
 
@@ -52,7 +52,7 @@ def test_a_worker_joins_and_every_sample_is_taken_once(tmp_path, strategy, trans
     result, answer = run.train(run.join, evaluate=16)
     summary = result.summary
     assert answer["workers"] == summary.workers == result.plan.workers == workers + 1
-    assert Counter(run.samples()) == samples_of(summary.steps)
+    assert Counter(run.samples()) == count_expected_samples(summary.steps)
     assert len(list(tmp_path.glob("samples-*"))) == 2 * workers + 1
     assert [e["step"] for e in events(run.out, "worker_joined")] == [answer["step"]]
     assert not events(run.out, "interrupted") + events(run.out, "resumed")
@@ -73,7 +73,7 @@ def test_a_worker_joins_and_every_sample_is_taken_once(tmp_path, strategy, trans
 
 @slow
 @pytest.mark.parametrize("strategy", ["diloco(inner=7, lr=0.1)", "local(every=7, state=reset)", "gossip"])
-def test_where_all_samples_are_equal_a_join_does_not_change_what_is_learned(tmp_path, strategy):
+def test_join_does_not_change_the_result_if_all_samples_are_equal(tmp_path, strategy):
     data = TensorDataset(torch.ones(N, 4), torch.ones(N, dtype=torch.int64))
     run = Going(tmp_path, strategy, data=data, optimizer="sgd(lr=0.001, momentum=0.9)")
     first = {name: x.clone() for name, x in run.task.model.state_dict().items()}
@@ -84,7 +84,7 @@ def test_where_all_samples_are_equal_a_join_does_not_change_what_is_learned(tmp_
 
 
 def held():
-    """The launcher's open files, threads, mapped files in memory, and resident bytes."""
+    """Return the launcher's open files, threads, mapped files in memory, and resident bytes."""
     resident_B = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     mapped = Path("/proc/self/maps").read_text().count("memfd:")
     return len(os.listdir("/proc/self/fd")), threading.active_count(), mapped, resident_B
@@ -93,7 +93,7 @@ def held():
 @slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("strategy", "transport"), [("local", "shared"), ("diloco", "gloo")])
-def test_killed_and_joined_again_twenty_times(tmp_path, strategy, transport):
+def test_twenty_kills_and_joins_leak_no_resources(tmp_path, strategy, transport):
     run = Going(tmp_path, strategy, transport, workers=3)
 
     def cycles():
@@ -106,7 +106,7 @@ def test_killed_and_joined_again_twenty_times(tmp_path, strategy, transport):
 
     result, use = run.train(lambda: list(cycles()))
     assert len(events(run.out, "worker_joined")) == len(events(run.out, "workers_lost")) == 20
-    taken, due = Counter(run.samples()), samples_of(result.summary.steps)
+    taken, due = Counter(run.samples()), count_expected_samples(result.summary.steps)
     assert taken <= due
     assert (due - taken).total() <= 20 * 16 * BATCH // 3  # a killed worker's share, until the others meet
     for values, slack in zip(zip(*use, strict=True), (0, 0, 0, 10e6), strict=True):
@@ -114,7 +114,7 @@ def test_killed_and_joined_again_twenty_times(tmp_path, strategy, transport):
 
 
 @slow
-def test_requests_at_the_same_time_are_met_one_after_the_other(tmp_path):
+def test_concurrent_join_requests_are_served_in_order(tmp_path):
     run = Going(tmp_path, "gossip", batch_size=4)
 
     def three():
@@ -150,7 +150,7 @@ def test_after_a_join_ctrl_c_saves_and_the_command_line_resumes_all_workers(tmp_
     assert cli.main(["train", "--resume", "--out", str(run.out), "--steps", str(steps)]) == 0
     summary = json.loads((run.out / "summary.json").read_text())
     assert (summary["workers"], summary["strategy"]) == (3, "asynchronous(servers=2)")
-    assert Counter(run.samples()) == samples_of(steps)
+    assert Counter(run.samples()) == count_expected_samples(steps)
 
 
 class SlowOnceJoined(Recording):
@@ -166,7 +166,7 @@ class SlowOnceJoined(Recording):
 
 
 @slow
-def test_seconds_count_over_the_whole_run(tmp_path):
+def test_time_limit_spans_the_whole_run(tmp_path):
     run = Going(tmp_path, "local", workers=1, model=SlowOnceJoined(tmp_path), seconds=50_000)
     result, _ = run.train(run.join, stops=False, evaluate=1)
     clock = [record["train_s"] for record in result.history]
@@ -193,7 +193,7 @@ class Streamed(IterableDataset):
 
 @slow
 @pytest.mark.parametrize("make", [Streamed, lambda: DataLoader(numbered(), BATCH)], ids=["stream", "loader"])
-def test_a_stream_or_loader_goes_on_with_the_next_sample(tmp_path, make):
+def test_stream_or_loader_continues_with_the_next_sample(tmp_path, make):
     run = Going(tmp_path, "local", workers=1, data=make())
     result, _ = run.train(run.join)
     assert Counter(run.samples()) == Counter(i % N for i in range(result.summary.steps * BATCH))
@@ -236,7 +236,7 @@ def test_a_join_that_cannot_work_does_not_harm_the_run(tmp_path, strategy, callb
 
     result, _ = run.train(twice, *callbacks)
     assert result.summary.workers == result.plan.workers == 2
-    assert Counter(run.samples()) == samples_of(result.summary.steps)
+    assert Counter(run.samples()) == count_expected_samples(result.summary.steps)
 
 
 class Interrupting:
@@ -257,10 +257,10 @@ def test_ctrl_c_during_a_join_ends_the_run_with_all_its_steps_saved(tmp_path, mo
     run = Going(tmp_path, "local")
     with pytest.raises(KeyboardInterrupt):
         run.train(run.join, Interrupting(), *more, stops=False, checkpoint="end")
-    assert Counter(run.samples()) == samples_of(checkpoint.load_newest(run.out / "checkpoints").step)
+    assert Counter(run.samples()) == count_expected_samples(checkpoint.load_newest(run.out / "checkpoints").step)
 
 
-def test_a_plan_that_takes_no_worker_says_why():
+def test_plan_that_cannot_add_workers_reports_the_reason():
     plan = api.resolved(mh.Task(), mh.Plan("local", workers=2, transport="gloo")).plan
     assert not refusal(plan, traced=False)
     assert "--trace" in refusal(plan, traced=True)
@@ -275,8 +275,8 @@ def test_a_plan_that_takes_no_worker_says_why():
         assert words in refusal(dataclasses.replace(plan, **change), traced=False)
 
 
-def why_refused(model, data=None, batch_size=BATCH, **plan):
-    """Why a run of `local` takes no further worker; empty if it pauses for one."""
+def find_rejection_reason(model, data=None, batch_size=BATCH, **plan):
+    """Return why a run of `local` takes no further worker; empty if it pauses for one."""
     task = mh.Task(model, numbered() if data is None else data, batch_size=batch_size)
     decision = Decision(task, mh.Plan("local", transport="gloo", engine="eager", fetchers=0, **plan))
     decision.build(None)
@@ -286,10 +286,10 @@ def why_refused(model, data=None, batch_size=BATCH, **plan):
     return "" if team.pause.called else inbox.answer.call_args.kwargs["refused"]
 
 
-def test_what_only_one_worker_may_do_keeps_a_second_out():
-    assert "SyncBatchNorm" in why_refused(nn.Sequential(nn.Linear(4, 2), nn.SyncBatchNorm(2)), workers=1)
-    assert "shares=auto with a stream" in why_refused(nn.Linear(4, 2), Streamed(), workers=1, shares="auto")
-    assert not why_refused(nn.Linear(4, 2), workers=1, shares="auto")
+def test_single_worker_only_feature_rejects_a_join():
+    assert "SyncBatchNorm" in find_rejection_reason(nn.Sequential(nn.Linear(4, 2), nn.SyncBatchNorm(2)), workers=1)
+    assert "shares=auto with a stream" in find_rejection_reason(nn.Linear(4, 2), Streamed(), workers=1, shares="auto")
+    assert not find_rejection_reason(nn.Linear(4, 2), workers=1, shares="auto")
 
 
 @pytest.mark.parametrize(
@@ -303,14 +303,14 @@ def test_what_only_one_worker_may_do_keeps_a_second_out():
         (Streamed, 6, 1, ""),
     ],
 )
-def test_no_worker_joins_if_batch_normalisation_would_get_a_single_sample(make, batch_size, micro_batches, words):
+def test_join_is_rejected_if_batch_norm_would_get_one_sample(make, batch_size, micro_batches, words):
     plan = {"workers": 2, "micro_batches": micro_batches}
-    reason = why_refused(nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)), make(), batch_size, **plan)
+    reason = find_rejection_reason(nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)), make(), batch_size, **plan)
     assert words in reason if words else not reason
-    assert not why_refused(nn.Linear(4, 2), make(), batch_size, **plan)
+    assert not find_rejection_reason(nn.Linear(4, 2), make(), batch_size, **plan)
 
 
-def test_the_command_says_when_nobody_answers(tmp_path, capsys, monkeypatch):
+def test_join_command_reports_a_missing_answer(tmp_path, capsys, monkeypatch):
     def fails(status, words, *options):
         assert cli.main(["join", str(tmp_path), *options]) == status
         assert words in " ".join(capsys.readouterr().err.split())
@@ -327,7 +327,7 @@ def test_the_command_says_when_nobody_answers(tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("taken", [False, True])
-def test_ctrl_c_withdraws_a_request_or_says_that_it_is_too_late(tmp_path, monkeypatch, caplog, taken):
+def test_ctrl_c_withdraws_a_request_or_reports_that_it_is_too_late(tmp_path, monkeypatch, caplog, taken):
     def interrupted(*_):
         assert not taken or inbox.has_request()
         raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""What a run is judged by: its metrics wherever figures are written, the best checkpoint, and the end of patience."""
+"""Metrics in every output of a run, the best checkpoint, and early stopping."""
 
 import json
 import math
@@ -35,7 +35,7 @@ def steps_kept(out: Path) -> list[int]:
 # -- metrics -----------------------------------------------------------------------------------------------------------
 
 
-def test_metrics_are_wherever_figures_are_written(tmp_path):
+def test_metrics_appear_in_every_output(tmp_path):
     result = train(task(metrics=METRICS), out=tmp_path)
     last = result.history[-1]["metrics"]
     assert result.summary.metrics == last
@@ -52,11 +52,11 @@ def test_metrics_are_the_same_for_any_number_of_workers():
         assert a["metrics"] == pytest.approx(b["metrics"], rel=1e-9)
 
 
-def test_metrics_can_wait_for_the_end():
+def test_metrics_can_be_evaluated_only_at_the_end():
     assert train(task(metrics=METRICS), evaluate="end").summary.metrics == train(task(metrics=METRICS)).summary.metrics
 
 
-def test_an_evaluation_at_the_end_alone_finds_what_the_last_of_many_does(tmp_path):
+def test_final_evaluation_does_not_depend_on_earlier_ones(tmp_path):
     last, one = (train(task(), evaluate=when, out=tmp_path / when).history[-1] for when in ("epoch", "end"))
     assert one["test_loss"] == last["test_loss"] > 0
     assert one["test_accuracy"] == last["test_accuracy"]
@@ -73,13 +73,13 @@ def fails(outputs: torch.Tensor, targets: torch.Tensor) -> float:
         (fails, FactoryFailed, "the metric's own words"),
     ],
 )
-def test_a_metric_that_cannot_work_is_found_before_the_start(tmp_path, metrics, error, said):
-    with pytest.raises(error, match=said):
+def test_a_metric_that_cannot_work_is_found_before_the_start(tmp_path, metrics, error, arguments):
+    with pytest.raises(error, match=arguments):
         train(task(metrics=metrics), out=tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 
-def test_metrics_without_a_test_set_are_refused():
+def test_metrics_without_a_test_set_are_rejected():
     with pytest.raises(BadInput, match="there is no test set"):
         train(task(metrics="f1", data=(torch.randn(9, 6).double(), torch.ones(9).long())))
 
@@ -117,7 +117,7 @@ def watched(epochs: int = 7, **changed: object) -> mh.Task:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_the_best_checkpoint_stays_whatever_keep_says(tmp_path, workers):
+def test_best_checkpoint_is_kept_regardless_of_keep(tmp_path, workers):
     result = train(watched(), workers, out=tmp_path, keep=1, keep_best="scripted")
     assert [record["metrics"]["scripted"] for record in result.history] == SCRIPT
     assert result.best == ("scripted", 0.7, 21, 4)
@@ -126,13 +126,13 @@ def test_the_best_checkpoint_stays_whatever_keep_says(tmp_path, workers):
     assert int(checkpoint.load((tmp_path / "best").resolve()).model["steps"]) == 21
 
 
-def test_the_best_is_kept_also_where_no_checkpoint_was_due(tmp_path):
+def test_best_checkpoint_is_written_between_scheduled_ones(tmp_path):
     train(watched(), out=tmp_path, checkpoint="end", keep=1, keep_best="scripted")
     assert steps_kept(tmp_path) == [21, 49]
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_run_ends_when_nothing_better_comes(tmp_path, workers):
+def test_run_stops_early_without_improvement(tmp_path, workers):
     result = train(watched(), workers, out=tmp_path, keep_best="scripted", patience=2)
     assert result.summary.steps == 35
     events = [json.loads(line) for line in (tmp_path / "events.jsonl").read_text().splitlines()]
@@ -149,48 +149,48 @@ def test_a_resumed_run_remembers_the_best(tmp_path, stop):
     assert steps_kept(tmp_path) == [21, 42]
 
 
-def test_more_patience_takes_a_run_further(tmp_path):
+def test_higher_patience_continues_a_run(tmp_path):
     train(watched(), out=tmp_path, keep_best="scripted", patience=1)
     assert train(watched(), out=tmp_path, keep_best="scripted", patience=1, resume=True).summary.steps == 28
     assert train(watched(), out=tmp_path, keep_best="scripted", patience=9, resume=True).summary.steps == 49
 
 
-def test_patience_alone_watches_the_test_loss():
+def test_patience_defaults_to_the_test_loss():
     result = train(task(optimizer="sgd(lr=1e-30)"), patience=1)
     assert result.best.name == "test_loss"
     assert len(result.history) == 2
 
 
-def test_a_listed_metric_to_keep_the_best_by_need_not_be_asked_for_twice(tmp_path):
+def test_keep_best_adds_its_built_in_metric(tmp_path):
     result = train(task(), out=tmp_path, keep_best="perplexity")
-    found = [record["metrics"]["perplexity"] for record in result.history]
-    assert result.best.value == min(found)
+    values = [record["metrics"]["perplexity"] for record in result.history]
+    assert result.best.value == min(values)
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"keep_best": "f2", "out": True}, "no figure for keep_best named 'f2'"),
+        ({"keep_best": "f2", "out": True}, "no metric for keep_best named 'f2'"),
         ({"keep_best": "f1"}, "without out"),
-        ({"patience": 0}, "number of evaluations is a whole number"),
+        ({"patience": 0}, "number of evaluations is a positive integer"),
         ({"patience": 2, "evaluate": "end"}, "evaluations during the run"),
     ],
 )
-def test_what_cannot_be_watched_for_is_refused(tmp_path, options, said):
+def test_invalid_keep_best_or_patience_is_rejected(tmp_path, options, arguments):
     options = {**options, "out": tmp_path / "out"} if "out" in options else options
-    with pytest.raises(BadInput, match=said):
+    with pytest.raises(BadInput, match=arguments):
         train(task(), **options)
     assert not (tmp_path / "out").exists()
 
 
-def test_the_command_line_has_the_same_words(tmp_path, capsys):
-    said = ["--workers", "1", "-q", "--out", str(tmp_path / "run")]
+def test_command_line_has_the_same_options(tmp_path, capsys):
+    arguments = ["--workers", "1", "-q", "--out", str(tmp_path / "run")]
     run = ["--data", "digits", "--epochs", "2", "--metrics", "f1,top5", "--keep-best", "f1", "--patience", "3"]
-    assert main(["train", *run, *said]) == 0
-    told = capsys.readouterr().out
-    assert "test f1" in told
-    assert f"kept as {tmp_path / 'run' / 'best'}" in told
+    assert main(["train", *run, *arguments]) == 0
+    output = capsys.readouterr().out
+    assert "test f1" in output
+    assert f"kept as {tmp_path / 'run' / 'best'}" in output
     kept = tomllib.loads((tmp_path / "run" / "plan.toml").read_text())
     assert (kept["run"]["keep_best"], kept["run"]["patience"]) == ("f1", 3)
-    assert main(["train", "--resume", "--epochs", "3", *said]) == 0
+    assert main(["train", "--resume", "--epochs", "3", *arguments]) == 0
     assert "best" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""The launcher's model holds no memory while another one is trained, unless the memory is somebody else's, too."""
+"""The launcher's model frees its memory while a copy is trained, unless that memory is shared."""
 
 import torch
 from torch import nn
@@ -10,7 +10,7 @@ def held_B(model: nn.Module) -> int:
     return sum(p.untyped_storage().nbytes() for p in model.parameters())
 
 
-def test_a_spare_model_has_no_memory_until_it_is_restored():
+def test_released_model_has_no_memory_until_restored():
     model, values = nn.Linear(8, 4), nn.Linear(8, 4).state_dict()
     spare, before = Spare(model), held_B(model)
     spare.release(nn.Linear(8, 4))
@@ -21,14 +21,14 @@ def test_a_spare_model_has_no_memory_until_it_is_restored():
     assert torch.equal(model.weight, values["weight"])
 
 
-def test_the_very_model_that_is_trained_stays_as_it_is():
+def test_model_in_training_is_not_released():
     model = nn.Linear(8, 4)
     before = held_B(model)
     Spare(model).release(model)
     assert held_B(model) == before
 
 
-def test_a_tensor_that_a_factory_took_over_stays_as_it_is():
+def test_tensor_shared_with_the_user_is_not_released():
     pretrained = torch.randn(4, 8)
     model = nn.Linear(8, 4)
     model.weight = nn.Parameter(pretrained)

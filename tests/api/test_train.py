@@ -53,7 +53,7 @@ def vector(state: dict[str, torch.Tensor]) -> torch.Tensor:
 
 @contextlib.contextmanager
 def as_alone(seed: int):
-    """The generator and the threads of a single process that begins with this seed."""
+    """Use the generator state and thread count of a single process that starts with this seed."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -67,7 +67,7 @@ def as_alone(seed: int):
 def plain(
     make, optimizer, *, epochs=3, batch_size=8, seed=0, schedule=None, clip=None
 ) -> tuple[nn.Module, list[float]]:
-    """The loop that anybody would write; the order of samples is the one published thing it takes from us."""
+    """Train with a plain PyTorch loop that shares only the documented sample order with manyhands."""
     splits, history = factories.data(), []
     with as_alone(seed):
         model = make(splits.inputs, splits.classes)
@@ -108,9 +108,7 @@ SGD = functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9)
     ids=["momentum", "adam", "dropout", "norm and dropout", "clip", "schedule"],
 )
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_one_worker_is_the_plain_loop_bit_for_bit_order_and_random_numbers_included(
-    make, text, optimizer, options, strategy
-):
+def test_one_worker_matches_the_plain_loop_bit_for_bit(make, text, optimizer, options, strategy):
     schedule = functools.partial(torch.optim.lr_scheduler.StepLR, step_size=4, gamma=0.5)
     ours = {**options, "schedule": "step(step_size=4, gamma=0.5)"} if "schedule" in options else options
     theirs = {**options, "schedule": schedule} if "schedule" in options else options
@@ -131,7 +129,7 @@ def test_training_leaves_the_callers_generator_and_threads_alone():
         assert torch.get_num_threads() == threads
 
 
-def test_the_same_seed_gives_the_same_bits_and_another_one_others():
+def test_result_is_determined_by_the_seed():
     a, b, c = (vector(train(task(seed=s, epochs=1), workers=2).state) for s in (5, 5, 6))
     assert torch.equal(a, b)
     assert not torch.equal(a, c)
@@ -147,7 +145,7 @@ def trained(workers: int, strategy: str = "synchronous", transport: str = "auto"
 
 @pytest.mark.parametrize(("strategy", "workers"), halved(STRATEGIES, [2, 4]))
 def test_the_history_is_the_same_for_any_number_of_workers(strategy, workers):
-    """To the rounding of float64 sums in another order, over 21 steps."""
+    """Equal up to the rounding of reordered float64 sums, over 21 steps."""
     alone, together = trained(1), trained(workers, strategy)
     assert (vector(alone.state) - vector(together.state)).abs().max() <= 1e-12
     assert len(alone.history) == len(together.history) == 3
@@ -168,12 +166,12 @@ def test_the_history_is_the_same_on_any_transport(transport):
     assert together.summary.transport == transport
 
 
-def test_a_schedule_counts_steps_whatever_the_workers():
+def test_schedule_counts_steps_for_any_number_of_workers():
     spec = {"schedule": "step(step_size=4, gamma=0.5)"}
     assert (vector(trained(1, **spec).state) - vector(trained(3, **spec).state)).abs().max() <= 1e-12
 
 
-def test_cosine_falls_over_the_whole_run_whatever_the_workers():
+def test_cosine_schedule_spans_the_run_for_any_number_of_workers():
     spec = {"schedule": "cosine"}
     assert (vector(trained(1, **spec).state) - vector(trained(2, **spec).state)).abs().max() <= 1e-12
     assert not torch.equal(vector(trained(1, **spec).state), vector(trained(1).state))
@@ -189,20 +187,20 @@ def test_the_loss_of_a_sum_is_the_same_for_any_number_of_workers(workers):
         assert b["train_loss"] == pytest.approx(a["train_loss"], abs=1e-12)
 
 
-def test_strategies_of_the_whole_batch_draw_one_processs_random_numbers():
+def test_whole_batch_strategies_draw_single_process_random_numbers():
     """`slice_update` promises one worker's result bit for bit, so its workers must drop the same neurons."""
     alone, together = (train(task(model=f"{HERE}:dropout"), workers=n, strategy="slice_update") for n in (1, 2))
     assert torch.equal(vector(alone.state), vector(together.state))
 
 
-def test_more_workers_than_samples_is_right_and_said():
+def test_more_workers_than_samples_is_correct_and_reported():
     result = train(task(batch_size=2, epochs=1), workers=4)
     assert (vector(result.state) - vector(train(task(batch_size=2, epochs=1)).state)).abs().max() <= 1e-12
     assert any("idle" in note for note in result.notes)
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_bytes_a_step_are_the_declared_ones(strategy):
+def test_bytes_per_step_match_the_declared_traffic(strategy):
     from manyhands.plan import strategy_from
 
     summary = trained(4, strategy).summary
@@ -210,7 +208,7 @@ def test_bytes_a_step_are_the_declared_ones(strategy):
     assert summary.sent_B_per_step == declared
 
 
-def test_lbfgs_falls_back_to_the_replicated_update_and_says_so():
+def test_lbfgs_falls_back_to_the_replicated_update_with_a_note():
     result = train(task(optimizer="lbfgs(lr=0.1, max_iter=1)", epochs=1), workers=2)
     assert result.summary.strategy == "synchronous(update='replicated')"
     assert any("whole tensors" in note for note in result.notes)
@@ -233,7 +231,7 @@ def test_a_live_model_holds_the_final_parameters(workers):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_factories_and_live_data_are_taken_as_they_are(workers):
+def test_factories_and_live_data_are_accepted(workers):
     splits = factories.data()
     what = task(model=factories.model, data=splits, optimizer=SGD, loss=F.cross_entropy)
     result = train(what, workers=workers)
@@ -242,7 +240,7 @@ def test_factories_and_live_data_are_taken_as_they_are(workers):
 
 
 @pytest.mark.parametrize("part", ["model", "data", "optimizer", "loss"])
-def test_what_cannot_be_imported_is_refused_naming_the_cure(part):
+def test_unimportable_factory_is_rejected_with_advice(part):
     local = {
         "model": lambda inputs, classes: factories.model(inputs, classes),
         "data": lambda: factories.data(),
@@ -256,7 +254,7 @@ def test_what_cannot_be_imported_is_refused_naming_the_cure(part):
 
 
 @pytest.mark.parametrize("part", ["model", "data", "optimizer", "loss"])
-def test_threads_take_what_cannot_be_imported(part):
+def test_threads_accept_unimportable_factories(part):
     local = {
         "model": lambda inputs, classes: factories.model(inputs, classes),
         "data": lambda: factories.data(),
@@ -275,7 +273,7 @@ def test_a_live_model_on_threads_is_not_shared_between_the_workers():
     assert (vector(model.state_dict()) - vector(trained(1).state)).abs().max() <= 1e-12
 
 
-def test_a_live_model_is_refused_under_mpi():
+def test_live_model_is_rejected_under_mpi():
     with pytest.raises(BadInput, match="model"):
         train(task(model=factories.model((6,), 3)), workers=2, transport="mpi")
 
@@ -302,14 +300,14 @@ def test_a_live_model_is_refused_under_mpi():
         ({"optimizer": "lbfgs"}, InvalidPlan, "max_iter=1"),
     ],
 )
-def test_bad_input_is_said_before_anything_is_written(changed, error, said, tmp_path):
+def test_bad_input_is_reported_before_anything_is_written(changed, error, said, tmp_path):
     with pytest.raises(error, match=said) as e:
         train(task(**changed), workers=2, out=tmp_path / "out")
     assert e.value.exit_code == 2
     assert not (tmp_path / "out").exists()
 
 
-def test_an_out_that_cannot_be_written_is_refused(tmp_path):
+def test_unwritable_out_folder_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(BadInput, match="out="):
         train(task(), out=tmp_path / "file" / "out")
@@ -323,13 +321,13 @@ def test_a_folder_that_holds_a_run_is_not_overwritten(tmp_path):
     assert (tmp_path / "summary.json").read_text() == before
 
 
-@pytest.mark.parametrize("said", [{"checkpoint": "5"}, {"checkpoint": True}, {"keep": 1.5}, {"keep": 0}])
-def test_what_is_no_whole_number_is_refused(said):
-    with pytest.raises(BadInput, match="whole number"):
-        train(task(), **said)
+@pytest.mark.parametrize("options", [{"checkpoint": "5"}, {"checkpoint": True}, {"keep": 1.5}, {"keep": 0}])
+def test_non_integer_counts_are_rejected(options):
+    with pytest.raises(BadInput, match="positive integer"):
+        train(task(), **options)
 
 
-def test_a_model_whose_extra_state_is_no_tensor_is_refused_before_work(tmp_path):
+def test_non_tensor_extra_state_is_rejected_before_training(tmp_path):
     with pytest.raises(BadInput, match=r"_extra_state.*dict.*get_extra_state"):
         train(task(model=f"{HERE}:Extra(plain=True)"), workers=2, out=tmp_path / "out")
     assert not (tmp_path / "out").exists()
@@ -342,7 +340,7 @@ def test_lazy_modules_take_their_shapes_from_the_data(workers):
     assert result.summary.parameters == sum(p.numel() for p in result.model.parameters())
 
 
-def test_workers_see_todays_environment(monkeypatch):
+def test_workers_see_the_current_environment(monkeypatch):
     """The fork server was started before, with another one."""
     train(task(epochs=1), workers=2)
     monkeypatch.setenv("SAMPLES", "40")
@@ -352,7 +350,7 @@ def test_workers_see_todays_environment(monkeypatch):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_worker_that_sees_other_data_is_refused(workers):
+def test_worker_that_sees_different_data_is_rejected(workers):
     if workers == 1:  # this process is the worker, and sees what it saw
         train(task(data=f"{HERE}:of_any_size", epochs=1))
         return
@@ -401,7 +399,7 @@ SUMMARY = {
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_runs_folder_holds_what_the_design_says(tmp_path, workers):
+def test_run_folder_has_the_documented_files(tmp_path, workers):
     result = train(task(), workers=workers, out=tmp_path / "out", checkpoint=5, keep=2)
     out = tmp_path / "out"
     names = {p.name for p in out.iterdir()} - {"tensorboard"}  # no half-written files either
@@ -446,7 +444,7 @@ def test_without_out_nothing_is_written(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_evaluation_can_wait_for_the_end_or_be_left_out():
+def test_evaluation_can_be_final_only_or_skipped():
     every, end, never = (train(task(), evaluate=when) for when in ("epoch", "end", "never"))
     assert all(h["test_accuracy"] is not None for h in every.history)
     assert all(h["test_accuracy"] is None for h in end.history[:-1])
@@ -488,7 +486,7 @@ def test_a_plain_script_needs_no_main_guard(tmp_path):
 
 
 @pytest.mark.slow
-def test_functions_of_the_script_itself_are_factories_where_it_has_a_main_guard(tmp_path):
+def test_script_with_a_main_guard_can_define_factories(tmp_path):
     said = script(
         tmp_path,
         """
@@ -539,7 +537,7 @@ mh.train(mh.Task(model=model, data=data, batch_size=10), mh.Plan(workers=2{more}
         pytest.param(["-"], True, "transport='threads'", marks=pytest.mark.slow, id="on standard input"),
     ],
 )
-def test_what_workers_cannot_import_is_refused_naming_the_cure(tmp_path, arguments, typed, said):
+def test_factory_that_workers_cannot_import_is_rejected_with_advice(tmp_path, arguments, typed, said):
     text = OWN.format(more="")
     (tmp_path / "own.py").write_text(text)
     done = subprocess.run(
@@ -559,7 +557,7 @@ def test_what_workers_cannot_import_is_refused_naming_the_cure(tmp_path, argumen
     assert done.stderr.count("Traceback") == 1  # the launcher's; workers say nothing
 
 
-def test_what_is_typed_trains_on_threads(tmp_path):
+def test_interactively_defined_factories_train_on_threads(tmp_path):
     done = subprocess.run(
         [sys.executable, "-"],
         cwd=tmp_path,
@@ -572,8 +570,8 @@ def test_what_is_typed_trains_on_threads(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-def test_the_parts_of_a_step_leave_out_warm_up_evaluation_and_checkpoints(tmp_path):
-    """What is told of a step's parts is no more than what is told of a step."""
+def test_step_parts_exclude_warmup_evaluation_and_checkpoints(tmp_path):
+    """The reported parts of a step do not exceed the reported step time."""
     result = train(task(epochs=12), workers=2, evaluate="epoch", out=tmp_path)
     parts = result.summary.step_parts_s
     total = parts.compute + parts.communicate + parts.wait + parts.update
@@ -582,7 +580,7 @@ def test_the_parts_of_a_step_leave_out_warm_up_evaluation_and_checkpoints(tmp_pa
 
 
 def of_tokens(outputs, target):
-    """Class 0 is ignored: shares keep different numbers."""
+    """Compute a loss that ignores class 0, so that workers count different numbers of samples."""
     kept = target != 0
     total = torch.nn.functional.cross_entropy(outputs, target, reduction="none")[kept].sum()
     return total, kept.sum()
@@ -593,13 +591,13 @@ def undeclared(outputs, target):
 
 
 def test_the_training_loss_is_a_mean_over_what_the_loss_counted():
-    """So that it does not depend on how a batch was shared; a rate of nearly nothing keeps the model as it is."""
+    """The loss must not depend on how a batch is split; a tiny learning rate keeps the model unchanged."""
     what = {"loss": "tests.api.test_train:of_tokens", "optimizer": "sgd(lr=1e-12)"}
     alone, *together = (train(task(**what), workers=n, transport=on).history for n, on in [(1, "auto"), (3, "threads")])
     for a, b in zip(alone, together[0], strict=True):
         assert a["train_loss"] == pytest.approx(b["train_loss"], rel=1e-9)
 
 
-def test_a_sum_that_does_not_say_so_is_refused():
+def test_undeclared_sum_loss_is_rejected():
     with pytest.raises(BadInput, match="no reduction='sum'"):
         train(task(loss="tests.api.test_train:undeclared"))

@@ -1,4 +1,4 @@
-"""Runs without numbers, put together by hand."""
+"""Helpers that build size-only runs directly."""
 
 import torch
 
@@ -16,7 +16,7 @@ COMPUTE_S, UPDATE_S = 0.01, 0.001
 def sized(
     strategy, workers=4, *, late=(), steps=12, numel=64 * 16, update_s=UPDATE_S, seed=0, batch=None, samples=10**6
 ):
-    """``batch`` of all workers; 8 a worker by default."""
+    """Build a size-only run; ``batch`` is the global batch, by default 8 per worker."""
     batch = batch or 8 * workers
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
     return Sized(
@@ -34,7 +34,7 @@ def sized(
 
 
 class Flat(Prices):
-    """Every operation of a step takes as long; a server serves one after the other."""
+    """Exchange costs that are the same for every operation; a server handles requests in order."""
 
     def __init__(self, cost_s=0.0):
         super().__init__(None, 1)
@@ -45,7 +45,7 @@ class Flat(Prices):
 
 
 def threads(what, price):
-    """Where the clocks of `SimulatedWorld`'s threads stand, and rank 0's after each step."""
+    """Run on `SimulatedWorld`'s threads; return the final clocks, and rank 0's after each step."""
     from manyhands.communication.topology import shares
     from manyhands.interfaces import Batch
     from manyhands.simulation.costs.compute import Pace

@@ -1,4 +1,4 @@
-"""Compressed plans without numbers: the same bytes as with them, and payloads take time to make and to read."""
+"""Size-only compressed runs send the same bytes as runs with values, and encoding and decoding take time."""
 
 import pytest
 import torch
@@ -21,13 +21,13 @@ RELAXED = ("local(every=2, ", "diloco(inner=2, ", "elastic(every=2, ", "gossip("
 
 @pytest.fixture
 def given(monkeypatch):
-    """A microsecond a value to encode, a quarter of one to decode."""
+    """Use costs of 1 µs per value to encode and 0.25 µs to decode."""
     monkeypatch.setattr(compression, "measured", lambda compressor: (1e-6, 0.25e-6))
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("name", compressors)
-def test_the_rounds_of_an_exchange_send_what_it_costs(name, size):
+def test_exchange_rounds_send_the_declared_bytes(name, size):
     compressor = compressor_from(name)
     rounds = compressor.rounds(LAYOUT, size, compressor.payload_B(LAYOUT))
     sent_B = sum(reference_B(operation, n_B, size) for operation, n_B in rounds)
@@ -36,26 +36,26 @@ def test_the_rounds_of_an_exchange_send_what_it_costs(name, size):
 
 @pytest.mark.usefixtures("given")
 @pytest.mark.parametrize("name", compressors)
-def test_every_compressor_runs_without_numbers_and_sends_as_many_bytes(name):
+def test_every_compressor_sends_the_same_bytes_without_values(name):
     what = sized(f"synchronous(compress={name})", 4, steps=3)
-    found = run.run(what, lambda: Flat(0.001))
+    outcome = run.run(what, lambda: Flat(0.001))
     declared = what.strategy.traffic(NUMEL, 4)
-    assert found.how == "folded"
-    assert 0 < found.clocks.sent_B <= declared.sent_B_in(3)
+    assert outcome.how == "folded"
+    assert 0 < outcome.clocks.sent_B <= declared.sent_B_in(3)
     if not what.strategy.sends_at_most:
-        assert found.clocks.sent_B == declared.sent_B_in(3)
+        assert outcome.clocks.sent_B == declared.sent_B_in(3)
 
 
 @pytest.mark.usefixtures("given")
 @pytest.mark.parametrize("strategy", RELAXED)
 @pytest.mark.parametrize("name", ["top_k", "strom", "int8"])
-def test_so_do_strategies_that_relax_the_step(strategy, name):
+def test_relaxed_strategies_send_the_same_bytes_without_values(strategy, name):
     what = sized(f"{strategy}compress={name})", 4, late=("lognormal",), steps=4)
-    found = run.run(what, lambda: Flat(0.001))
+    outcome = run.run(what, lambda: Flat(0.001))
     declared = what.strategy.traffic(NUMEL, 4)
-    assert 0 < found.clocks.sent_B <= declared.sent_B_in(4)
+    assert 0 < outcome.clocks.sent_B <= declared.sent_B_in(4)
     if not what.strategy.sends_at_most:
-        assert found.clocks.sent_B == declared.sent_B_in(4)
+        assert outcome.clocks.sent_B == declared.sent_B_in(4)
 
 
 @pytest.mark.usefixtures("given")
@@ -70,27 +70,27 @@ def test_so_do_strategies_that_relax_the_step(strategy, name):
         ("asynchronous(servers=1, compress=top_k)", 1, 1),
     ],
 )
-def test_a_step_takes_what_computing_and_coding_take(text, encoded, decoded):
-    found = run.run(sized(text, 4, steps=2), lambda: Flat(0.0))
+def test_step_time_is_compute_plus_codec_time(text, encoded, decoded):
+    outcome = run.run(sized(text, 4, steps=2), lambda: Flat(0.0))
     update_s = 0.0 if "asynchronous" in text else UPDATE_S  # by whoever pushes, in memory that stands for a server
     coded_s = NUMEL * (1e-6 * encoded + 0.25e-6 * decoded)
-    assert found.clocks.ends[-1] == pytest.approx(2 * (COMPUTE_S + update_s + coded_s), rel=1e-9)
+    assert outcome.clocks.ends[-1] == pytest.approx(2 * (COMPUTE_S + update_s + coded_s), rel=1e-9)
 
 
-def test_who_says_what_coding_takes_is_believed():
+def test_given_codec_cost_is_used():
     compressor = compressor_from("top_k")
     assert Coding(encode_s=2.0, decode_s=1.0).seconds(compressor, 10, 1, 3) == 50.0
     assert Coding().seconds(compressor, 10, 0, 0) == 0.0
 
 
 @pytest.mark.parametrize("name", ["top_k", "powersgd"])
-def test_else_it_is_measured_once(name):
+def test_codec_cost_is_measured_once_if_not_given(name):
     first = compression.measured(compressor_from(name))
     assert all(0 < s < 1e-3 for s in first)
     assert compression.measured(compressor_from(name)) is first
 
 
-def test_of_halves_it_is_told_whether_a_sum_is_taken_over_or_a_payload_read():
+def test_half_precision_cost_distinguishes_sums_from_payloads():
     layout = Layout(((64, 64),))
     halves = [compressor_from(name) for name in ("bfloat16", "float16")]
     assert all(takes_sums(half, layout) and codings(half, layout, 8) == (1.0, 0.0) for half in halves)
@@ -99,7 +99,7 @@ def test_of_halves_it_is_told_whether_a_sum_is_taken_over_or_a_payload_read():
     assert all(0 < s < 1e-6 for s in compression.measured(halves[0]))
 
 
-def test_coding_takes_time_with_numbers_too(monkeypatch):
+def test_codec_takes_time_in_runs_with_values(monkeypatch):
     def seconds(a_value_s: float) -> float:
         monkeypatch.setattr(compression, "measured", lambda compressor: (a_value_s, a_value_s / 4))
         task = mh.Task(model="logistic", data="digits", optimizer="sgd(lr=0.1)", steps=2, batch_size=32)
@@ -110,7 +110,7 @@ def test_coding_takes_time_with_numbers_too(monkeypatch):
     assert seconds(2e-6) - seconds(1e-6) == pytest.approx(2 * 650e-6 * (encoded + decoded / 4), rel=1e-6)
 
 
-def test_a_payload_that_depends_on_values_is_that_of_a_normal_vector_of_which_one_in_a_hundred_passes():
+def test_value_dependent_payload_assumes_one_percent_density():
     layout = Layout(((400, 400),))
     assert typical_B(compressor_from("strom(threshold=3.0)"), layout) == pytest.approx(4 * 1600, rel=0.15)
     assert typical_B(compressor_from("top_k"), layout) == 8 * 1600
@@ -129,6 +129,6 @@ def test_a_payload_that_depends_on_values_is_that_of_a_normal_vector_of_which_on
         ("dgc(ratio=0.01, warmup=5000)", torch.float32, 8),
     ],
 )
-def test_a_share_that_falls_is_priced_at_a_hundredth_of_the_values(name, dtype, entry_B):
+def test_decaying_density_is_estimated_at_one_percent(name, dtype, entry_B):
     # The sample has about 164 such values, give or take 13.
     assert typical_B(compressor_from(name), Layout(((400, 400),), dtype)) == pytest.approx(entry_B * 1600, rel=0.1)

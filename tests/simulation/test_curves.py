@@ -1,4 +1,4 @@
-"""Prices from measured curves: read where they were measured, carried by the closed form where they were not."""
+"""Exchange costs from measured curves: read directly where measured, scaled by the closed form elsewhere."""
 
 import dataclasses
 import math
@@ -28,14 +28,14 @@ def formula(name, workers, n=N):
     return priced(load("ethernet_10g"), name, workers, n)[0]
 
 
-def test_what_was_measured_is_read_off_the_curve():
+def test_measured_operation_is_read_from_its_curve():
     seconds, prices = priced(calibrated(curve(spread=0.03)), "all_reduce", 2)
     assert seconds == 2e-5
     assert prices.sources == {CURVE: 2e-5, EXTRAPOLATED: 0.0, FORMULA: 0.0}
     assert prices.spread_s == pytest.approx(0.03 * 2e-5)
 
 
-def test_what_was_not_is_a_formula_and_unsure():
+def test_unmeasured_operation_uses_the_formula_with_a_wide_spread():
     for cluster, transport in ((calibrated(curve()), "gloo"), (load("ethernet_10g"), "shared")):
         seconds, prices = priced(cluster, "all_reduce", 2, transport=transport)
         assert seconds == formula("all_reduce", 2)
@@ -44,7 +44,7 @@ def test_what_was_not_is_a_formula_and_unsure():
     assert priced(calibrated(curve()), "broadcast", 2)[1].sources[FORMULA] > 0
 
 
-def test_another_number_of_ranks_goes_by_the_closed_form():
+def test_unmeasured_rank_count_is_scaled_by_the_closed_form():
     seconds, prices = priced(calibrated(curve(ranks=2)), "all_reduce", 3)
     assert seconds == pytest.approx(2e-5 * formula("all_reduce", 3) / formula("all_reduce", 2))
     assert prices.sources[EXTRAPOLATED] == seconds
@@ -52,7 +52,7 @@ def test_another_number_of_ranks_goes_by_the_closed_form():
 
 
 @given(st.floats(0.1, 10), st.floats(0.1, 10), st.sampled_from(["all_reduce", "all_to_all", "broadcast"]))
-def test_between_two_numbers_of_ranks_the_quotient_lies_between_theirs(low, high, name):
+def test_ratio_is_interpolated_between_measured_rank_counts(low, high, name):
     at = {q: formula(name, q) for q in (2, 3, 4)}
     cluster = calibrated(
         curve(operation=name, ranks=2, seconds=(at[2] * low,), sizes_B=(N,)),
@@ -64,14 +64,14 @@ def test_between_two_numbers_of_ranks_the_quotient_lies_between_theirs(low, high
     assert quotient == pytest.approx(low ** (1 - part) * high**part)
 
 
-def test_far_beyond_the_last_knot_a_curve_is_not_believed():
+def test_size_far_beyond_the_curve_counts_as_extrapolated():
     _, prices = priced(calibrated(curve()), "all_reduce", 2, n=2**20)
     assert prices.sources[EXTRAPOLATED] == 0
     _, prices = priced(calibrated(curve()), "all_reduce", 2, n=2**22)
     assert prices.sources[CURVE] == 0
 
 
-def test_gathering_one_copy_is_its_own_curve_and_reading_it_again():
+def test_shared_copy_gather_costs_its_own_curve_plus_a_reread():
     gather, again = (
         curve(operation="all_gather_common", seconds=(3e-6,)),
         curve(operation="reread", seconds=(0.0, 5e-6)),
@@ -88,7 +88,7 @@ def test_a_broadcast_of_one_copy_is_a_barrier():
     assert priced(calibrated(barrier, curve()), "all_gather", 2, common=True)[0] == 4e-6
 
 
-def test_servers_that_are_reached_by_messages_are_priced_as_messages():
+def test_message_based_servers_cost_as_much_as_sends():
     sent = curve(operation="send")
     assert priced(calibrated(sent), "pull", 2)[0] == 2e-5
     pulled = curve(operation="pull", seconds=(1e-6, 2e-6))
@@ -96,7 +96,7 @@ def test_servers_that_are_reached_by_messages_are_priced_as_messages():
     assert priced(calibrated(sent, pulled), "send", 2)[0] == 2e-5
 
 
-def test_more_workers_than_cores_are_a_regime_of_their_own():
+def test_oversubscribed_runs_use_their_own_curves():
     workers = 2 * CORES
     few = curve(ranks=2)
     many = curve(ranks=workers, seconds=(1e-3, 1e-3), oversubscribed=True)
@@ -106,12 +106,12 @@ def test_more_workers_than_cores_are_a_regime_of_their_own():
     assert priced(calibrated(few, many), "all_reduce", 2)[0] == 2e-5
 
 
-def test_a_measured_machine_takes_more_workers_than_cores_and_needs_no_other_node():
+def test_measured_machine_allows_more_workers_than_cores_on_one_node():
     cluster = dataclasses.replace(calibrated(curve()), nodes=None)
     assert priced(cluster, "all_reduce", 4 * CORES)[0] > 0
 
 
-def test_looking_and_setting_up_stay_free():
+def test_evaluation_and_setup_are_free():
     prices = Prices(calibrated(curve()), 2, "shared")
     operation = Operation("all_reduce", N, 2, (0, 1))
     assert prices(operation) == 0

@@ -15,10 +15,10 @@ def expected_s(work_s, every_s, checkpoint_s=DELTA):
 
 
 def mean_wall(every_s, work_s=20_000.0, runs=300):
-    """Over seeds, of four workers."""
+    """Average the wall time of four workers over seeds."""
     breaks = Failures(mtbf_s=4 * M, checkpoint_s=DELTA, restart_s=R, every_s=every_s)
-    found = np.array([wall(work_s, breaks, 4, seed).wall_s[-1] for seed in range(runs)])
-    return found.mean(), found.std() / runs**0.5
+    result = np.array([wall(work_s, breaks, 4, seed).wall_s[-1] for seed in range(runs)])
+    return result.mean(), result.std() / runs**0.5
 
 
 def test_the_mean_is_dalys_closed_form():
@@ -29,14 +29,14 @@ def test_the_mean_is_dalys_closed_form():
     assert mean == pytest.approx(expected_s(work, every) - last, abs=4 * error)
 
 
-def test_dalys_interval_minimises_the_closed_form_better_than_youngs():
+def test_dalys_interval_beats_youngs_in_the_closed_form():
     best = min(np.arange(50.0, 600.0, 0.5), key=lambda every: expected_s(1.0, every))
     assert daly_s(DELTA, M) == published.daly_s(DELTA, M) == pytest.approx(best, rel=0.01)
     assert abs(daly_s(DELTA, M) - best) < abs(published.young_s(DELTA, M) - best)
     assert daly_s(3 * M, M) == published.daly_s(3 * M, M)
 
 
-def test_a_third_and_the_triple_of_the_best_interval_take_longer():
+def test_a_third_or_triple_of_the_best_interval_takes_longer():
     best, error = mean_wall(daly_s(DELTA, M))
     for factor in (1 / 3, 3):
         worse, other = mean_wall(factor * daly_s(DELTA, M))
@@ -44,30 +44,30 @@ def test_a_third_and_the_triple_of_the_best_interval_take_longer():
 
 
 def test_without_failures_only_checkpoints_cost():
-    found = wall(95.0, Failures(mtbf_s=1e15, checkpoint_s=1.0, restart_s=5.0, every_s=10.0), 8, 0)
-    assert (found.wall_s[-1], found.failures, found.lost_s) == (95.0 + 9 * 1.0, 0, 0.0)
-    assert found.at(0.0) == 0.0
-    assert found.at(25.0) == 27.0
-    assert found.at(95.0) == found.wall_s[-1]
+    result = wall(95.0, Failures(mtbf_s=1e15, checkpoint_s=1.0, restart_s=5.0, every_s=10.0), 8, 0)
+    assert (result.wall_s[-1], result.failures, result.lost_s) == (95.0 + 9 * 1.0, 0, 0.0)
+    assert result.at(0.0) == 0.0
+    assert result.at(25.0) == 27.0
+    assert result.at(95.0) == result.wall_s[-1]
 
 
-def test_the_time_on_the_wall_is_accounted_for():
-    found = wall(50_000.0, Failures(mtbf_s=8 * M, checkpoint_s=DELTA, restart_s=R), 8, 3)
-    parts = found.work_s[-1] + found.checkpoints_s + found.restarts_s + found.lost_s
-    unsaved = found.wall_s[-1] - parts  # of checkpoints that a failure cut short
-    assert found.failures > 10
-    assert 0 <= unsaved <= found.failures * DELTA
-    assert found.useful == pytest.approx(50_000.0 / found.wall_s[-1])
-    times = [found.at(work) for work in np.linspace(0, 50_000, 999)]
+def test_wall_time_is_the_sum_of_its_parts():
+    result = wall(50_000.0, Failures(mtbf_s=8 * M, checkpoint_s=DELTA, restart_s=R), 8, 3)
+    parts = result.work_s[-1] + result.checkpoints_s + result.restarts_s + result.lost_s
+    unsaved = result.wall_s[-1] - parts  # of checkpoints that a failure cut short
+    assert result.failures > 10
+    assert 0 <= unsaved <= result.failures * DELTA
+    assert result.useful == pytest.approx(50_000.0 / result.wall_s[-1])
+    times = [result.at(work) for work in np.linspace(0, 50_000, 999)]
     assert times == sorted(times)
 
 
-def test_the_same_seed_breaks_down_at_the_same_times():
+def test_same_seed_gives_the_same_failure_times():
     breaks = failures_from("failures(mtbf_s=4000, checkpoint_s=20, restart_s=30)")
     assert wall(20_000.0, breaks, 4, 1) == wall(20_000.0, breaks, 4, 1) != wall(20_000.0, breaks, 4, 2)
 
 
-def test_a_job_that_would_not_end_is_refused():
+def test_job_that_would_never_end_is_rejected():
     with pytest.raises(BadInput, match="would not end"):
         wall(1e6, Failures(mtbf_s=100.0, checkpoint_s=1.0, every_s=1e4), 64, 0)
 
@@ -82,6 +82,6 @@ def test_a_job_that_would_not_end_is_refused():
         ("faults", "the form is failures"),
     ],
 )
-def test_what_cannot_be_is_refused(text, says):
+def test_invalid_failure_options_are_rejected(text, says):
     with pytest.raises(BadInput, match=says):
         failures_from(text)

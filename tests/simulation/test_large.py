@@ -87,7 +87,7 @@ def test_repeating_one_step_is_exact_in_lock_step(strategy):
     assert_same_clocks(quick, exact)
 
 
-def test_a_miniature_ends_with_the_slowest_of_all_workers_also_if_shares_differ(monkeypatch):
+def test_miniature_ends_with_the_slowest_worker_with_uneven_shares(monkeypatch):
     monkeypatch.setattr(miniature, "RANKS", 4)
     quick, exact = both(sized("ssp(staleness=1)", 16, late=[RARELY], batch=24))
     assert max(quick.clocks.last) == pytest.approx(max(exact.clocks.last), rel=0.01)  # the server is nearly idle
@@ -114,19 +114,19 @@ def test_a_long_run_is_extended_by_whole_periods(strategy, monkeypatch):
     assert_same_clocks(quick, exact)
 
 
-def test_a_long_run_keeps_visits_to_a_server_that_are_rarer_than_the_horizon(monkeypatch):
+def test_long_run_keeps_server_visits_rarer_than_the_horizon(monkeypatch):
     monkeypatch.setattr(large, "HORIZON", 10)
     quick, exact = both(run_of("downpour(fetch=20, push=20, servers=1)", 2, 100, 0.001))
     assert quick.clocks.sent_B == exact.clocks.sent_B
 
 
-def test_the_last_mean_is_due_between_two_exchanges_which_count_from_the_warm_up():
+def test_final_average_is_needed_between_exchanges_counted_from_warmup():
     runs = [run_of("local(every=4, warmup=3)", 2, steps, 0.001) for steps in (2, 7, 8)]
     assert [large.last_mean_s(run, cluster_of(2, 1)) > 0 for run in runs] == [False, False, True]
 
 
 @pytest.mark.parametrize("length", [{"epochs": 3, "steps": None}, {"epochs": None, "steps": 9}])
-def test_the_extent_of_a_run_is_that_of_its_turns(length):
+def test_step_and_sample_counts_match_the_iterated_steps(length):
     run = dataclasses.replace(sized("synchronous", samples=100), length=length)
     assert run.extent() == (len(list(run.turns())), sum(turn.total for turn in run.turns()))
 
@@ -142,7 +142,7 @@ def simulate(strategy, workers, steps, **more):
     return mh.simulate(task, mh.Plan(strategy=strategy, workers=workers), "h100_sites", sizes=True, compute_s=1, **more)
 
 
-def test_a_result_says_what_was_approximated_and_exact_avoids_it(monkeypatch):
+def test_result_lists_approximations_and_exact_avoids_them(monkeypatch):
     monkeypatch.setattr(large, "MOST_RANKS", 4)
     monkeypatch.setattr(miniature, "RANKS", 4)
     quick, exact = simulate("ssp(servers=1)", 8, 3), simulate("ssp(servers=1)", 8, 3, exact=True)
@@ -153,7 +153,7 @@ def test_a_result_says_what_was_approximated_and_exact_avoids_it(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", PRICED)
-def test_100_000_workers_are_late_and_fail_at_four_sites(strategy):
+def test_100_000_workers_at_four_sites_with_stragglers_and_failures(strategy):
     result = simulate(strategy, 100_000, 8, stragglers=LATE, failures="failures(mtbf_s=3e6)")
     assert len(result.summary.wait_s_by_worker) == 100_000
     assert result.summary.wall_s >= result.failures.work_s[-1] > 8 * 1.4  # the slowest of so many; of 64 it is 1.27
@@ -165,30 +165,30 @@ def test_the_expected_cost_of_failures_is_the_mean_of_drawn_ones():
     assert expected.as_dict() == pytest.approx(drawn.as_dict(), rel=0.04)  # 4 standard errors of 25,000 failures
 
 
-def test_a_rule_that_sorts_gradients_is_refused_without_values():
+def test_rule_that_sorts_gradients_is_rejected_without_values():
     with pytest.raises(BadInput, match="Simulate it with values"):
         large.run(run_of("synchronous(aggregate='median')", 128, 2, 0.01), cluster_of(128, 1))
 
 
-def test_restarts_that_never_succeed_are_refused():
+def test_restarts_that_never_succeed_are_rejected():
     with pytest.raises(BadInput, match="hardly any restart succeeds"):
         wall(1000, Failures(mtbf_s=2.6e6, restart_s=600), 100_000, seed=0)
 
 
-def test_endless_restarts_are_refused_before_the_run_is_simulated(monkeypatch):
+def test_endless_restarts_are_rejected_before_simulating(monkeypatch):
     monkeypatch.delattr(sizes, "run")
     with pytest.raises(BadInput, match="hardly any restart succeeds"):
         simulate("synchronous", 2, 1, failures="failures(mtbf_s=1)")
 
 
-def test_a_hopeless_checkpoint_matters_only_if_the_run_writes_one():
+def test_overlong_checkpoint_matters_only_if_the_run_writes_one():
     failures = Failures(mtbf_s=60, checkpoint_s=1000, restart_s=0)
     assert mean_wall(6, failures, 1).wall_s[-1] == pytest.approx(60 * np.expm1(6 / 60))
     with pytest.raises(BadInput, match="Use a shorter checkpoint_s"):
         mean_wall(600, failures, 1)
 
 
-def test_a_run_with_values_takes_expected_times_if_checkpoints_are_too_many_to_draw():
+def test_run_with_values_uses_expected_times_for_too_many_events():
     task = mh.Task(model="perceptron(hidden=8)", data="digits", steps=2)
     failures = Failures(mtbf_s=1e12, checkpoint_s=1e-8, every_s=1e-8)  # half of the time
     result = mh.simulate(task, mh.Plan(workers=1), compute_s=1, failures=failures, evaluate=1)

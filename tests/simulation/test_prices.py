@@ -1,4 +1,4 @@
-"""Prices of operations, against the formulas of Thakur et al. written out."""
+"""Costs of operations, against the formulas of Thakur et al. written out."""
 
 import dataclasses
 
@@ -15,8 +15,8 @@ N = 1_000_000
 
 
 def link(level, users=1):
-    found = CLUSTER.link(level)
-    return found.latency.si, 1 / found.bandwidth_Bps(users)
+    selected = CLUSTER.link(level)
+    return selected.latency.si, 1 / selected.bandwidth_Bps(users)
 
 
 def price(name, workers, n=N, ranks=None, cluster=CLUSTER, **more):
@@ -31,7 +31,7 @@ GAMMA = 3 / CLUSTER.device.memory_bandwidth.si
 
 @pytest.mark.parametrize("n", [8, 4096, 1_000_000])
 @pytest.mark.parametrize("workers", [2, 8, 16])
-def test_within_a_node_they_are_the_published_formulas(workers, n):
+def test_costs_within_a_node_follow_the_published_formulas(workers, n):
     hop = thakur.Hop(*link("within"), GAMMA)
     assert price("all_reduce", workers, n) == pytest.approx(thakur.all_reduce_s(n, workers, hop))
     scattered = thakur.recursive_halving_reduce_scatter_s(n, workers, hop)
@@ -53,12 +53,12 @@ def test_nodes_of_several_devices_are_two_levels():
     assert price("all_reduce", 64) == pytest.approx(inside + across)
 
 
-def test_one_rank_a_node_is_one_level():
+def test_one_rank_per_node_is_one_level():
     a, b = link("between")
     assert price("all_gather", 64, ranks=(0, 16, 32, 48)) == pytest.approx(2 * a + 3 / 4 * N * b)
 
 
-def test_messages_go_by_the_link_between_their_ends():
+def test_messages_use_the_link_between_their_endpoints():
     for ranks, level in (((0, 1), "within"), ((0, 16), "between")):
         a, b = link(level)
         assert price("send", 32, ranks=ranks) == pytest.approx(a + N * b)
@@ -69,13 +69,13 @@ def test_an_all_gather_of_one_copy_is_a_barrier():
 
 
 @pytest.mark.parametrize("name", ["all_reduce", "reduce_scatter", "all_gather", "broadcast", "all_to_all", "barrier"])
-def test_prices_grow_with_bytes_and_ranks(name):
+def test_costs_grow_with_bytes_and_ranks(name):
     more = [price(name, 2**k, n=10**6) for k in range(1, 8)]
     assert more == sorted(more)
     assert price(name, 32, n=10) <= price(name, 32, n=10**7)
 
 
-def test_looking_is_free_and_so_is_one_worker_and_setting_up():
+def test_evaluation_setup_and_a_single_worker_are_free():
     prices = Prices(CLUSTER, 8)
     operation = Operation("all_reduce", N, 8, tuple(range(8)))
     assert prices(operation) == 0
@@ -85,14 +85,14 @@ def test_looking_is_free_and_so_is_one_worker_and_setting_up():
     assert price("all_reduce", 1) == 0
 
 
-def test_a_link_that_is_not_described_is_asked_for():
+def test_missing_link_description_is_reported():
     laptop = load("laptop")
     assert price("all_reduce", 2, cluster=laptop) > 0
     with pytest.raises(BadInput, match="no link 'between'"):
         Prices(laptop, 3)
 
 
-def test_more_workers_than_the_cluster_has_are_refused():
+def test_more_workers_than_the_cluster_has_are_rejected():
     small = dataclasses.replace(CLUSTER, nodes=Figure(2, "count", "by definition"))
     with pytest.raises(BadInput, match="32 workers at most"):
         Prices(small, 33)

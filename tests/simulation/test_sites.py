@@ -1,4 +1,4 @@
-"""Clusters of several sites: their files and their prices."""
+"""Clusters of several sites: their files and their exchange costs."""
 
 import dataclasses
 
@@ -20,7 +20,7 @@ def price(cluster, workers, operation=None):
     return prices(operation or Operation("all_reduce", SIZE_B, workers, tuple(range(workers))))
 
 
-def test_an_all_reduce_pays_for_the_link_between_sites_only_beyond_the_first():
+def test_all_reduce_uses_the_site_link_only_with_several_sites():
     one_site_s = price("dgx_h100", SITE)
     assert price("h100_sites", SITE) == one_site_s
     assert price("h100_sites", 2 * SITE) == pytest.approx(one_site_s + 0.01 + SIZE_B / LINK_BPS, rel=1e-4)  # adding
@@ -39,7 +39,7 @@ def test_messages_that_cross_at_once_share_the_link(hop):
     assert price("h100_sites", 2 * SITE, send) == pytest.approx(0.01 + hop * SIZE_B / LINK_BPS)
 
 
-def test_a_file_has_both_the_size_of_a_site_and_its_link_or_neither():
+def test_cluster_file_needs_site_size_and_site_link_together():
     sites = load("h100_sites")
     assert parse(dumps(sites)) == sites
     with pytest.raises(BadInput, match="needs the size of a site"):

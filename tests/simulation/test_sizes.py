@@ -1,4 +1,4 @@
-"""Runs without numbers: closed forms, and three ways to run that give the same times."""
+"""Size-only runs match closed forms, and three execution modes give the same times."""
 
 import itertools
 
@@ -20,24 +20,24 @@ LATE = ("lognormal(sigma=0.4)", "slow(workers=1, factor=2)")
 LOOKS = {"sandblaster"}
 
 
-def test_steps_are_cut_as_training_cuts_them():
+def test_steps_are_divided_as_in_training():
     mine = list(turns(10, 4, epochs=2, steps=None))
     theirs = Sampler(10, batch_size=4, seed=0).batches(epochs=2)
     assert mine == [(share.before.step, share.global_count) for share in theirs]
 
 
 def test_one_worker_takes_the_sum_of_its_parts():
-    found = run.run(sized("synchronous", 1, late=("lognormal",)), lambda: Flat(99.0)).clocks
-    assert found.last == pytest.approx([found.compute_s + found.update_s])
-    assert found.communicate_s == 0
-    assert found.update_s == pytest.approx(12 * UPDATE_S)
+    result = run.run(sized("synchronous", 1, late=("lognormal",)), lambda: Flat(99.0)).clocks
+    assert result.last == pytest.approx([result.compute_s + result.update_s])
+    assert result.communicate_s == 0
+    assert result.update_s == pytest.approx(12 * UPDATE_S)
 
 
 def test_without_communication_and_stragglers_nobody_waits():
-    found = run.run(sized("synchronous(update='replicated')", 16), Flat)
-    assert found.how == "folded"
-    assert found.clocks.last == pytest.approx([12 * (COMPUTE_S + UPDATE_S)] * 16)
-    assert found.clocks.wait_s == [0.0] * 16
+    result = run.run(sized("synchronous(update='replicated')", 16), Flat)
+    assert result.how == "folded"
+    assert result.clocks.last == pytest.approx([12 * (COMPUTE_S + UPDATE_S)] * 16)
+    assert result.clocks.wait_s == [0.0] * 16
 
 
 def test_lock_step_waits_for_the_largest_of_exponential_times():
@@ -67,7 +67,7 @@ def test_lock_step_is_the_max_plus_recurrence():
         "local(every=4, compress=int8)",
     ],
 )
-def test_one_rank_for_all_has_the_clocks_of_each_by_itself(text):
+def test_folded_run_matches_rank_by_rank_clocks(text):
     what, price = sized(text, 4, late=LATE, batch=30), lambda: Flat(0.002)
     folded, each = run.run(what, price), run._by_rank(what, price(), None)
     assert (folded.how, each.how) == ("vectors", "ranks")
@@ -80,13 +80,13 @@ def test_one_rank_for_all_has_the_clocks_of_each_by_itself(text):
 @pytest.mark.parametrize(
     "text", ["ssp(staleness=2, servers=2)", "asynchronous", "gossip", "hogwild(lock='round_robin')"]
 )
-def test_greenlets_keep_the_times_of_threads(text):
+def test_greenlets_match_the_times_of_threads(text):
     what = sized(text, 5, late=LATE)
     last, ends = threads(what, Flat(0.002))
-    found = run.run(what, lambda: Flat(0.002))
-    assert found.how == "ranks"
-    assert found.clocks.last == last
-    assert found.clocks.ends == ends
+    result = run.run(what, lambda: Flat(0.002))
+    assert result.how == "ranks"
+    assert result.clocks.last == last
+    assert result.clocks.ends == ends
 
 
 def test_the_same_seed_gives_the_same_times():
@@ -97,26 +97,26 @@ def test_the_same_seed_gives_the_same_times():
 
 
 def test_ssp_without_staleness_keeps_lock_step():
-    """Updates of a step are read by nobody before all have read for it, and by all before the next one."""
+    """A step's updates become visible only after all workers have pulled for it, and before the next step."""
     what = sized("ssp(staleness=0, servers=1)", 4, late=LATE)
     last = run.run(what, Flat).clocks.last
     synchronous = run.run(sized("synchronous(update='replicated')", 4, late=LATE), Flat).clocks.last
     assert max(last) == pytest.approx(max(synchronous), rel=1e-12)
 
 
-def test_ssp_with_endless_staleness_waits_for_nobody():
+def test_ssp_with_unbounded_staleness_never_waits():
     late = ("lognormal(sigma=1.0)",)
-    found = run.run(sized("ssp(staleness=1000, servers=1)", 4, late=late), Flat).clocks
+    result = run.run(sized("ssp(staleness=1000, servers=1)", 4, late=late), Flat).clocks
     alone = run.run(sized("hogwild", 4, late=late), Flat).clocks
-    assert found.wait_s == pytest.approx([0.0] * 4, abs=1e-12)
-    assert sorted(found.last) == pytest.approx(sorted(alone.last))
+    assert result.wait_s == pytest.approx([0.0] * 4, abs=1e-12)
+    assert sorted(result.last) == pytest.approx(sorted(alone.last))
 
 
 def test_staleness_lies_within_its_bound_and_a_looser_one_is_faster():
-    found = [run.run(sized(f"ssp(staleness={s}, servers=1)", 8, late=LATE, steps=40), Flat).clocks for s in (0, 2, 5)]
-    for bound, clocks in zip((0, 2, 5), found, strict=True):
+    result = [run.run(sized(f"ssp(staleness={s}, servers=1)", 8, late=LATE, steps=40), Flat).clocks for s in (0, 2, 5)]
+    for bound, clocks in zip((0, 2, 5), result, strict=True):
         assert max(clocks.staleness) <= bound
-    assert [max(c.last) for c in found] == sorted((max(c.last) for c in found), reverse=True)
+    assert [max(c.last) for c in result] == sorted((max(c.last) for c in result), reverse=True)
 
 
 def test_a_server_is_a_queue():
@@ -141,7 +141,7 @@ def test_a_server_is_a_queue():
     assert np.mean(waits) == pytest.approx(load * service / (2 * (1 - load)), rel=0.1)
 
 
-def test_a_rank_that_fails_ends_those_that_have_asked():
+def test_failing_rank_ends_ranks_with_pending_operations():
     price = Flat(0.01)
     price.begin()
     ended = []
@@ -164,25 +164,25 @@ def test_a_rank_that_fails_ends_those_that_have_asked():
 
 
 @pytest.mark.parametrize("name", [name for name in strategies if name not in LOOKS])
-def test_every_strategy_runs_without_numbers(name):
+def test_every_strategy_runs_without_values(name):
     what = sized(name, 6, late=("lognormal",), steps=20)
-    found = run.run(what, lambda: Flat(0.001))
-    assert len(found.clocks.ends) == found.steps == 20
-    assert found.clocks.ends == sorted(found.clocks.ends)
-    assert max(found.clocks.last) >= found.clocks.compute_s
+    result = run.run(what, lambda: Flat(0.001))
+    assert len(result.clocks.ends) == result.steps == 20
+    assert result.clocks.ends == sorted(result.clocks.ends)
+    assert max(result.clocks.last) >= result.clocks.compute_s
     if not what.strategy.sends_at_most and what.strategy.parameters != "common":
-        assert found.clocks.sent_B == what.strategy.traffic(what.pieces[0].numel, 6).sent_B_in(20)
+        assert result.clocks.sent_B == what.strategy.traffic(what.pieces[0].numel, 6).sent_B_in(20)
 
 
 @pytest.mark.parametrize("name", sorted(LOOKS))
-def test_one_that_looks_at_numbers_says_so(name):
+def test_strategy_that_reads_values_is_rejected(name):
     with pytest.raises(BadInput, match="depends on numbers"):
         run.run(sized(name, 2), Flat)
 
 
-def test_uneven_shares_take_their_time():
+def test_compute_time_follows_uneven_shares():
     what = sized("synchronous(update='replicated')", 3, late=("slow(workers=3, factor=1)",), batch=10, update_s=0.0)
-    found = run.run(what, Flat).clocks
+    result = run.run(what, Flat).clocks
     most = shares(10, 3)[0][1]
-    assert found.step_s == pytest.approx([COMPUTE_S * most / (10 / 3)] * 12)
-    assert found.wait_s == pytest.approx([0.0, *([12 * COMPUTE_S * 3 / 10] * 2)])
+    assert result.step_s == pytest.approx([COMPUTE_S * most / (10 / 3)] * 12)
+    assert result.wait_s == pytest.approx([0.0, *([12 * COMPUTE_S * 3 / 10] * 2)])

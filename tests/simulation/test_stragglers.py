@@ -1,4 +1,4 @@
-"""What makes workers late: means of 1, one stream a worker, the same by vector and by rank."""
+"""Straggler models: mean 1, one random stream per worker, and equal factors by vector and by rank."""
 
 import itertools
 
@@ -12,13 +12,13 @@ TEXTS = ("lognormal(sigma=0.5)", "lognormal", "exponential", "pareto(alpha=3)", 
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_what_prints_parses_to_an_equal_kind(text):
+def test_description_round_trips(text):
     kind = stragglers_from(text)
     assert stragglers_from(str(kind)) == kind
 
 
 @pytest.mark.parametrize("kind", [Lognormal(0.5), Exponential(), Pareto(3.0)], ids=str)
-def test_a_step_costs_the_mean_whatever_its_spread(kind):
+def test_mean_factor_is_one_for_any_spread(kind):
     drawn = kind.draw(np.random.default_rng(1), 200_000, rank=0, workers=1)
     assert drawn.min() > 0
     assert drawn.mean() == pytest.approx(1.0, abs=5 * drawn.std() / len(drawn) ** 0.5)
@@ -29,13 +29,13 @@ def test_slow_workers_are_the_last_ones():
     assert factors == [1, 1, 1, 3, 3]
 
 
-def test_kinds_multiply():
+def test_factors_of_several_models_multiply():
     both = Delays((Lognormal(0.3), Slow(factor=4.0)), 2, 7)
     alone = Delays((Lognormal(0.3),), 2, 7)
     assert next(both.of(1)) == 4 * next(alone.of(1))
 
 
-def test_vectors_hold_what_each_rank_draws_by_itself():
+def test_vectors_match_the_draws_of_each_rank():
     delays = Delays((Lognormal(0.3), Exponential()), 3, 7)
     steps = BLOCK + 5
     rows = np.stack(list(itertools.islice(delays.rows(), steps)))
@@ -59,6 +59,6 @@ def test_workers_and_seeds_differ():
         ("lognromal", "Did you mean 'lognormal'"),
     ],
 )
-def test_what_cannot_be_is_refused(text, says):
+def test_invalid_straggler_options_are_rejected(text, says):
     with pytest.raises((BadInput, UnknownName), match=says):
         stragglers_from(text)

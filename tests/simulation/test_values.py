@@ -13,12 +13,12 @@ LATE = "lognormal(sigma=0.5)"
 
 
 def task(**changes):
-    said = {"model": "perceptron(hidden=8)", "data": "digits(limit=300)", "batch_size": 48, "epochs": 1, "seed": 3}
-    return mh.Task(**said | changes)
+    settings = {"model": "perceptron(hidden=8)", "data": "digits(limit=300)", "batch_size": 48, "epochs": 1, "seed": 3}
+    return mh.Task(**settings | changes)
 
 
-def simulate(strategy="synchronous", workers=3, said=None, **more):
-    return mh.simulate(said or task(), mh.Plan(strategy=strategy, workers=workers), **{"compute_s": 0.01} | more)
+def simulate(strategy="synchronous", workers=3, settings=None, **more):
+    return mh.simulate(settings or task(), mh.Plan(strategy=strategy, workers=workers), **{"compute_s": 0.01} | more)
 
 
 def same(a, b):
@@ -26,10 +26,10 @@ def same(a, b):
 
 
 @pytest.mark.parametrize("transport", ["threads", pytest.param("shared", marks=pytest.mark.slow)])
-def test_two_virtual_workers_train_what_two_real_ones_do(transport):
-    said = task(epochs=2, optimizer="sgd(lr=0.1, momentum=0.9)", schedule="cosine", clip=1.0)
-    real = mh.train(said, mh.Plan(workers=2, transport=transport, engine="eager"), progress=False)
-    virtual = simulate(workers=2, said=said)
+def test_two_virtual_workers_match_two_real_ones(transport):
+    settings = task(epochs=2, optimizer="sgd(lr=0.1, momentum=0.9)", schedule="cosine", clip=1.0)
+    real = mh.train(settings, mh.Plan(workers=2, transport=transport, engine="eager"), progress=False)
+    virtual = simulate(workers=2, settings=settings)
     assert same(real.state, virtual.state)
     for mine, theirs in zip(virtual.history, real.history, strict=True):
         for name in ("epoch", "step", "samples", "train_loss", "test_accuracy"):
@@ -44,42 +44,42 @@ def test_one_virtual_worker_is_plain_training():
 
 
 @pytest.mark.parametrize("strategy", ["synchronous", "local(every=3)"])
-def test_who_is_late_changes_times_and_nothing_else_in_lock_step(strategy):
+def test_stragglers_change_only_times_in_lock_step(strategy):
     calm, late = simulate(strategy), simulate(strategy, stragglers=LATE)
     assert same(calm.state, late.state)
     assert late.summary.wall_s > calm.summary.wall_s
 
 
 @pytest.mark.parametrize("strategy", ["asynchronous", "ssp(staleness=2)", "hogwild", "gossip", "elastic"])
-def test_races_are_replayed(strategy):
+def test_races_are_reproducible(strategy):
     first, again = (simulate(strategy, 4, stragglers=LATE) for _ in range(2))
     assert same(first.state, again.state)
     assert first.summary.as_dict() | {"peak_memory_B": 0} == again.summary.as_dict() | {"peak_memory_B": 0}
     assert first.summary.train_loss < 2.4
 
 
-def test_asynchronous_gradients_are_as_stale_as_there_are_others():
-    found = simulate("asynchronous", 6, said=task(batch_size=60, epochs=3))
-    assert found.summary.staleness_mean == pytest.approx(5, abs=1.0)
+def test_asynchronous_staleness_is_the_number_of_other_workers():
+    result = simulate("asynchronous", 6, settings=task(batch_size=60, epochs=3))
+    assert result.summary.staleness_mean == pytest.approx(5, abs=1.0)
 
 
-def test_the_time_of_a_run_is_its_costs_and_prices():
-    found = simulate(said=task(steps=4, epochs=None, batch_size=30), compute_s=0.5)
-    parts = found.summary.step_parts_s
+def test_run_time_is_compute_plus_exchange_costs():
+    result = simulate(settings=task(steps=4, epochs=None, batch_size=30), compute_s=0.5)
+    parts = result.summary.step_parts_s
     assert parts.compute == pytest.approx(0.5)
     assert 0 < parts.communicate < 1e-3
-    assert found.summary.wall_s == pytest.approx(4 * (parts.compute + parts.communicate + parts.wait))
+    assert result.summary.wall_s == pytest.approx(4 * (parts.compute + parts.communicate + parts.wait))
 
 
 # -- all at once -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("model", ["perceptron(hidden=8)", "cnn"])
-def test_gradients_of_all_at_once_are_those_of_each(model, monkeypatch):
-    said = task(model=model, batch_size=5 * FEWEST, steps=6, epochs=None)
-    at_once = simulate(workers=FEWEST, said=said)
+def test_batched_gradients_match_per_worker_gradients(model, monkeypatch):
+    settings = task(model=model, batch_size=5 * FEWEST, steps=6, epochs=None)
+    at_once = simulate(workers=FEWEST, settings=settings)
     monkeypatch.setattr(with_gradients, "FEWEST", 10**9)
-    each = simulate(workers=FEWEST, said=said)
+    each = simulate(workers=FEWEST, settings=settings)
     assert at_once.notes == ()
     for name, value in each.state.items():
         assert torch.allclose(at_once.state[name], value, rtol=1e-4, atol=1e-6), name
@@ -96,40 +96,40 @@ def normalising(inputs, classes):
 
 
 @pytest.mark.parametrize("model", [dropping, normalising])
-def test_what_cannot_be_batched_goes_one_by_one(model):
-    found = simulate(workers=FEWEST, said=task(model=model, batch_size=5 * FEWEST, steps=4, epochs=None))
-    assert "one after the other" in found.notes[0]
-    assert found.summary.train_loss > 0
+def test_unbatchable_model_falls_back_to_per_worker_gradients(model):
+    result = simulate(workers=FEWEST, settings=task(model=model, batch_size=5 * FEWEST, steps=4, epochs=None))
+    assert "one after the other" in result.notes[0]
+    assert result.summary.train_loss > 0
 
 
 # -- ends --------------------------------------------------------------------------------------------------------------
 
 
 def test_a_run_ends_at_its_virtual_time_and_at_its_target():
-    early = simulate(said=task(epochs=50, seconds=0.5), evaluate=10)
+    early = simulate(settings=task(epochs=50, seconds=0.5), evaluate=10)
     assert 0.5 <= early.history[-1]["train_s"] < 1.0
-    reached = simulate(said=task(epochs=50, target_accuracy=0.3), evaluate=5)
+    reached = simulate(settings=task(epochs=50, target_accuracy=0.3), evaluate=5)
     assert reached.history[-1]["test_accuracy"] >= 0.3 > reached.history[-2]["test_accuracy"]
 
 
 def test_a_loss_that_is_not_finite_stops_all():
     with pytest.raises(NonFiniteLoss):
-        simulate(said=task(optimizer="sgd(lr=1e30)"))
+        simulate(settings=task(optimizer="sgd(lr=1e30)"))
 
 
-def test_failures_move_the_records_on_the_wall():
-    found = simulate(
-        said=task(epochs=3), failures="failures(mtbf_s=0.1, checkpoint_s=0.002, restart_s=0.05, every_s=0.05)"
+def test_failures_shift_the_wall_time_of_records():
+    result = simulate(
+        settings=task(epochs=3), failures="failures(mtbf_s=0.1, checkpoint_s=0.002, restart_s=0.05, every_s=0.05)"
     )
-    assert found.failures.failures > 0
-    assert found.summary.wall_s == found.failures.wall_s[-1]
-    assert all(record["wall_s"] >= record["train_s"] for record in found.history)
+    assert result.failures.failures > 0
+    assert result.summary.wall_s == result.failures.wall_s[-1]
+    assert all(record["wall_s"] >= record["train_s"] for record in result.history)
 
 
 def test_a_cost_that_is_not_given_is_measured():
-    found = simulate(compute_s=None, said=task(steps=2, epochs=None))
-    assert found.cost.update_s > 0
-    assert found.summary.step_parts_s.compute == pytest.approx(found.cost.compute_s, rel=0.1)
+    result = simulate(compute_s=None, settings=task(steps=2, epochs=None))
+    assert result.cost.update_s > 0
+    assert result.summary.step_parts_s.compute == pytest.approx(result.cost.compute_s, rel=0.1)
 
 
 # -- what cannot be ----------------------------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ def test_a_cost_that_is_not_given_is_measured():
         ({"sizes": True, "said": task(seconds=1.0)}, "needs a fixed length"),
     ],
 )
-def test_what_cannot_be_is_refused(changes, says):
+def test_invalid_simulation_options_are_rejected(changes, says):
     with pytest.raises((BadInput, InvalidPlan, UnknownName), match=says):
         simulate(**changes)
 
@@ -161,7 +161,7 @@ def test_what_cannot_be_is_refused(changes, says):
         (mh.Plan(workers=2, mesh="data=1,tensor=2"), "not simulated yet"),
     ],
 )
-def test_a_plan_that_is_not_simulated_is_refused(plan, says):
+def test_unsupported_plan_is_rejected(plan, says):
     with pytest.raises((BadInput, InvalidPlan), match=says):
         mh.simulate(task(), plan, compute_s=0.01)
 
@@ -176,6 +176,6 @@ def linear():
 )
 def test_every_virtual_worker_has_its_own_copy_of_a_live_model(strategy, compute_s):
     live = linear()
-    of_live = simulate(strategy, said=task(model=live), compute_s=compute_s)
-    assert same(of_live.state, simulate(strategy, said=task(model=linear)).state)
+    of_live = simulate(strategy, settings=task(model=live), compute_s=compute_s)
+    assert same(of_live.state, simulate(strategy, settings=task(model=linear)).state)
     assert same(live.state_dict(), linear().state_dict())

@@ -1,16 +1,15 @@
-"""The verbs: what a user calls. Each decides every ``auto``, checks the plan against task and machine, and runs it.
+"""The API functions. Each resolves every ``auto`` of a plan, checks it against the task and the machine, and runs it.
 
-train       on real workers                                         `train`, `Result`
-simulate    in virtual time, on any cluster                         `simulate`
-scale       time and money to a result as workers grow              `scale`
-predict     what a plan will cost                                   `predict`
-search      which of many plans to take                             `search`
-calibrate   measures this machine for predictions                   `calibrate`
-outline     a plan with everything decided                          `outlined`
+    train       train on real workers
+    simulate    train in virtual time, on any cluster
+    scale       estimate the time and money to a result as the number of workers grows
+    predict     estimate what a plan will cost
+    search      rank many plans
+    calibrate   measure this machine for predictions
+    outline     resolve a plan without starting it (`outlined`)
 
-They share `building` (the user's model and data), `deciding` (every ``auto``), `judging` (what evaluations compare),
-`borrowing` (live modules' devices), `launching` (workers) and `growing` (more of them). In this package a verb's name
-is the function and not the module of that name: all modules are imported here, so no later import replaces a function.
+`api.common` holds the stages that they share. In this package a name such as ``train`` is the function, not the module
+of that name: all modules are imported here, so no later import replaces a function.
 """
 
 from manyhands.api.calibrate import calibrate as calibrate

@@ -1,4 +1,4 @@
-"""Calibrate: measure this machine once, for the verbs that predict."""
+"""Measure this machine once, for the API functions that make predictions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def calibrate(
 
         api.calibrate().path
 
-    Measured are the time of each operation of ``transports`` (default: all that work here), the host's memory and
+    This measures the time of each operation of ``transports`` (default: all that work here), the host's memory and
     arithmetic, and torch's operators. The file goes to the user's cache, where `predict` finds it, or to ``out``, and
     is written only after everything is measured. Leave the machine idle meanwhile: noisy measurements are repeated, and
     noise that remains widens the spreads.

@@ -1,4 +1,4 @@
-"""Outline: decide everything in a plan without starting it (`manyhands plan`)."""
+"""Resolve every option of a plan without starting it (`manyhands plan`)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def outlined(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLik
     if decision.plan.workers > MAX_WORKERS_ONE_BY_ONE:
         raise BadInput(
             f"an outline of {decision.plan.workers:,} workers: it lists each of them, and the limit is "
-            f"{MAX_WORKERS_ONE_BY_ONE:,}. Use a shorter data axis; replicas are alike."
+            f"{MAX_WORKERS_ONE_BY_ONE:,}. Use a shorter data axis; replicas are identical."
         )
     decision.build(data_dir)
     decision.complete()

@@ -32,17 +32,17 @@ def predict(
 ) -> Prediction:
     """Predict what ``plan`` costs on ``cluster``: step time in parts, memory and bytes, with an error bar.
 
-        guess = mh.predict(mh.Task(model="cnn", data="mnist"), mh.Plan(workers=2))
-        guess.summary.step_s.median, guess.error
+        prediction = mh.predict(mh.Task(model="cnn", data="mnist"), mh.Plan(workers=2))
+        prediction.summary.step_s.median, prediction.error
 
     A plan that can run on this machine is run five times for a moment, as `train` would run it; your model stays
-    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modelled.
+    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modeled.
 
     cluster  name of a ready cluster, or a file; you need not own the machines. Default: this machine
-    compute  source of a modelled step's computing time: ``measured`` times the task's own step here, ``operators`` uses
+    compute  source of a modeled step's computing time: ``measured`` times the task's own step here, ``operators`` uses
              this machine's tables, ``roofline`` the device's specification. Default: the best that is available
     memory   also predict memory, in parts; a note says by how much a plan does not fit, and what would fit
-    fresh    measure a modelled step again; otherwise that is reused for a day. Short runs are never reused
+    fresh    measure a modeled step again; otherwise that is reused for a day. Short runs are never reused
 
     Raises `BadInput` before anything is measured, and what `train` raises if the first steps fail.
     """
@@ -61,15 +61,17 @@ def predict(
     decision.build(data_dir)
     decision.complete()
     folder = None if data_dir is None else os.fspath(data_dir)
-    given = Given(decision.task, target, decision.model, decision.splits, local, folder)
-    began, decided = time.perf_counter(), decision.plan
-    needed = step_time.memory_of(given, decided) if memory else None
-    has_room = needed is None or not (fits(needed, target, decided.workers) or gpu_notes(given, decided, needed))
-    if cluster is None and compute is None and has_room and trial_run.runs_here(given, decided):
-        estimate = extrapolated(given, decided, trial_run.short_runs(given, decided))
+    context = Given(decision.task, target, decision.model, decision.splits, local, folder)
+    start, decided = time.perf_counter(), decision.plan
+    memory_needed = step_time.memory_of(context, decided) if memory else None
+    has_room = memory_needed is None or not (
+        fits(memory_needed, target, decided.workers) or gpu_notes(context, decided, memory_needed)
+    )
+    if cluster is None and compute is None and has_room and trial_run.runs_here(context, decided):
+        estimate = extrapolated(context, decided, trial_run.short_runs(context, decided))
         notes = ()  # nothing is assumed
     else:
-        estimate = step_time.predicted(given, decided, compute=compute, fresh=fresh)
+        estimate = step_time.predicted(context, decided, compute=compute, fresh=fresh)
     notes = (*notes, *decision.notes, *estimate.notes)
-    estimate = dataclasses.replace(estimate, notes=notes, took_s=time.perf_counter() - began)
-    return estimate if needed is None else step_time.with_memory(given, estimate, needed)
+    estimate = dataclasses.replace(estimate, notes=notes, took_s=time.perf_counter() - start)
+    return estimate if memory_needed is None else step_time.with_memory(context, estimate, memory_needed)

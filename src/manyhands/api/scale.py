@@ -1,4 +1,4 @@
-"""Scale: simulate the time and money that a result takes as workers grow."""
+"""Simulate the time and money that a result takes as the number of workers grows."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from manyhands.simulation.simulator import Options
     from manyhands.simulation.sized.run import Sized
 
-#: The most workers by default.
+#: The largest worker count in the default sweep.
 DEFAULT_WORKERS = 2**17
 #: How often the run that looks for a target accuracy is evaluated, if it takes its full length.
 EVALUATIONS = 100
@@ -93,7 +93,7 @@ def scale(
     _check_plans(alone.task, plan, chosen, workers, target, grow_batch=grow_batch)
     first = _first_run(alone, target, options, data_dir)
     runs = _Runs(alone, first, target, options, grow_batch, critical_batch, price_per_worker_hour)
-    curves, refused = [], []
+    curves, rejected = [], []
     for strategy in dict.fromkeys(chosen):
         sizes = []
         for count in runs.counts() if workers is None else sorted(set(workers)):
@@ -102,19 +102,19 @@ def scale(
             try:
                 sizes.append(runs.size(replace(plan, strategy=strategy, workers=count, engine=EAGER)))
             except BadInput as error:
-                refused.append((str(strategy), count, str(error)))
+                rejected.append((str(strategy), count, str(error)))
         if sizes:
             curves.append(Curve(tuple(sizes), str(strategy)))
     if not curves:
-        raise BadInput(refused[0][2])
+        raise BadInput(rejected[0][2])
     title = f"{described(task.model)} on {alone.splits.name}, on {target.name}"
-    return Scaling(title, tuple(curves), tuple(runs.assumptions()), tuple(refused))
+    return Scaling(title, tuple(curves), tuple(runs.assumptions()), tuple(rejected))
 
 
 def _check(task: Task, workers: Sequence[int] | None, **positive: float | None) -> None:
     listed = isinstance(workers, Sequence) and workers and all(is_whole(n, 1) and n <= MAX_WORKERS for n in workers)
     if workers is not None and not listed:
-        raise BadInput(f"workers={workers!r}: it is a list of whole numbers from 1 to {MAX_WORKERS:,}, e.g. 1,8,64.")
+        raise BadInput(f"workers={workers!r}: it is a list of integers from 1 to {MAX_WORKERS:,}, e.g. 1,8,64.")
     for name, value in positive.items():
         if value is not None and not is_positive(value):
             raise BadInput(f"{name}={value!r}: it must be a number above 0. Give one, or leave it out.")
@@ -125,7 +125,7 @@ def _check(task: Task, workers: Sequence[int] | None, **positive: float | None) 
 def _check_plans(
     task: Task, plan: Plan, chosen: list[Strategy], workers: Sequence[int] | None, cluster: Cluster, *, grow_batch: bool
 ) -> None:
-    """Raise the first refusal if no plan can run, before one worker is timed or trained."""
+    """Raise the first error if no plan can run, before one worker is timed or trained."""
     from manyhands.simulation.costs.exchange import Prices
     from manyhands.simulation.simulator import refuse_cuts
 
@@ -134,7 +134,7 @@ def _check_plans(
         grown = replace(task, batch_size=task.batch_size * (count if grow_batch else 1))
         try:
             refuse_cuts(Decision(grown, replace(plan, strategy=strategy, workers=count, engine=EAGER), cluster).plan)
-            Prices(cluster, count)  # refuses a cluster that lacks a link
+            Prices(cluster, count)  # rejects a cluster that lacks a link
         except BadInput as error:
             errors.append(error)
         else:
@@ -143,22 +143,22 @@ def _check_plans(
 
 
 def _first_run(alone: Decision, cluster: Cluster, options: Options, data_dir: str | os.PathLike[str] | None) -> Sized:
-    """The run of one worker to the result."""
+    """Build the single-worker run that defines the result to reach."""
     from manyhands.simulation.costs.compute import StepCost
     from manyhands.simulation.replica import sizes_of
     from manyhands.simulation.simulator import sized_of
 
     task, batch = alone.task, alone.task.batch_size
     optimizer = optimizers.build(task.optimizer, alone.model)
-    pieces = sizes_of(alone.model, optimizer)
+    buffer_specs = sizes_of(alone.model, optimizer)
     compute_s, update_s = options.compute_s, options.update_s or 0.0
     if compute_s is None:
         one_step = replace(task, epochs=None, steps=1, target_accuracy=None)
         parts = predict(one_step, alone.asked, cluster, data_dir=data_dir).summary.step_parts_s
         assert parts is not None
         compute_s, update_s, batch = parts.compute, parts.update, min(batch, len(alone.splits.train))
-    cost = StepCost(compute_s, update_s, batch, sum(piece.numel for piece in pieces))
-    run = sized_of(task, alone.plan, cluster, options, alone.splits, pieces, optimizer, cost)
+    cost = StepCost(compute_s, update_s, batch, sum(piece.numel for piece in buffer_specs))
+    run = sized_of(task, alone.plan, cluster, options, alone.splits, buffer_specs, optimizer, cost)
     if task.target_accuracy is None:
         return run
     every = max(1, run.extent()[0] // EVALUATIONS)
@@ -184,13 +184,13 @@ class _Runs:
     price: float | None
 
     def counts(self) -> tuple[int, ...]:
-        """Powers of two, up to one sample for each worker, or to the whole run in one batch."""
+        """List powers of two, up to one sample per worker, or up to the whole run in one batch."""
         useful = self.first.extent()[0] if self.grow_batch else self.first.batch_size
-        most = min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS)
-        return tuple(count for count in list_doublings(1, most) if count.bit_count() == 1)
+        max_workers = min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS)
+        return tuple(count for count in list_doublings(1, max_workers) if count.bit_count() == 1)
 
     def size(self, plan: Plan) -> Size:
-        """Simulates one plan."""
+        """Simulate one plan."""
         from manyhands.simulation.faults.failures import mean_wall
         from manyhands.simulation.faults.stragglers import Delays
         from manyhands.simulation.sized import large
@@ -234,7 +234,7 @@ class _Runs:
         return decision.plan
 
     def assumptions(self) -> Iterator[str]:
-        """What the figures rest on, a sentence each."""
+        """Yield the assumptions behind the estimates, one sentence each."""
         first, options, accuracy = self.first, self.options, self.alone.task.target_accuracy
         result = "what" if accuracy is None else f"an accuracy of {accuracy:g}, which"
         steps, samples = first.extent()

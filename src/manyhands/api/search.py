@@ -1,4 +1,4 @@
-"""Search: rank many plans, and find how many workers are worth it. It has an answer early, and improves it."""
+"""Rank many plans and find how many workers pay off. A search has an answer early and keeps improving it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 #: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
 SECONDS = 50.0
-#: A search looks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
+#: A search checks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
 ANSWER_EVERY_S = 0.05
 
 
@@ -78,9 +78,9 @@ def search(
     Candidates are all combinations of the lists, each of which has a default (`prediction.search.space`). Plans that
     cannot work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the time of an
     epoch. On this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they
-    are modelled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
+    are modeled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
 
-    seconds    how long the search may take (default: 50, or no limit if plans are only modelled); it may end earlier
+    seconds    how long the search may take (default: 50, or no limit if plans are only modeled); it may end earlier
     target     rank by the time to a result on the test set: ``accuracy=0.97``, ``loss=0.3`` or a metric; by default the
                task's ``target_accuracy``. The samples that each strategy needs are simulated on your data
     on_answer  called with the first answer, and whenever another plan takes the lead
@@ -100,7 +100,7 @@ def search(
     from manyhands.prediction.search.findings import Findings
     from manyhands.prediction.search.target import parse
 
-    began = time.monotonic()
+    start = time.monotonic()
     check_equal(plan)
     if compute is not None and compute not in step_time.SOURCES:
         raise UnknownName("source of the computing time", compute, step_time.SOURCES)
@@ -131,7 +131,7 @@ def search(
     )
     base, by_runs = plan or Plan(), cluster is None and compute is None
     plans = space.asked(lists, machine, here=local, cores=cpus.cores(), most=task.batch_size, base=base, limit=limit)
-    facts(task)  # refuses what is wrong with the task itself
+    facts(task)  # rejects an invalid task
     forks = base.transport == AUTO or transport_named(base.transport).forked()
     if by_runs and forks and any(each.workers != 1 for each in plans):
         fork_server.start()  # in parallel to what this process does first
@@ -139,19 +139,19 @@ def search(
     task = with_its_batches(task, splits)
     if base.engine not in (AUTO, EAGER):
         engine_choice.check(task, base, model, splits)
-    given = Given(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
+    context = Given(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
     notes: list[str] = []
     if goal is not None:
-        given, goal = _checked(given, goal)
+        context, goal = _checked(context, goal)
     elif study is None and task.target_accuracy is not None:
         try:
-            given, goal = _checked(given, parse(f"accuracy={task.target_accuracy}"))
+            context, goal = _checked(context, parse(f"accuracy={task.target_accuracy}"))
         except BadInput as e:  # the task may be meant for `train`, where this is no error either
             notes.append(f"plans are ranked by the time of an epoch. {e}")
-    findings, pricer = Findings(study), costs.Costs(given, compute=compute, fresh=fresh)
-    findings.decide(plans, _decider(given, notes, by_runs=by_runs, runs=by_runs or measure > 0))
+    findings, estimator = Findings(study), costs.Costs(context, compute=compute, fresh=fresh)
+    findings.decide(plans, _decider(context, notes, by_runs=by_runs, runs=by_runs or measure > 0))
     seconds = seconds or (SECONDS if by_runs or goal is not None else math.inf)  # a model's work has its own limits
-    stages = Stages(given, findings, pricer, began + seconds, any_engine=by_runs and base.engine == AUTO)
+    stages = Stages(context, findings, estimator, start + seconds, any_engine=by_runs and base.engine == AUTO)
 
     def answer(not_reached: str) -> Ranking:
         ranking = findings.ranking(machine.name, not_reached)
@@ -160,8 +160,8 @@ def search(
             ranking,
             price_per_worker_hour=price_per_worker_hour,
             notes=(*assumed, *notes, *stages.notes),
-            took_s=time.monotonic() - began,
-            measuring_s=stages.running_s + pricer.measuring_s,
+            took_s=time.monotonic() - start,
+            measuring_s=stages.running_s + estimator.measuring_s,
             here=local,
             target=str(goal) if goal is not None and ranking.by == "target" else None,
         )
@@ -173,39 +173,43 @@ def search(
             notes.append(
                 "the time was too short for all of the search; more seconds (--seconds) may find a better plan"
             )
-        return ranker.with_memory(answer("the search had no time left. Give it more seconds (--seconds)."), pricer)
+        return ranker.with_memory(answer("the search had no time left. Give it more seconds (--seconds)."), estimator)
     except KeyboardInterrupt as e:
         if isinstance(e, Terminated) or not findings.entries:
             raise
         return dataclasses.replace(answer("the search was interrupted."), interrupted=True)
 
 
-def _announcing(work: Iterable[None], answer: Callable[[], Ranking], tell: Callable[[Ranking], None] | None) -> None:
-    """Do ``work``, and ``tell`` each answer whose first plan, or whose criterion, is another than before."""
-    told, looked_at = None, -math.inf
+def _announcing(work: Iterable[None], answer: Callable[[], Ranking], report: Callable[[Ranking], None] | None) -> None:
+    """Run ``work``, and ``report`` the ranking whenever its best plan or its criterion changes."""
+    reported, checked_at = None, -math.inf
     for _ in work:
-        if tell is None or time.monotonic() < looked_at + ANSWER_EVERY_S:
+        if report is None or time.monotonic() < checked_at + ANSWER_EVERY_S:
             continue
-        ranking, looked_at = answer(), time.monotonic()
-        if ranking.choice is not None and (ranking.choice.plan, ranking.by) != told:
-            told = ranking.choice.plan, ranking.by
-            tell(ranking)
+        ranking, checked_at = answer(), time.monotonic()
+        if ranking.choice is not None and (ranking.choice.plan, ranking.by) != reported:
+            reported = ranking.choice.plan, ranking.by
+            report(ranking)
 
 
-def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
-    """A function that decides a plan as `train` would; ``by_runs``: but for its engine. ``runs``: it may be run."""
+def _decider(context: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
+    """Return a function that resolves a plan as `train` would.
+
+    ``by_runs``: leave the engine open, since runs will choose it. ``runs``: the plan may be run, so choose its
+    fetchers.
+    """
     from manyhands.prediction.auto.engine_choice import choose
 
-    task = given.task
+    task = context.task
     facts_for = functools.cache(lambda nodes: facts(task, nodes=nodes))
 
     def decide(asked: Plan) -> Resolved:
-        resolved = resolve(asked, facts_for(None if given.here else given.cluster.nodes_for(asked.workers or 1)))
+        resolved = resolve(asked, facts_for(None if context.here else context.cluster.nodes_for(asked.workers or 1)))
         if runs:
-            resolved = with_fetchers(resolved, task, given.splits)
+            resolved = with_fetchers(resolved, task, context.splits)
         if by_runs or resolved.plan.engine != AUTO:
             return resolved
-        choice = choose(given.model)
+        choice = choose(context.model)
         if choice.note and choice.note not in notes:
             notes.append(choice.note)
         return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=choice.engine))
@@ -213,22 +217,22 @@ def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Ca
     return decide
 
 
-def _checked(given: Given, target: Target) -> tuple[Given, Target]:
-    """The task with the target's metric, and the target with its direction; `BadInput` if it cannot be simulated."""
-    task, figure, asked = with_best(given.task, target.figure), target.figure, f"target {target}"
-    if isinstance(given.splits.train, Stream):
+def _checked(context: Given, target: Target) -> tuple[Given, Target]:
+    """Add the target's metric to the task and set its direction; raise `BadInput` if it cannot be simulated."""
+    task, metric, asked = with_best(context.task, target.figure), target.figure, f"target {target}"
+    if isinstance(context.splits.train, Stream):
         raise BadInput(
-            f"{asked} with data {given.splits.name}, a stream: learning is simulated on numbered samples. Use a data "
+            f"{asked} with data {context.splits.name}, a stream: learning is simulated on numbered samples. Use a data "
             "set that has them, or leave the target out."
         )
-    found = judged(task, given.model, given.splits)
-    figures = {"test_loss": 0.0, "test_accuracy": None if found.no_accuracy else 0.0, **(found.metrics or {})}
-    if found.blind or figures.get(figure, 0.0) is None:
-        lack = found.blind or found.no_accuracy or "its first samples gave none"
-        cure = "Give data=(train, test)" if found.blind else "Use e.g. target loss=0.3"
-        raise BadInput(f"{asked}: it is a figure of the test set, and {lack}. {cure}, or leave the target out.")
-    if figure not in OWN and found.metrics is not None and figure not in found.metrics:
-        names = dict.fromkeys(("accuracy", "loss", *found.metrics, *metric_functions))
-        raise UnknownName("figure for a target", figure, names, also="Add others with metrics= (--metrics).")
-    higher = more_is_better(figure, metrics.build(task.metrics))
-    return dataclasses.replace(given, task=task), dataclasses.replace(target, higher=higher)
+    probe = judged(task, context.model, context.splits)
+    values = {"test_loss": 0.0, "test_accuracy": None if probe.no_accuracy else 0.0, **(probe.metrics or {})}
+    if probe.blind or values.get(metric, 0.0) is None:
+        reason = probe.blind or probe.no_accuracy or "its first samples gave none"
+        advice = "Give data=(train, test)" if probe.blind else "Use e.g. target loss=0.3"
+        raise BadInput(f"{asked}: it is measured on the test set, and {reason}. {advice}, or leave the target out.")
+    if metric not in OWN and probe.metrics is not None and metric not in probe.metrics:
+        names = dict.fromkeys(("accuracy", "loss", *probe.metrics, *metric_functions))
+        raise UnknownName("metric for a target", metric, names, also="Add others with metrics= (--metrics).")
+    higher = more_is_better(metric, metrics.build(task.metrics))
+    return dataclasses.replace(context, task=task), dataclasses.replace(target, higher=higher)

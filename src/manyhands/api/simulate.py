@@ -1,4 +1,4 @@
-"""Simulate: run the strategy's own code in virtual time, on a cluster that you need not own."""
+"""Run a strategy's own code in virtual time, on a cluster that you need not own."""
 
 from __future__ import annotations
 
@@ -98,12 +98,12 @@ def simulate(
             "numbered samples, or sizes=True (--sizes) if times and traffic are enough."
         )
     decision.complete(simulated=True)
-    needs_figures = not sizes and (task.metrics is not None or task.target_accuracy is not None)
+    needs_metrics = not sizes and (task.metrics is not None or task.target_accuracy is not None)
     ema_note = "" if task.ema is None else "ema: a simulation keeps no average of the weights"
     for note in (
         *decision.notes,
         ema_note,
-        target_note(task, judged(task, decision.model, splits)) if needs_figures else "",
+        target_note(task, judged(task, decision.model, splits)) if needs_metrics else "",
     ):
         if note:
             log.warning("%s", note)

@@ -69,13 +69,13 @@ class LastCheckpointNotWritten(CheckpointNotWritten):
         self.result = result
         summary = result.summary
         assert summary is not None
-        figures = [f"{summary.steps} steps"]
+        details = [f"{summary.steps} steps"]
         if summary.train_loss is not None:
-            figures.append(f"training loss {summary.train_loss:.4g}")
+            details.append(f"training loss {summary.train_loss:.4g}")
         if summary.test_accuracy is not None:
-            figures.append(f"test accuracy {summary.test_accuracy:.2%}")
+            details.append(f"test accuracy {summary.test_accuracy:.2%}")
         super().__init__(
-            f"Training is done ({', '.join(figures)}), but {result.out} does not hold the final model. {reason} "
+            f"Training is done ({', '.join(details)}), but {result.out} does not hold the final model. {reason} "
             "In Python, the result is this error's .result"
             + (
                 "; on the command line, --resume repeats the steps since the last checkpoint."
@@ -138,9 +138,9 @@ def train(
     if resume and out is None:
         raise BadInput("resume without out: name the folder of the run to continue, e.g. out='runs/first' (--out).")
     if checkpoint not in ("epoch", "end") and not is_whole(checkpoint, 1):
-        raise BadInput(f"checkpoint={checkpoint!r}: it is epoch, end, or a whole number of steps from 1.")
+        raise BadInput(f"checkpoint={checkpoint!r}: it is epoch, end, or a positive integer number of steps.")
     if not is_whole(keep, 1):
-        raise BadInput(f"keep={keep!r}: the number of checkpoints to keep is a whole number from 1.")
+        raise BadInput(f"keep={keep!r}: the number of checkpoints to keep is a positive integer.")
     check_best(keep_best, patience, evaluate, kept=out is not None)
     task = with_best(task, keep_best)
     folder = None if out is None else Path(out)
@@ -167,11 +167,11 @@ def train(
     decision.complete(launched=under_launcher)
     for note in migrations.describe_restored(task, plan, inherited) if inherited else ():
         decision.note(note)
-    judged_figure = keep_best or ("test_loss" if patience else None)
-    needs_figures = judged_figure is not None or task.metrics is not None or task.target_accuracy is not None
-    expected = judged(task, model, splits) if needs_figures else Judged()
-    if judged_figure is not None:
-        check_figure(judged_figure, expected, averaged=task.ema is not None)
+    best_metric = keep_best or ("test_loss" if patience else None)
+    needs_metrics = best_metric is not None or task.metrics is not None or task.target_accuracy is not None
+    expected = judged(task, model, splits) if needs_metrics else Judged()
+    if best_metric is not None:
+        check_figure(best_metric, expected, averaged=task.ema is not None)
     if warning := target_note(task, expected):
         decision.note(warning)
     run_options: dict[str, Any] = {"evaluate": evaluate, "checkpoint": checkpoint, "keep": keep}
@@ -182,7 +182,7 @@ def train(
         resume=resume,
         data_dir=None if data_dir is None else os.fspath(data_dir),
         **run_options,
-        judge=judged_figure,
+        judge=best_metric,
         progress=progress,
         described="" if folder is None else _plan_file(decision, run_options, inherited),
         inherited=format_defaults(inherited),
@@ -207,7 +207,7 @@ def train(
         return adopted
 
     def settle(comm: Communicator, adopted: Options) -> tuple[Decided, Options]:
-        """Decide what the launcher's ranks have to try together."""
+        """Resolve the options that the launcher's ranks have to measure together."""
         decision.complete(comm)
         log_notes([note for note in decision.notes if note not in logged_notes])
         return decision.plan, adopted if folder is None else dataclasses.replace(adopted, described=plan_file())
@@ -218,7 +218,7 @@ def train(
 
 def _check_evaluation(evaluate: str | int, task: Task) -> None:
     if evaluate not in ("epoch", "end", "never") and not is_whole(evaluate, 1):
-        raise BadInput(f"evaluate={evaluate!r}: it is epoch, end, never, or a whole number of steps from 1.")
+        raise BadInput(f"evaluate={evaluate!r}: it is epoch, end, never, or a positive integer number of steps.")
     if task.target_accuracy is not None and evaluate in ("end", "never"):
         raise BadInput(
             f"target_accuracy={task.target_accuracy} with evaluate={evaluate}: a run ends at its target only if it is "
@@ -226,7 +226,7 @@ def _check_evaluation(evaluate: str | int, task: Task) -> None:
         )
 
 
-def _plan_file(decision: Decision, watched: Mapping[str, Any], inherited: Defaults) -> str:
+def _plan_file(decision: Decision, run_options: Mapping[str, Any], inherited: Defaults) -> str:
     """Return ``plan.toml``: the decided plan, and the requested options and defaults, which a resume has to keep."""
     import tomli_w
 
@@ -235,7 +235,7 @@ def _plan_file(decision: Decision, watched: Mapping[str, Any], inherited: Defaul
         "task": decision.task.as_table(),
         "plan": decision.plan.as_table(),
         "asked": {k: v for k, v in decision.asked.as_table().items() if v != defaults.get(k)},
-        "run": dict(watched),
+        "run": dict(run_options),
         "machine": machine(),
     }
     left_out = format_defaults(migrations.collect_defaults(tables, inherited))

@@ -1,4 +1,4 @@
-"""Computes the gradients of all workers in one pass, where lock-step workers have equal parameters.
+"""Compute the gradients of all workers in one pass, where lock-step workers have equal parameters.
 
     g_p = ∇ (1/b) Σ_i ℓ(θ, x_pi)        p = 1 … P,   one vmap over p of one grad   (torch.func)
 
@@ -26,7 +26,7 @@ from manyhands.replica.data_replica import DataReplica
 
 log = logging.getLogger(__name__)
 
-#: Fewest workers for batching. Two are as fast one by one, and then bit-equal to two real ones.
+#: The minimum number of workers for batching. Two are as fast one by one, and then bit-equal to two real ones.
 FEWEST = 8
 #: Largest difference, relative to a gradient's largest element, by dtype.
 TOLERANCE = {torch.float32: 1e-5, torch.float64: 1e-12}
@@ -55,7 +55,7 @@ class BatchedGradients:
         self._all = torch.func.vmap(torch.func.grad(mean_loss, has_aux=True), in_dims=(None, 0, 0), randomness="error")
 
     def take(self, replica: DataReplica, batch: Batch) -> tuple[Tensor, float] | None:
-        """Copy this worker's gradients into its pieces, and return its loss and count; None if it must compute them."""
+        """Set this worker's gradients and return its loss and sample count; None if it must compute them itself."""
         step, rank = replica._comm.step, replica._comm.rank
         if self.why_not or replica.watching or step is None or batch.total != batch.count * self._workers:
             return None
@@ -90,7 +90,7 @@ class BatchedGradients:
         return losses, gradients
 
     def _agrees(self, replica: DataReplica, batch: Batch, gradients: dict[str, Tensor], rank: int) -> bool:
-        """Compares the batched gradients, once, with what this worker computes itself."""
+        """Compare the batched gradients, once, with what this worker computes itself."""
         self._checked = True
         DataReplica.gradients(replica, batch)  # a simulated replica would advance the virtual clock
         for spans in replica.spans:
@@ -103,6 +103,6 @@ class BatchedGradients:
                     return False
         return True
 
-    def _give_up(self, why: str) -> None:
-        self.why_not, self._gradients = why, None
-        log.info("workers compute their gradients one after the other, which takes longer: %s", why)
+    def _give_up(self, reason: str) -> None:
+        self.why_not, self._gradients = reason, None
+        log.info("workers compute their gradients one after the other, which takes longer: %s", reason)

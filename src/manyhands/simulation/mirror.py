@@ -1,15 +1,15 @@
-"""Runs one rank of many alone, with real values, to measure what a rank computes.
+"""Run one rank of many alone, with real values, to measure what a rank computes.
 
-A strategy's worker and a cut model run here as they would among ``size`` ranks, on real tensors and in real time, but
-no collective moves anything: the peers are assumed to hold what this rank holds. Gathered tensors are filled with
-copies of this rank's part, so that they are valid. Exchanges are recorded, so that their cost can be computed for any
-cluster.
+A strategy's worker and a partitioned model run here as they would among ``size`` ranks, on real tensors and in real
+time, but no collective moves anything: the peers are assumed to hold what this rank holds. Gathered tensors are filled
+with copies of this rank's part, so that they are valid. Exchanges are recorded, so that their cost can be computed for
+any cluster.
 
 Guarantee: the same operators run on the same shapes as on a real rank, in the same order. The values differ from
 training: a gradient stays this rank's own, and slices that others would update do not change.
 
 Anything but a collective raises `NotAlike`, except for messages and servers in shared memory if the strategy declares
-that its ranks are alike in those. What happens under such a server's lock has its own price and does not count as this
+that its ranks are symmetric in those. Work under such a server's lock has its own cost and does not count as this
 rank's computing.
 """
 
@@ -38,7 +38,7 @@ SENT = 64
 
 @dataclass
 class Spent:
-    """The seconds spent here on replacing exchanges, which are not computing."""
+    """The time spent on faking exchanges, which must not count as computation."""
 
     here_s: float = 0.0
     #: The operations on a server's memory under the current lock, and the different sequences under all locks so far.
@@ -50,7 +50,7 @@ class MirrorCommunicator(Communicator):
     """Rank ``rank`` of ``size`` on a transport without other ranks. Nothing `overlaps`: no exchange is ever under way.
 
     - ``shares_memory``: as on the real transport
-    - ``really``: a communicator between as many mirrors, for what they tell each other before the first step
+    - ``really``: a communicator between as many mirrors, for what they broadcast before the first step
     - ``messages``: a receive returns the last similar tensor sent, for strategies whose ranks are `alike` in messages
     - ``served``: locks are always free, and all ranks' counters equal this one's, for strategies that push to common
       memory
@@ -84,16 +84,16 @@ class MirrorCommunicator(Communicator):
     @contextlib.contextmanager
     def _exchange(self, name: str, x: Tensor | None, root: int | None = None) -> Iterator[None]:
         """Record an exchange; the time inside this context does not count as this rank's computing."""
-        began = time.perf_counter()
+        start = time.perf_counter()
         purpose, size_B = self.context.purpose, 0 if x is None else x.nbytes
         operation = Operation(name, size_B, self.size, self._members, root, None, self._holds_for_all(x), purpose)
         spent = self.spent_cut if purpose == "cut" else self.spent
         self.exchanges[operation] += 1
         yield
-        spent.here_s += time.perf_counter() - began
+        spent.here_s += time.perf_counter() - start
 
     def _holds_for_all(self, x: Tensor | None) -> bool:
-        """Whether all ranks would share one copy of ``x``. Here every rank has its own, so `is_common` is false."""
+        """Return whether real ranks would share one copy of ``x``. Here each has its own, so `is_common` is false."""
         return x is not None and storage_id(x) in self._common
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
@@ -158,13 +158,13 @@ class MirrorCommunicator(Communicator):
             pass
 
     def locks(self, count: int) -> list[Lock]:
-        """A server's locks, always free; raises `NotAlike` for other strategies."""
+        """Return a server's locks, which are always free; raise `NotAlike` for other strategies."""
         if not self._served:
             raise NotAlike("locks")
         return [_FreeLock(self.spent) for _ in range(count)]
 
     def board(self) -> Board:
-        """A board on which no rank is behind; raises `NotAlike` for other strategies."""
+        """Return a board on which no rank is behind; raise `NotAlike` for other strategies."""
         if not self._served:
             raise NotAlike("board")
         return _EqualBoard(self.size)
@@ -176,7 +176,7 @@ class MirrorCommunicator(Communicator):
         return SingleCommunicator()
 
     def _make_groups(self) -> dict[frozenset[str], Communicator]:
-        """As on a real rank, but the groups' members are computed from the mesh."""
+        """Create the groups of a real rank, with members computed from the mesh."""
         mesh = self.mesh
         split_axes = [a for a in mesh if mesh[a] > 1]
         groups: dict[frozenset[str], Communicator] = {frozenset(split_axes): self}

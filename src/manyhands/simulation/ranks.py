@@ -1,4 +1,4 @@
-"""Runs the ranks of a simulated world as greenlets, so that one thread holds many workers.
+"""Run the ranks of a simulated world as greenlets, so that one thread holds many workers.
 
 If ranks are threads that take turns, every turn costs a switch by the operating system; greenlets are functions in one
 thread that can be suspended and resumed. State that torch keeps per thread is saved and restored with each turn: random
@@ -30,7 +30,7 @@ class GreenletWorld(SimulatedWorld):
     """A `SimulatedWorld` in one thread."""
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
-        """See `World.run`; the first of our own errors is raised as it is."""
+        """Run ``fn`` on every rank; re-raise the first error unchanged if it is a `ManyhandsError`."""
         results: dict[int, Any] = {}
         failed: list[tuple[int, BaseException, int | None]] = []
         caller_state = torch.get_rng_state(), torch.is_grad_enabled()
@@ -93,15 +93,15 @@ class SizedCommunicator(SimulatedCommunicator):
 
     @property
     def serves_in_line(self) -> bool:  # type: ignore[override]
-        """Whether requests are served one after the other, without a cost for waking who waited."""
+        """Whether requests are served one after the other, without a cost for waking a waiting rank."""
         return self.world.queue is not None and not self.world.woken_s
 
     def elapse(self, seconds: float, doing: str = "compute") -> None:
         world, me = self.world, self.world_rank
-        began = world.clocks[me]
-        ended = world.clocks[me] = began + seconds
+        start = world.clocks[me]
+        ended = world.clocks[me] = start + seconds
         if world.observe is not None:
-            world.observe(self, Elapsed(ended, doing, seconds), began, ended)
+            world.observe(self, Elapsed(ended, doing, seconds), start, ended)
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
         me, moved_B, context = self.world_rank, x.nbytes, self.context
@@ -153,7 +153,7 @@ class SizedWorld(GreenletWorld):
     """Ranks without values: floating-point tensors in symmetric memory have only a size, except those in float64."""
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
-        """See `World.run`. The garbage collector is off meanwhile: ranks create no reference cycles."""
+        """Run ``fn`` on every rank with the garbage collector off: ranks create no reference cycles."""
         self._requested: list[Operation | None] = [None] * self.size  # what each rank will do when it is the earliest
         self._cost_s = [0.0] * self.size  # cost of the operation that each rank began last
         collecting = gc.isenabled()
@@ -208,14 +208,14 @@ class SizedWorld(GreenletWorld):
             self._pass_turn(me)
 
     def _pass_turn(self, me: int) -> None:
-        """As in `GreenletWorld`, but without saving torch's state, which does not change if nothing is computed."""
+        """Switch to the next rank without saving torch's state, which does not change if nothing is computed."""
         chosen = self._next()
         if chosen != me:
             assert chosen is not None, "a rank that waits is active"
             self._ranks[chosen].switch()
 
     def _next(self) -> int | None:
-        """As in `SimulatedWorld`, but a rank's requested operation begins at its turn, and it resumes at the end."""
+        """Choose the next rank as `SimulatedWorld` does, first starting requested operations in time order."""
         ready = self._ready
         while ready and self.failure is None:
             clock, rank, turn = heapq.heappop(ready)

@@ -2,10 +2,10 @@
 
 Strategies use both like the replica of real training. `TimedReplica` computes, and then advances the virtual clock as
 its `Pace` says. Gradients are taken at the parameters of the beginning of that time and arrive at its end, so races
-happen at their virtual times. `PricedReplica` computes nothing: its pieces have a size but no values (`size_only`), and
-its loss is 0.
+happen at their virtual times. `PricedReplica` computes nothing: its flat buffers have a size but no values
+(`sized.tensors`), and its loss is 0.
 
-Compressing and decompressing take time, too (`coding`). Not priced: clipping and averaging (a strategy's own
+Compressing and decompressing take time, too (`Coding`). Not counted: clipping and averaging (a strategy's own
 arithmetic), and what a server in shared memory does with what is pushed.
 """
 
@@ -62,7 +62,7 @@ class TimedReplica(DataReplica):
 
 @dataclass(frozen=True)
 class Sizes:
-    """What is known of a piece without its values."""
+    """The size, dtype and layout of a flat buffer, without its values."""
 
     name: str
     group: int
@@ -73,9 +73,9 @@ class Sizes:
 
 
 def sizes_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer, *, numbers: bool = False) -> list[Sizes]:
-    """The pieces of a whole model: one for each parameter group and dtype. Tables count as dense.
+    """Describe the flat buffers of a whole model: one per parameter group and dtype. Tables count as dense.
 
-    Without ``numbers``, a model in float64 is refused.
+    Without ``numbers``, a model in float64 is rejected.
     """
     names = {id(p) for p in model.parameters()}
     chunks: dict[tuple[int, torch.dtype], list[tuple[int, ...]]] = {}
@@ -153,7 +153,7 @@ class PricedReplica:
         return 1 / self._shares if not batch.total else batch.count / batch.total
 
     def reached(self) -> dict[int, Tensor]:
-        """Nothing: all parameters count as used."""
+        """Return no masks: all parameters count as used."""
         return {}
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
@@ -163,7 +163,7 @@ class PricedReplica:
         """Do nothing: no worker is lost in a simulation."""
 
     def before_lookup(self, piece: int, tell: Callable[[Tensor], None]) -> None:
-        """Do nothing: no piece is sparse."""
+        """Do nothing: no flat buffer is sparse."""
 
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
         """Do nothing: there are no values."""
@@ -175,7 +175,7 @@ class PricedReplica:
         return _NOTHING
 
     def any_of_us(self, flag: bool) -> bool:
-        """``flag`` itself: a whole model is on one rank."""
+        """Return ``flag`` unchanged: the whole model is on one rank."""
         return flag
 
     def optimizer_state(self) -> list[StateSlice]:

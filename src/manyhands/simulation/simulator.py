@@ -1,4 +1,4 @@
-"""Runs a simulation: checks its options, prices it, runs it, and writes the same record as a real run."""
+"""Run a simulation: check its options, determine its costs, run it, and summarize it like a real run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from manyhands.simulation.faults.stragglers import Delays, Stragglers, straggler
 from manyhands.simulation.replica import Sizes, sizes_of
 from manyhands.simulation.result import Outcome
 from manyhands.simulation.sized import large
-from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.spans import Spans
 from manyhands.task import Task, described
 from manyhands.training.summary import versions
@@ -109,7 +109,7 @@ class Simulation:
     approximations: tuple[str, ...] = ()
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON: the summary, and the simulation's own fields."""
+        """Return plain values, ready for JSON: the summary, and the simulation's own fields."""
         return {
             **self.summary.as_dict(),
             "cluster": self.cluster,
@@ -127,24 +127,24 @@ class Simulation:
 def simulated(
     task: Task, plan: Decided, cluster: Cluster, options: Options, model: torch.nn.Module, splits: Splits
 ) -> Simulation:
-    """Simulates a run of ``plan``, which must be decided; ``model`` and ``splits`` are built from ``task``."""
-    began = time.perf_counter()
+    """Simulate a run of ``plan``, which must be decided; ``model`` and ``splits`` are built from ``task``."""
+    start = time.perf_counter()
     refuse_cuts(plan)
     if options.failures is not None:
         check_restarts(options.failures, plan.workers)
     strategy = plan.strategy
     workers, shares_memory = plan.workers, cluster.nodes_for(plan.workers) == 1
     optimizer = optimizers.build(task.optimizer, model)
-    pieces = sizes_of(model, optimizer, numbers=not options.sizes)
+    buffer_specs = sizes_of(model, optimizer, numbers=not options.sizes)
     with threads(plan.threads or 1):
-        cost = _cost(task, plan, model, splits, options, sum(p.numel for p in pieces))
+        cost = _cost(task, plan, model, splits, options, sum(p.numel for p in buffer_specs))
         spans = Spans() if options.traced else None
         if options.sizes:
-            sized_run = sized_of(task, plan, cluster, options, splits, pieces, optimizer, cost)
-            if options.exact or options.traced or not large.is_large(sized_run):
-                outcome = sizes.run(sized_run, lambda: large.prices_for(strategy, cluster, workers), spans)
+            sized = sized_of(task, plan, cluster, options, splits, buffer_specs, optimizer, cost)
+            if options.exact or options.traced or not large.is_large(sized):
+                outcome = sized_run.run(sized, lambda: large.prices_for(strategy, cluster, workers), spans)
             else:
-                outcome = large.run(sized_run, cluster)
+                outcome = large.run(sized, cluster)
         else:
             delays = Delays(options.stragglers, workers, task.seed)
             valued_run = with_gradients.Valued(
@@ -157,7 +157,7 @@ def simulated(
         expected = not options.exact and too_many(work_s, options.failures, workers)
         if expected:
             failure_times = mean_wall(work_s, options.failures, workers)
-            outcome.approximations.append("failures are too many to draw, so their figures are expected values")
+            outcome.approximations.append("failures are too many to draw, so their totals are expected values")
         else:
             failure_times = wall(work_s, options.failures, workers, task.seed)
         for record in outcome.history:
@@ -166,7 +166,7 @@ def simulated(
     summary = summed_up(task, plan, splits, outcome, sum(p.numel() for p in model.parameters()), failure_times)
     if outcome.approximations:
         outcome.notes.append(f"approximated (exact=True or --exact avoids it): {'; '.join(outcome.approximations)}")
-    took_s = time.perf_counter() - began
+    took_s = time.perf_counter() - start
     return Simulation(
         plan,
         cluster.name,
@@ -189,15 +189,15 @@ def sized_of(
     cluster: Cluster,
     options: Options,
     splits: Splits,
-    pieces: list[Sizes],
+    buffer_specs: list[Sizes],
     optimizer: torch.optim.Optimizer,
     cost: StepCost,
-) -> sizes.Sized:
-    """The settings of a run without values."""
-    return sizes.Sized(
+) -> sized_run.Sized:
+    """Build the settings of a run without values."""
+    return sized_run.Sized(
         plan.strategy,
         plan.workers,
-        pieces,
+        buffer_specs,
         optimizer,
         max(len(splits.train), task.batch_size),
         task.batch_size,
@@ -233,7 +233,7 @@ def _cost(
 def summed_up(
     task: Task, plan: Decided, splits: Splits, outcome: Outcome, parameters: int, failures: Wall | None
 ) -> Measurement:
-    """The record of a simulated run, with the fields of a real one."""
+    """Summarize a simulated run, with the fields of a real one."""
     clocks, steps = outcome.clocks, max(outcome.steps, 1)
     trained_s = max(clocks.last)
     staleness, updates = clocks.staleness, clocks.staleness.total()
@@ -276,9 +276,9 @@ def summed_up(
     )
 
 
-def kinds(given: Sequence[Stragglers | str] | Stragglers | str | None) -> tuple[Stragglers, ...]:
-    """Parses what makes workers late, from one description or several."""
-    if given is None:
+def kinds(value: Sequence[Stragglers | str] | Stragglers | str | None) -> tuple[Stragglers, ...]:
+    """Parse straggler models from one description or several."""
+    if value is None:
         return ()
-    descriptions = [given] if isinstance(given, str | Stragglers) else given
+    descriptions = [value] if isinstance(value, str | Stragglers) else value
     return tuple(stragglers_from(description) for description in descriptions)

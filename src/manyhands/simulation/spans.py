@@ -1,4 +1,4 @@
-"""Records who did what when in virtual time; the file has the format of a real run's trace (`training.logging.trace`)."""
+"""Record a trace in virtual time, in the same file format as a real run's trace (`training.logging.trace`)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Spans:
             self.left_out += 1
 
     def observe(self, comm: InProcessCommunicator, event: Event, begun: float, ended: float) -> None:
-        """The observer of a `SimulatedWorld`."""
+        """Record an event of a `SimulatedWorld` as a wait followed by work."""
         rank, step = comm.world_rank, comm.step
         works_from = max(begun, ended - event.cost_s)
         name = event.operation.name if isinstance(event, Meeting) else str(event)
@@ -44,7 +44,7 @@ class Spans:
         self.add(rank, name if own else "communicate", name, works_from, ended, step)
 
     def folded(self, workers: int) -> FoldedObserver:
-        """The observer of a `FoldedCommunicator`."""
+        """Return an observer that records the events of a `FoldedCommunicator`."""
 
         def observe(name: str, begun: Vector, waited: Vector, ended: Vector) -> None:
             rows = np.broadcast_to(np.stack([begun, begun + waited, ended]), (3, workers)).T.tolist()

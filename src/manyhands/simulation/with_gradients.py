@@ -1,4 +1,4 @@
-"""Simulates a run with real gradients: many virtual workers in one process, in virtual time.
+"""Simulate a run with real gradients: many virtual workers in one process, in virtual time.
 
 Every worker has a replica, a strategy's worker and a share of every batch, as in training. They run in one thread, one
 at a time, in the order of virtual time (`ranks`, `communication.transports.simulated`). So every gradient is computed
@@ -65,13 +65,13 @@ class SharedSampler(Sampler):
 
 
 class Watcher(Protocol):
-    """Chooses when a run is evaluated, and sees each record. It may end the run by raising one of our errors."""
+    """Chooses when a run is evaluated, and sees each record. It may end the run by raising a `ManyhandsError`."""
 
     def is_due(self, step: int) -> bool:
-        """Whether to evaluate after ``step``; every worker asks, and all must get the same answer."""
+        """Return whether to evaluate after ``step``; every worker asks, and all must get the same answer."""
 
     def see(self, record: Mapping[str, Any]) -> None:
-        """Note an evaluation."""
+        """Receive the record of an evaluation."""
 
 
 @dataclass(frozen=True)
@@ -90,12 +90,12 @@ class Valued:
 
 
 def _unshared(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
-    """A copy if building has returned the same module again: that is the user's live one, which must not change."""
+    """Copy the model if building returned the same module again: that is the user's live one, which must not change."""
     return copied(model) if model is built_before else model
 
 
 def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int, fewest: int = 1) -> Sampler:
-    """The sampler that divides batches among workers, or gives each the whole batch if the strategy needs that."""
+    """Build the sampler that divides batches among workers, or gives each the whole batch if the strategy needs it."""
     if strategy.whole_batch:
         workers, rank = 1, 0
     return SharedSampler(
@@ -110,7 +110,7 @@ def _fewest(task: Task, model: torch.nn.Module, splits: Splits, plan: Decided) -
 
 @dataclass
 class _Shared:
-    """What ranks write for each other; only one runs at a time."""
+    """State shared between the virtual ranks; only one runs at a time."""
 
     outcome: Outcome
     sums: list[tuple[float, float]]  # loss and count since the last record, by rank
@@ -120,7 +120,7 @@ class _Shared:
 
 
 def run(settings: Valued, prices: Prices, spans: Spans | None = None) -> Outcome:
-    """Simulates a run."""
+    """Simulate a run."""
     workers = settings.plan.workers
     world = GreenletWorld(workers, prices, queue=prices.queue, observe=None if spans is None else spans.observe)
     world.woken_s = prices.woken_s
@@ -185,7 +185,7 @@ class _Rank:
         return plain and strategy.identical and not strategy.whole_batch and self._settings.plan.workers >= FEWEST
 
     def _rows(self, step: int) -> tuple[Any, Any, int]:
-        """The samples of all workers in a step, in the order of ranks."""
+        """Load the samples of all workers in a step, in the order of ranks."""
         share = next(s for s in self._whole_batches if s.before.step == step)
         inputs, target = self._settings.splits.train.rows(share.indices)
         return inputs, target, len(share.indices)
@@ -243,20 +243,20 @@ class _Rank:
         return share.after.epoch != share.before.epoch if isinstance(every, str) else share.after.step % every == 0
 
     def _agree(self, ends: bool) -> None:
-        """Take over rank 0's decision on whether to stop. Collective."""
+        """Adopt rank 0's decision on whether to stop. Collective."""
         if self.comm.rank == 0:
             self._shared.ends = ends
         with self.comm.counting("consensus"):
             self.comm.barrier()
 
     def _record(self, epoch: int, cursor: Any) -> None:
-        """As `training.summary.record`: the mean loss since the last record, and the test results. Collective."""
+        """Record the mean loss since the last record and the test results, as real training does. Collective."""
         comm, shared, settings = self.comm, self._shared, self._settings
         shared.sums[comm.rank] = self._since.so_far()
         self._since.begin()
         now = comm.now
         parameters = self._worker.consensus()
-        agreed = buffer_policy.agree(self.replica.places, comm, settings.plan.buffers)  # type: ignore[arg-type]
+        synced_buffers = buffer_policy.agree(self.replica.places, comm, settings.plan.buffers)  # type: ignore[arg-type]
         with comm.counting("consensus"):
             comm.barrier()
         target = settings.task.target_accuracy
@@ -265,7 +265,7 @@ class _Rank:
             accuracy = test_loss = None
             figures = Figures(metrics.build(settings.task.metrics))
             if settings.splits.test is not None and settings.evaluate != "never":
-                with self.replica.using(parameters, agreed):
+                with self.replica.using(parameters, synced_buffers):
                     accuracy, test_loss = evaluate(
                         self.replica.answering, self._loss, settings.splits.test, SingleCommunicator(), figures=figures
                     )
@@ -290,14 +290,14 @@ class _Rank:
     def _finish(self) -> None:
         comm, replica = self.comm, self.replica
         self._worker.finish()
-        agreed = buffer_policy.agree(replica.places, comm, self._settings.plan.buffers)  # type: ignore[arg-type]
+        synced_buffers = buffer_policy.agree(replica.places, comm, self._settings.plan.buffers)  # type: ignore[arg-type]
         if comm.rank == 0:
-            replica.adopt(agreed)
+            replica.adopt(synced_buffers)
             self._shared.outcome.state = {name: x.detach().clone() for name, x in self._model.state_dict().items()}
 
 
 def cost_here(task: Task, plan: Decided, splits: Splits, model: torch.nn.Module | None = None) -> StepCost:
-    """The cost of one worker's step, measured in this process on its shares; ``model`` is as in `Valued`."""
+    """Measure the cost of one worker's step in this process on its shares; ``model`` is as in `Valued`."""
     comm = SingleCommunicator()
     with torch.random.fork_rng(devices=[]):
         model = _unshared(build_model(task, splits, comm), model)

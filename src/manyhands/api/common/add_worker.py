@@ -1,8 +1,8 @@
-"""Add workers to a run that is going: the launcher's side of `manyhands join`.
+"""Add workers to a running job: the launcher's side of `manyhands join`.
 
-The workers pause at a common step and write a checkpoint. A team with one worker more resumes from it, at the very next
-sample. So no transport has to admit a stranger to a group, and nothing of a lost worker stays behind. If the larger
-team cannot start, one of the old size does.
+The workers pause at a common step and write a checkpoint. A group with one more worker resumes from it, at the very
+next sample. So no transport has to admit a new process to an existing group, and no state of a lost worker remains. If
+the larger group cannot start, one of the old size does.
 """
 
 from __future__ import annotations
@@ -80,15 +80,15 @@ def refusal(plan: Decided, *, traced: bool) -> str:
 
 
 class Growth:
-    """Takes requests, pauses the team, and decides the plan of the next one."""
+    """Handles join requests: pauses the worker group and resolves the plan of the next one."""
 
     def __init__(self, decision: Decision, inbox: Inbox) -> None:
         self._decision, self._inbox = decision, inbox
-        self._starting_at: int | None = None  # the step, while a larger team starts
+        self._starting_at: int | None = None  # the step, while a larger group starts
         self._paused_at = 0.0
 
     def poll(self, workers: Team) -> None:
-        """Pause the team if a request has come that can be met."""
+        """Pause the workers if a valid join request has arrived."""
         if self._starting_at is not None or not self._inbox.has_request():
             return
         try:
@@ -99,7 +99,7 @@ class Growth:
             workers.pause()
 
     def hear(self, workers: Team, value: object) -> None:
-        """Act on what worker 0 reports."""
+        """Handle a report from worker 0."""
         if isinstance(value, JoinRejected):
             self._inbox.answer(refused=value.reason)
             workers.end_pause()
@@ -111,12 +111,12 @@ class Growth:
             self._inbox.answer(workers=size, step=step, pause_s=time.monotonic() - self._paused_at)
 
     def grow(self, handover: Handover) -> None:
-        """Decide the plan for one worker more than have handed the run over."""
+        """Resolve the plan for one more worker than took part in ``handover``."""
         self._starting_at = handover.step
         self._decide(len(handover.workers) + 1)
 
     def fall_back(self, error: Exception) -> bool:
-        """Return to the old number of workers if ``error`` has kept a larger team from starting; else return False."""
+        """Return to the old number of workers if ``error`` has kept a larger group from starting; else return False."""
         if self._starting_at is None:
             return False
         size, self._starting_at = self._decision.plan.workers - 1, None
@@ -149,11 +149,11 @@ class Growth:
 
 
 def _check_batches(decision: Decision, plan: Decided) -> None:
-    """Refuse a plan that leaves a worker without its share of a full batch."""
+    """Reject a plan that leaves a worker without its share of a full batch."""
     task, model, splits, workers = decision.task, decision.model, decision.splits, plan.workers
-    fewest = batchnorm_min_batch.fewest(task, model, splits, workers)
-    if task.batch_size < fewest * workers:
+    min_share = batchnorm_min_batch.fewest(task, model, splits, workers)
+    if task.batch_size < min_share * workers:
         raise BadInput(
-            f"a batch of {task.batch_size} is too small for {workers} workers, who need {fewest} of its samples each. "
-            "End the run with Ctrl-C, and resume it with more workers and another batch size."
+            f"a batch of {task.batch_size} is too small for {workers} workers, who need {min_share} of its samples "
+            "each. End the run with Ctrl-C, and resume it with more workers and another batch size."
         )

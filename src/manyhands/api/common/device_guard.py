@@ -1,4 +1,4 @@
-"""Borrow the user's live model and loss: a verb tries them on the CPU, a worker may move them, and they go back."""
+"""Move the user's live model and loss to the CPU during an API call, and back to their devices afterwards."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ Arguments = ParamSpec("Arguments")
 Returned = TypeVar("Returned")
 
 
-def borrowing(verb: Callable[Arguments, Returned]) -> Callable[Arguments, Returned]:
-    """The verb finds its task's live modules on the CPU; afterwards they are on their own device, also if it fails."""
+def borrowing(function: Callable[Arguments, Returned]) -> Callable[Arguments, Returned]:
+    """Wrap an API function so that it sees its task's live modules on the CPU; restore their devices, also on error."""
 
-    @functools.wraps(verb)
+    @functools.wraps(function)
     def with_modules_on_cpu(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned:
         task = args[0] if args else kwargs.get("task")
         parts = (getattr(task, name, None) for name in ("model", "loss"))
-        homes = {part: _gpu_of(part) for part in parts if isinstance(part, nn.Module)}
+        devices = {part: _gpu_of(part) for part in parts if isinstance(part, nn.Module)}
         try:
-            for module in homes:
+            for module in devices:
                 _move(module, None)
-            return verb(*args, **kwargs)
+            return function(*args, **kwargs)
         finally:
-            for module, home in homes.items():
-                _move(module, home)
+            for module, device in devices.items():
+                _move(module, device)
 
     return with_modules_on_cpu
 

@@ -21,24 +21,24 @@ from manyhands.training.sampling.sampler import steps_per_epoch
 LONG_S = 0.002
 #: The same if fetching computes: the processes then take cores from the step, which cost 6 ms on two cores.
 LONG_COMPUTING_S = 0.01
-#: Samples that are quicker than `LONG_S` are timed so many at once, since joining a batch costs more than one of them.
+#: Samples that are quicker than `LONG_S` are timed in batches of this size, since collating costs more than one sample.
 TOGETHER = 16
 #: If a run waits longer than this in total, processes gain more than it takes to start and end them.
 WORTH_S = 1.0
-#: The most fetchers for each worker. Fetching that mostly waits takes no core and gets all of them. Users who know
-#: their disk may set more.
+#: The maximum number of fetchers per worker that ``auto`` chooses. I/O-bound fetching needs no core and gets all of
+#: them. Users may set more.
 MOST = 4
 
 
 def with_fetchers(
-    found: Resolved, task: Task, splits: Splits, *, kept: int | None = None, machine: Facts | None = None
+    resolution: Resolved, task: Task, splits: Splits, *, kept: int | None = None, machine: Facts | None = None
 ) -> Resolved:
     """Decide ``fetchers=auto`` by how long it takes to fetch samples.
 
     ``kept`` is the number that a resumed run began with, and is kept: the random numbers drawn for its samples depend
     on whether processes fetch them. ``machine`` says how many workers share this host; by default all do.
     """
-    plan, data = found.plan, splits.train
+    plan, data = resolution.plan, splits.train
     if not hasattr(os, "fork"):
         if plan.fetchers not in ("auto", 0):
             raise BadInput(f"fetchers={plan.fetchers}: they are forked, which needs Linux or macOS. Use fetchers=0.")
@@ -49,10 +49,10 @@ def with_fetchers(
                 f"fetchers={plan.fetchers} with data {splits.name}, which has an open file or the like: processes "
                 "would all move the same position in it. Open it when the first item is read, or use fetchers=0."
             )
-        return found
+        return resolution
     cores = (machine or Facts(cores=cpus.cores())).cores_per_worker(plan.workers)
     fetchers = _fetchers_for(plan, task, data, cores) if kept is None else kept
-    return dataclasses.replace(found, plan=dataclasses.replace(plan, fetchers=fetchers))
+    return dataclasses.replace(resolution, plan=dataclasses.replace(plan, fetchers=fetchers))
 
 
 def _fetchers_for(plan: Decided, task: Task, data: object, cores: int) -> int:
@@ -80,7 +80,7 @@ def _item_s(data: Collated, count: int) -> tuple[float, float]:
     """Fetch a few batches of ``count``; return the shortest time of a sample, and how much of it was computing."""
     timings = []
     for first in range(0, min(len(data), 3 * count) - count + 1, count):
-        began, computed = time.perf_counter(), time.thread_time()
+        start, computed = time.perf_counter(), time.thread_time()
         data.rows(list(range(first, first + count)))
-        timings.append(((time.perf_counter() - began) / count, (time.thread_time() - computed) / count))
+        timings.append(((time.perf_counter() - start) / count, (time.thread_time() - computed) / count))
     return min(timings)

@@ -1,7 +1,7 @@
-"""Find out which figures a run's evaluations will have, on a few test samples before anything is started.
+"""Find out which metrics a run's evaluations will produce, on a few test samples before any worker starts.
 
-The task's metrics and target accuracy need such figures, and so do ``keep_best`` and ``patience``, which compare
-evaluations. A figure that no evaluation can have is refused here.
+The task's metrics and target accuracy depend on them, and so do ``keep_best`` and ``patience``, which compare
+evaluations. A metric that no evaluation can produce is rejected here.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from manyhands.training.evaluation.metric_sums import Figures
 
 @dataclasses.dataclass(frozen=True)
 class Judged:
-    """The figures that evaluations will have, as far as a few samples show."""
+    """The metrics that evaluations will produce, as far as a few samples show."""
 
-    blind: str = ""  # why evaluations will have no figures
+    blind: str = ""  # why evaluations will produce no metrics
     no_accuracy: str = ""  # why there is no accuracy
     metrics: Mapping[str, float | None] | None = None  # None: not known yet
 
@@ -73,15 +73,15 @@ def judged(task: Task, model: torch.nn.Module, splits: Splits) -> Judged:
     return Judged("", NO_CLASSES if way is None else "", figures.found)
 
 
-def target_note(task: Task, found: Judged) -> str:
+def target_note(task: Task, probe: Judged) -> str:
     """Return a warning if no evaluation can reach the task's ``target_accuracy``, else an empty string."""
-    if task.target_accuracy is None or not found.no_accuracy:
+    if task.target_accuracy is None or not probe.no_accuracy:
         return ""
-    return never_reached(task.target_accuracy, found.no_accuracy)
+    return never_reached(task.target_accuracy, probe.no_accuracy)
 
 
 def with_best(task: Task, keep_best: str | None) -> Task:
-    """Return the task with the metric ``keep_best`` added, if it is one of ours and not yet among the task's."""
+    """Return the task with the metric ``keep_best`` added, if it is built in and the task does not have it yet."""
     keep_best = None if keep_best is None else keep_best.removesuffix(EMA)
     if keep_best is None or keep_best not in metric_functions or keep_best in metrics.build(task.metrics):
         return task
@@ -90,9 +90,9 @@ def with_best(task: Task, keep_best: str | None) -> Task:
 
 
 def check_best(keep_best: str | None, patience: int | None, evaluate: str | int, *, kept: bool) -> None:
-    """Refuse ``keep_best`` and ``patience`` where they cannot work; ``kept``: the run has a folder."""
+    """Reject ``keep_best`` and ``patience`` where they cannot work; ``kept``: the run has a folder."""
     if patience is not None and not is_whole(patience, 1):
-        raise BadInput(f"patience={patience!r}: the number of evaluations is a whole number from 1.")
+        raise BadInput(f"patience={patience!r}: the number of evaluations is a positive integer.")
     if keep_best is not None and not kept and patience is None:
         raise BadInput(
             f"keep_best={keep_best} without out: name the folder in which to keep it, e.g. out='runs/first' (--out)."
@@ -104,13 +104,13 @@ def check_best(keep_best: str | None, patience: int | None, evaluate: str | int,
         )
 
 
-def check_figure(name: str, found: Judged, *, averaged: bool) -> None:
-    """Refuse to compare evaluations by a figure that none will have; ``averaged``: the run averages weights, too."""
-    known = {"test_loss": 0.0, "test_accuracy": None if found.no_accuracy else 0.0, **(found.metrics or {})}
+def check_figure(name: str, probe: Judged, *, averaged: bool) -> None:
+    """Raise `BadInput` if evaluations will not produce the metric ``name``; ``averaged``: the run keeps an EMA."""
+    known = {"test_loss": 0.0, "test_accuracy": None if probe.no_accuracy else 0.0, **(probe.metrics or {})}
     if averaged:
-        known |= {f"{figure.removeprefix('test_')}{EMA}": value for figure, value in known.items()}
-    if name not in known and found.metrics is not None:
-        raise UnknownName("figure for keep_best", name, known, also="Add others with metrics= (--metrics).")
-    if found.blind or known.get(name, 0.0) is None:
-        reason = found.blind or (found.no_accuracy if name == "test_accuracy" else "the first samples gave none")
+        known |= {f"{metric.removeprefix('test_')}{EMA}": value for metric, value in known.items()}
+    if name not in known and probe.metrics is not None:
+        raise UnknownName("metric for keep_best", name, known, also="Add others with metrics= (--metrics).")
+    if probe.blind or known.get(name, 0.0) is None:
+        reason = probe.blind or (probe.no_accuracy if name == "test_accuracy" else "the first samples gave none")
         raise BadInput(f"evaluations have no {name}, which is needed to find the best one: {reason}.")

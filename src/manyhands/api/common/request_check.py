@@ -48,13 +48,13 @@ _DATA_ADVICE = (
 
 
 def adopt_outputs(options: Options, comm: Communicator) -> Options:
-    """Return ``options`` with the output paths that only rank 0 was given. Collective."""
+    """Return ``options`` with missing output paths taken from rank 0. Collective."""
     paths = from_first(comm, {name: getattr(options, name) for name in _OUTPUTS})
     return dataclasses.replace(options, **{name: getattr(options, name) or path for name, path in paths.items()})
 
 
 def check_same_request(decision: Decision, options: Options, callbacks: Sequence[Any], comm: Communicator) -> None:
-    """Raise `BadInput` on all ranks, with the differences, unless they are about to train the same. Collective."""
+    """Raise `BadInput` on all ranks, with the differences, unless their training requests are equal. Collective."""
     settings = _describe_task(decision.task, decision.model) | describe_plan(decision.request)
     settings |= _describe_fetchers(decision.request)
     settings |= {name: str(getattr(options, name)) for name in _COMMON_OPTIONS}
@@ -67,7 +67,7 @@ def check_same_request(decision: Decision, options: Options, callbacks: Sequence
 
 
 def _describe_task(task: Task, model: nn.Module) -> Settings:
-    """Return all of a task but its data. Live objects are inspected, since their names hide their options."""
+    """Describe a task except for its data. Live objects are inspected, since their names hide their options."""
     values = {field.name: getattr(task, field.name) for field in dataclasses.fields(task)} | task.length
     values["metrics"] = listed(task.metrics)
     del values["data"]

@@ -38,7 +38,7 @@ from manyhands.training.partitioning import rehearsed
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
 
-#: One logger for all verbs, by which a study prints a note once and not at each of its runs.
+#: One logger for all API functions, so that a study can print a note once instead of once per run.
 log = logging.getLogger(__package__)
 
 
@@ -104,7 +104,7 @@ class Decision:
 
         The ranks of a launcher call it twice: with ``launched`` before they are connected, to reject what each can
         alone, and then with their ``comm`` (collective), where rank 0's timings decide for all. ``simulated``: workers
-        are whole replicas that take their samples in this process, so there is no cut to check and nothing to fetch.
+        are whole replicas that take their samples in this process, so partition and fetchers are skipped.
         """
         chooses_compressor = self.asked.compress == AUTO
         if chooses_compressor and not launched:
@@ -168,19 +168,19 @@ class Decision:
         candidates = compressor_choice.allowed(with_compressor) if size > 1 else []
         strategy = with_compressor(candidates[0]).plan.strategy if candidates else None  # as it is with a compressor
         operations = compressor_choice.operations(strategy, shapes, size, candidates)
-        price: compressor_choice.Price = lambda operation: 0.0  # noqa: E731
+        cost: compressor_choice.Price = lambda operation: 0.0  # noqa: E731
         if cluster is not None:
-            price = compressor_choice.priced(cluster, size)
+            cost = compressor_choice.priced(cluster, size)
         elif comm is not None:
-            price = compressor_choice.tried(comm, operations)
+            cost = compressor_choice.tried(comm, operations)
         elif candidates:
-            price = compressor_choice.probed(plan.transport, size, plan.threads, plan.timeout_s, operations)
+            cost = compressor_choice.probed(plan.transport, size, plan.threads, plan.timeout_s, operations)
         where = f"on {plan.transport if cluster is None else cluster.name}"
 
         def choose() -> list[str]:
             adaptive = compressor_choice.adaptive(self.task, strategy)
             choice = compressor_choice.choose(
-                shapes, size, price, where, candidates, strategy=strategy, adaptive=adaptive
+                shapes, size, cost, where, candidates, strategy=strategy, adaptive=adaptive
             )
             return [choice.compress, choice.note]
 
@@ -201,13 +201,13 @@ def resolved(task: Task, plan: Plan, *, nodes: int | None = None, starts: bool =
 
 
 def resolved_on(cluster: Cluster, task: Task, plan: Plan) -> Resolved:
-    """Like `resolved`, but for as many nodes of ``cluster`` as the plan's workers fill."""
+    """Resolve the plan as `resolved` does, but for as many nodes of ``cluster`` as its workers fill."""
     on_one_node = resolved(task, plan, nodes=1).plan
     return resolved(task, plan, nodes=cluster.nodes_for(on_one_node.workers))
 
 
 def facts(task: Task, *, nodes: int | None = None) -> Facts:
-    """Return what any plan for ``task`` is checked against; raise if the task itself is wrong."""
+    """Collect the properties of ``task`` and this machine that plans are checked against; raise for an invalid task."""
     for name in ("batch_size", "epochs", "steps"):
         if is_whole(value := getattr(task, name), 1):
             whole(name, value)  # the upper limit; `Task.check` reports all else
@@ -230,7 +230,7 @@ def facts(task: Task, *, nodes: int | None = None) -> Facts:
 
 
 def machine_facts(*, nodes: int | None = None) -> Facts:
-    """Return the `facts` that do not depend on a task."""
+    """Collect the part of `facts` that does not depend on a task."""
     started = environment.launched() if nodes is None else None
     return Facts(
         cores=cpus.cores(),
@@ -259,7 +259,7 @@ def with_equal_threads(plan: Decided, comm: Communicator) -> Decided:
 
 def with_engine(
     task: Task,
-    found: Resolved,
+    resolution: Resolved,
     model: torch.nn.Module,
     splits: Splits,
     *,
@@ -273,12 +273,12 @@ def with_engine(
     """
     from manyhands.prediction.auto import engine_choice
 
-    plan = found.plan
+    plan = resolution.plan
     if plan.engine == EAGER:
-        return found
+        return resolution
     if plan.engine != AUTO:
         engine_choice.check(task, plan, model, splits)
-        return found
+        return resolution
 
     def choose() -> list[str]:
         earlier = chosen_before(resumed, "engine", str, EAGER)  # runs from before there were engines used eager
@@ -294,8 +294,8 @@ def with_engine(
         return [earlier, ""]
 
     engine, note = _decided_once(comm, choose)
-    notes = (*found.notes, note) if note else found.notes
-    return dataclasses.replace(found, plan=dataclasses.replace(plan, engine=engine), notes=notes)
+    notes = (*resolution.notes, note) if note else resolution.notes
+    return dataclasses.replace(resolution, plan=dataclasses.replace(plan, engine=engine), notes=notes)
 
 
 def _decided_once(comm: Communicator | None, decide: Callable[[], Any]) -> Any:
@@ -304,7 +304,7 @@ def _decided_once(comm: Communicator | None, decide: Callable[[], Any]) -> Any:
 
 
 def chosen_before(folder: Path | None, name: str, kind: type, default: Any = None) -> Any:
-    """Return what was chosen for the run in ``folder``: ``default`` if its plan does not say, None without a run."""
+    """Read option ``name`` from the plan of the run in ``folder``: ``default`` if absent, None without a run."""
     if folder is None:
         return None
     try:
@@ -325,7 +325,7 @@ def log_notes(notes: Sequence[str]) -> None:
 def priced_machine(cluster: Cluster | str | os.PathLike[str] | None) -> tuple[Cluster, bool, tuple[str, ...]]:
     """Return the cluster that a prediction is for, whether it is this machine, and notes.
 
-    None is this machine as `calibrate` measured it; if it was not measured, a laptop's figures are assumed.
+    None is this machine as `calibrate` measured it; if it was not measured, a laptop's speeds are assumed.
     """
     from manyhands.cluster import Cluster, load
     from manyhands.prediction import calibration
@@ -336,7 +336,7 @@ def priced_machine(cluster: Cluster | str | os.PathLike[str] | None) -> tuple[Cl
     calibrated = calibration.look()
     if calibrated.cluster is not None:
         return calibrated.cluster, True, ()
-    return assumed_machine(), True, (f"communication times are computed from assumed figures: {calibrated.reason}",)
+    return assumed_machine(), True, (f"communication times are computed from assumed values: {calibrated.reason}",)
 
 
 def assumed_machine() -> Cluster:

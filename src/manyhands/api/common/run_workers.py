@@ -37,13 +37,13 @@ OWNER = "the run's"
 
 
 class Supervisor(Protocol):
-    """Accompanies a team of processes while it trains."""
+    """Monitors a worker group while it trains."""
 
     def poll(self, workers: Team) -> None:
-        """See `Team.poll`."""
+        """Check for external requests; called periodically, see `Team.poll`."""
 
     def hear(self, workers: Team, value: object) -> None:
-        """Act on what worker 0 reports."""
+        """Handle a report from worker 0."""
 
 
 def launch_run(
@@ -87,7 +87,7 @@ def launch_run(
         if supervisor is not None:
             workers.poll = lambda: supervisor.poll(workers)
 
-        def hear(rank: int, value: object) -> None:
+        def handle_report(rank: int, value: object) -> None:
             if isinstance(value, torch.nn.Module):
                 spare.release(value)
             elif value == HALTED:
@@ -101,7 +101,7 @@ def launch_run(
             # A run without a folder has nothing to save, and ends at once.
             with contextlib.nullcontext(bool) if options.out is None else halting(workers.halt) as arrived:
                 outcome: RunOutcome | Handover = workers.run(
-                    TRAIN_JOB, options, tables, report=hear, may_lose=may_lose
+                    TRAIN_JOB, options, tables, report=handle_report, may_lose=may_lose
                 )[0]
         except WorkerFailed as e:
             if e.rank >= plan.workers:
@@ -156,28 +156,28 @@ def joined(
 
 
 def halt_launched(comm: Communicator, halt: Halt) -> bool:
-    """End the run together with the other ranks, which get a signal of their own; False if they cannot agree."""
+    """Stop the run together with the other ranks, which get their own signal; return False if that is impossible."""
     if halt.begun == NONE or not comm.gathers_aside:
         return False
 
-    def agree() -> None:
+    def choose_stop_step() -> None:
         with contextlib.suppress(RuntimeError):  # a rank got no signal; `halting` soon ends this one
             # Signals are handled between two operations, and an operation ends only while all ranks go on. So no rank
             # is asked, which stops it, before all have handled their signal.
             comm.gather_aside(0, PATIENCE_S)
             halt.settle(agreed(comm.gather_aside(halt.ask(), PATIENCE_S)) or 0)
 
-    threading.Thread(target=agree, daemon=True, name="halt").start()
+    threading.Thread(target=choose_stop_step, daemon=True, name="halt").start()
     return True
 
 
 def join_launcher(plan: Decided) -> Communicator:
-    """This rank's communicator in the group that a launcher started."""
+    """Join the process group that a launcher started, and return this rank's communicator."""
     return transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
 
 
 def check_folder(out: Path | None, resume: bool) -> None:
-    """Refuse a folder that is in use, cannot be written, or holds a run that is not resumed. Changes nothing."""
+    """Reject a folder that is in use, cannot be written, or holds a run that is not resumed. Changes nothing."""
     if out is not None:
         check_free(out, OWNER)
         _check_content(out, resume)
@@ -203,7 +203,7 @@ def _check_content(out: Path, resume: bool) -> None:
 
 @contextlib.contextmanager
 def holding(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None) -> Iterator[None]:
-    """Refuse a folder or trace file that cannot be written; inside, the folder exists and is locked for this run."""
+    """Create and lock the run's folder for this context; reject a folder or trace file that cannot be written."""
     check_folder(out, resume)
     if trace is not None:
         check_writable(Path(trace))
@@ -216,7 +216,7 @@ def holding(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None
     except OSError as e:
         raise _cannot_be_written(out, e) from e
     try:
-        _check_content(out, resume)  # another run may have come and gone since the first look
+        _check_content(out, resume)  # another run may have come and gone since the first check
         yield
     finally:
         lock.release()
@@ -256,7 +256,7 @@ class Spare:
 
 
 def _is_used_once(storage: torch.UntypedStorage) -> bool:
-    """Whether only one tensor uses the storage; False if this torch version does not tell."""
+    """Return whether only one tensor uses the storage; False if this torch version does not report it."""
     return storage_use_count(storage) == 2  # that tensor, and ``storage`` itself
 
 

@@ -2,11 +2,11 @@
 
     plain        run the first plan of each number of workers and threads, with each engine; race the fastest
     variations   run the other plans once, with the engine that won; model those that cannot run or find no time
-    learning     with a target: simulate how many samples each way of learning needs
+    learning     with a target: simulate how many samples each training algorithm needs
     race         run again whatever may still be the fastest (`prediction.search.race`)
 
 For another cluster, or with ``compute``, the first two stages are replaced by a model of every plan. A stage yields
-after each piece of work. No piece is broken off, so a search may take a few steps of one plan longer than its time.
+after each unit of work. No unit is interrupted, so a search may take a few steps of one plan longer than its time.
 """
 
 from __future__ import annotations
@@ -42,23 +42,26 @@ from manyhands.training.partitioning import rehearsed
 FIRST_RUN_S, RUN_S = 0.06, 0.12
 #: The engines that are tried beside eager; ``compiled`` would take tens of seconds for each plan.
 ENGINES = ("native", "graph")
-#: Modelling the plans of one number of workers and threads takes about so many seconds, and so many of their steps.
+#: Modeling the plans of one worker and thread count takes about this many seconds plus this many of their steps.
 MODELLING_S, MODELLING_STEPS = 2.0, 40
-#: A plan learns until it would have taken this many times as long as the best.
+#: The simulation of a plan's learning stops once the plan has taken this many times as long as the best.
 HOPELESS = 2.0
-#: The vectors as long as the parameters that a simulated worker may hold: with gradients, optimizer and strategy.
+#: Parameter-sized vectors that a simulated worker may hold, including gradients, optimizer and strategy state.
 COPIES = 8
 
 Work = Iterator[None]
 
 
 class Stages:
-    """Fills ``findings`` until ``deadline``, a time of `time.monotonic`. ``any_engine``: the user has named none."""
+    """The stages of a search, which fill ``findings`` until ``deadline`` (a `time.monotonic` time).
+
+    ``any_engine``: the user has not named an engine, so the search chooses one.
+    """
 
     def __init__(
-        self, given: Given, findings: Findings, pricer: ranker.Pricer, deadline: float, *, any_engine: bool
+        self, context: Given, findings: Findings, pricer: ranker.Pricer, deadline: float, *, any_engine: bool
     ) -> None:
-        self._given, self._findings, self._pricer, self._deadline = given, findings, pricer, deadline
+        self._given, self._findings, self._pricer, self._deadline = context, findings, pricer, deadline
         self._any_engine = any_engine
         self._runs: dict[Decided, list[ShortRun]] = {}
         self._refusals: dict[tuple[str, str], str] = {}  # by engine and device
@@ -70,7 +73,7 @@ class Stages:
         self.running_s, self.hurried = 0.0, False
 
     def by_runs(self, target: Target | None) -> Work:
-        """Search this machine."""
+        """Search by timing short runs on this machine."""
         yield from self._within(0.5, plain_plans := self._plain())
         if not any(entry.plan.workers == 1 for entry in self._findings.entries):  # all advice is relative to that
             yield from self._within(1.0, itertools.islice(plain_plans, 1))
@@ -87,13 +90,13 @@ class Stages:
         self.hurried = hurried
 
     def by_model(self, target: Target | None) -> Work:
-        """Search any cluster."""
+        """Search by modeling every plan, which works for any cluster."""
         yield from self._within(1.0 if target is None else 0.5, self._modelled())
         if target is not None:
             yield from self._learning(target, 1.0)
 
     def run_best(self, count: int) -> Work:
-        """Run the best ``count`` plans in turns until each has `race.FEWEST_RUNS` runs."""
+        """Run the best ``count`` plans in rounds until each has `race.FEWEST_RUNS` runs."""
         best = [entry.plan for entry in self._findings.ranked[:count]]
 
         def rounds() -> Work:
@@ -121,30 +124,30 @@ class Stages:
     # -- runs ----------------------------------------------------------------------------------------------------------
 
     def _plain(self) -> Work:
-        first_of_crowd: dict[tuple[int, int], Decided] = {}
+        first_by_layout: dict[tuple[int, int], Decided] = {}
         for plan in self._runnable():
-            first_of_crowd.setdefault(_crowd(plan), plan)
+            first_by_layout.setdefault(_crowd(plan), plan)
         # The two ends come first: as many workers as there are cores, and one process with all of them.
-        most = max((workers for workers, _ in first_of_crowd), default=1)
-        crowds = sorted(first_of_crowd, key=lambda c: (-c[0] * c[1], c[0] not in (1, most), -c[0]))
-        forms = [self._with_engines(plan, self._engines(plan)) for plan in map(first_of_crowd.get, crowds) if plan]
-        for plans in itertools.zip_longest(*forms):
+        max_workers = max((workers for workers, _ in first_by_layout), default=1)
+        layouts = sorted(first_by_layout, key=lambda c: (-c[0] * c[1], c[0] not in (1, max_workers), -c[0]))
+        variants = [self._with_engines(plan, self._engines(plan)) for plan in map(first_by_layout.get, layouts) if plan]
+        for plans in itertools.zip_longest(*variants):
             for plan in filter(None, plans):
                 if plan in self._findings.waiting:  # a later stage may have taken it while this one paused
                     yield from self._first_run(plan)
 
     def _variations(self, *, by_target: bool) -> Work:
-        def promise(plan: Decided) -> tuple[bool, float]:
+        def priority(plan: Decided) -> tuple[bool, float]:
             unranked = not by_target and not plan.strategy.exact(self._findings.waiting[plan].setting)
             fastest = self._fastest(plan)
             return unranked, math.inf if fastest is None else fastest.epoch_s
 
-        for plan in sorted(self._runnable(), key=promise):
+        for plan in sorted(self._runnable(), key=priority):
             yield from self._first_run(self._with_best_engine(plan))
 
-    def _race(self, most_runs: int) -> Work:
+    def _race(self, max_runs: int) -> Work:
         while plans := race.next_round(
-            [entry for entry in self._findings.ranked if trial_run.runs_here(self._given, entry.plan)], most_runs
+            [entry for entry in self._findings.ranked if trial_run.runs_here(self._given, entry.plan)], max_runs
         ):
             yield from self._round(plans)
 
@@ -159,19 +162,19 @@ class Stages:
             yield from self._round([ready], FIRST_RUN_S)
 
     def _run(self, plan: Decided, round_number: int, seconds: float) -> None:
-        """Run a plan for a moment; that changes the figures of all plans that have run."""
-        began = time.monotonic()
+        """Run a plan briefly, and update the estimates of all plans that have run."""
+        start = time.monotonic()
         with self._findings.refusing(plan, "failed"):
             run = trial_run.short_run(self._given, plan, seconds)
             self._runs.setdefault(plan, []).append(run)
             self._laps.append(race.Lap(plan, round_number, run.mean_s))
-        self._last_run_s = time.monotonic() - began
+        self._last_run_s = time.monotonic() - start
         self.running_s += self._last_run_s
-        refused = {each.plan for each in self._findings.refused}
-        for each, (step_s, bar) in race.standings(self._laps).items():
-            if each not in refused:
+        rejected = {each.plan for each in self._findings.refused}
+        for each, (step_s, error_bar) in race.standings(self._laps).items():
+            if each not in rejected:
                 measured = extrapolated(self._given, each, self._runs[each], step_s)
-                self._findings.add(dataclasses.replace(measured, error=bar))
+                self._findings.add(dataclasses.replace(measured, error=error_bar))
 
     def _runnable(self) -> list[Decided]:
         return [plan for plan in self._findings.waiting if trial_run.runs_here(self._given, plan)]
@@ -180,31 +183,34 @@ class Stages:
         return rehearsed(resolved, self._given.model, self._given.task, self._given.splits.train)
 
     def _fastest(self, like: Decided) -> Ranked | None:
-        """The fastest plan that has run with the workers and threads of ``like``."""
-        alike = (entry for entry in self._findings.entries if entry.timed and _crowd(entry.plan) == _crowd(like))
-        return min(alike, key=lambda entry: entry.epoch_s, default=None)
+        """Find the fastest plan that has run with the workers and threads of ``like``."""
+        matching = (entry for entry in self._findings.entries if entry.timed and _crowd(entry.plan) == _crowd(like))
+        return min(matching, key=lambda entry: entry.epoch_s, default=None)
 
     # -- engines -------------------------------------------------------------------------------------------------------
 
     def _engines(self, plan: Decided) -> list[str]:
-        """The engines that can compute by ``plan``, the likely fastest first."""
+        """List the engines that support ``plan``, the likely fastest first."""
         if not self._any_engine:
             return [plan.engine]
-        given, possible = self._given, [name for name in ENGINES if not problems_of(name, plan, plan.mesh, plan.device)]
-        possible = [name for name in possible if not engine_choice.skips_user_code(name, given.task, given.model)]
+        context, possible = (
+            self._given,
+            [name for name in ENGINES if not problems_of(name, plan, plan.mesh, plan.device)],
+        )
+        possible = [name for name in possible if not engine_choice.skips_user_code(name, context.task, context.model)]
         for name in possible:
             if (name, plan.device) not in self._refusals:
-                refusal = engine_choice.refusal(name, given.task, given.model, given.splits, plan.device)
+                refusal = engine_choice.refusal(name, context.task, context.model, context.splits, plan.device)
                 self._refusals[name, plan.device] = refusal
         return [*(name for name in possible if not self._refusals[name, plan.device]), EAGER]
 
     def _with_engines(self, plan: Decided, engines: Sequence[str]) -> list[Decided]:
-        """Let the plan wait once for each engine."""
+        """Queue one copy of the plan per engine."""
         resolved = self._findings.waiting[plan]
-        forms = [dataclasses.replace(resolved, plan=dataclasses.replace(plan, engine=engine)) for engine in engines]
-        self._findings.replace(plan, *forms)
-        self._chosen.update(form.plan for form in forms)
-        return [form.plan for form in forms]
+        variants = [dataclasses.replace(resolved, plan=dataclasses.replace(plan, engine=engine)) for engine in engines]
+        self._findings.replace(plan, *variants)
+        self._chosen.update(variant.plan for variant in variants)
+        return [variant.plan for variant in variants]
 
     def _with_best_engine(self, plan: Decided) -> Decided:
         if plan in self._chosen:
@@ -216,11 +222,11 @@ class Stages:
     # -- models --------------------------------------------------------------------------------------------------------
 
     def _modelling_pays(self, share: float) -> bool:
-        """Whether plans still wait, and there is time to model them."""
-        crowds = set(map(_crowd, self._findings.waiting))
+        """Return whether plans are still queued and there is time to model them."""
+        layouts = set(map(_crowd, self._findings.waiting))
         step_s = max((runs[-1].mean_s for runs in self._runs.values()), default=0.0)
-        needed_s = len(crowds) * (MODELLING_S + MODELLING_STEPS * step_s)
-        return bool(crowds) and (not self._runs or time.monotonic() + needed_s < self._end_of(share))
+        needed_s = len(layouts) * (MODELLING_S + MODELLING_STEPS * step_s)
+        return bool(layouts) and (not self._runs or time.monotonic() + needed_s < self._end_of(share))
 
     def _modelled(self) -> Work:
         for plan in list(self._findings.waiting):
@@ -230,7 +236,7 @@ class Stages:
     # -- learning ------------------------------------------------------------------------------------------------------
 
     def _learning(self, target: Target, share: float) -> Work:
-        """Simulate one exact plan for all of them, then each other way of learning, the fastest epochs first."""
+        """Simulate one exact plan for all of them, then each other algorithm, the fastest epochs first."""
         end, findings = self._end_of(share), self._findings
         missed = None
         if (exact := next(iter(findings.ranked), None)) is not None:
@@ -250,8 +256,8 @@ class Stages:
             yield
         while unknown := [e for e in findings.entries if e.learning == "unknown" and self._can_simulate(e.plan)]:
             entry, best = min(unknown, key=key), findings.ranked[:1]
-            most_s = HOPELESS * key(best[0])[0] if best else math.inf
-            curve = Curve(target, end, most_s * entry.prediction.summary.samples_per_s)
+            limit_s = HOPELESS * key(best[0])[0] if best else math.inf
+            curve = Curve(target, end, limit_s * entry.prediction.summary.samples_per_s)
             with findings.refusing(entry.plan, "failed"):
                 samples = self._simulated(curve, entry)
                 if samples is None:
@@ -273,7 +279,7 @@ class Stages:
         )
 
     def _note_too_easy(self, target: Target, curve: Curve) -> None:
-        """A metric counts as better when higher unless it says otherwise, so a user's own error is reached at once."""
+        """Note that the target was reached at once, e.g. because a user's error metric counts as better when higher."""
         value, better = figure_in(curve.history[0], target.figure), "higher" if target.higher else "lower"
         note = f"{target} is reached after one step ({value:.4g}; {better} counts as better). Give a harder target"
         if target.higher and target.figure not in (*OWN, *metric_functions):
@@ -281,13 +287,13 @@ class Stages:
         self.notes.append(note)
 
     def _can_simulate(self, plan: Decided) -> bool:
-        """Whether every worker holds the whole model, and this process can hold all workers."""
+        """Return whether every worker holds the whole model, and this process can hold all workers."""
         needed_B = COPIES * plan.workers * sum(p.numel() * p.element_size() for p in self._given.model.parameters())
         whole = not cut_of(plan).divides and not plan.strategy.updates_within
         return whole and needed_B <= (environment.memory_B() or math.inf) / 2
 
     def _simulated(self, curve: Curve, entry: Ranked) -> float | None:
-        """A simulation copies the model for each of its workers, so only the random generators need putting back."""
+        """Simulate learning, then restore the random generators. The model needs no restoring: workers get copies."""
         generators = random_state.states()
         try:
             return curve.simulate(self._given, entry)

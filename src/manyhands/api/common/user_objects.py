@@ -1,4 +1,4 @@
-"""Build the model and data that the user described, and report whose fault it is if that fails."""
+"""Build the model and data that the user described, and attribute errors to the user's code where it raised them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CHECK_EVERY_B = 2**20
 
 @contextlib.contextmanager
 def the_users(what: str, spec: object) -> Iterator[None]:
-    """Inside, an exception that is not ours is raised as `FactoryFailed` of the user's ``spec``."""
+    """Re-raise errors from user code as `FactoryFailed` for ``spec``, and failed allocations as `BadInput`."""
     try:
         yield
     except ManyhandsError:
@@ -48,7 +48,7 @@ def the_users(what: str, spec: object) -> Iterator[None]:
 
 
 def _is_out_of_memory(error: Exception) -> bool:
-    """Whether an allocation failed. torch's CPU allocator has no exception class, so only its message tells."""
+    """Return whether an allocation failed. torch's CPU allocator has no exception class, so check the message."""
     messages = ("DefaultCPUAllocator", "Storage size calculation overflowed")
     by_torch = isinstance(error, RuntimeError) and any(message in str(error) for message in messages)
     return by_torch or isinstance(error, MemoryError)
@@ -83,7 +83,7 @@ def build_within_limits(
 ) -> nn.Module:
     """Build a model as `models.build` does; raise `BadInput` as soon as it exceeds the limits.
 
-    torch's layers register a parameter before they initialise it, and untouched memory is not resident. So a hook on
+    torch's layers register a parameter before they initialize it, and untouched memory is not resident. So a hook on
     the registration sees the size in time. A built-in model that turns out large is first counted on the meta device;
     the user's factory is not, since it may load or cache tensors.
     """
@@ -94,9 +94,9 @@ def build_within_limits(
             return models.build(spec, inputs=inputs, classes=classes)
 
     def check(size_B: int) -> None:
-        cure = "Use a smaller model: every command builds it whole on this machine."
+        advice = "Use a smaller model: every command builds it whole on this machine."
         what = f"model {name}: its parameters"
-        check_memory(what, size_B, cure, memory_B=environment.memory_B())
+        check_memory(what, size_B, advice, memory_B=environment.memory_B())
 
     def stop_if_large(size_B: int) -> None:
         check(size_B)
@@ -155,10 +155,10 @@ def _count_parameters(name: str, on_growth: Callable[[int], None], device: str) 
 def with_its_batches(task: Task, splits: Splits) -> Task:
     """Return the task with the global batch of its `DataLoader`, if it has one.
 
-    Refuses a different ``batch_size`` in the task, and samples without a target if the task has a loss.
+    Rejects a different ``batch_size`` in the task, and samples without a target if the task has a loss.
     """
-    of_users = isinstance(splits.train, Collated | Stream) and splits.inputs is None
-    if task.loss is not None and of_users and splits.train.rows(torch.tensor([0]))[1] is None:
+    is_user_data = isinstance(splits.train, Collated | Stream) and splits.inputs is None
+    if task.loss is not None and is_user_data and splits.train.rows(torch.tensor([0]))[1] is None:
         raise BadInput(
             f"data {splits.name} gives mappings without a target, and loss={described(task.loss)} needs one. If the "
             "model returns its own loss, use loss=None (--loss none); else make each sample a pair (inputs, target)."

@@ -1,8 +1,8 @@
-"""Measures in this process how long payloads take to encode and to decode.
+"""Measure in this process how long payloads take to encode and to decode.
 
 - `measured`: seconds per value to encode and to decode, once for each compressor. This is a table for simulations,
   which have too many ranks to run their exchanges, and also send payloads in other ways than by a mean. It is measured
-  on one thread, with a normally distributed vector of 512 × 512 values (`rehearsal.sample`), unless given (`Coding`).
+  on one thread, with a normally distributed vector of 512 × 512 values (`sample`), unless given (`Coding`).
 - `exchange_s`: one exchange of all ranks, on tensors of a model's own shapes. It includes the fixed cost of each call,
   which is most of the time for a small model; so ``compress=auto`` uses it.
 
@@ -36,7 +36,7 @@ from manyhands.communication.compression.compressor import Compressor
 from manyhands.simulation.sized.folded import FoldedCommunicator
 
 SIDE = 512
-#: Most values of the measured vector, and seconds for one figure.
+#: The maximum length of the measured vector, and the time budget of one measurement.
 SAMPLE, BUDGET_S = SIDE * SIDE, 0.02
 
 
@@ -48,7 +48,7 @@ class Coding:
     decode_s: float | None = None
 
     def seconds(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
-        """Seconds to encode ``encoded`` vectors and to decode ``decoded`` ones, with ``numel`` values each."""
+        """Return the seconds to encode ``encoded`` vectors and decode ``decoded`` ones, of ``numel`` values each."""
         if not numel or not (encoded or decoded):
             return 0.0
         encode_s, decode_s = self.encode_s, self.decode_s
@@ -60,7 +60,7 @@ class Coding:
 
 @functools.lru_cache(maxsize=64)
 def measured(compressor: Compressor) -> tuple[float, float]:
-    """Seconds per value to encode and to decode, measured now."""
+    """Measure the seconds per value to encode and to decode."""
     layout = Layout(((SIDE, SIDE),))
     with threads(1):
         if not isinstance(compressor, OneShot):
@@ -81,7 +81,7 @@ def measured(compressor: Compressor) -> tuple[float, float]:
 
 
 def exchange_s(compressor: Compressor, layout: Layout, size: int, budget_s: float = BUDGET_S) -> float:
-    """Processor seconds that one of ``size`` ranks spends on an exchange, without communication.
+    """Measure the CPU seconds that one of ``size`` ranks spends on an exchange, without communication.
 
     The exchange runs on a communicator that moves nothing, so the fixed costs of tensors and slices are included.
     Layouts with more than `SAMPLE` values are measured in part and scaled up.
@@ -96,7 +96,7 @@ def exchange_s(compressor: Compressor, layout: Layout, size: int, budget_s: floa
 
 
 def payload_s(compressor: Compressor, layout: Layout, budget_s: float = BUDGET_S) -> tuple[float, float]:
-    """Seconds per value to encode and to decode a payload, for schemes whose payloads are independent of each other."""
+    """Measure the seconds per value to encode and to decode, for schemes whose payloads are independent."""
     assert isinstance(compressor, OneShot)
     part = part_of(layout)
     state = Compressor.start(compressor, part, 0, 2)
@@ -108,7 +108,7 @@ def payload_s(compressor: Compressor, layout: Layout, budget_s: float = BUDGET_S
 
 
 def part_of(layout: Layout) -> Layout:
-    """The largest tensors of ``layout``, with at most `SAMPLE` values in total; a larger tensor is cut by rows."""
+    """Select the largest tensors of ``layout``, up to `SAMPLE` values in total; drop rows of a larger tensor."""
     shapes, remaining = list[Shape](), SAMPLE
     for shape in sorted(layout.shapes, key=math.prod, reverse=True):
         numel = math.prod(shape)
@@ -123,7 +123,7 @@ def part_of(layout: Layout) -> Layout:
 
 
 def _median_s(work: Callable[[Tensor], object], values: Tensor, budget_s: float = BUDGET_S) -> float:
-    """Median processor seconds of ``work`` on a copy of ``values``."""
+    """Measure the median CPU seconds of ``work`` on a copy of ``values``."""
     x = values.clone()
     times = repeated(work, budget_s, prepare=lambda: x.copy_(values), min_runs=2, max_runs=49, clock=time.thread_time)
     return statistics.median(times)

@@ -1,4 +1,4 @@
-"""How long a worker computes: the cost of a step, times the factors that make workers late.
+"""How long a worker computes: the cost of a step, times the stragglers' slowdown factors.
 
 A step's cost has three parts: forward and backward over a share, the optimizer over all elements, and the rest, such as
 fetching the batch and a strategy's own arithmetic. It is either given, measured in this process on one worker's share
@@ -23,7 +23,7 @@ from manyhands.interfaces import Batch
 from manyhands.replica.data_replica import DataReplica
 from manyhands.simulation.costs.compression import Coding
 
-#: Seconds of measuring, and the steps before it.
+#: The duration of a measurement, and the warm-up steps before it.
 MEASURE_S = 0.25
 WARM_UP = 5
 
@@ -52,17 +52,17 @@ class StepCost:
         return cls(compute_s=seconds, update_s=0.0, samples=samples, elements=1, points=points)
 
     def compute(self, samples: Any) -> Any:
-        """Seconds of forward and backward, for a number of samples or a vector of them; 0 for none."""
+        """Return the seconds of forward and backward for a number of samples, or a vector of numbers; 0 for none."""
         if len(self.points) < 2:
             return self.compute_s * samples / self.samples
         return _interpolate(self.points, samples)
 
     def update(self, elements: int) -> float:
-        """Seconds of the optimizer for this number of parameters."""
+        """Return the seconds of the optimizer step for this number of parameters."""
         return self.update_s * elements / self.elements
 
     def times(self, factor: float) -> StepCost:
-        """The cost on a machine that takes ``factor`` times as long."""
+        """Return the cost on a machine that takes ``factor`` times as long."""
         points = tuple((samples, factor * seconds) for samples, seconds in self.points)
         seconds = {name: factor * getattr(self, name) for name in ("compute_s", "update_s", "rest_s")}
         return replace(self, points=points, **seconds)
@@ -80,20 +80,20 @@ class Pace:
     elapse: Callable[[Any, str], None]  # of a simulated communicator
 
     def compute(self, samples: Any) -> Any:
-        """The next forward and backward; the rest of the step passes, too. ``samples`` may be a vector."""
+        """Advance by one forward and backward plus the step's overhead. ``samples`` may be a vector."""
         seconds = self.cost.compute(samples) * next(self.factors)
         self.elapse(seconds + self.cost.rest_s, "compute")
         return seconds
 
     def update(self, lo: int, hi: int) -> float:
-        """The update of one slice."""
+        """Advance by the optimizer update of the slice from ``lo`` to ``hi``."""
         seconds = self.cost.update(max(hi - lo, 0))
         if seconds:
             self.elapse(seconds, "update")
         return seconds
 
     def code(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
-        """Encoding and decoding this many payloads."""
+        """Advance by the time to encode ``encoded`` payloads and decode ``decoded`` ones."""
         seconds = self.cost.coding.seconds(compressor, numel, encoded, decoded)
         if seconds:
             self.elapse(seconds, "compute")
@@ -101,7 +101,7 @@ class Pace:
 
 
 def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
-    """Linear interpolation between points, extended beyond the outermost ones; never below 0, and 0 for no samples."""
+    """Interpolate linearly between points, and extrapolate beyond them; never below 0, and 0 for no samples."""
     known, seconds = (np.array(column, dtype=np.float64) for column in zip(*points, strict=True))
     slopes = np.diff(seconds) / np.diff(known)
     line = np.clip(np.searchsorted(known, samples, side="right") - 1, 0, len(slopes) - 1)
@@ -110,18 +110,18 @@ def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
 
 
 def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
-    """Measures real steps on one worker's shares, with changing weights: medians over `MEASURE_S` after a warm-up."""
+    """Measure real steps on one worker's shares, with changing weights: medians over `MEASURE_S` after a warm-up."""
     compute: list[float] = []
     update: list[float] = []
     step, deadline = 0, float("inf")
     count = next(batches).count
     while step <= WARM_UP or time.perf_counter() < deadline:
         batch = next(batches)
-        began = time.perf_counter()
+        start = time.perf_counter()
         replica.gradients(batch)
         computed = time.perf_counter()
-        for piece in replica.pieces:
-            replica.apply(piece, 0, piece.flat.numel())
+        for buffer in replica.pieces:
+            replica.apply(buffer, 0, buffer.flat.numel())
         updated = time.perf_counter()
         if step == 0 and replica.watching:
             replica.settle(replica.reached())
@@ -129,8 +129,8 @@ def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
             deadline = updated + MEASURE_S
             compute.clear()
             update.clear()
-        compute.append(computed - began)
+        compute.append(computed - start)
         update.append(updated - computed)
         step += 1
-    elements = sum(piece.flat.numel() for piece in replica.pieces)
+    elements = sum(buffer.flat.numel() for buffer in replica.pieces)
     return StepCost(float(np.median(compute)), float(np.median(update)), count, elements)

@@ -20,10 +20,10 @@ Sites are a third level: reduce and scatter within a site, exchange between site
 others. A message to the rank h places away shares it with h − 1 others (at most a site's workers), as if all ranks sent
 equally far at once. Server j lies at the site of rank j, and a request occupies it for the link's latency, too.
 
-Approximation: links are priced as if they had no other traffic, except for the sharing described here.
+Approximation: links are modeled as if they had no other traffic, except for the sharing described here.
 
-On a machine that `manyhands calibrate` has measured, operations within a node are priced by the transport's curves
-(`curve_prices`) if there are any. The formulas then only convert a curve to another number of ranks.
+On a machine that `manyhands calibrate` has measured, operations within a node are estimated from the transport's curves
+(`measured_exchange`) if there are any. The formulas then only convert a curve to another number of ranks.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Prices:
         self._gamma = 0.0
         self._links: dict[str, Link] = {}
         self._curves: Curves | None = None
-        #: Seconds priced so far, by the source of the price.
+        #: Seconds estimated so far, by the source of the estimate.
         self.sources = {CURVE: 0.0, EXTRAPOLATED: 0.0, FORMULA: 0.0}
         #: The total error of those seconds, assuming that all errors have the same sign.
         self.spread_s = 0.0
@@ -110,24 +110,24 @@ class Prices:
         self._to_servers = "between" if "between" in self._links else "within"
 
     def begin(self) -> None:
-        """From now on, operations take time."""
+        """Start charging time for operations."""
         self._begun = True
 
     def __call__(self, operation: Operation) -> float:
-        """Seconds of ``operation``, counted from the arrival of the last rank."""
+        """Return the seconds of ``operation``, counted from the arrival of the last rank."""
         if not self._links or not self._begun or operation.purpose in LOOKING:
             return 0.0
         if "sites" in self._links and (sharing := self._sharing(operation)):
-            priced = _by_formula(float(self._across_s(operation.payload_B, sharing)))
+            estimate = _by_formula(float(self._across_s(operation.payload_B, sharing)))
         elif operation.name in SERVED:
-            priced = self._message(operation.name, operation.payload_B, self._to_servers)
+            estimate = self._message(operation.name, operation.payload_B, self._to_servers)
         elif operation.name == "send":
             a, b = operation.ranks
             level = "within" if a // self._per_node == b // self._per_node else "between"
-            priced = self._message(operation.name, operation.payload_B, level)
+            estimate = self._message(operation.name, operation.payload_B, level)
         else:
-            priced = self._collective(operation)
-        seconds, spread_s, source = priced
+            estimate = self._collective(operation)
+        seconds, spread_s, source = estimate
         if operation.name == "push":
             seconds += self.serving_s_per_B * operation.payload_B
         self.sources[source] += seconds
@@ -144,11 +144,11 @@ class Prices:
         return self.sum_s([(Operation("all_reduce", payload_B, self._workers, tuple(range(self._workers))), 1)])
 
     def queue(self, operation: Operation) -> Hashable | None:
-        """What the operation occupies: the server's port, or None."""
+        """Return the resource that the operation occupies: the server's port, or None."""
         return operation.destination if operation.name in SERVED else None
 
     def sends_s(self, size_B: int, sources: NDArray[np.int64], destinations: NDArray[np.int64]) -> NDArray[np.float64]:
-        """The prices of many sends at once."""
+        """Return the seconds of each of many sends."""
         seconds = np.zeros(len(sources))
         near = sources // self._per_node == destinations // self._per_node
         for level, chosen in (("within", near), ("between", ~near)):
@@ -160,7 +160,7 @@ class Prices:
         return seconds
 
     def _sharing(self, operation: Operation) -> int:
-        """How many messages share the link between sites with this one, itself included; 0 if it does not use it."""
+        """Count the messages that share the link between sites, this one included; 0 if it does not use that link."""
         a, b = operation.source, operation.destination
         if a is None or b is None or a // self.per_site == b // self.per_site:
             return 0
@@ -170,23 +170,23 @@ class Prices:
         return np.minimum((a - b) % self._workers, (b - a) % self._workers)
 
     def _across_s(self, size_B: int, sharing: Any) -> Any:
-        """Seconds of a message between sites; it is never faster than the node's own port."""
-        link, most = self._links["sites"], min(self.per_site, self._workers - self.per_site)
-        share_Bps = link.bandwidth_Bps() / np.minimum(sharing, most)
+        """Compute the seconds of a message between sites; it is never faster than the node's own port."""
+        link, max_sharing = self._links["sites"], min(self.per_site, self._workers - self.per_site)
+        share_Bps = link.bandwidth_Bps() / np.minimum(sharing, max_sharing)
         return link.latency.si + size_B / np.minimum(share_Bps, self._links["between"].bandwidth_Bps())
 
     def _price_message(self, name: str, size_B: int, level: str) -> Priced:
-        priced = None if self._curves is None else self._curves.price(name, size_B, 2)
-        return priced or _by_formula(self._links[level].seconds(size_B))
+        estimate = None if self._curves is None else self._curves.price(name, size_B, 2)
+        return estimate or _by_formula(self._links[level].seconds(size_B))
 
     def _price(self, operation: Operation) -> Priced:
-        priced = None
+        estimate = None
         if self._curves is not None:
-            priced = self._curves.price(operation.name, operation.payload_B, operation.size, common=operation.common)
-        return priced or _by_formula(self._by_closed_form(operation))
+            estimate = self._curves.price(operation.name, operation.payload_B, operation.size, common=operation.common)
+        return estimate or _by_formula(self._by_closed_form(operation))
 
     def _form(self, name: str, n: float, ranks: int) -> float:
-        """The formula for one node, which `Curves` needs."""
+        """Evaluate the formula for a single node, which `Curves` needs."""
         link = self._links["within"]
         if name == REREAD:
             return (ranks - 1) / ranks * n / link.bandwidth_Bps()
@@ -209,8 +209,8 @@ class Prices:
         inner_s = sum(self._in_a_site(inner._replace(name=part)) for part in parts) if inner.size > 1 else 0.0
         n = operation.payload_B * (inner.size if name == "all_to_all" else 1)
         # Where a site has few nodes, their ports may be slower than its link.
-        fewest = min(map(len, sites.values()))
-        ports_Bps = fewest * self._links["between"].bandwidth_Bps(min(fewest, self._per_node))
+        smallest_site = min(map(len, sites.values()))
+        ports_Bps = smallest_site * self._links["between"].bandwidth_Bps(min(smallest_site, self._per_node))
         slower = max(1.0, link.bandwidth_Bps() / ports_Bps)
         return inner_s + _flat(name, n * slower, len(sites), link, 1, self._gamma / inner.size / slower)
 
@@ -238,7 +238,7 @@ def _by_formula(seconds: float) -> Priced:
 
 
 def _flat(name: str, n: float, p: int, link: Link, users: int, gamma: float) -> float:
-    """The formula for one level of links; ``users`` devices of a node send at the same time."""
+    """Evaluate the formula for one level of links; ``users`` devices of a node send at the same time."""
     alpha, beta = link.latency.si, 1 / link.bandwidth_Bps(users)
     rounds, fraction = math.ceil(math.log2(p)) if p > 1 else 0, (p - 1) / p
     match name:

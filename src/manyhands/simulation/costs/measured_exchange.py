@@ -1,4 +1,4 @@
-"""Prices operations from the curves that `manyhands calibrate` measured for a transport on this machine.
+"""Estimate operation times from the curves that `manyhands calibrate` measured for a transport on this machine.
 
     measured number of ranks    the curve
     other numbers of ranks      the closed form × (curve / closed form) at measured numbers of ranks; between two of
@@ -18,23 +18,23 @@ from typing import NamedTuple
 from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN, Curve, Measured
 from manyhands.communication.transports.shared import Shared
 
-#: The sources of a price.
+#: The sources of an estimate.
 CURVE, EXTRAPOLATED, FORMULA = "curve", "extrapolated", "formula"
-#: Relative spread of prices that are not from a curve with exactly this number of ranks: the error of predictors
+#: Relative spread of estimates that are not from a curve with exactly this number of ranks: the error of predictors
 #: outside of the data they were fitted to (Calculon 11 to 20 %).
 UNSURE = 0.2
-#: Relative spread of prices without a curve. Even on curves that it was fitted to, α + βn is off by up to 21 %.
+#: Relative spread of estimates without a curve. Even on curves that it was fitted to, α + βn is off by up to 21 %.
 UNKNOWN = 0.35
 #: A curve is trusted up to this multiple of its last size.
 BEYOND = 2.0
-#: Collectives that only synchronise if the tensor is one shared copy.
+#: Collectives that only synchronize if the tensor is one shared copy.
 _BARRIERS = {"all_gather": COMMON_GATHER, "broadcast": "barrier"}
 #: Operations of one or two ranks. Here the number of ranks says how busy the machine is, and no formula depends on it.
 _TWO_RANKS = ("send", "pull", "push", WOKEN)
 
 
 class Priced(NamedTuple):
-    """A price in seconds, its spread, and its source."""
+    """An estimated time in seconds, its spread, and its source."""
 
     seconds: float
     spread_s: float
@@ -53,15 +53,15 @@ class Curves:
             self._by_ranks.setdefault(curve.operation, {})[curve.ranks] = curve
 
     def price(self, name: str, payload_B: float, ranks: int, *, common: bool = False) -> Priced | None:
-        """The price of an operation; None if nothing similar was measured."""
+        """Estimate the time of an operation; None if nothing similar was measured."""
         if common and name in _BARRIERS:
-            meeting = self._look_up(_BARRIERS[name], payload_B, ranks) or self._look_up("barrier", 0.0, ranks)
+            barrier = self._look_up(_BARRIERS[name], payload_B, ranks) or self._look_up("barrier", 0.0, ranks)
             reread = self._look_up(REREAD, payload_B, ranks) if name == "all_gather" else None
-            return meeting if meeting is None or reread is None else _add(meeting, reread)
-        priced = self._look_up(name, payload_B, self._workers if name in _TWO_RANKS else ranks)
-        if priced is None and name in ("pull", "push"):  # servers reached by messages
+            return barrier if barrier is None or reread is None else _add(barrier, reread)
+        estimate = self._look_up(name, payload_B, self._workers if name in _TWO_RANKS else ranks)
+        if estimate is None and name in ("pull", "push"):  # servers reached by messages
             return self.price("send", payload_B, ranks)
-        return priced
+        return estimate
 
     def _look_up(self, name: str, n: float, ranks: int) -> Priced | None:
         all_curves = self._by_ranks.get(name)
@@ -93,15 +93,15 @@ class Curves:
 
 
 def curves_of(measured: Measured | None, transport: str | None) -> list[Curve]:
-    """The curves of a transport; None stands for shared memory, which workers of one simulated node have."""
+    """Return the curves of a transport; None means shared memory, as between the workers of one simulated node."""
     wanted = transport or Shared.name
     return [] if measured is None else [c for c in measured.curves if c.transport == wanted]
 
 
-def _interpolate(low: float, high: float, part: float) -> float:
+def _interpolate(low: float, high: float, fraction: float) -> float:
     if low <= 0 or high <= 0:
-        return low + part * (high - low)
-    return low * math.exp(part * math.log(high / low))
+        return low + fraction * (high - low)
+    return low * math.exp(fraction * math.log(high / low))
 
 
 def _add(a: Priced, b: Priced) -> Priced:

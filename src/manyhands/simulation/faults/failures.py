@@ -1,4 +1,4 @@
-"""Simulates workers that break down: restarts, lost work and checkpoints, and the best interval between checkpoints.
+"""Simulate worker failures: restarts, lost work and checkpoints, and the best interval between checkpoints.
 
 All workers stop when one fails, and continue from the last checkpoint. Failures are a Poisson process with a mean time
 of ``mtbf_s`` between two failures of a worker. A checkpoint is written after every ``every_s`` of work and takes
@@ -37,7 +37,7 @@ MOST_EVENTS = 2_000_000
 
 
 def daly_s(checkpoint_s: float, mtbf_s: float) -> float:
-    """Seconds of work between two checkpoints that lose the least time, by Daly's formula."""
+    """Compute the seconds of work between two checkpoints that lose the least time, by Daly's formula."""
     if checkpoint_s >= 2 * mtbf_s:
         return mtbf_s
     ratio = checkpoint_s / (2 * mtbf_s)
@@ -75,12 +75,12 @@ class Failures:
         return format_description(self.name, self)
 
     def interval_s(self, workers: int) -> float:
-        """Seconds of work between two checkpoints."""
+        """Return the seconds of work between two checkpoints."""
         return self.every_s or max(daly_s(self.checkpoint_s, self.mtbf_s / workers), 1e-9)
 
 
 def failures_from(value: str | Failures) -> Failures:
-    """Parses a description of failures."""
+    """Parse a description of failures."""
     if isinstance(value, str) and parse_call(value, kind="failures").name != Failures.name:
         raise BadInput(f"failures {value!r}: the form is failures(mtbf_s=…, checkpoint_s=…, restart_s=…, every_s=…).")
     return described("failures", value, registry.failures, Failures, "failures(mtbf_s=2.6e6)")
@@ -99,19 +99,19 @@ class Wall:
     restarts_s: float
 
     def at(self, work_s: float) -> float:
-        """The real time when ``work_s`` of work was done for good."""
+        """Return the wall time at which ``work_s`` of work was completed, not to be lost again."""
         i = min(max(bisect.bisect_left(self.work_s, work_s), 1), len(self.work_s) - 1)
         return self.began_s[i] + work_s - self.work_s[i - 1]
 
     @property
     def useful(self) -> float:
-        """The fraction of the time that was spent on work done for good."""
+        """The fraction of the time that was spent on work that was kept."""
         return self.work_s[-1] / self.wall_s[-1] if self.wall_s[-1] else 1.0
 
     def as_dict(self) -> dict[str, float]:
-        """Plain values for a summary."""
-        figures = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)[3:]}
-        return {"wall_s": self.wall_s[-1], "useful": self.useful, **figures}
+        """Return plain values for a summary."""
+        totals = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)[3:]}
+        return {"wall_s": self.wall_s[-1], "useful": self.useful, **totals}
 
 
 def _hopeless(failures: Failures, workers: int, consequence: str, shorter: str) -> BadInput:
@@ -139,7 +139,7 @@ def _refuse_hopeless(work_s: float, failures: Failures, workers: int) -> None:
 
 
 def mean_wall(work_s: float, failures: Failures, workers: int) -> Wall:
-    """The expected value of `wall`, for the end of the run only.
+    """Compute the expected value of `wall`, for the end of the run only.
 
     An attempt of t seconds fails e^{t/M} − 1 times before it succeeds, and all attempts take M times that.
     """
@@ -156,12 +156,12 @@ def mean_wall(work_s: float, failures: Failures, workers: int) -> Wall:
 
 
 def too_many(work_s: float, failures: Failures, workers: int) -> bool:
-    """Whether `wall` is expected to draw more than `MOST_EVENTS`."""
+    """Return whether `wall` is expected to draw more than `MOST_EVENTS`."""
     return mean_wall(work_s, failures, workers).failures + work_s / failures.interval_s(workers) > MOST_EVENTS
 
 
 def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
-    """Adds failures to ``work_s`` of work; deterministic by seed. There is no checkpoint at the end."""
+    """Add random failures to ``work_s`` of work; deterministic by seed. There is no checkpoint at the end."""
     _refuse_hopeless(work_s, failures, workers)
     mtbf_s, every_s = failures.mtbf_s / workers, failures.interval_s(workers)
     generator = np.random.default_rng([seed, 0xFA11])
@@ -172,10 +172,10 @@ def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
     while done < work_s:
         interval_s = min(every_s, work_s - done)
         checkpoint_s = failures.checkpoint_s if done + interval_s < work_s else 0.0
-        began = now
-        if fails_at < began + interval_s + checkpoint_s:
+        start = now
+        if fails_at < start + interval_s + checkpoint_s:
             count += 1
-            lost += min(fails_at - began, interval_s)
+            lost += min(fails_at - start, interval_s)
             now = fails_at
             while True:  # a restart may fail, too
                 fails_at = now + float(generator.exponential(mtbf_s))
@@ -187,10 +187,10 @@ def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
             now += failures.restart_s
             restarts += failures.restart_s
             continue
-        now = began + interval_s + checkpoint_s
+        now = start + interval_s + checkpoint_s
         checkpoints += checkpoint_s
         done += interval_s
         works.append(done)
         walls.append(now)
-        attempts_began_s.append(began)
+        attempts_began_s.append(start)
     return Wall(works, walls, attempts_began_s, count, lost, checkpoints, restarts)

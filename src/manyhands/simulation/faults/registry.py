@@ -1,4 +1,4 @@
-"""Catalogues of what may disturb a simulated run. Listing the names imports none of the classes."""
+"""Registries of straggler and failure models. Listing the names imports none of the classes."""
 
 from manyhands._internal.registry import Catalogue
 

@@ -1,4 +1,4 @@
-"""Models workers that are late, sometimes or always: random factors on a step's computing time (survey §VI-A).
+"""Model workers that are slow, sometimes or always: random factors on a step's computing time (survey §VI-A).
 
     lognormal(sigma=0.3)         each step anew: e^{σz − σ²/2}, z standard normal; similar to steps on shared hosts
     exponential()                each step anew; the mean of the largest of P is H_P = 1 + 1/2 + … + 1/P
@@ -32,7 +32,7 @@ BLOCK = 256
 
 
 class Stragglers(ABC):
-    """A description of what makes workers late; comparable, printable and parseable."""
+    """A model of slow workers; comparable, printable and parseable."""
 
     name: ClassVar[str]
 
@@ -41,10 +41,10 @@ class Stragglers(ABC):
 
     @abstractmethod
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
-        """The next ``n`` factors of a worker."""
+        """Draw the next ``n`` slowdown factors of a worker."""
 
     def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
-        """The factors of all workers from one random stream, step by step without end."""
+        """Yield the factors of all workers from one random stream, step by step without end."""
         while True:
             yield from np.stack([self.draw(generator, BLOCK, rank=p, workers=workers) for p in range(workers)], axis=1)
 
@@ -109,7 +109,7 @@ class Slow(Stragglers):
 
     def __post_init__(self) -> None:
         if not is_whole(self.workers, 1):
-            raise ValueError(f"workers={self.workers!r}: the number of slow workers is a whole number from 1")
+            raise ValueError(f"workers={self.workers!r}: the number of slow workers is a positive integer")
         if not is_positive(self.factor):
             raise ValueError(f"factor={self.factor!r}: how many times as long a slow worker takes is a positive number")
 
@@ -121,14 +121,14 @@ class Slow(Stragglers):
 
 
 def stragglers_from(value: str | Stragglers) -> Stragglers:
-    """Parses a description of one kind."""
+    """Parse the description of one straggler model."""
     return described("stragglers", value, stragglers, Stragglers, "lognormal(sigma=0.3)")  # type: ignore[type-abstract]
 
 
 class Recorded:
     """Replays the measured factors of workers side by side, in place of `Delays`, which draws them at random.
 
-    ``factors`` is (steps × measured workers). Rows are moments, so that what slows down all workers at once still does.
+    ``factors`` is (steps × measured workers). Each row is one point in time, which preserves correlated delays.
     Further workers reuse the columns, starting at other steps.
     """
 
@@ -138,20 +138,20 @@ class Recorded:
         self._factors, self.workers = factors, workers
 
     def of(self, rank: int) -> Iterator[float]:
-        """The endless factors of one worker."""
+        """Iterate over the slowdown factors of one worker, without end."""
         width = self._factors.shape[1]
         column = np.roll(self._factors[:, rank % width], self._shift(rank // width))
         return itertools.cycle(column.tolist())
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
-        """The factors of all workers, step by step without end; the same numbers as from `of`."""
+        """Iterate over the factors of all workers, step by step without end; the same numbers as from `of`."""
         width = self._factors.shape[1]
         blocks = -(-self.workers // width)
         shifted = [np.roll(self._factors, self._shift(n), axis=0) for n in range(blocks)]
         return itertools.cycle(np.concatenate(shifted, axis=1)[:, : self.workers])
 
     def _shift(self, block: int) -> int:
-        """The first step of a block of workers; the golden ratio spreads these evenly."""
+        """Return the first step of a block of workers; the golden ratio spreads these evenly."""
         return int(len(self._factors) * (block * 0.6180339887498949 % 1.0))
 
 
@@ -162,13 +162,13 @@ class Delays:
         self.kinds, self.workers, self.seed = tuple(kinds), workers, seed
 
     def of(self, rank: int) -> Iterator[float]:
-        """The endless factors of one worker."""
+        """Iterate over the slowdown factors of one worker, without end."""
         if not self.kinds:
             return itertools.repeat(1.0)
         return (factor for block in self._blocks(rank) for factor in block.tolist())
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
-        """The factors of all workers, step by step without end; the same numbers as from `of`."""
+        """Iterate over the factors of all workers, step by step without end; the same numbers as from `of`."""
         if not self.kinds:
             return itertools.repeat(np.ones(1))
         draws = [self._blocks(rank) for rank in range(self.workers)]
@@ -187,7 +187,7 @@ class PooledDelays(Delays):
     """Draws `rows` from one stream for each kind: a stream for each worker takes 5 kB a worker."""
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
-        """The factors of all workers: the same distribution as from `of`, but other numbers."""
+        """Iterate over the factors of all workers: the same distribution as from `of`, but other numbers."""
         if not self.kinds:
             return super().rows()
         generators = np.random.default_rng(self.seed).spawn(len(self.kinds))

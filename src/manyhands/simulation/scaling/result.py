@@ -1,4 +1,4 @@
-"""Time and money to a result as workers grow: the figures of `api.scale`.
+"""Time and money to a result as workers grow: the result of `api.scale`.
 
     steps    S(B) = S₁ (1 + B_crit/B) / (1 + B_crit/B₁) with a global batch B, if one worker needs S₁ with its B₁
     money    workers × hours × price of a worker-hour
@@ -18,7 +18,7 @@ from manyhands.simulation.scaling.sweep import Sweep
 
 
 def steps_for(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
-    """The steps with ``batch`` that reach what ``first_steps`` with ``first_batch`` do.
+    """Compute the steps that ``batch`` needs to match the result of ``first_steps`` with ``first_batch``.
 
     >>> steps_for(400, 100, 1000, None), steps_for(400, 100, 1000, 400)
     (250, 400)
@@ -29,7 +29,7 @@ def steps_for(batch: int, first_batch: int, first_steps: int, critical_batch: fl
 
 @dataclass(frozen=True)
 class Size:
-    """A run to the result on one number of workers. ``useful``: the share of its time that failures leave."""
+    """A run to the result on one number of workers. ``useful``: the fraction of its time not lost to failures."""
 
     workers: int
     sites: int
@@ -65,7 +65,7 @@ class Scaling:
     refused: tuple[tuple[str, int, str], ...]
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
+        """Return plain values, ready for JSON."""
         curves = [
             {
                 "strategy": curve.strategy,

@@ -24,7 +24,7 @@ MATCHINGS = 32
 
 
 def rounds_of(strategy: OverGraph, size: int) -> list[Receivers] | None:
-    """The rounds of the graph over two or more ranks; None for the complete one, which has too many edges."""
+    """Build the graph's rounds for two or more ranks; None for the complete graph, which has too many edges."""
     if strategy.graph == "complete":
         return None
     return [np.sort(receivers, axis=0) for receivers in _rounds(strategy, size)]
@@ -59,7 +59,7 @@ def _rounds(strategy: OverGraph, size: int) -> Iterator[Sequence[NDArray[np.int6
 
 
 def _cycles(generator: np.random.Generator, size: int, length: int) -> NDArray[np.int64]:
-    """Each rank's successor, if the ranks form random cycles of this length."""
+    """Return each rank's successor, if the ranks form random cycles of this length."""
     order = generator.permutation(size).reshape(-1, length)
     following = np.empty(size, dtype=np.int64)
     following[order] = np.roll(order, 1, axis=1)
@@ -67,7 +67,7 @@ def _cycles(generator: np.random.Generator, size: int, length: int) -> NDArray[n
 
 
 def leaving(strategy: OverGraph, size: int, per_site: int) -> int:
-    """How many ranks of the first site reach another site if each picks one of its neighbours; at least 1."""
+    """Count the ranks of the first site that reach another site if each picks one neighbor; at least 1."""
     rounds = rounds_of(strategy, size)
     share = 1 - per_site / size if rounds is None else np.mean([r[:, :per_site] >= per_site for r in rounds])
     return max(1, round(float(share) * per_site))

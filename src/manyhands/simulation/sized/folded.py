@@ -1,10 +1,10 @@
-"""Simulates all ranks by one, with a vector of clocks, for strategies whose workers all do the same.
+"""Simulate all ranks by one, with a vector of clocks, for strategies whose workers all do the same.
 
 Ranks that call the same collectives in the same order, and nothing else, differ only in their clocks. So one of them
 runs the strategy's code, and for the others only the time is tracked:
 
     compute      T ← T + c            c: how long each rank computes
-    collective   T ← max T + price
+    collective   T ← max T + cost
 
 (max-plus algebra, Baccelli, Cohen, Olsder & Quadrat 1992). If the ranks' costs are equal, too, one clock is enough.
 
@@ -42,7 +42,7 @@ class NotAlike(ManyhandsError):
 
 
 class Everyone(tuple[int, ...]):
-    """All ranks. Prices are cached by operation, and hashing 100,000 ranks each time would be most of a step."""
+    """All ranks. Costs are cached by operation, and hashing 100,000 ranks each time would be most of a step."""
 
     @functools.cached_property
     def _hash(self) -> int:
@@ -82,10 +82,10 @@ class FoldedCommunicator(Communicator):
 
     def elapse(self, seconds: float | Vector, doing: str = "compute") -> None:
         """Advance the virtual clocks of all ranks."""
-        began = self.clocks
-        self.clocks = began + seconds
+        start = self.clocks
+        self.clocks = start + seconds
         if self.observe is not None:
-            self.observe(doing, began, np.zeros_like(began), self.clocks)
+            self.observe(doing, start, np.zeros_like(start), self.clocks)
 
     def is_common(self, x: Tensor) -> bool:
         return any(storage_id(x) == storage_id(memory) for memory in self._common)
@@ -101,15 +101,15 @@ class FoldedCommunicator(Communicator):
         size_B = 0 if x is None else x.nbytes
         size = len(self._everyone)
         operation = Operation(name, size_B, size, self._everyone, root, None, common, self.context.purpose)
-        cost_s, began = self.price(operation), self.clocks
-        last = float(began.max())
-        waited = last - began
+        cost_s, start = self.price(operation), self.clocks
+        last = float(start.max())
+        waited = last - start
         self.wait_s += waited
         self.counters.wait_s += float(waited[0])
         self.counters.communicate_s += cost_s
-        self.clocks = np.full_like(began, last + cost_s)
+        self.clocks = np.full_like(start, last + cost_s)
         if self.observe is not None:
-            self.observe(name, began, waited, self.clocks)
+            self.observe(name, start, waited, self.clocks)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         self._meet("all_reduce", x)
@@ -121,7 +121,7 @@ class FoldedCommunicator(Communicator):
         self._sum(x, weight)
 
     def _sum(self, x: Tensor, weight: float | None) -> None:
-        """Multiplies a sum by the number of ranks, since all hold the same values."""
+        """Multiply a sum by the number of ranks, since all hold the same values."""
         check_veto([weight])
         if weight is None and not x.is_meta:
             x.mul_(self.size)
@@ -176,5 +176,5 @@ class FoldedCommunicator(Communicator):
 
 
 def addressed(x: Tensor, rank: int, size: int) -> Tensor:
-    """The result of `all_to_all` on ``rank`` if all ranks hold the same ``x``: from each, the chunk for this rank."""
+    """Compute the result of `all_to_all` on ``rank`` if all ranks hold the same ``x``."""
     return x.view(size, -1)[rank].repeat(size)

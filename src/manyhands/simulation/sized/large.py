@@ -1,9 +1,9 @@
-"""Simulates runs without values that have too many workers or steps for `sizes`, and says what it approximates.
+"""Simulate runs without values that have too many workers or steps for `sized.run`, and report the approximations.
 
-    collectives of all workers   one rank with the clocks of all, as in `sizes`, or `lockstep`
+    collectives of all workers   one rank with the clocks of all, as in `sized.run`, or `lockstep`
     messages over a graph        `over_graph`
     servers, locks, relays       `miniature`
-    anything else                every rank by itself, as in `sizes`
+    anything else                every rank by itself, as in `sized.run`
 
 Of a long run only the first `HORIZON` steps are simulated, rounded up to whole periods of the strategy, and the others
 are taken to go at the same pace. That is too slow for workers that never wait for each other, whose delays even out
@@ -24,7 +24,7 @@ from manyhands.simulation.costs.exchange import Prices
 from manyhands.simulation.faults.stragglers import Delays, PooledDelays
 from manyhands.simulation.result import Outcome
 from manyhands.simulation.sized import edges, lockstep, miniature, over_graph
-from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.sized.folded import FoldedCommunicator, NotAlike
 from manyhands.simulation.sized.run import Sized
 from manyhands.strategies.common.neighbours import OverGraph
@@ -42,7 +42,7 @@ MOST_RANKS, MOST_IN_A_GRAPH = 4096, 128
 
 
 def prices_for(strategy: Strategy, cluster: Cluster, workers: int) -> Prices:
-    """The cluster's prices, with as many pulls and pushes between sites at once as the strategy has."""
+    """Build the cluster's exchange costs, with as many concurrent cross-site pulls and pushes as the strategy has."""
     per_site = cluster.devices_per_site or workers
     if isinstance(strategy, OverGraph) and per_site < workers:
         return Prices(cluster, workers, crossing=edges.leaving(strategy, workers, per_site))
@@ -50,10 +50,10 @@ def prices_for(strategy: Strategy, cluster: Cluster, workers: int) -> Prices:
 
 
 def is_large(sized: Sized) -> bool:
-    """Whether the exact simulation would exceed the limits above."""
+    """Return whether the exact simulation would exceed the limits above."""
     strategy, workers, steps = sized.strategy, sized.workers, sized.extent()[0]
-    most_ranks = MOST_IN_A_GRAPH if isinstance(strategy, OverGraph) else MOST_RANKS
-    if workers <= most_ranks and workers * steps * miniature.servers_of(strategy) <= MOST_STEPS:
+    max_ranks = MOST_IN_A_GRAPH if isinstance(strategy, OverGraph) else MOST_RANKS
+    if workers <= max_ranks and workers * steps * miniature.servers_of(strategy) <= MOST_STEPS:
         return False
     many_factors = bool(sized.delays.kinds) and (workers > MOST_STREAMS or workers * steps > MOST_FACTORS)
     if steps > MOST_STEPS or many_factors:
@@ -63,21 +63,21 @@ def is_large(sized: Sized) -> bool:
 
 
 def _folded_trial(sized: Sized) -> FoldedCommunicator | None:
-    """The communicator of one rank for all, after the first exchange; None if one rank cannot stand for all."""
+    """Simulate up to the first exchange with one rank for all; return its communicator, or None if ranks differ."""
     exchange, workers = sized.strategy.exchange, sized.workers
     if exchange.partners is not Partners.ALL:
         return None
     trial = replace(sized.cut_to(min(exchange.every or 1, sized.extent()[0])), delays=Delays((), workers, 0))
     free = Prices(None, workers)
     comm = FoldedCommunicator(workers, free, alike=True, shares_memory=sized.shares_memory)
-    with sizes.refusing_numbers(sized.strategy), contextlib.suppress(NotAlike):
-        sizes.on_one_rank(trial, comm, Pace(trial.cost, trial.delays.rows(), comm.elapse), free, None)
+    with sized_run.refusing_numbers(sized.strategy), contextlib.suppress(NotAlike):
+        sized_run.on_one_rank(trial, comm, Pace(trial.cost, trial.delays.rows(), comm.elapse), free, None)
         return comm
     return None
 
 
 def run(sized: Sized, cluster: Cluster) -> Outcome:
-    """Simulates a run of any size; the outcome lists its ``approximations``."""
+    """Simulate a run of any size; the outcome lists its ``approximations``."""
     delays = sized.delays
     if sized.workers <= MOST_STREAMS or not isinstance(delays, Delays) or not delays.kinds:
         return _extended(sized, cluster)
@@ -112,7 +112,7 @@ def _extended(sized: Sized, cluster: Cluster) -> Outcome:
 
 
 def last_mean_s(sized: Sized, cluster: Cluster) -> float:
-    """Seconds to average the replicas of a run that ends between two exchanges, which the steps' times leave out."""
+    """Estimate the final averaging of replicas in a run that ends between two exchanges; step times omit it."""
     exchange, workers = sized.strategy.exchange, sized.workers
     later = max(sized.extent()[0] - sized.strategy.after_warm_up()[0], 0)
     if exchange.partners is not Partners.ALL or (exchange.every and later % exchange.every == 0):
@@ -131,7 +131,7 @@ def _every_step(sized: Sized, cluster: Cluster) -> Outcome:
     if trial is not None and trial.gathered_values and strategy.lockstep and sized.extent()[0] > lockstep.STEPS:
         return lockstep.run(sized, prices)
     if trial is None and sized.workers > 1:
-        with sizes.refusing_numbers(strategy), contextlib.suppress(NotAlike):
+        with sized_run.refusing_numbers(strategy), contextlib.suppress(NotAlike):
             by_messages = isinstance(strategy, OverGraph) and strategy.deterministic
             return (over_graph.run if by_messages else miniature.run)(sized, prices())
-    return sizes.run(sized, prices)
+    return sized_run.run(sized, prices)

@@ -1,4 +1,4 @@
-"""Simulates workers in lock-step by repeating one step of the strategy, for code that loops over all workers.
+"""Simulate workers in lock-step by repeating one step of the strategy, for code that loops over all workers.
 
     step = max_p compute_p + rest
 
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from manyhands.simulation.costs.exchange import Prices
 from manyhands.simulation.faults.stragglers import Delays
 from manyhands.simulation.result import Clocks, Outcome
-from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized import run as sized_run
 
 #: Steps in which the strategy's code runs.
 STEPS = 2
@@ -46,15 +46,15 @@ def replay(steps_s: Iterable[NDArray[np.float64]], workers: int, *, period: int,
     return replace(clocks, last=(synchronized_at + busy_s).tolist(), wait_s=wait_s.tolist())
 
 
-def run(sized: sizes.Sized, prices: Callable[[], Prices]) -> Outcome:
-    """Simulates a run of a strategy that is in `lockstep`."""
+def run(sized: sized_run.Sized, prices: Callable[[], Prices]) -> Outcome:
+    """Simulate a run of a strategy that is in `lockstep`."""
     workers, (steps, samples) = sized.workers, sized.extent()
     idle = replace(sized.cost, compute_s=0.0, points=())
-    first = sizes.run(replace(sized.cut_to(STEPS), cost=idle, delays=Delays((), workers, 0)), prices).clocks
-    shares = functools.cache(functools.partial(sizes.samples_of_all, 1 if sized.strategy.whole_batch else workers))
+    first = sized_run.run(replace(sized.cut_to(STEPS), cost=idle, delays=Delays((), workers, 0)), prices).clocks
+    shares = functools.cache(functools.partial(sized_run.samples_of_all, 1 if sized.strategy.whole_batch else workers))
     steps_s = (
-        sized.cost.compute(shares(turn.total)) * factors
-        for turn, factors in zip(sized.turns(), sized.delays.rows(), strict=False)
+        sized.cost.compute(shares(step.total)) * factors
+        for step, factors in zip(sized.turns(), sized.delays.rows(), strict=False)
     )
     times = steps / STEPS
     clocks = replace(

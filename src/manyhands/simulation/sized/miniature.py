@@ -1,4 +1,4 @@
-"""Approximates many workers by a few: the strategy's own code on `RANKS` ranks, with the prices of the full size.
+"""Approximate many workers by a few: the strategy's own code on `RANKS` ranks, with the costs of the full size.
 
 Each rank is one of the P workers, evenly spaced, and stands for k of them.
 
@@ -32,16 +32,16 @@ from manyhands.interfaces import Partners, Strategy
 from manyhands.simulation.costs.exchange import SERVED, Prices
 from manyhands.simulation.ranks import SizedCommunicator, SizedWorld
 from manyhands.simulation.result import Outcome
-from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.sized.folded import Everyone, NotAlike
 from manyhands.strategies.parameter_server.shards import bounds
 
-#: Even and a square, so that every graph exists. Queues are off by about one rank's part of a step.
+#: Even and a square, so that every graph exists. Queues are off by about one rank's fraction of a step.
 RANKS = 64
 
 
 def servers_of(strategy: Strategy) -> int:
-    """The number of parameter servers; 1 if the strategy has no such option."""
+    """Return the number of parameter servers; 1 if the strategy has no such option."""
     return getattr(strategy, "servers", None) or 1
 
 
@@ -60,7 +60,7 @@ class _Communicator(SizedCommunicator):
 class MiniatureWorld(SizedWorld):
     """A few ranks whose operations cost what they would among all workers of ``sized``."""
 
-    def __init__(self, sized: sizes.Sized, prices: Prices) -> None:
+    def __init__(self, sized: sized_run.Sized, prices: Prices) -> None:
         super().__init__(min(RANKS, sized.workers), self._price, queue=prices.queue)
         self._sized, self._prices, self._everyone = sized, prices, Everyone(range(sized.workers))
         #: The worker that each rank is.
@@ -68,7 +68,7 @@ class MiniatureWorld(SizedWorld):
         #: Messages that each rank has received, less those that it has sent.
         self.to_pass_on = [0] * self.size
         self._served = sized.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
-        #: By the bytes of a piece: small pieces have fewer shards than there are servers.
+        #: By the bytes of a flat buffer: small buffers have fewer shards than there are servers.
         self._shards = {
             piece.numel * piece.dtype.itemsize: len(bounds(piece.numel, servers_of(sized.strategy)))
             for piece in sized.pieces
@@ -99,7 +99,7 @@ class MiniatureWorld(SizedWorld):
         return float(self._prices.sends_s(operation.payload_B, senders, (senders + 1) % len(self._everyone)).sum())
 
     def _price_visit(self, operation: Operation) -> tuple[float, int]:
-        """Seconds to pull or push all shards of a piece without waiting, and their number."""
+        """Return the seconds to pull or push all shards of a buffer without waiting, and their number."""
         shards = self._shards.get(operation.payload_B) or max(self._shards.values())
         one = operation._replace(payload_B=-(-operation.payload_B // shards), source=self.workers[operation.ranks[0]])
         per_site = self._prices.per_site
@@ -116,18 +116,18 @@ class MiniatureWorld(SizedWorld):
         return max(begins + visit_s, served_from + min(visit_s, work_s)), visit_s
 
     def factors(self, rank: int) -> Iterator[float]:
-        """What makes a rank late."""
+        """Iterate over the slowdown factors of a rank."""
         if rank == self.size - 1 and self.follows_the_last:
             return self._of_the_last()
         return self._sized.delays.of(self.workers[rank])
 
     def _of_the_last(self) -> Iterator[float]:
-        """Factors with which a rank that has the largest share keeps pace with the last of all workers."""
+        """Yield factors with which a rank that has the largest share keeps pace with the last of all workers."""
         sized, slack = self._sized, _slack(self._sized.strategy)
         waited_for = sized.workers - 1 - getattr(sized.strategy, "backups", 0)
         clocks, gates = np.zeros(sized.workers), deque[float]()
         last = computed = 0.0
-        usual_s = functools.cache(lambda total: sized.cost.compute(sizes.samples_of_all(sized.workers, total)))
+        usual_s = functools.cache(lambda total: sized.cost.compute(sized_run.samples_of_all(sized.workers, total)))
         for (step, total), factors in zip(sized.turns(), sized.delays.rows(), strict=False):
             rest = max(self.clocks[-1] - computed, 0.0) / max(step, 1)
             if slack is not None and len(gates) > slack:
@@ -141,7 +141,7 @@ class MiniatureWorld(SizedWorld):
 
 
 def _slack(strategy: Strategy) -> int | None:
-    """By how many steps a worker may be ahead of those that it waits for; None: it waits for nobody's step."""
+    """Return how many steps a worker may be ahead of those it waits for; None if it never waits for a step."""
     exchange = strategy.exchange
     if exchange.partners in (Partners.ALL, Partners.ROUND) and exchange.every is not None:
         return exchange.every - 1
@@ -149,7 +149,7 @@ def _slack(strategy: Strategy) -> int | None:
 
 
 def _shrunk(strategy: Strategy, workers: int, ranks: int) -> Strategy:
-    """The strategy with options that suit ``ranks`` instead of ``workers``."""
+    """Return the strategy with options that suit ``ranks`` instead of ``workers``."""
     options: dict[str, Any] = {}
     if servers_of(strategy) > 1:
         options["servers"] = 1
@@ -160,12 +160,12 @@ def _shrunk(strategy: Strategy, workers: int, ranks: int) -> Strategy:
     return dataclasses.replace(strategy, **options)
 
 
-def run(sized: sizes.Sized, prices: Prices) -> Outcome:
-    """Simulates a run of two or more workers; raises `NotAlike` for messages that a miniature cannot stand for."""
+def run(sized: sized_run.Sized, prices: Prices) -> Outcome:
+    """Simulate a run of two or more workers; raise `NotAlike` for messages that a miniature cannot stand for."""
     world, workers = MiniatureWorld(sized, prices), sized.workers
     small = dataclasses.replace(sized, strategy=_shrunk(sized.strategy, workers, world.size))
     shares_as = [*world.workers[:-1], 0] if world.follows_the_last else world.workers
-    outcome = sizes.in_world(small, world, prices, shares_as, world.factors)
+    outcome = sized_run.in_world(small, world, prices, shares_as, world.factors)
     clocks = outcome.clocks
     # The last rank stands only for the last worker.
     ranks = np.searchsorted(world.workers, np.arange(workers), side="right") - 1

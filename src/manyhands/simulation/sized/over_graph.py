@@ -1,9 +1,9 @@
-"""Simulates workers that wait for their neighbours in a graph by one rank, with a vector of clocks.
+"""Simulate workers that wait for their neighbors in a graph by one rank, with a vector of clocks.
 
 The strategy's code runs as one of two ranks. When it sends to the other, every worker sends a message of that size to
-each of its neighbours in the graph of the full size; when it receives, every worker waits for all of its senders:
+each of its neighbors in the graph of the full size; when it receives, every worker waits for all of its senders:
 
-    send      for each neighbour q in turn:   T_p ← T_p + price(p, q);   A_q ← max(A_q, T_p)
+    send      for each neighbor q in turn:   T_p ← T_p + cost(p, q);   A_q ← max(A_q, T_p)
     receive   T_q ← max(T_q, A_q)
 
 Guarantee: on regular graphs the same clocks as if every rank ran by itself, up to rounding. Approximations: random
@@ -24,7 +24,7 @@ from manyhands.simulation.costs.compute import Pace
 from manyhands.simulation.costs.exchange import Prices
 from manyhands.simulation.result import Outcome
 from manyhands.simulation.sized import edges
-from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.sized.folded import Everyone, FoldedCommunicator, Vector
 from manyhands.strategies.common.neighbours import OverGraph
 
@@ -43,7 +43,7 @@ class GraphCommunicator(FoldedCommunicator):
         self.degree = workers - 1 if self.rounds is None else len(self.rounds[0])
 
     def _price_round(self, number: int, size_B: int) -> Vector:
-        """Seconds until each rank has sent its first, second … message; on the complete graph only its last."""
+        """Compute when each rank has sent each of its messages; on the complete graph, only its last one."""
         ranks, sends_s = self._ranks, functools.partial(self._prices.sends_s, size_B)
         if self.rounds is not None:
             return np.cumsum([sends_s(ranks, receivers) for receivers in self.rounds[number]], axis=0)
@@ -74,7 +74,7 @@ class GraphCommunicator(FoldedCommunicator):
 
 @dataclass(frozen=True)
 class _GraphPace(Pace):
-    """Decodes a payload from each of ``degree`` neighbours where the strategy decodes one."""
+    """Decodes a payload from each of ``degree`` neighbors where the strategy decodes one."""
 
     degree: int
 
@@ -82,14 +82,14 @@ class _GraphPace(Pace):
         return super().code(compressor, numel, encoded, decoded if encoded else decoded * self.degree)
 
 
-def run(sized: sizes.Sized, prices: Prices) -> Outcome:
-    """Simulates a run of two or more workers, whose strategy exchanges messages over a graph."""
+def run(sized: sized_run.Sized, prices: Prices) -> Outcome:
+    """Simulate a run of two or more workers, whose strategy exchanges messages over a graph."""
     strategy = sized.strategy
     assert isinstance(strategy, OverGraph)
     comm = GraphCommunicator(strategy, sized.workers, prices, shares_memory=sized.shares_memory)
     pair = replace(strategy, graph=strategy.choices[0], degree=None)
     pace = _GraphPace(sized.cost, sized.delays.rows(), comm.elapse, comm.degree)
-    outcome = sizes.on_one_rank(replace(sized, strategy=pair), comm, pace, prices, None)
+    outcome = sized_run.on_one_rank(replace(sized, strategy=pair), comm, pace, prices, None)
     outcome.how = "graph"
     outcome.clocks.sent_B *= comm.degree
     if comm.rounds is None:

@@ -1,4 +1,4 @@
-"""Simulates a run without values: the strategy's own code on replicas that have only sizes.
+"""Simulate a run without values: the strategy's own code on replicas that have only sizes.
 
 The first of these that is possible is used, with the same strategy object:
 
@@ -46,7 +46,7 @@ class Turn(NamedTuple):
 
 
 def turns(samples: int, batch_size: int, *, epochs: int | None, steps: int | None) -> Iterator[Turn]:
-    """The steps of a run, divided as by `training.sampling.sampler`."""
+    """Yield the steps of a run, divided as by `training.sampling.sampler`."""
     number = epoch = position = 0
     size = min(batch_size, samples)
     while (epochs is None or epoch < epochs) and (steps is None or number < steps):
@@ -74,22 +74,22 @@ class Sized:
     clip: float | None = None
 
     def turns(self) -> Iterator[Turn]:
-        """The steps of the run."""
+        """Iterate over the steps of the run."""
         return turns(self.samples, self.batch_size, **self.length)
 
     def extent(self) -> tuple[int, int]:
-        """The number of `turns` and of their samples, without going through them."""
+        """Count the steps and samples of the run without iterating over them."""
         size = min(self.batch_size, self.samples)
         per_epoch, epochs = -(-self.samples // size), self.length["epochs"]
         steps = min(n for n in (self.length["steps"], None if epochs is None else epochs * per_epoch) if n is not None)
         return steps, steps // per_epoch * self.samples + steps % per_epoch * size
 
     def cut_to(self, steps: int) -> Sized:
-        """The first ``steps`` of this run."""
+        """Return this run limited to its first ``steps`` steps."""
         return replace(self, length={"epochs": None, "steps": steps})
 
     def replica(self, comm: Communicator, pace: Pace) -> PricedReplica:
-        """The replica of one rank."""
+        """Build the replica of one rank."""
         common = self.strategy.parameters == "common"
         share_count = 1 if self.strategy.whole_batch else self.workers
         return PricedReplica(
@@ -98,7 +98,7 @@ class Sized:
 
 
 def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: StepCost) -> Sized:
-    """A short run on one piece of a model, which shows what ``strategy`` asks of its workers and transport."""
+    """Build a short run on one flat buffer, which shows what ``strategy`` requires of workers and transport."""
     optimizer = optimizers.build("sgd(lr=0.1)", [torch.nn.Parameter(torch.zeros(1))])
     length = {"epochs": None, "steps": steps}
     delays = Delays((), workers, 0)
@@ -106,7 +106,7 @@ def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: 
 
 
 def run(sized: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
-    """Simulates a run: with one rank for all if possible, otherwise rank by rank."""
+    """Simulate a run: with one rank for all if possible, otherwise rank by rank."""
     if spans is not None:
         _check_one_by_one(sized)
     with refusing_numbers(sized.strategy):
@@ -128,7 +128,7 @@ def _check_one_by_one(sized: Sized) -> None:
 
 @contextlib.contextmanager
 def refusing_numbers(strategy: Strategy) -> Iterator[None]:
-    """Raises `BadInput` if the strategy reads a value inside this context."""
+    """Raise `BadInput` if the strategy reads a value inside this context."""
     try:
         yield
     except NoNumbers as e:
@@ -138,15 +138,15 @@ def refusing_numbers(strategy: Strategy) -> Iterator[None]:
         ) from e
 
 
-def _folded(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
+def _folded(sized: Sized, costs: Prices, spans: Spans | None) -> Outcome:
     alike = not sized.delays.kinds
     observe = None if spans is None else spans.folded(sized.workers)
-    comm = FoldedCommunicator(sized.workers, price, alike=alike, shares_memory=sized.shares_memory, observe=observe)
-    return on_one_rank(sized, comm, Pace(sized.cost, sized.delays.rows(), comm.elapse), price, spans)
+    comm = FoldedCommunicator(sized.workers, costs, alike=alike, shares_memory=sized.shares_memory, observe=observe)
+    return on_one_rank(sized, comm, Pace(sized.cost, sized.delays.rows(), comm.elapse), costs, spans)
 
 
-def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, price: Prices, spans: Spans | None) -> Outcome:
-    """Runs the strategy on a rank that keeps the clocks of all."""
+def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, costs: Prices, spans: Spans | None) -> Outcome:
+    """Run the strategy on a rank that keeps the clocks of all."""
     alike = len(comm.clocks) == 1 and not sized.delays.kinds
     replica = sized.replica(comm, pace)
     if not alike and not sized.strategy.whole_batch:
@@ -156,17 +156,17 @@ def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, price: Price
     comm.clocks[:] = 0.0
     comm.wait_s[:] = 0.0
     comm.context.counters = type(comm.counters)()
-    price.begin()
+    costs.begin()
     clocks = Clocks()
     steps = samples = 0
-    for turn in sized.turns():
-        comm.step = turn.number
+    for step in sized.turns():
+        comm.step = step.number
         if spans is not None:
-            spans.step = turn.number
-        count = turn.total if sized.strategy.whole_batch else -(-turn.total // sized.workers)  # rank 0 has the most
-        worker.step(Batch(None, None, count, turn.total))
+            spans.step = step.number
+        count = step.total if sized.strategy.whole_batch else -(-step.total // sized.workers)  # rank 0 has the most
+        worker.step(Batch(None, None, count, step.total))
         clocks.ends.append(comm.now)
-        steps, samples = steps + 1, samples + turn.total
+        steps, samples = steps + 1, samples + step.total
     workers = sized.workers
     clocks.last = np.broadcast_to(comm.clocks, workers).tolist()
     clocks.wait_s = np.broadcast_to(comm.wait_s, workers).tolist()
@@ -181,23 +181,23 @@ def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, price: Price
 
 
 def samples_of_all(workers: int, total: int) -> Vector:
-    """Each worker's share of ``total`` samples."""
+    """Compute each worker's share of ``total`` samples."""
     return np.array([hi - lo for lo, hi in shares(total, workers)], dtype=np.float64)
 
 
-def _by_rank(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
-    world = SizedWorld(sized.workers, price, queue=price.queue, observe=None if spans is None else spans.observe)
-    return in_world(sized, world, price, range(sized.workers), sized.delays.of)
+def _by_rank(sized: Sized, costs: Prices, spans: Spans | None) -> Outcome:
+    world = SizedWorld(sized.workers, costs, queue=costs.queue, observe=None if spans is None else spans.observe)
+    return in_world(sized, world, costs, range(sized.workers), sized.delays.of)
 
 
 def in_world(
-    sized: Sized, world: SizedWorld, price: Prices, workers: Sequence[int], factors: Callable[[int], Iterator[float]]
+    sized: Sized, world: SizedWorld, costs: Prices, workers: Sequence[int], factors: Callable[[int], Iterator[float]]
 ) -> Outcome:
-    """Runs the strategy on every rank of ``world``; rank p has the samples of ``workers[p]`` and ``factors(p)``."""
-    world.woken_s = price.woken_s
+    """Run the strategy on every rank of ``world``; rank p has the samples of ``workers[p]`` and ``factors(p)``."""
+    world.woken_s = costs.woken_s
     clocks = Clocks(last=[0.0] * world.size, wait_s=[0.0] * world.size)
     steps = list(sized.turns())
-    totals = {turn.total for turn in steps}
+    totals = {step.total for step in steps}
     shares_of = {total: [hi - lo for lo, hi in shares(total, sized.workers)] for total in totals}
 
     def rank(comm: Any) -> None:
@@ -207,17 +207,17 @@ def in_world(
         with comm.counting("control"):
             worker = sized.strategy.start(replica, comm)
             comm.barrier()
-        price.begin()
+        costs.begin()
         comm.context.counters = type(comm.counters)()
-        for turn in steps:
-            comm.step = turn.number
-            count = turn.total if sized.strategy.whole_batch else shares_of[turn.total][workers[me]]
-            worker.step(Batch(None, None, count, turn.total))
+        for step in steps:
+            comm.step = step.number
+            count = step.total if sized.strategy.whole_batch else shares_of[step.total][workers[me]]
+            worker.step(Batch(None, None, count, step.total))
             if me == 0:
                 clocks.ends.append(comm.now)
         clocks.store(comm, replica, worker)
         worker.meet()
 
     world.run(rank)
-    samples = sum(turn.total for turn in steps)
+    samples = sum(step.total for step in steps)
     return Outcome(clocks, len(steps), samples, samples / sized.samples, "ranks")

@@ -49,34 +49,34 @@ class Sized:
     # -- what is known -------------------------------------------------------------------------------------------------
 
     def numel(self) -> int:
-        """The number of elements."""
+        """Return the number of elements."""
         return math.prod(self.shape)
 
     def dim(self) -> int:
-        """The number of dims."""
+        """Return the number of dims."""
         return len(self.shape)
 
     def element_size(self) -> int:
-        """Bytes per element."""
+        """Return the bytes per element."""
         return self.dtype.itemsize
 
     def size(self, dim: int | None = None) -> Any:
-        """The shape, or the size of one dim."""
+        """Return the shape, or the size of one dim."""
         return self.shape if dim is None else self.shape[dim]
 
     def __len__(self) -> int:
         return self.shape[0]
 
     def is_contiguous(self) -> bool:
-        """Always true."""
+        """Return True: strides are not tracked."""
         return True
 
     def is_floating_point(self) -> bool:
-        """Whether the dtype is a floating-point one."""
+        """Return whether the dtype is a floating-point one."""
         return self.dtype.is_floating_point
 
     def untyped_storage(self) -> Sized:
-        """The storage that all views of a tensor share."""
+        """Return the storage that all views of a tensor share."""
         return self if self._base is None else self._base
 
     @property
@@ -85,7 +85,7 @@ class Sized:
         return id(self)
 
     def data_ptr(self) -> int:
-        """The identity of the storage."""
+        """Return the identity of the storage."""
         return id(self.untyped_storage())
 
     # -- parts and shapes ----------------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class Sized:
         return
 
     def view(self, *shape: Any) -> Sized:
-        """The same elements with another shape or dtype."""
+        """Return a view with another shape or dtype."""
         if len(shape) == 1 and isinstance(shape[0], torch.dtype):
             dtype = shape[0]
             last = self.shape[-1] * self.dtype.itemsize // dtype.itemsize
@@ -127,30 +127,30 @@ class Sized:
     reshape = view
 
     def flatten(self) -> Sized:
-        """A view with one dim."""
+        """Return a view with one dim."""
         return self.view(-1)
 
     def to(self, *what: Any, **_: Any) -> Sized:
-        """The tensor with another dtype; the device stays the same."""
+        """Return the tensor with another dtype; the device stays the same."""
         dtype = next((w for w in what if isinstance(w, torch.dtype)), self.dtype)
         return self if dtype is self.dtype else Sized(self.shape, dtype)
 
     def unbind(self) -> list[Sized]:
-        """The rows."""
+        """Return the slices along the first dim."""
         return [Sized(self.shape[1:], self.dtype, self.untyped_storage())] * self.shape[0]
 
     def split(self, sizes: Sequence[int]) -> list[Sized]:
-        """Parts along the first dim."""
+        """Split along the first dim."""
         return [Sized((n, *self.shape[1:]), self.dtype, self.untyped_storage()) for n in sizes]
 
     # -- arithmetic ----------------------------------------------------------------------------------------------------
 
     def new_empty(self, numel: int, *, dtype: torch.dtype | None = None) -> Sized:
-        """A new tensor with one dim."""
+        """Return a new tensor with one dim."""
         return Sized((numel,), dtype or self.dtype)
 
     def clone(self, **_: Any) -> Sized:
-        """A new tensor of the same size."""
+        """Return a new tensor of the same size."""
         return Sized(self.shape, self.dtype)
 
     def _like(self, *_: Any) -> Sized:
@@ -184,7 +184,7 @@ class Sized:
     def __torch_function__(
         cls, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        """Handles ``torch.add(x, y)`` and the like, and methods of real tensors with sized arguments."""
+        """Handle ``torch.add(x, y)`` and the like, and methods of real tensors with sized arguments."""
         name, out = func.__name__, (kwargs or {}).get("out")
         if out is not None:
             return out
@@ -204,9 +204,9 @@ class Sized:
 
 
 def zeros(numel: int, dtype: torch.dtype) -> Tensor:
-    """A tensor for communication: floating-point payload has only a size, but counters and float64 have values.
+    """Allocate a communication tensor: floating-point payloads have only a size; counters and float64 have values.
 
-    Workers use float64 for numbers that they agree on.
+    Workers use float64 for control values that they synchronize.
     """
     payload = dtype.is_floating_point and dtype is not torch.float64
     return cast(Tensor, Sized((numel,), dtype)) if payload else torch.zeros(numel, dtype=dtype)
