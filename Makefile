@@ -61,6 +61,7 @@ native: .venv/.library ## compile the native library if its source is newer
 	@$(BIN)/python src/manyhands/operators/native/build.py
 
 docs: .venv/.docs ## the manual as a site: open site/index.html
+	@$(BIN)/python docs/pages.py
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict
 	@echo "site/index.html"
 

@@ -1,10 +1,9 @@
-# `make docs` builds the site from README.md and the pages of docs/ into site/.
+# `make docs` stages the pages with docs/pages.py, then builds the site into site/.
 site_name: manyhands
 site_description: Train a PyTorch model with many workers, and know what it costs
-docs_dir: docs
+docs_dir: build/docs
 site_dir: site
 use_directory_urls: false # so that it can be opened from the disk
-exclude_docs: "*.py"
 
 theme:
   name: material
@@ -19,30 +18,14 @@ theme:
       primary: teal
 
 nav:
-  - Manual:
-      - manyhands: index.md
-      - One line: accelerate.md
-      - Keep your loop: own-loop.md
-      - Start: start.md
-      - Strategies: strategies.md
-      - Cutting: cutting.md
-      - Compression: compression.md
-      - Operators: operators.md
-      - Costs: costs.md
-      - Machines: machines.md
-      - Studies: studies.md
-      - Results: results.md
-  - Reference:
-      - Library: library.md
-      - Commands: commands.md
-  - Project:
-      - Design: design.md
-      - Contributing: CONTRIBUTING.md
-      - Security: SECURITY.md
-      - Changes: CHANGELOG.md
+  - Home: index.md
+  - Speed up my script: [accelerate.md, operators.md]
+  - Use several workers: [own-loop.md, start.md]
+  - Use several machines: machines.md
+  - Choose a plan: [costs.md, strategies.md, cutting.md, compression.md, studies.md]
+  - Reference: [library.md, commands.md, results.md, design.md, CONTRIBUTING.md, SECURITY.md, CHANGELOG.md]
 
 extra_css: [site.css]
-hooks: [docs/pages.py]
 
 plugins:
   - search
@@ -51,7 +34,7 @@ plugins:
         python:
           paths: [src]
           options:
-            extensions: [docs/pages.py:Columns]
+            extensions: [docs/docstring_lists.py]
             docstring_style: null # ours are prose in Markdown
             heading_level: 3
             members_order: source

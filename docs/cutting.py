@@ -17,7 +17,7 @@ HERE = Path(__file__).parent
 PAGE, PICTURES = HERE / "cutting.md", HERE / "cutting"
 BEGIN, END = "<!-- counted: python docs/cutting.py -->", "<!-- end of what was counted -->"
 
-HEAD = "| cut | options | largest part | sends a step | idle |"
+HEAD = "| partition | options | largest shard | sent per step | idle |"
 PERCEPTRON, IMAGES = "perceptron(hidden=(24, 16))", "cnn"
 STAGES = {"pipeline": "one_f_one_b(cut='hidden2')", "micro_batches": 4}
 ASYNCHRONOUS = "pipedream(cut='hidden2')"

@@ -1,48 +1,54 @@
-"""What the site has beside the pages of this folder: those of the repository's root, and the reference.
+"""Stage the site's pages in build/docs: those of docs/ and the repository's root, and the generated reference.
 
-`mkdocs.yml` names this file as its hook and as an extension of the reference. Links that lead from the root into docs/
-and back are made to fit the site, where all pages lie side by side; a link to source code becomes its text.
+    python docs/pages.py && mkdocs build
+
+All pages of the site are in one folder, so links between the root and docs/ are rewritten. A link to source code
+becomes plain text.
 """
 
 from __future__ import annotations
 
+import argparse
+import html
 import inspect
 import re
+import shutil
 from pathlib import Path
-from typing import Any
-
-import griffe
-from mkdocs.structure.files import File
 
 import manyhands
 from manyhands.cli import options
 
 ROOT = Path(__file__).parents[1]
-#: By its name on the site.
-FROM_ROOT = {
+STAGING_DIR = ROOT / "build" / "docs"
+#: The source of each page in the repository's root, by its name on the site.
+ROOT_PAGES = {
     "index.md": "README.md",
     **{name: name for name in ("CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md")},
 }
 
 
-def on_files(files: Any, config: Any) -> Any:
-    """Add the pages that do not lie in docs/."""
-    texts = {name: (ROOT / source).read_text(encoding="utf-8") for name, source in FROM_ROOT.items()}
-    texts |= {"library.md": library(), "commands.md": commands()}
-    for name, text in texts.items():
-        files.append(File.generated(config, name, content=text))
-    return files
+def stage(folder: Path) -> None:
+    """Replace ``folder`` with the sources of the site."""
+    if folder.exists():
+        shutil.rmtree(folder)
+    shutil.copytree(ROOT / "docs", folder, ignore=shutil.ignore_patterns("*.py", "__pycache__"))
+    for name, source in ROOT_PAGES.items():
+        shutil.copyfile(ROOT / source, folder / name)
+    for page in folder.glob("*.md"):
+        page.write_text(rewrite_links(page.read_text(encoding="utf-8")), encoding="utf-8")
+    (folder / "library.md").write_text(format_api_reference(), encoding="utf-8")
+    (folder / "commands.md").write_text(format_command_reference(), encoding="utf-8")
 
 
-def on_page_markdown(markdown: str, **_: Any) -> str:
-    """Lead each link to where its page lies on the site."""
+def rewrite_links(markdown: str) -> str:
+    """Point each link to its page on the site."""
     markdown = re.sub(r"\]\((?:\.\./|docs/)([\w.-]+\.md|[\w/-]+\.svg)", r"](\1", markdown)
     markdown = markdown.replace("](README.md", "](index.md")
     outside = "src|tests|benchmarks|examples|validation|LICENSE|CITATION"
     return re.sub(rf"\[([^]]+)\]\((?:\.\./)?(?:{outside})[^)]*\)", r"\1", markdown)
 
 
-def library() -> str:
+def format_api_reference() -> str:
     """Return the reference of the stable API: ``manyhands.__all__``, and ``__all__`` of each module that it lists."""
     exports = [getattr(manyhands, name) for name in manyhands.__all__]
     parts = [
@@ -55,35 +61,34 @@ def library() -> str:
             value = getattr(module, name)
             if not (inspect.ismodule(value) or name.startswith("_")):
                 shows_members = name == "LoopWorker" or module is manyhands.extend
-                options = "inherited_members: true" if shows_members else "members: false"
-                parts.append(f"::: {module.__name__}.{name}\n    options: {{{options}}}")
+                setting = "inherited_members: true" if shows_members else "members: false"
+                parts.append(f"::: {module.__name__}.{name}\n    options: {{{setting}}}")
     return "\n\n".join(parts) + "\n"
 
 
-def commands() -> str:
-    """What ``--help`` says of each command."""
+def format_command_reference() -> str:
+    """Return a section for each command, with a table for each group of its options."""
     _, parsers = options.declare()
-    told = (f"## {name}\n\n```text\n{parser.format_help()}```\n" for name, parser in parsers.items())
-    return "\n".join(["# Commands\n", *told])
+    parts = ["# Commands"]
+    for name, parser in parsers.items():
+        parts += [f"## {name}", parser.description or "", f"```text\n{parser.format_usage()}```"]
+        for group in parser._action_groups:
+            shown = [a for a in group._group_actions if a.help != argparse.SUPPRESS and a.dest != "help"]
+            if shown:
+                rows = [format_option_row(action) for action in shown]
+                parts.append("\n".join([f"| {group.title} | meaning |", "|---|---|", *rows]))
+    return "\n\n".join(parts) + "\n"
 
 
-class Columns(griffe.Extension):
-    """Makes a list of what a docstring has in two columns: names, and what each means."""
+def format_option_row(action: argparse.Action) -> str:
+    """Return the table row of one option or positional argument."""
+    usage = ", ".join(action.option_strings)
+    if action.nargs != 0:
+        usage = f"{usage} {action.metavar or action.dest.upper()}".strip()
+    meaning = html.escape((action.help or "") % vars(action), quote=False)
+    meaning = re.sub(r"([|*\[])", r"\\\1", " ".join(meaning.split()))
+    return f"| `{usage}` | {meaning} |"
 
-    def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
-        """Called for everything that has a docstring."""
-        if obj.docstring is not None:
-            obj.docstring.value = "\n\n".join(map(listed, obj.docstring.value.split("\n\n")))
 
-
-def listed(paragraph: str) -> str:
-    """A paragraph whose lines all keep to two columns, as a list; any other as it is."""
-    first, *_ = lines = paragraph.split("\n")
-    gap = re.match(r"\S.*?  +(?=\S)", first)
-    if gap is None or any(line[gap.end() - 2 : gap.end()].strip() or not line[gap.end() :].strip() for line in lines):
-        return paragraph
-    items = []
-    for line in lines:
-        name, text = line[: gap.end()].strip(), line[gap.end() :]
-        items.append(f"- **{name}**: {text}" if name else f"  {text}")
-    return "\n".join(items)
+if __name__ == "__main__":
+    stage(STAGING_DIR)

@@ -15,6 +15,7 @@ import importlib
 import inspect
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -183,6 +184,27 @@ def test_a_link_leads_somewhere(page):
         there = (page.parent / path).resolve() if path else page
         assert there.exists(), target
         assert not anchor or anchor in anchors(there), target
+
+
+def test_the_staged_site_has_every_page_link_and_option(tmp_path):
+    site = tmp_path / "site"
+    runpy.run_path(str(ROOT / "docs" / "pages.py"))["stage"](site)
+    navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2].partition("\n\n")[0]
+    assert {page.name for page in site.glob("*.md")} == set(re.findall(r"[\w-]+\.md", navigation))
+    for page in site.glob("*.md"):
+        for path in re.findall(r"\]\(([^)#:\s]+)[)#]", page.read_text(encoding="utf-8")):
+            assert (site / path).is_file(), f"{page.name}: {path}"
+    train = (site / "commands.md").read_text(encoding="utf-8").partition("## train\n")[2].partition("\n## ")[0]
+    in_tables = set(re.findall(r"--?[\w-]+", " ".join(re.findall(r"^\| `(.+?)` \|", train, re.MULTILINE))))
+    _, parsers = options.declare()
+    assert in_tables == {*parsers["train"]._option_string_actions} - {"-h", "--help"}
+
+
+def test_the_design_lists_the_layers_that_are_enforced():
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    (diagram,) = blocks(ROOT / "docs" / "design.md")
+    layers = [line.partition("  ")[0] for line in diagram.text.splitlines()]
+    assert layers == config["tool"]["importlinter"]["contracts"][0]["layers"]
 
 
 # -- slow: run it all --------------------------------------------------------------------------------------------------

@@ -50,7 +50,7 @@ def words(svg):
 def test_the_page_has_an_entry_for_every_strategy_and_every_rule():
     page = (DOCS / "strategies.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^- \*\*`(\w+)", page, re.MULTILINE)) >= set(strategies)
-    rules = page.split("### Workers that may send wrong numbers")[1].split("##")[0]
+    rules = page.split("### Robust aggregation")[1].split("##")[0]
     assert set(re.findall(r"`(\w+)[^`]*`", rules)) >= set(aggregations) - {"mean"}
 
 
