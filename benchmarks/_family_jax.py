@@ -64,7 +64,7 @@ LOSSES: dict[str, Any] = {"ppo": ppo_loss, "pinn": burgers_loss}
 
 def start_jax(rank: int, name: str, cores: Sequence[int]) -> tuple[Step, Startup]:
     """Start one jitted function for gradients, clipping and Adam, on flat and donated state."""
-    rivals.settle(cores)
+    rivals.pin_process(cores)
     os.environ["JAX_PLATFORMS"] = "cpu"
     if len(cores) == 1:
         os.environ["XLA_FLAGS"] = "--xla_cpu_multi_thread_eigen=false"

@@ -30,10 +30,10 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import manyhands as mh
-from manyhands._internal.host.process_memory import peak_B
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
-from manyhands.user_loop.join import seated
+from manyhands._internal.host.process_memory import get_peak_B
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.user_loop.join import script_context
 
 WORKERS = 2
 DISTINCT_BATCHES = 32
@@ -66,7 +66,7 @@ def run_first_steps(step: Step, began: float) -> Startup:
         stamps.append(time.perf_counter())
     if not all(map(math.isfinite, losses)):
         raise ValueError(f"the first losses are {losses}")
-    return Startup(max(b - a for a, b in itertools.pairwise(stamps)), peak_B(), losses)
+    return Startup(max(b - a for a, b in itertools.pairwise(stamps)), get_peak_B(), losses)
 
 
 def build_step(
@@ -107,7 +107,7 @@ class WithLoss(nn.Module):
 def prepare_rival(family: Family, cores: Sequence[int], channels_last: bool) -> tuple[nn.Module, list[Batch]]:
     """Tune this process; return the model and the batches in the given layout."""
     torch.set_flush_denormal(True)  # threads that start later inherit it
-    rivals.settle(cores)
+    rivals.pin_process(cores)
     model: Any = family.build_model()
     batches = family.draw_batches(DISTINCT_BATCHES)
     if channels_last:
@@ -163,7 +163,7 @@ def start_distributed(
 
 def start_accelerated(rank: int, name: str, cores: Sequence[int]) -> tuple[Step, Startup]:
     """Start the plain loop after `mh.accelerate`, with a thread on each of the cores."""
-    rivals.settle(cores)
+    rivals.pin_process(cores)
     family = FAMILIES[name]
     model = family.build_model()
     optimizer = family.optimizer(model.parameters())
@@ -186,10 +186,10 @@ _worker = contextlib.ExitStack()
 _steps: list[Step] = []
 
 
-def start_loop(member: Member, name: str) -> dict[str, Any]:
+def start_loop(member: WorkerContext, name: str) -> dict[str, Any]:
     """Start the plain loop with `join` and `prepare` on a worker; return its `Startup`."""
     family = FAMILIES[name]
-    _worker.enter_context(seated(member.comm))
+    _worker.enter_context(script_context(member.comm))
     worker = mh.join()
     model = family.build_model()
     optimizer = family.optimizer(model.parameters())
@@ -201,12 +201,12 @@ def start_loop(member: Member, name: str) -> dict[str, Any]:
     return asdict(run_first_steps(_steps[-1], began))
 
 
-def time_loop(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
+def time_loop(member: WorkerContext, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on a worker."""
     return list(measure.burst(_steps[-1], steps, warm, start_at))
 
 
-def end_loop(member: Member) -> None:
+def end_loop(member: WorkerContext) -> None:
     """Close a worker."""
     _worker.close()
 
@@ -215,7 +215,7 @@ class OwnLoop:
     """A user's loop on two workers, with the interface of `measure.Group`."""
 
     def __init__(self, name: str) -> None:
-        self._workers = team("shared", WORKERS, threads=1, timeout_s=TIMEOUT_S)
+        self._workers = start_worker_group("shared", WORKERS, threads=1, timeout_s=TIMEOUT_S)
         self.facts = [Startup(**startup) for startup in self._workers.run(f"{__name__}:start_loop", name)]
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -243,7 +243,7 @@ class BurstCallback:
         """Collect the first losses, and later the times of a burst; return whether the run ends."""
         if moment.step <= FIRST_STEPS:
             self._losses.append(moment.loss)
-            return moment.step == FIRST_STEPS and self._reply(Startup(None, peak_B(), self._losses))
+            return moment.step == FIRST_STEPS and self._reply(Startup(None, get_peak_B(), self._losses))
         self._stamps.append(time.perf_counter())
         if len(self._stamps) <= self._warm + self._steps:
             return False

@@ -10,25 +10,25 @@ from typing import Any
 
 import torch
 from _gpu_page import Page, ratio
-from _measure import _time
+from _measure import _format_time
 from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.synchronous import Synchronous
 
 
 def on_two_workers(job: str) -> list[Any]:
     """Run a function of this file on two workers: over NCCL if each can have a GPU, else over gloo."""
-    with team("nccl" if torch.cuda.device_count() > 1 else "gloo", 2, threads=1, timeout_s=30) as workers:
+    with start_worker_group("nccl" if torch.cuda.device_count() > 1 else "gloo", 2, threads=1, timeout_s=30) as workers:
         return workers.run(f"{__name__}:{job}", deadline_s=45)
 
 
-def add_up(member: Member) -> float:
+def add_up(member: WorkerContext) -> float:
     """Compute a sum on this worker's GPU."""
     return torch.ones(3, device="cuda").sum().item()
 
@@ -40,7 +40,7 @@ def forked_workers(page: Page) -> str:
     return "yes, also after the launcher has used it"
 
 
-def steps_with_hooks(member: Member) -> list[Any]:
+def steps_with_hooks(member: WorkerContext) -> list[Any]:
     """Run steps with a bucket for each parameter, and compare them with a plain loop on the whole batch."""
     comm, threads, models = member.comm, set(), []
     for _ in range(2):
@@ -72,13 +72,13 @@ def hooks(page: Page) -> str:
     )
 
 
-def start_group(member: Member) -> list[float]:
+def start_group(member: WorkerContext) -> list[float]:
     """Measure the time and GPU memory of one more process group, including its first collective."""
     x = torch.ones(1024, device="cuda")
     member.comm.all_reduce(x).wait()
     torch.cuda.synchronize()
     began, free_B = time.perf_counter(), torch.cuda.mem_get_info()[0]
-    member.comm.arranged(member.comm.mesh).all_reduce(x).wait()
+    member.comm.split_with_mesh(member.comm.mesh).all_reduce(x).wait()
     torch.cuda.synchronize()
     return [time.perf_counter() - began, free_B - torch.cuda.mem_get_info()[0]]
 
@@ -88,7 +88,7 @@ def groups(page: Page) -> str:
     if torch.cuda.device_count() < 2:
         return "not measured: it needs two GPUs"
     start_s, taken_B = max(on_two_workers("start_group"))
-    return f"{_time(start_s)} to start, and {taken_B / 1e6:.0f} MB on a GPU (measured once)"
+    return f"{_format_time(start_s)} to start, and {taken_B / 1e6:.0f} MB on a GPU (measured once)"
 
 
 def alignment(page: Page) -> str:

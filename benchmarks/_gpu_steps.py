@@ -17,15 +17,15 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from _gpu_page import Page, ratio
-from _measure import Rounds, _time, take_turns
+from _measure import Rounds, _format_time, time_in_rounds
 from gpu_operators import timed
 from torch import Tensor
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import manyhands as mh
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models.architectures.cnn import cnn
 
 PLAIN, CAPTURED, DDP = "plain loop", "plain loop in a CUDA graph", "DDP"
@@ -52,7 +52,7 @@ def our_step_s(engine: str, workers: int, batch: int, steps: int, data: tuple[in
     return max(times_s[2 * steps] - times_s[steps], 1e-3) / steps  # events count whole milliseconds
 
 
-def join(member: Member, folder: str, backend: str) -> None:
+def join(member: WorkerContext, folder: str, backend: str) -> None:
     """Select this worker's GPU and join torch's process group."""
     rank, size = member.comm.rank, member.comm.size
     torch.cuda.set_device(rank)
@@ -60,7 +60,7 @@ def join(member: Member, folder: str, backend: str) -> None:
     dist.init_process_group(backend, store=dist.FileStore(f"{folder}/store", size), rank=rank, world_size=size)
 
 
-def leave(member: Member) -> None:
+def leave(member: WorkerContext) -> None:
     """Destroy torch's process group."""
     _steps.clear()
     dist.destroy_process_group()
@@ -94,7 +94,7 @@ def rival_step(rival: str, channels_last: bool, share: int, data: tuple[int, int
     optimizer.zero_grad()
     with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
         learn(rows)
-    # `learn` keeps model and data alive: a graph holds only their addresses.
+    # `record_operator_sequence` keeps model and data alive: a graph holds only their addresses.
     return lambda learn=learn: (rows.copy_(next(batches)), graph.replay())
 
 
@@ -102,7 +102,7 @@ _steps: dict[tuple[str, bool, int], Callable[[], object]] = {}
 
 
 def rival_burst(
-    member: Member, rival: str, channels_last: bool, batch: int, steps: int, data: tuple[int, int]
+    member: WorkerContext, rival: str, channels_last: bool, batch: int, steps: int, data: tuple[int, int]
 ) -> float:
     """Measure a rival's step time on this worker."""
     key = rival, channels_last, batch // member.comm.size
@@ -111,7 +111,9 @@ def rival_burst(
     return timed(_steps[key], contextlib.nullcontext, steps, steps // 10)[0].mean_s
 
 
-def one_batch(page: Page, worker_group: Team, workers: int, rivals: tuple[str, ...], batch: int, rounds: int) -> Rounds:
+def one_batch(
+    page: Page, worker_group: WorkerGroup, workers: int, rivals: tuple[str, ...], batch: int, rounds: int
+) -> Rounds:
     """Time all candidates at one batch size, in alternating rounds."""
     steps, data = (2, (1000, 4)) if page.quick else (500 if batch < 500 else 100, (20_000, 28))
 
@@ -121,7 +123,7 @@ def one_batch(page: Page, worker_group: Team, workers: int, rivals: tuple[str, .
     candidates = {engine: partial(our_step_s, engine, workers, batch, steps, data) for engine in ENGINES}
     for rival in rivals:
         candidates[rival] = partial(rival_s, rival, min((True, False), key=partial(rival_s, rival)))
-    return take_turns(candidates, lambda: None, rounds=rounds)
+    return time_in_rounds(candidates, lambda: None, rounds=rounds)
 
 
 def table(page: Page, workers: int) -> None:
@@ -131,14 +133,14 @@ def table(page: Page, workers: int) -> None:
     )
     title = "`cnn` on one GPU" if workers == 1 else f"`cnn` on two GPUs, median of {rounds}"
     page.table(title, "ours", *rivals, f"{rivals[0]} / ours", "target")
-    with tempfile.TemporaryDirectory() as folder, team("gloo", workers, threads=1) as worker_group:
+    with tempfile.TemporaryDirectory() as folder, start_worker_group("gloo", workers, threads=1) as worker_group:
         worker_group.run(f"{__name__}:join", folder, BACKEND, deadline_s=60)
         for batch in BATCHES:
             measured = one_batch(page, worker_group, workers, rivals, batch, rounds)
             for engine in ENGINES:
                 gain, target = measured.ratio(rivals[0], engine), TARGETS.get((engine, batch)) if workers == 1 else None
                 verdict = "" if target is None else f"{target:g}" + (" **missed**" if gain.median < target else "")
-                times = (_time(measured.seconds(name).median) for name in (engine, *rivals))
+                times = (_format_time(measured.seconds(name).median) for name in (engine, *rivals))
                 page.row(f"batch {batch}, `{engine}`", *times, ratio(gain), verdict)
         worker_group.run(f"{__name__}:leave", deadline_s=60)
 

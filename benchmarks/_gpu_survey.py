@@ -14,7 +14,7 @@ import torch
 from _gpu_page import Page, ratio
 from torch import nn
 
-from manyhands._internal.timing import threads
+from manyhands._internal.timing import use_torch_threads
 from manyhands.operators.gpu import recurrent
 
 
@@ -42,8 +42,8 @@ def recurrence(page: Page) -> None:
     lstm, x = nn.LSTM(hidden, hidden).cuda(), torch.randn(steps, batch, hidden, device="cuda")
     given = "LSTM", x, x.new_zeros(batch, hidden), x.new_zeros(batch, hidden), *lstm.parameters()
     ways = {"loop": lambda: recurrent.reference(*given)[0], "cuDNN": lambda: lstm(x)[0]}
-    if not page.quick and recurrent.takes(x):
-        ways["our kernels"] = lambda: recurrent.layer(*given)[0]
+    if not page.quick and recurrent.supports_tensors(x):
+        ways["our kernels"] = lambda: recurrent.run_layer(*given)[0]
     rounds = page.compare({name: partial(passes, lstm, forward) for name, forward in ways.items()})
     for name in list(ways)[1:]:
         title = f"LSTM, {steps} steps, batch {batch}, hidden {hidden}: loop / {name}"
@@ -55,7 +55,7 @@ def against_a_core(page: Page, make: Callable[[str, int], boltzmann.Step], publi
     hidden, ways = 4 if page.quick else 4096, (boltzmann.SAMPLES, boltzmann.BATCHED)
     with torch.device("cuda"):
         on_gpu = make(boltzmann.BATCHED, hidden)
-    with threads(1):
+    with use_torch_threads(1):
         rounds = page.compare({"GPU": on_gpu} | {way: make(way, hidden) for way in ways})
     for way in ways:
         title = f"`{make.__name__}`, {hidden} hidden, batch {boltzmann.BATCH}: one core, {way} / GPU"

@@ -81,7 +81,7 @@ class Group:
         self._processes: list[Any] = []
         for rank in range(ranks):
             ours, theirs = context.Pipe()
-            process = context.Process(target=_stand, args=(theirs, make, rank, *arguments), daemon=True)
+            process = context.Process(target=_serve_bursts, args=(theirs, make, rank, *arguments), daemon=True)
             process.start()
             theirs.close()
             self._connections.append(ours)
@@ -119,7 +119,7 @@ class Group:
                 process.join()
 
 
-def _stand(connection: Connection, make: Callable[..., Any], rank: int, *arguments: Any) -> None:
+def _serve_bursts(connection: Connection, make: Callable[..., Any], rank: int, *arguments: Any) -> None:
     try:
         made = make(rank, *arguments)
         step, facts = made if isinstance(made, tuple) else (made, None)
@@ -219,7 +219,7 @@ def _descends(pid: int, ancestor: int, parents: Mapping[int, int]) -> bool:
     return pid == ancestor
 
 
-def others(before: CpuTime, after: CpuTime) -> float:
+def compute_foreign_cpu_share(before: CpuTime, after: CpuTime) -> float:
     """Compute the fraction of all cores that other processes (and the hypervisor) used in between."""
     total = after.total - before.total
     return max(0.0, (after.busy - before.busy) - (after.own - before.own)) / total if total else 0.0
@@ -313,16 +313,16 @@ def alternate(
     least: int = 3,
 ) -> Rounds:
     """Run bursts of about ``burst_s`` seconds of each candidate in rotation; ``counts`` reduces the ranks' times."""
-    length = {name: _length(c, burst_s, least) for name, c in candidates.items()}
+    length = {name: _count_burst_steps(c, burst_s, least) for name, c in candidates.items()}
 
     def one_burst(name: str) -> float:
         ranks = candidates[name](length[name], max(1, length[name] // 10))
         return (counts or {}).get(name, slowest_median)(ranks)
 
-    return take_turns({name: partial(one_burst, name) for name in candidates}, probe, rounds=rounds)
+    return time_in_rounds({name: partial(one_burst, name) for name in candidates}, probe, rounds=rounds)
 
 
-def take_turns(
+def time_in_rounds(
     candidates: Mapping[str, Callable[[], float]], probe: Callable[[], float | None], *, rounds: int
 ) -> Rounds:
     """Time every candidate once per round."""
@@ -335,11 +335,11 @@ def take_turns(
             time.sleep(PAUSE_S)
             seconds[name] = candidates[name]()
         time.sleep(PAUSE_S)
-        every.append(Round(seconds, (before, probe()), others(used, CpuTime.now())))
+        every.append(Round(seconds, (before, probe()), compute_foreign_cpu_share(used, CpuTime.now())))
     return Rounds(every)
 
 
-def _length(candidate: Candidate, burst_s: float, least: int) -> int:
+def _count_burst_steps(candidate: Candidate, burst_s: float, least: int) -> int:
     """Count the steps that take about ``burst_s``. This warms the candidate up (DDP rebuilds its buckets at first)."""
     steps = least
     while True:
@@ -371,10 +371,10 @@ class Target:
         """Format the goal and its result as one line."""
         unit = f" {self.unit}" if self.unit else ""
         asked = f"target {self.sense} {self.target:g}{unit}  {'pass' if self.reached else 'MISS'}"
-        return f"{_figure(self.what, self.value, unit)}   {asked}"
+        return f"{_format_value(self.what, self.value, unit)}   {asked}"
 
 
-def _figure(what: str, value: Spread, unit: str = "") -> str:
+def _format_value(what: str, value: Spread, unit: str = "") -> str:
     spread = f"{value.p10:.3g} – {value.p90:.3g}"
     return f"  {what:<52}{value.median:>9.3g}{unit:<3} {spread:>17}"
 
@@ -387,7 +387,7 @@ class Report:
     rows: list[dict[str, Any]] = field(default_factory=list)
     targets: list[Target] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    machine: dict[str, Any] = field(default_factory=lambda: machine())
+    machine: dict[str, Any] = field(default_factory=lambda: describe_machine())
 
     def __post_init__(self) -> None:
         facts = self.machine
@@ -407,10 +407,10 @@ class Report:
         self.heading(title)
         for name in rounds.every[0].seconds:
             median, p10, p90 = rounds.seconds(name)
-            print(f"  {name:<52}{_time(median):>12} {_time(p10) + ' – ' + _time(p90):>25}")
+            print(f"  {name:<52}{_format_time(median):>12} {_format_time(p10) + ' – ' + _format_time(p90):>25}")
         steady = sum(r.steady for r in rounds.every)
         pings = [s for r in rounds.used for s in r.ping_pong_s if s is not None]
-        state = f"ping-pong {_time(statistics.median(pings))}, " if pings else ""
+        state = f"ping-pong {_format_time(statistics.median(pings))}, " if pings else ""
         took = statistics.median([r.others for r in rounds.used])
         print(f"  [{len(rounds.used)} of {len(rounds.every)} rounds count, {steady} steady; {state}others {took:.0%}]")
         self.rows.append(
@@ -423,7 +423,7 @@ class Report:
             }
         )
         for what, value in (figures or {}).items():
-            print(_figure(what, value), flush=True)
+            print(_format_value(what, value), flush=True)
         self.ask(title, targets)
 
     def heading(self, title: str) -> None:
@@ -461,13 +461,13 @@ class Report:
         path.write_text(json.dumps(document, indent=1, ensure_ascii=False) + "\n")
 
 
-def _time(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     if seconds >= 10:
         return f"{seconds:.4g} s"
     return f"{seconds * 1e6:.3g} µs" if seconds < 999.5e-6 else f"{seconds * 1e3:.4g} ms"
 
 
-def machine(*rivals: str) -> dict[str, Any]:
+def describe_machine(*rivals: str) -> dict[str, Any]:
     """Describe the machine and the package versions; ``rivals`` names further packages."""
     cpuinfo = Path("/proc/cpuinfo")
     names = [x for x in cpuinfo.read_text().splitlines() if x.startswith("model name")] if cpuinfo.exists() else []

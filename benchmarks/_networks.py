@@ -109,7 +109,7 @@ class Work:
 def write_images(folder: Path) -> str:
     """Put the images of all batches into ``folder``; returns what they are."""
     n = BATCHES * LARGEST
-    if mnist.at_hand() is None:
+    if mnist.find_local_folder() is None:
         torch.manual_seed(0)
         images, labels, source = torch.rand(n, 1, 28, 28), torch.randint(0, 10, (n,)), "uniformly random images"
     else:

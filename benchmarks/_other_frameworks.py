@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from _networks import NETWORKS, Work
-from _rivals import LR, Facts, Step, fastest, settle
+from _rivals import LR, CandidateInfo, Step, fastest, pin_process
 from torch import Tensor, nn
 
 #: Distribution on PyPI by import name.
@@ -29,9 +29,9 @@ def missing(module: str) -> str:
 # -- JAX ---------------------------------------------------------------------------------------------------------------
 
 
-def jax_step(rank: int, work: Work, cores: Sequence[int], devices: int) -> tuple[Step, Facts]:
+def jax_step(rank: int, work: Work, cores: Sequence[int], devices: int) -> tuple[Step, CandidateInfo]:
     """One jitted function with donated parameters; over 2 ``devices`` each has half of the batch and one core."""
-    settle(cores)
+    pin_process(cores)
     flags = [f"--xla_force_host_platform_device_count={devices}"]
     if len(cores) == 1 or devices > 1:
         flags.append("--xla_cpu_multi_thread_eigen=false")
@@ -130,9 +130,9 @@ def _halved(x: Any) -> Any:
 # -- tinygrad ----------------------------------------------------------------------------------------------------------
 
 
-def tinygrad_step(rank: int, work: Work, cores: Sequence[int]) -> tuple[Step, Facts]:
+def tinygrad_step(rank: int, work: Work, cores: Sequence[int]) -> tuple[Step, CandidateInfo]:
     """One step under TinyJit, on its CPU backend."""
-    settle(cores)
+    pin_process(cores)
     os.environ["DEV"] = "CPU"
     from tinygrad import Device, TinyJit
     from tinygrad import Tensor as Tiny

@@ -14,17 +14,17 @@ import _rivals as rivals
 import torch
 from _measure import Burst
 from _networks import Work
-from _rivals import Facts, Step
+from _rivals import CandidateInfo, Step
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.interfaces import Batch, Piece
-from manyhands.launch.worker_group import Team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses
 from manyhands.replica.data_replica import DataReplica
-from manyhands.replica.updates.slice_update import Span
-from manyhands.replica.updates.slices import Updates
+from manyhands.replica.updates.slice_update import ParameterSpan
+from manyhands.replica.updates.slices import SliceOptimizers
 from manyhands.strategies.synchronous import Synchronous
 
 
@@ -41,7 +41,7 @@ class NoWarnings(logging.Handler):
         raise RuntimeError(record.getMessage())
 
 
-def our_step(comm: Communicator, work: Work, engine: str) -> tuple[Step, Facts]:
+def our_step(comm: Communicator, work: Work, engine: str) -> tuple[Step, CandidateInfo]:
     """Build a step as the training loop calls it."""
     logging.getLogger("manyhands").addHandler(NoWarnings(logging.WARNING))
     module = work.model(channels_last=True)
@@ -59,22 +59,22 @@ def our_step(comm: Communicator, work: Work, engine: str) -> tuple[Step, Facts]:
     return rivals.fastest({engine: step})
 
 
-def one_worker(rank: int, work: Work, cores: Sequence[int], engine: str) -> tuple[Step, Facts]:
+def one_worker(rank: int, work: Work, cores: Sequence[int], engine: str) -> tuple[Step, CandidateInfo]:
     """Build the step of one worker on one core."""
-    rivals.settle(cores)
+    rivals.pin_process(cores)
     return our_step(SingleCommunicator(), work, engine)
 
 
 _steps: dict[str, Step] = {}
 
 
-def prepare(member: Member, network: str, batch: int, folder: str, engine: str) -> list[Any]:
-    """Build and keep the step on this worker, and return its `Facts`."""
+def prepare(member: WorkerContext, network: str, batch: int, folder: str, engine: str) -> list[Any]:
+    """Build and keep the step on this worker, and return its `CandidateInfo`."""
     _steps["step"], facts = our_step(member.comm, Work(network, batch, folder), engine)
     return list(facts)
 
 
-def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
+def our_burst(member: WorkerContext, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps["step"], steps, warm, start_at))
 
@@ -82,7 +82,7 @@ def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[fl
 class Ours:
     """A running worker group as a candidate."""
 
-    def __init__(self, worker_group: Team) -> None:
+    def __init__(self, worker_group: WorkerGroup) -> None:
         self._crew = worker_group
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -90,18 +90,20 @@ class Ours:
         return [Burst(*b) for b in self._crew.run("_ours:our_burst", steps, warm, time.perf_counter() + 0.002)]
 
 
-def our_update(rank: int, shapes: Sequence[tuple[int, ...]], cores: Sequence[int]) -> tuple[Step, Facts]:
+def our_update(rank: int, shapes: Sequence[tuple[int, ...]], cores: Sequence[int]) -> tuple[Step, CandidateInfo]:
     """Build an AdamW update on one flat buffer that holds all parameters."""
-    rivals.settle(cores)
+    rivals.pin_process(cores)
     parameters = rivals.parameters_with_gradients(shapes)
     flat = torch.cat([p.detach().flatten() for p in parameters])
     gradient = torch.cat([p.grad.flatten() for p in parameters if p.grad is not None])
     ends = list(itertools.accumulate(p.numel() for p in parameters))
-    spans = [Span(str(i), p, end - p.numel(), end) for i, (p, end) in enumerate(zip(parameters, ends, strict=True))]
+    spans = [
+        ParameterSpan(str(i), p, end - p.numel(), end) for i, (p, end) in enumerate(zip(parameters, ends, strict=True))
+    ]
     for s in spans:
         s.parameter.data = flat[s.start : s.stop].view(s.parameter.shape)
     piece = Piece(flat, gradient, frozenset({"data"}), spans=[(s.start, s.stop) for s in spans], shapes=list(shapes))
-    update, elements = Updates(torch.optim.AdamW(parameters), [piece], [spans]), flat.numel()
+    update, elements = SliceOptimizers(torch.optim.AdamW(parameters), [piece], [spans]), flat.numel()
     shown = flat[0]
 
     def step() -> Any:

@@ -1,7 +1,7 @@
 """A whole training step (forward, mean cross-entropy, backward, SGD's update) as PyTorch does it, at its best.
 
 Each function settles its process, makes the step in every variant that may be the fastest here, lets them take turns
-for a moment and keeps the fastest. It returns the step together with `Facts`: which variant it is and the first losses,
+for a moment and keeps the fastest. It returns the step together with `CandidateInfo`: which variant it is and the first losses,
 by which the benchmark sees that all candidates compute the same.
 """
 
@@ -20,7 +20,7 @@ from _networks import Work
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 
 LR = 0.01
 #: Losses that are compared. tinygrad records a step in its first two calls and replays it from the third on.
@@ -33,35 +33,35 @@ TURNS, TURN_S = 3, 0.03
 Step = Callable[[], Any]
 
 
-class Facts(NamedTuple):
+class CandidateInfo(NamedTuple):
     """What a candidate reports before it is timed: its variant and its first losses."""
 
     variant: str
     losses: list[float]
 
 
-def settle(cores: Sequence[int], *, tuned: bool = True) -> None:
+def pin_process(cores: Sequence[int], *, tuned: bool = True) -> None:
     """Pin this process to the cores, with a thread for each; ``tuned`` applies our settings of glibc's allocator."""
     if tuned:
-        tune()
+        tune_allocator()
     os.sched_setaffinity(0, cores)
     torch.set_num_threads(len(cores))
 
 
-def fastest(variants: Mapping[str, Step], slowest: Callable[[float], float] = float) -> tuple[Step, Facts]:
+def fastest(variants: Mapping[str, Step], slowest: Callable[[float], float] = float) -> tuple[Step, CandidateInfo]:
     """Return the variant with the smallest median over a few rounds; ``slowest`` reduces the ranks' times."""
     losses = {name: [float(step().item()) for _ in range(FIRST)] for name, step in variants.items()}
     if len(variants) == 1:
         ((name, step),) = variants.items()
-        return step, Facts(name, losses[name])
-    check_alike(losses)
+        return step, CandidateInfo(name, losses[name])
+    check_same_losses(losses)
     taken: dict[str, list[float]] = {name: [] for name in variants}
     steps = {name: max(1, round(TURN_S / slowest(_seconds(step, 1)))) for name, step in variants.items()}
     for _ in range(TURNS):
         for name, step in variants.items():
             taken[name].append(slowest(_seconds(step, steps[name])))
     best = min(taken, key=lambda name: statistics.median(taken[name]))
-    return variants[best], Facts(best, losses[best])
+    return variants[best], CandidateInfo(best, losses[best])
 
 
 def _seconds(step: Step, steps: int) -> float:
@@ -71,7 +71,7 @@ def _seconds(step: Step, steps: int) -> float:
     return (time.perf_counter() - start) / steps
 
 
-def check_alike(losses: Mapping[str, Sequence[float]]) -> None:
+def check_same_losses(losses: Mapping[str, Sequence[float]]) -> None:
     """Check that all candidates have the same first losses, up to rounding."""
     (first, expected), *others = losses.items()
     for name, values in others:
@@ -82,9 +82,9 @@ def check_alike(losses: Mapping[str, Sequence[float]]) -> None:
 # -- torch as it comes -------------------------------------------------------------------------------------------------
 
 
-def eager(rank: int, work: Work, cores: Sequence[int], tuned: bool) -> tuple[Step, Facts]:
+def eager(rank: int, work: Work, cores: Sequence[int], tuned: bool) -> tuple[Step, CandidateInfo]:
     """One process: both layouts, and the three forms of torch's SGD."""
-    settle(cores, tuned=tuned)
+    pin_process(cores, tuned=tuned)
     layouts = {"channels last": True, "channels first": False} if work.convolves else {"": False}
     forms: dict[str, dict[str, bool]] = {
         "for-loop SGD": {"foreach": False},
@@ -115,9 +115,9 @@ def _loop(model: nn.Module, batches: Sequence[tuple[Tensor, Tensor]], **options:
     return step
 
 
-def distributed(rank: int, work: Work, cores: Sequence[int], tuned: bool, meeting: str) -> tuple[Step, Facts]:
+def distributed(rank: int, work: Work, cores: Sequence[int], tuned: bool, meeting: str) -> tuple[Step, CandidateInfo]:
     """A rank of DistributedDataParallel over gloo, each on a core of its own: with and without ``static_graph``."""
-    settle([cores[rank % len(cores)]], tuned=tuned)
+    pin_process([cores[rank % len(cores)]], tuned=tuned)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.distributed.init_process_group(
         "gloo", init_method=f"file://{meeting}", rank=rank, world_size=2, timeout=timedelta(seconds=120)
@@ -140,9 +140,9 @@ def distributed(rank: int, work: Work, cores: Sequence[int], tuned: bool, meetin
 # -- torch.compile -----------------------------------------------------------------------------------------------------
 
 
-def compiled(rank: int, work: Work, cores: Sequence[int]) -> tuple[Step, Facts]:
+def compiled(rank: int, work: Work, cores: Sequence[int]) -> tuple[Step, CandidateInfo]:
     """The whole step, with gradients and update, as one graph."""
-    settle(cores)
+    pin_process(cores)
     # A cache of this run's own: in the common one a compilation that was stopped leaves a file that cannot be loaded.
     os.environ |= {"TORCHINDUCTOR_COMPILE_THREADS": "1", "TORCHINDUCTOR_CACHE_DIR": f"{work.folder}/compiled"}
     model = work.model(channels_last=True)
@@ -170,9 +170,11 @@ def compiled(rank: int, work: Work, cores: Sequence[int]) -> tuple[Step, Facts]:
 # -- the update alone --------------------------------------------------------------------------------------------------
 
 
-def adamw(rank: int, shapes: Sequence[tuple[int, ...]], cores: Sequence[int], chosen: bool) -> tuple[Step, Facts]:
+def adamw(
+    rank: int, shapes: Sequence[tuple[int, ...]], cores: Sequence[int], chosen: bool
+) -> tuple[Step, CandidateInfo]:
     """`torch.optim.AdamW` on ready gradients: the fastest of its three forms, or the one it has by itself."""
-    settle(cores)
+    pin_process(cores)
 
     def variant(**options: bool) -> Step:
         parameters = parameters_with_gradients(shapes)

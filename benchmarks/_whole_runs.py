@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-from _measure import Report, Round, Rounds, take_turns
+from _measure import Report, Round, Rounds, time_in_rounds
 
 from manyhands import models
 from manyhands.data.built_in import mnist
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 
 TARGET = 0.985
 #: The same for everybody: one epoch in which the rate falls to 0, and one evaluation (it costs as much as training on a
@@ -58,15 +58,15 @@ def write_start(path: Path, seed: int, data: Path) -> None:
     torch.manual_seed(seed)
     model = models.build("cnn", inputs=(1, 28, 28), classes=10)
     weights = {f"weight{i}": p.detach().contiguous().numpy() for i, p in enumerate(model.parameters())}
-    orders = np.stack([order(60000, seed, epoch).numpy().astype(np.int32) for epoch in range(EPOCHS)])
+    orders = np.stack([make_permutation(60000, seed, epoch).numpy().astype(np.int32) for epoch in range(EPOCHS)])
     np.savez(path, orders=orders, folder=str(data), **weights)
 
 
-class Missed(Exception):
+class TargetMissed(Exception):
     """A run ended below the target."""
 
 
-def seconds(command: Sequence[str], environment: dict[str, str], steps: list[int]) -> float:
+def time_command(command: Sequence[str], environment: dict[str, str], steps: list[int]) -> float:
     """Time the command, and add the number of its steps to ``steps``."""
     began = time.perf_counter()
     done = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True)
@@ -75,14 +75,16 @@ def seconds(command: Sequence[str], environment: dict[str, str], steps: list[int
         raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}: {done.stderr.strip()[-2000:]}")
     document = json.loads(done.stdout)
     if document["test_accuracy"] < TARGET:
-        raise Missed(f"{document['test_accuracy']:.2%} after {document['steps']} steps")
+        raise TargetMissed(f"{document['test_accuracy']:.2%} after {document['steps']} steps")
     steps.append(document["steps"])
     return taken
 
 
-def measured(report: Report, folder: Path, probe: Callable[[], float | None], *, rounds: int) -> Rounds | None:
+def measure_whole_runs(
+    report: Report, folder: Path, probe: Callable[[], float | None], *, rounds: int
+) -> Rounds | None:
     """Measure one seed per round, or return None without MNIST. Seeds that miss the target are skipped with a note."""
-    data = mnist.at_hand()
+    data = mnist.find_local_folder()
     if data is None:
         report.note("the runs to an accuracy are left out: MNIST was not found (set MANYHANDS_DATA to its folder)")
         return None
@@ -93,10 +95,10 @@ def measured(report: Report, folder: Path, probe: Callable[[], float | None], *,
         write_start(start, seed, data)
         commands = {OURS: (ours(seed), {}), ONE: (plain(start, 1), ALLOCATOR), DDP: (plain(start, 2), ALLOCATOR)}
         names = [*commands][seed % 3 :] + [*commands][: seed % 3]
-        runs = {name: partial(seconds, *commands[name], steps[name]) for name in names}
+        runs = {name: partial(time_command, *commands[name], steps[name]) for name in names}
         try:
-            every += take_turns(runs, probe, rounds=1).every
-        except Missed as e:
+            every += time_in_rounds(runs, probe, rounds=1).every
+        except TargetMissed as e:
             report.note(f"seed {seed} is passed over: a run ended at {e}")
         if len(every) == rounds:
             break

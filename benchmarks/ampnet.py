@@ -1,6 +1,6 @@
 """AMPNet on two workers: instances per second with four active keys against one, and against one sequential process.
 
-    keys = K              2 workers on shared memory, a thread each, `Runtime` with max_active_keys = K
+    keys = K              2 workers on shared memory, a thread each, `GraphRuntime` with max_active_keys = K
     sequential            the same layers in one process, one thread: forward, backward and update per instance
 
 A perceptron of four layers of one width behind a narrow one (so that all four have a gradient to send back), float32,
@@ -28,12 +28,12 @@ from _measure import Burst, Group, Report, Target
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.literature.ampnet.placement import fitted
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.literature.ampnet.placement import build_and_place_graph
 from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
 from manyhands.literature.ampnet.strategy import AMPNet
 
@@ -60,13 +60,13 @@ def batch() -> tuple[Tensor, Tensor]:
 _replicas: dict[int, GraphReplica] = {}
 
 
-def prepare(member: Member) -> None:
+def prepare(member: WorkerContext) -> None:
     """Build a replica on this worker for each number of keys."""
     comm = member.comm
     comm.mesh = Mesh(pipeline=comm.size)
     for keys in KEYS:
         strategy, made = AMPNet(max_active_keys=keys, samples=SAMPLES), model()
-        graph, place = fitted(made, strategy, comm.size, batch()[0][:1])
+        graph, place = build_and_place_graph(made, strategy, comm.size, batch()[0][:1])
         keep_nodes(made, graph, place, comm.rank)
         optimizer = torch.optim.SGD(made.parameters(), lr=1e-3)
         _replicas[keys] = GraphReplica(
@@ -74,14 +74,14 @@ def prepare(member: Member) -> None:
         )
 
 
-def our_burst(member: Member, keys: int, steps: int, warm: int, start_at: float) -> list[float]:
+def our_burst(member: WorkerContext, keys: int, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     x, y = batch()
     share = Batch(x, y, len(x))
     return list(measure.burst(lambda: _replicas[keys].gradients(share), steps, warm, start_at))
 
 
-def cpu_s(member: Member, keys: int) -> float:
+def cpu_s(member: WorkerContext, keys: int) -> float:
     """Measure the CPU time of one step on this worker, with waits that do not spin."""
     x, y = batch()
     mail = member.comm._mail  # type: ignore[attr-defined]
@@ -94,14 +94,14 @@ def cpu_s(member: Member, keys: int) -> float:
         mail._spins = spins
 
 
-def staleness(member: Member, keys: int) -> dict[str, int]:
+def staleness(member: WorkerContext, keys: int) -> dict[str, int]:
     """Count this worker's updates by their staleness."""
     return {str(by): times for by, times in sorted(_replicas[keys].runtime.staleness.items())}
 
 
 def alone_step(rank: int) -> Callable[[], object]:
     """Build the sequential step for one process and one thread."""
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
     made = model()
     optimizer = torch.optim.SGD(made.parameters(), lr=1e-3)
@@ -130,7 +130,7 @@ def spent(step: Callable[[], object]) -> float:
 class Ours:
     """A candidate that runs on the worker group with one number of keys."""
 
-    def __init__(self, worker_group: Team, keys: int) -> None:
+    def __init__(self, worker_group: WorkerGroup, keys: int) -> None:
         self._crew, self._keys = worker_group, keys
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -146,7 +146,7 @@ def main() -> None:
     report, probe = Report("ampnet"), measure.PingPong()
     try:
         with ExitStack() as stack:
-            worker_group = stack.enter_context(team("shared", WORKERS, threads=1))
+            worker_group = stack.enter_context(start_worker_group("shared", WORKERS, threads=1))
             worker_group.run("ampnet:prepare")
             alone = Group(1, alone_step)
             stack.callback(alone.close)

@@ -22,7 +22,7 @@ from torch.nn import functional as F
 
 from manyhands._internal.host import process_memory
 from manyhands.models import build
-from manyhands.operators.boltzmann import RBM, reference
+from manyhands.operators.boltzmann import RBM, reference_cd_loss
 
 BATCHED, SAMPLES, AUTOGRAD = WAYS = ("batched", "sample by sample", "autograd")
 PIXELS, BATCH = 784, 100
@@ -46,7 +46,7 @@ def rbm(way: str, hidden: int) -> Step:
             dc.add_(p1 - p0, alpha=1 / BATCH)
 
     if way == AUTOGRAD:
-        return lambda: torch.autograd.grad(reference(machine, x, torch.rand(BATCH, 1, hidden)), parameters)
+        return lambda: torch.autograd.grad(reference_cd_loss(machine, x, torch.rand(BATCH, 1, hidden)), parameters)
     return by_samples if way == SAMPLES else lambda: torch.autograd.grad(machine(x), parameters)
 
 
@@ -60,7 +60,7 @@ def backpropagation(way: str, hidden: int) -> Step:
 
 def candidate(rank: int, make: Callable[[str, int], Step], way: str, hidden: int) -> Step:
     """A step on the last core, with the allocator settings of our workers."""
-    process_memory.tune()
+    process_memory.tune_allocator()
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     torch.manual_seed(0)

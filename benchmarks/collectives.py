@@ -28,8 +28,8 @@ import torch
 from _measure import Burst, Candidate, Group, Report, Target
 
 from manyhands.errors import ManyhandsError
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 
 SIZES = (1, 100, 1_000, 28_938, 100_000, 1_000_000, 10_000_000)
 COUNTS = (2, 4, 8)
@@ -41,7 +41,7 @@ BARRIER = 0  # the size that stands for it
 _steps: dict[int, Callable[[], object]] = {}
 
 
-def prepare(member: Member, size: int) -> None:
+def prepare(member: WorkerContext, size: int) -> None:
     """Build the operation that a burst repeats, on our shared memory or directly on MPI."""
     comm = member.comm
     if comm.transport == "mpi":
@@ -55,7 +55,7 @@ def prepare(member: Member, size: int) -> None:
     _steps[size] = (lambda: comm.all_reduce(y).wait()) if size else comm.barrier
 
 
-def team_burst(member: Member, size: int, steps: int, warm: int, start_at: float) -> list[float]:
+def group_burst(member: WorkerContext, size: int, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps[size], steps, warm, start_at))
 
@@ -81,10 +81,10 @@ def copy_operation(rank: int, size: int) -> Callable[[], object]:
 # -- in this process ---------------------------------------------------------------------------------------------------
 
 
-class OnTeam:
+class GroupCandidate:
     """A running worker group as a candidate for one size."""
 
-    def __init__(self, worker_group: Team, size: int) -> None:
+    def __init__(self, worker_group: WorkerGroup, size: int) -> None:
         self._crew, self._size = worker_group, size
         worker_group.run("collectives:prepare", size)
 
@@ -94,12 +94,12 @@ class OnTeam:
         return [Burst(*b) for b in self._crew.run("collectives:team_burst", self._size, steps, warm, start_at)]
 
 
-def mpi_team(stack: ExitStack, report: Report) -> Team | None:
+def start_mpi_group(stack: ExitStack, report: Report) -> WorkerGroup | None:
     """Start two ranks under mpiexec, or note the reason in the report and return None."""
     # Other workers inherit this process's module path; those of mpiexec are programs of their own.
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.environ.get("PYTHONPATH")]))
     try:
-        return stack.enter_context(team("mpi", 2, threads=1))
+        return stack.enter_context(start_worker_group("mpi", 2, threads=1))
     except (ManyhandsError, ImportError, OSError) as e:
         report.note(f"mpi is left out: {e}")
         return None
@@ -118,19 +118,19 @@ def main() -> None:
         ExitStack() as stack,
         tempfile.TemporaryDirectory(prefix="manyhands-bench-") as folder,
     ):
-        shared = stack.enter_context(team("shared", 2, threads=1))
-        mpi = mpi_team(stack, report)
+        shared = stack.enter_context(start_worker_group("shared", 2, threads=1))
+        mpi = start_mpi_group(stack, report)
 
         def rivals(row: ExitStack, size: int) -> dict[str, Candidate]:
             gloo = Group(2, gloo_operation, size, str(Path(folder) / f"gloo-{size}"))
             row.callback(gloo.close)
-            return {GLOO: gloo} | ({} if mpi is None else {MPI: OnTeam(mpi, size)})
+            return {GLOO: gloo} | ({} if mpi is None else {MPI: GroupCandidate(mpi, size)})
 
         for size in sizes:
             with ExitStack() as row:
                 copy = Group(1, copy_operation, size)
                 row.callback(copy.close)
-                candidates = {SHARED: OnTeam(shared, size)} | rivals(row, size) | {COPY: copy}
+                candidates = {SHARED: GroupCandidate(shared, size)} | rivals(row, size) | {COPY: copy}
                 measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s)
             targets = []
             if size in (28_938, 1_000_000):
@@ -140,8 +140,12 @@ def main() -> None:
             report.row(f"all-reduce of {size:,} floats, 2 ranks", measured, targets, operation="all_reduce", size=size)
 
         with ExitStack() as row:
-            crews = {n: shared if n == 2 else row.enter_context(team("shared", n, threads=1)) for n in COUNTS}
-            ours = {f"{SHARED}, {n} workers": OnTeam(worker_group, BARRIER) for n, worker_group in crews.items()}
+            crews = {
+                n: shared if n == 2 else row.enter_context(start_worker_group("shared", n, threads=1)) for n in COUNTS
+            }
+            ours = {
+                f"{SHARED}, {n} workers": GroupCandidate(worker_group, BARRIER) for n, worker_group in crews.items()
+            }
             others = {f"{name}, 2 ranks": c for name, c in rivals(row, BARRIER).items()}
             candidates = ours | others
             measured = measure.alternate(

@@ -33,9 +33,9 @@ import _measure as measure
 import torch
 
 import manyhands as mh
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.errors import NonFiniteLoss, WorkerFailed
-from manyhands.literature.compression_study.settings import SETTINGS, Setting, Settings
+from manyhands.literature.compression_study.settings import SETTINGS, CompressionTaskSettings, CompressorSetting
 
 POINTS, LOSS_SHARE = 0.005, 0.01
 
@@ -104,26 +104,33 @@ def train(run: Run, *, real: bool) -> Outcome:
     )
 
 
-def behind(task: Settings, scores: Sequence[float], dense: Sequence[float]) -> list[float]:
+def compute_gaps_to_dense(
+    task: CompressionTaskSettings, scores: Sequence[float], dense: Sequence[float]
+) -> list[float]:
     """Compute how much worse than dense each score is, in accuracy or as a fraction of the test loss."""
     return [s / d - 1 if task.by_loss else d - s for s, d in zip(scores, dense, strict=True)]
 
 
-def signed(task: Settings, off: Iterable[float]) -> str:
+def format_gap(task: CompressionTaskSettings, off: Iterable[float]) -> str:
     """Format the mean with its spread: accuracy points (higher is better) or percent of the test loss (lower is)."""
     shown = [100 * (x if task.by_loss else 0.0 - x) for x in off]
     spread = f" ({min(shown):+.2f} … {max(shown):+.2f})" if len(shown) > 1 else ""
     return f"{statistics.fmean(shown):+.2f}{' %' if task.by_loss else ''}{spread}"
 
 
-def row(task: Settings, setting: Setting, found: Sequence[Outcome], bases: Sequence[Sequence[Outcome]]) -> str:
+def row(
+    task: CompressionTaskSettings,
+    setting: CompressorSetting,
+    found: Sequence[Outcome],
+    bases: Sequence[Sequence[Outcome]],
+) -> str:
     """Format a table row; ``bases`` holds the dense runs that it is compared with, and the best dense ones."""
     head = f"| `{setting.compress}` | `{setting.optimizer}` "
     scores = [outcome.score for outcome in found if outcome.score is not None]
     if len(scores) < len(found):
         return f"{head}| diverged | | | | | MISS |"
     mean = statistics.fmean(scores)
-    offs = [behind(task, scores, [o.score for o in base if o.score is not None]) for base in bases]
+    offs = [compute_gaps_to_dense(task, scores, [o.score for o in base if o.score is not None]) for base in bases]
     sent_B = statistics.fmean(outcome.sent_B for outcome in found)
     fewer = found[0].dense_B / sent_B if sent_B else float("inf")
     near = statistics.fmean(offs[0]) <= (LOSS_SHARE if task.by_loss else POINTS)
@@ -131,17 +138,21 @@ def row(task: Settings, setting: Setting, found: Sequence[Outcome], bases: Seque
     asked = f" (target {setting.fewer:g})" if setting.fewer else ""
     verdict = "" if setting.compress == "none" else "yes" if near and enough else "MISS"
     shown = f"{mean:.4f}" if task.by_loss else f"{100 * mean:.2f} %"
-    against = "" if setting.compress == "none" else signed(task, offs[0])
-    best = "" if found is bases[1] else signed(task, offs[1])
+    against = "" if setting.compress == "none" else format_gap(task, offs[0])
+    best = "" if found is bases[1] else format_gap(task, offs[1])
     return f"{head}| {shown} | {against} | {best} | {sent_B:,.0f} | {fewer:.4g} ×{asked} | {verdict} |"
 
 
-def asked_for(task: Settings, schemes: Sequence[str], optimizer: str | None) -> list[Setting]:
+def select_settings(
+    task: CompressionTaskSettings, schemes: Sequence[str], optimizer: str | None
+) -> list[CompressorSetting]:
     """Select the settings of the named schemes (by default all), optionally with another optimizer."""
     by_name = {setting.compress.partition("(")[0]: setting for setting in task.schemes}
     by_text = {setting.compress: setting for setting in task.schemes}
     first = task.dense[0].optimizer
-    found = [by_text.get(text) or by_name.get(text) or Setting(text, first) for text in schemes] or [*task.schemes]
+    found = [by_text.get(text) or by_name.get(text) or CompressorSetting(text, first) for text in schemes] or [
+        *task.schemes
+    ]
     return [replace(s, optimizer=optimizer, against=s.base) for s in found] if optimizer else found
 
 
@@ -156,14 +167,14 @@ def main() -> None:
     parser.add_argument("--real", action="store_true", help="two processes in real time; the same results bit for bit")
     parser.add_argument("--results", type=Path, metavar="FILE", help="keep runs here, and take those that are")
     said = parser.parse_args()
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
-    facts = measure.machine()
+    facts = measure.describe_machine()
     print(f"{facts['processor']}, {facts['cores']} cores, {facts['system']}; load {facts['load']}")
     runs = Runs(said.results, real=said.real)
     for name in said.models:
         task = SETTINGS[name]
-        schemes = asked_for(task, said.schemes, said.optimizer)
+        schemes = select_settings(task, said.schemes, said.optimizer)
         needed = {task.dense[0].optimizer, *(setting.base for setting in schemes)}
         dense = [setting for setting in task.dense if setting.optimizer in needed]
         seeds = ", ".join(map(str, said.seeds))

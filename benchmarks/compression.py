@@ -21,15 +21,15 @@ import _measure as measure
 import torch
 from _measure import Burst, Candidate, Report, Spread, Target
 
-from manyhands._internal.host.process_memory import tune
-from manyhands.communication.compression.common.layout import Layout
+from manyhands._internal.host.process_memory import tune_allocator
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.compressor import Compressor, compressor_from
-from manyhands.communication.compression.powersgd import PowerSGD, orthogonalised
+from manyhands.communication.compression.compressor import Compressor, parse_compressor
+from manyhands.communication.compression.powersgd import PowerSGD, orthogonalize
 from manyhands.communication.compression.random_k import RandomK
 
 N = 1_000_000
-LAYOUT = Layout(((784, 1000), (1000,), (215, 1000)))
+LAYOUT = VectorLayout(((784, 1000), (1000,), (215, 1000)))
 #: Of a normal distribution 1 % lies beyond so many standard deviations.
 ONE_PERCENT = 2.576
 SIGMA = 1e-3
@@ -80,7 +80,7 @@ def parts(compressor: Compressor, x: torch.Tensor) -> tuple[Callable[[], object]
     qs = [torch.randn(m.columns, m.rank) for m in low]
 
     def factors() -> list[tuple[torch.Tensor, torch.Tensor]]:
-        ps = [orthogonalised(m @ q) for m, q in zip(given, qs, strict=True)]
+        ps = [orthogonalize(m @ q) for m, q in zip(given, qs, strict=True)]
         return [(p, m.t() @ p) for m, p in zip(given, ps, strict=True)]
 
     found = factors()
@@ -106,7 +106,7 @@ def alone(step: Callable[[], object]) -> Candidate:
 def main() -> None:
     """All schemes in turn."""
     said = measure.arguments(__doc__ or "")
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
     report = Report("compression")
     x = torch.randn(N, generator=torch.Generator().manual_seed(1)) * SIGMA
@@ -114,7 +114,7 @@ def main() -> None:
     candidates = {"copy": alone(lambda: there.copy_(x))}
     sizes = {}
     for text in CASES:
-        encode, decode, sizes[text] = parts(compressor_from(text), x)
+        encode, decode, sizes[text] = parts(parse_compressor(text), x)
         candidates |= {f"{text}: encode": alone(encode), f"{text}: decode": alone(decode)}
     rounds = measure.alternate(
         candidates,

@@ -61,7 +61,7 @@ def timer(module: nn.Module, images: Tensor) -> Timer:
     return burst
 
 
-def torchs(module: nn.Module, images: Tensor) -> dict[str, Timer]:
+def build_torch_candidates(module: nn.Module, images: Tensor) -> dict[str, Timer]:
     """Prepare torch's unchanged module in both memory layouts."""
     last = images.detach().contiguous(memory_format=torch.channels_last).requires_grad_(images.requires_grad)
     return {NCHW: timer(module, images), LAST: timer(copy.deepcopy(module).to(memory_format=torch.channels_last), last)}
@@ -84,23 +84,23 @@ def build(layer: Layer, batch: int) -> tuple[nn.Module, Tensor]:
     return module, torch.randn(batch, layer.inputs, layer.side, layer.side, requires_grad=layer.inputs > IMAGE[0])
 
 
-def in_turns(timers: Mapping[str, Timer], rounds: int) -> Rounds:
+def run_rounds(timers: Mapping[str, Timer], rounds: int) -> Rounds:
     """Run every timer once per round."""
-    return measure.take_turns(timers, lambda: None, rounds=rounds)
+    return measure.time_in_rounds(timers, lambda: None, rounds=rounds)
 
 
 def measure_layer(layer: Layer, batch: int, rounds: int) -> tuple[str, list[Round]]:
     """The chosen algorithm, and the rounds after the choice."""
     module, images = build(layer, batch)
-    operator, timers = ours(module), torchs(module, images)
+    operator, timers = ours(module), build_torch_candidates(module, images)
     names = ["depthwise"] if layer.groups > 1 else [name for name in LIKELY if operator.takes(name, images)]
     if "winograd4" in names and layer.inputs > IMAGE[0]:
         names.remove("implicit_gemm")  # it takes three times as long
     timers |= {name: timer(ours(module, name), images) for name in names}
-    chosen = in_turns({name: timers[name] for name in (NCHW, *names)}, min(rounds, 2)).fastest([NCHW, *names])
+    chosen = run_rounds({name: timers[name] for name in (NCHW, *names)}, min(rounds, 2)).fastest([NCHW, *names])
     rule = operator.by_rule(images)
     roles = {NCHW: NCHW, LAST: LAST, CHOSEN: chosen, RULE: NCHW if rule == TORCH else rule}
-    measured = in_turns({name: timers[name] for name in roles.values()}, rounds).every
+    measured = run_rounds({name: timers[name] for name in roles.values()}, rounds).every
     by_role = [
         Round({role: r.seconds[name] for role, name in roles.items()}, r.ping_pong_s, r.others) for r in measured
     ]
@@ -132,8 +132,10 @@ def network(report: Report, name: str, batch: int, rounds: int) -> Spread:
 def whole_step(report: Report, name: str, batch: int, rounds: int) -> None:
     """With normalisation, pooling and all else, which torch computes faster with channels last."""
     model, images = NETWORKS[name](), torch.randn(batch, *IMAGE)
-    by_rule, rule_last = torchs(ours(model), images), "by the rule, channels_last"
-    measured = in_turns({**torchs(model, images), RULE: by_rule[NCHW], rule_last: by_rule[LAST]}, rounds)
+    by_rule, rule_last = build_torch_candidates(ours(model), images), "by the rule, channels_last"
+    measured = run_rounds(
+        {**build_torch_candidates(model, images), RULE: by_rule[NCHW], rule_last: by_rule[LAST]}, rounds
+    )
     figures = {
         "torch / rule, both in NCHW": measured.ratio(NCHW, RULE),
         "torch / rule, both in channels_last": measured.ratio(LAST, rule_last),
@@ -146,8 +148,8 @@ def every_algorithm(report: Report, layer: Layer, batch: int, rounds: int) -> No
     """Report the time and workspace of every algorithm that supports the layer."""
     module, images = build(layer, batch)
     workspaces = ours(module).workspaces(images)
-    timers = torchs(module, images) | {name: timer(ours(module, name), images) for name in workspaces}
-    measured = in_turns(timers, rounds)
+    timers = build_torch_candidates(module, images) | {name: timer(ours(module, name), images) for name in workspaces}
+    measured = run_rounds(timers, rounds)
     over = functools.partial(measured.ratio, measured.fastest([NCHW, LAST]))
     figures = {f"torch / {name} (workspace {size_B / 1e6:.1f} MB)": over(name) for name, size_B in workspaces.items()}
     report.row(f"{layer}, batch {batch}", measured, figures=figures)
@@ -167,8 +169,8 @@ def main() -> None:
     if unknown := (set(only) - set(parts)) | ({whole} - set(NETWORKS)):
         raise SystemExit(f"There is no {', '.join(sorted(unknown))}. The parts are {', '.join(parts)}.")
     if library.load() is None:
-        raise SystemExit(f"This benchmark needs the native library: {library.missing()}.")
-    process_memory.tune()
+        raise SystemExit(f"This benchmark needs the native library: {library.explain_missing()}.")
+    process_memory.tune_allocator()
     torch.manual_seed(0)
     torch.set_num_threads(int(options.threads or 1))
     rounds, batch = options.rounds or (1 if options.quick else 5), int(options.batch or options.quick)

@@ -61,9 +61,9 @@ import _rivals as rivals
 import _whole_runs as whole_runs
 from _measure import Group, Report, Spread, Target
 from _networks import Work, write_images
-from _rivals import Facts
+from _rivals import CandidateInfo
 
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 
 OURS = "ours"
 EAGER, TUNED, ADAMW = "torch eager", "torch eager, our allocator", "torch.optim.AdamW"
@@ -115,7 +115,7 @@ class Candidates:
 
     def __init__(self, report: Report, stack: ExitStack, title: str) -> None:
         self.steps: dict[str, measure.Candidate] = {}
-        self.facts: dict[str, Facts] = {}
+        self.facts: dict[str, CandidateInfo] = {}
         self._report, self._stack = report, stack
         self._first_s = 0.0
         report.heading(f"{title}: candidates")
@@ -135,9 +135,11 @@ class Candidates:
         """Note in one line why a candidate is left out."""
         self._report.note(f"{name} is left out: {str(why).strip().splitlines()[0]}")
 
-    def admit(self, name: str, candidate: measure.Candidate, facts: Sequence[Facts]) -> bool:
+    def admit(self, name: str, candidate: measure.Candidate, facts: Sequence[CandidateInfo]) -> bool:
         """Add the candidate if it computes the same losses as the others and is fast enough to matter."""
-        mean = Facts(facts[0].variant, [statistics.fmean(x) for x in zip(*(f.losses for f in facts), strict=True)])
+        mean = CandidateInfo(
+            facts[0].variant, [statistics.fmean(x) for x in zip(*(f.losses for f in facts), strict=True)]
+        )
         if self.facts and (why := self._objection(name, candidate, mean.losses)):
             self.leave_out(name, why)
             return False
@@ -151,7 +153,7 @@ class Candidates:
         """Return why the candidate is excluded, compared with the first one, or "" if it is not."""
         first = next(iter(self.facts))
         try:
-            rivals.check_alike({first: self.facts[first].losses, name: losses})
+            rivals.check_same_losses({first: self.facts[first].losses, name: losses})
         except ValueError as e:
             return str(e)
         if name.startswith(OURS):
@@ -203,11 +205,12 @@ def two_workers(work: Work, candidates: Candidates, stack: ExitStack) -> None:
     candidates.start(EAGER, rivals.eager, work, cores, False)
     candidates.start(TUNED, rivals.eager, work, cores, True)
     for engine in ours.engines():
-        worker_group = stack.enter_context(team("shared", 2, threads=1))
+        worker_group = stack.enter_context(start_worker_group("shared", 2, threads=1))
         name = f"{OURS}, 2 workers, {engine}"
         try:
             facts = [
-                Facts(*f) for f in worker_group.run("_ours:prepare", work.network, work.batch, work.folder, engine)
+                CandidateInfo(*f)
+                for f in worker_group.run("_ours:prepare", work.network, work.batch, work.folder, engine)
             ]
         except Exception as e:  # whatever a worker raised; its traceback ends with the reason
             candidates.leave_out(name, str(e).strip().splitlines()[-1])
@@ -270,7 +273,7 @@ class Benchmark:
     def whole_runs(self, title: str) -> None:
         """Time whole runs, from the command to a target accuracy."""
         rounds = self.options.rounds or (1 if self.options.quick else 5)
-        measured = whole_runs.measured(self.report, Path(self.folder), self.probe, rounds=rounds)
+        measured = whole_runs.measure_whole_runs(self.report, Path(self.folder), self.probe, rounds=rounds)
         if measured is not None:
             best = measured.fastest([whole_runs.ONE, whole_runs.DDP])
             ratio = measured.ratio(best, whole_runs.OURS)
@@ -280,7 +283,7 @@ class Benchmark:
 def main() -> None:
     """All rows whose title contains the text of --only; a smoke run takes two of each kind."""
     options = measure.arguments(__doc__ or "", only="rows whose title contains this: 'one core', 'cnn', 'AdamW' …")
-    report = Report("engine", machine=measure.machine("jax", "tinygrad"))
+    report = Report("engine", machine=measure.describe_machine("jax", "tinygrad"))
     probe = measure.PingPong()
     with contextlib.closing(probe), tempfile.TemporaryDirectory(prefix="manyhands-bench-") as folder:
         report.note(f"candidates train on {write_images(Path(folder))}")

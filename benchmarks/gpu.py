@@ -21,7 +21,7 @@ from pathlib import Path
 
 import torch
 from _gpu_page import Page
-from _measure import arguments, machine
+from _measure import arguments, describe_machine
 
 ROOT = Path(__file__).resolve().parents[1]
 #: Seconds for each part, in their order. A part may also use the time that earlier ones have left.
@@ -79,7 +79,7 @@ def main() -> int:
     folder = Path(options.out or ROOT / "gpu-results").resolve()
     folder.mkdir(parents=True, exist_ok=True)
     page = Page(folder / "results.md", options.rounds or (1 if options.quick else 5), options.quick)
-    rounds, facts = f"--rounds={page.rounds}", machine()
+    rounds, facts = f"--rounds={page.rounds}", describe_machine()
     programs = {
         "tests": [sys.executable, "-m", "pytest", "-q", "-m", "gpu", f"-n{min(4, facts['cores'])}"],
         "operators": [sys.executable, "benchmarks/gpu_operators.py", "--quick", rounds, f"--json={folder}"],

@@ -4,7 +4,7 @@
 
 A burst is timed by the host between two waits for the device, so launches count. cuDNN has its weights in one block,
 and runs both in float32, as the others do, and with TF32, which is torch's default. Where a layer runs in one launch,
-our stepwise form is measured too: that shows whether the limits of `recurrent.choose` suit the device.
+our stepwise form is measured too: that shows whether the limits of `recurrent.choose_launch` suit the device.
 
 With TRITON_INTERPRET=1 and no device, tiny layers run on the CPU. That tries this file; its figures mean nothing.
 """
@@ -18,7 +18,7 @@ from functools import partial
 from unittest import mock
 
 import torch
-from _measure import Burst, Report, alternate, arguments, machine
+from _measure import Burst, Report, alternate, arguments, describe_machine
 from torch import Tensor, nn
 
 from manyhands.operators.gpu import recurrent
@@ -60,7 +60,7 @@ def measure(report: Report, mode: str, size: tuple[int, int, int], *, training: 
             y = forward(*inputs)[0]
         return (y, *torch.autograd.grad(y, [x, *parameters], dy)) if training else (y,)
 
-    ours, loop = (partial(step, f, mode, x, h0, c0, *parameters) for f in (recurrent.layer, recurrent.reference))
+    ours, loop = (partial(step, f, mode, x, h0, c0, *parameters) for f in (recurrent.run_layer, recurrent.reference))
     cudnn = partial(step, module, x, h0[None] if c0 is None else (h0[None], c0[None]))
     float32, tf32 = (partial(torch.backends.cudnn.flags, enabled=True, allow_tf32=allow) for allow in (False, True))
     with float32():
@@ -73,7 +73,7 @@ def measure(report: Report, mode: str, size: tuple[int, int, int], *, training: 
         "cuDNN with TF32": partial(timed, cudnn, tf32),
         "loop": partial(timed, loop, contextlib.nullcontext),
     }
-    form = recurrent.choose(mode, batch, hidden).form
+    form = recurrent.choose_launch(mode, batch, hidden).form
     if form != "stepwise":
         stepwise = partial(mock.patch.multiple, recurrent, RESIDENT_WEIGHTS=0, STREAMED_B=0)
         candidates["stepwise"] = partial(timed, ours, stepwise)
@@ -86,7 +86,7 @@ def measure(report: Report, mode: str, size: tuple[int, int, int], *, training: 
 def main() -> None:
     """Measure, or print in one line why that is impossible."""
     options = arguments(__doc__)
-    if not recurrent.takes(torch.ones(1, device=DEVICE)):
+    if not recurrent.supports_tensors(torch.ones(1, device=DEVICE)):
         print(
             f"No CUDA device is visible to torch {torch.__version__}, so nothing ran. "
             "This needs an NVIDIA GPU and a build of torch for CUDA."
@@ -95,7 +95,7 @@ def main() -> None:
         )
         return
     torch.manual_seed(0)
-    report = Report("gpu_operators", machine=machine("triton"))
+    report = Report("gpu_operators", machine=describe_machine("triton"))
     if DEVICE == "cpu":
         report.note("Triton's interpreter, and torch on the CPU in place of cuDNN: the figures mean nothing")
         sizes = ((2, 2, 8),)

@@ -35,13 +35,13 @@ from _measure import Burst, Group, Report, Spread, Target
 from torch.nn import functional as F
 
 from manyhands import models
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
 from manyhands.data.built_in.sparse import sparse_logistic
 from manyhands.interfaces import Batch, Worker
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.hogwild import Hogwild
@@ -79,7 +79,7 @@ def own_worker(comm: Communicator, lock: str, splits: Splits) -> tuple[DataRepli
 _steps: dict[str, Callable[[], object]] = {}
 
 
-def prepare(member: Member, lock: str) -> None:
+def prepare(member: WorkerContext, lock: str) -> None:
     """Build and keep the step on this worker."""
     comm, splits = member.comm, problem(0, SAMPLES)
     _, worker = own_worker(comm, lock, splits)
@@ -93,12 +93,12 @@ def prepare(member: Member, lock: str) -> None:
     _steps[lock] = step
 
 
-def team_burst(member: Member, lock: str, steps: int, warm: int, start_at: float) -> list[float]:
+def group_burst(member: WorkerContext, lock: str, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps[lock], steps, warm, start_at))
 
 
-def objective(member: Member, lock: str, seed: int, samples: int, passes: int) -> float:
+def objective(member: WorkerContext, lock: str, seed: int, samples: int, passes: int) -> float:
     """Train on this worker, and return the mean loss over all training samples."""
     comm, splits = member.comm, problem(seed, samples)
     mark = comm.mark()
@@ -110,7 +110,7 @@ def objective(member: Member, lock: str, seed: int, samples: int, passes: int) -
         for batch in one_by_one(splits, order[comm.rank :: comm.size], comm.size):
             worker.step(batch)
     weights = worker.consensus()
-    with replica.using(weights) as model, torch.no_grad():
+    with replica.use_parameters(weights) as model, torch.no_grad():
         loss = float(F.cross_entropy(model(splits.train.inputs), splits.train.target))
     del replica, worker, weights, model
     comm.release(mark)
@@ -119,7 +119,7 @@ def objective(member: Member, lock: str, seed: int, samples: int, passes: int) -
 
 def plain_step(rank: int) -> Callable[[], object]:
     """The same with torch alone."""
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
     splits = problem(0, SAMPLES)
     module = models.build("sparse_logistic", inputs=splits.inputs, classes=2)
@@ -140,10 +140,10 @@ def plain_step(rank: int) -> Callable[[], object]:
 # -- in this process ---------------------------------------------------------------------------------------------------
 
 
-class OnTeam:
+class GroupCandidate:
     """A running worker group as a candidate under one lock."""
 
-    def __init__(self, worker_group: Team, lock: str) -> None:
+    def __init__(self, worker_group: WorkerGroup, lock: str) -> None:
         self._crew, self._lock = worker_group, lock
         worker_group.run("hogwild:prepare", lock)
 
@@ -153,19 +153,21 @@ class OnTeam:
         return [Burst(*b) for b in self._crew.run("hogwild:team_burst", self._lock, steps, warm, start_at)]
 
 
-def of_a_sample(ranks: Sequence[Burst]) -> float:
+def compute_seconds_per_sample(ranks: Sequence[Burst]) -> float:
     """Return the seconds per sample, counting the samples of all ranks."""
     return measure.slowest_mean(ranks) / len(ranks)
 
 
-def speed(report: Report, crews: dict[int, Team], probe: measure.PingPong, *, rounds: int, burst_s: float) -> None:
+def speed(
+    report: Report, crews: dict[int, WorkerGroup], probe: measure.PingPong, *, rounds: int, burst_s: float
+) -> None:
     """Samples per second."""
     with ExitStack() as stack:
         plain = Group(1, plain_step)
         stack.callback(plain.close)
-        candidates: dict[str, measure.Candidate] = {SERIAL: OnTeam(crews[1], "none"), PLAIN: plain}
-        candidates |= {lock: OnTeam(crews[WORKERS], lock) for lock in LOCKS}
-        counts = dict.fromkeys(candidates, of_a_sample)
+        candidates: dict[str, measure.Candidate] = {SERIAL: GroupCandidate(crews[1], "none"), PLAIN: plain}
+        candidates |= {lock: GroupCandidate(crews[WORKERS], lock) for lock in LOCKS}
+        counts = dict.fromkeys(candidates, compute_seconds_per_sample)
         measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s, counts=counts)
     targets = [Target("one worker / lock-free (the speed-up)", measured.ratio(SERIAL, "none"), "≥", 1.7)]
     for lock, least in (("one", 1.6), ("coordinate", 1.5), ("round_robin", 2.0)):
@@ -175,7 +177,7 @@ def speed(report: Report, crews: dict[int, Team], probe: measure.PingPong, *, ro
     report.note(f"samples per second: {', '.join(rates)}")
 
 
-def quality(report: Report, crews: dict[int, Team], *, seeds: int, samples: int, passes: int) -> None:
+def quality(report: Report, crews: dict[int, WorkerGroup], *, seeds: int, samples: int, passes: int) -> None:
     """The objective after equal samples."""
     found: dict[str, list[float]] = {name: [] for name in (SERIAL, *LOCKS)}
     for seed in range(seeds):
@@ -203,8 +205,8 @@ def main() -> None:
     probe = measure.PingPong()
     with (
         contextlib.closing(probe),
-        team("shared", 1, threads=1) as alone,
-        team("shared", WORKERS, threads=1) as together,
+        start_worker_group("shared", 1, threads=1) as alone,
+        start_worker_group("shared", WORKERS, threads=1) as together,
     ):
         crews = {1: alone, WORKERS: together}
         speed(report, crews, probe, rounds=rounds, burst_s=0.03 if options.quick else 0.3)

@@ -25,8 +25,8 @@ from manyhands import models
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.interfaces import Batch
-from manyhands.literature.one_weird_trick.network import SCHEMES, dense_layers, split_network
-from manyhands.literature.one_weird_trick.passes import averaged_B, exchanged_B
+from manyhands.literature.one_weird_trick.network import SCHEMES, find_dense_layers, split_network
+from manyhands.literature.one_weird_trick.passes import dense_traffic_B, gradient_traffic_B
 from manyhands.literature.one_weird_trick.replica import SplitNetworkReplica
 from manyhands.models import losses
 from manyhands.replica.data_replica import DataReplica
@@ -49,7 +49,7 @@ SMALL = Net("scaled by 1/16, 64×64 pixels", (3, 64, 64), 64, 1 / 16, 8)
 WHOLE = Net("AlexNet, 224×224 pixels", (3, 224, 224), 1000, 1.0, 128)
 
 
-def built(net: Net) -> torch.nn.Module:
+def build_network(net: Net) -> torch.nn.Module:
     """Build the network, the same in every process."""
     torch.manual_seed(0)
     return models.build(f"alexnet(scale={net.scale})", inputs=net.inputs, classes=net.classes)
@@ -58,16 +58,16 @@ def built(net: Net) -> torch.nn.Module:
 def sizes(net: Net) -> tuple[int, int, list[int]]:
     """Parameters, those of the convolutions, and the widths of the features and of each dense layer."""
     with torch.device("meta"):
-        model = built(net)
-    layers = [layer for _, layer in dense_layers(model, "", WORKERS)]
+        model = build_network(net)
+    layers = [layer for _, layer in find_dense_layers(model, "", WORKERS)]
     dense = sum(p.numel() for layer in layers for p in layer.parameters())
     every = sum(p.numel() for p in model.parameters())
     return every, every - dense, [layers[0].in_features, *(layer.out_features for layer in layers)]
 
 
-def stepped(comm: Communicator, net: Net, scheme: str | None) -> int:
+def run_step(comm: Communicator, net: Net, scheme: str | None) -> int:
     """Run one step, and return the bytes sent by the strategy and by the partitioned layers."""
-    model, loss = built(net), losses.build("cross_entropy")
+    model, loss = build_network(net), losses.build("cross_entropy")
     strategy = Synchronous(update="replicated")
     replica = None
     if scheme is not None:
@@ -85,9 +85,9 @@ def stepped(comm: Communicator, net: Net, scheme: str | None) -> int:
     return comm.counters.sent_B() + comm.counters.sent_B("cut") - before
 
 
-def counted(net: Net, scheme: str | None) -> int:
+def count_sent_bytes(net: Net, scheme: str | None) -> int:
     """Count the bytes that rank 0 sends."""
-    found: Sequence[int] = SimulatedWorld(WORKERS).run(stepped, net, scheme)
+    found: Sequence[int] = SimulatedWorld(WORKERS).run(run_step, net, scheme)
     return found[0]
 
 
@@ -98,20 +98,20 @@ def main() -> None:
     for net in (SMALL, WHOLE):
         every, convolutions, widths = sizes(net)
         counts = [net.images] * WORKERS
-        sent = exchanged_B("a", counts, widths)
+        sent = dense_traffic_B("a", counts, widths)
         print(f"\n{net.name}: {every:,} parameters, {convolutions:,} of convolutions; {WORKERS} × {net.images} images")
         print(f"{'MB a worker and step':48} {'formula':>10} {'counted':>10}")
-        parallel, mean = averaged_B(every, WORKERS), averaged_B(convolutions, WORKERS)
+        parallel, mean = gradient_traffic_B(every, WORKERS), gradient_traffic_B(convolutions, WORKERS)
         lines: list[tuple[str, int, int | None]] = [
-            ("data parallelism", parallel, counted(net, None) if net is SMALL else None),
+            ("data parallelism", parallel, count_sent_bytes(net, None) if net is SMALL else None),
             ("  convolutions' gradients", mean, None),
             ("  + convolutions to dense layers", mean + sent.boundary, None),
             ("  + between dense layers", mean + sent.boundary + sent.hidden, None),
         ]
         for scheme in SCHEMES:
-            total = mean + sum(exchanged_B(scheme, counts, widths))
+            total = mean + sum(dense_traffic_B(scheme, counts, widths))
             name = f"  + outputs = one weird trick, scheme {scheme}"
-            lines.append((name, total, counted(net, scheme) if net is SMALL else None))
+            lines.append((name, total, count_sent_bytes(net, scheme) if net is SMALL else None))
         for name, formula, measured in lines:
             print(f"{name:48} {formula / 1e6:10.3f} {'' if measured is None else f'{measured / 1e6:10.3f}'}")
             if measured is not None and measured != formula:

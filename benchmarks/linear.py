@@ -46,13 +46,13 @@ def converted(model: nn.Module, how: str) -> Any:
     layers: list[Any] = [module for module in model.modules() if isinstance(module, nn.Linear) and how != TORCH]
     for layer in layers:
         layer.__class__ = Linear
-        layer.use(how)
+        layer.set_algorithm(how)
     return model
 
 
 def candidate(rank: int, how: str, width: int, batch: int, backward: bool) -> tuple[Callable[[], object], float]:
     """A call of one layer, and the root mean square of its error over that of the outputs."""
-    process_memory.tune()
+    process_memory.tune_allocator()
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     torch.set_grad_enabled(backward)
@@ -93,7 +93,7 @@ def main() -> None:
     """Measure and report."""
     args, report = arguments(__doc__), Report("linear")
     if library.load() is None:
-        raise SystemExit(f"There is no native library: {library.missing()}.")
+        raise SystemExit(f"There is no native library: {library.explain_missing()}.")
     for width in (2048,) if args.quick else (2048, 512):
         for batch in (1, 8, 64):
             rounds, errors = race(args, (TORCH, TORCH_INT8, INT8), width, batch, False)

@@ -32,17 +32,17 @@ import manyhands as mh
 from manyhands import api, models
 from manyhands._internal.host import process_memory
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses
-from manyhands.parallelism.sharded.units import PARTS
-from manyhands.plan import Decided
+from manyhands.parallelism.sharded.units import UNIT_SIZE_DIVISOR
+from manyhands.plan import ResolvedPlan
 from manyhands.replica.buckets import BUCKET_B
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task, from_table
-from manyhands.training.run import Options
-from manyhands.training.setup import prepare
+from manyhands.training.run import RunOptions
+from manyhands.training.setup import prepare_run
 
 SAMPLES = 4  # per worker: activations are not what is measured
 #: Kernels' work space and the heap's own book-keeping come to some megabytes a worker.
@@ -57,7 +57,7 @@ CUTS: dict[str, dict[str, Any]] = {
 HALF = 0.55
 
 
-def held(member: Member, hidden: int, update: str) -> dict[str, int]:
+def measure_held_memory(member: WorkerContext, hidden: int, update: str) -> dict[str, int]:
     """Measure the bytes that this worker's replica adds to its memory, and the sizes of its components."""
     _trained(member, 10, update)  # whatever Python and torch load at first use is loaded now …
     _once(hidden)  # … and work space that kernels keep for products of this size is there
@@ -73,7 +73,7 @@ def held(member: Member, hidden: int, update: str) -> dict[str, int]:
     return growth | {"parameters_B": parameters_B, "state_B": state_B}
 
 
-def _trained(member: Member, hidden: int, update: str) -> DataReplica:
+def _trained(member: WorkerContext, hidden: int, update: str) -> DataReplica:
     torch.manual_seed(0)
     module = models.build(f"perceptron(hidden={hidden})", inputs=(1, 28, 28), classes=10)
     strategy = Synchronous(update=update)  # type: ignore[arg-type]
@@ -85,7 +85,7 @@ def _trained(member: Member, hidden: int, update: str) -> DataReplica:
     return replica
 
 
-def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> dict[str, int]:
+def peak(member: WorkerContext, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> dict[str, int]:
     """Measure this worker's peak memory in the last of ``tasks``; the earlier ones trigger one-time allocations."""
     found = {}
     for task in tasks:
@@ -93,8 +93,10 @@ def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> d
         ctypes.CDLL(None).malloc_trim(0)
         member.comm.barrier()
         before_B = _resident()
-        run = prepare(member, from_table(Task, task, "[task]"), from_table(Decided, plan, "[plan]"), Options())
-        built_B = process_memory.peak_B()
+        run = prepare_run(
+            member, from_table(Task, task, "[task]"), from_table(ResolvedPlan, plan, "[plan]"), RunOptions()
+        )
+        built_B = process_memory.get_peak_B()
         shares = run.sampler.batches(run.progress.cursor, epochs=1)
         for _ in range(2):
             share = next(shares)
@@ -102,7 +104,7 @@ def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> d
             run.worker.step(Batch(inputs, target, len(share.indices), share.global_count))
         found = {
             "built_B": built_B - before_B,
-            "peak_B": process_memory.peak_B() - before_B,
+            "peak_B": process_memory.get_peak_B() - before_B,
             "parameters": run.setup.parameters,
         }
         del run
@@ -115,7 +117,7 @@ def _resident() -> int:
     return next(int(x.split()[1]) * 1024 for x in lines if x.startswith("VmRSS:"))
 
 
-def of_cuts(report: Report, width: int) -> None:
+def measure_partitioned_peaks(report: Report, width: int) -> None:
     """Compare the peak memory of one worker with that of the larger of two that partition the model."""
     tasks = [
         mh.Task(model=f"gpt(layers=12, width={w}, heads=4)", data="markov(length=32)", batch_size=4, optimizer="adam")
@@ -125,9 +127,11 @@ def of_cuts(report: Report, width: int) -> None:
     print(f"  {'plan':<18}{'built':>8}{'peak':>8}{'of one':>8}")
     whole_B = 0
     for name, how in {"one worker": {"mesh": "data=1", "transport": "single"}, **CUTS}.items():
-        plan = api.outlined(tasks[1], mh.Plan(threads=1, **how)).plan
+        plan = api.outline_plan(tasks[1], mh.Plan(threads=1, **how)).plan
         assert plan.workers is not None
-        with team("gloo" if plan.workers == 1 else plan.transport, plan.workers, threads=1) as worker_group:
+        with start_worker_group(
+            "gloo" if plan.workers == 1 else plan.transport, plan.workers, threads=1
+        ) as worker_group:
             ranks = worker_group.run(
                 "memory:peak", [task.as_table() for task in tasks], plan.as_table(), deadline_s=600.0
             )
@@ -137,7 +141,7 @@ def of_cuts(report: Report, width: int) -> None:
         print(f"  {name:<18}{most['built_B'] / 1e6:>8.0f}{most['peak_B'] / 1e6:>8.0f}{ratio:>8.2f}")
         report.rows.append({"plan": name, "ratio": ratio, "ranks": ranks})
         if plan.workers > 1:
-            buffers_B = 3 * max(BUCKET_B, 4 * most["parameters"] // PARTS) if plan.shard else 0
+            buffers_B = 3 * max(BUCKET_B, 4 * most["parameters"] // UNIT_SIZE_DIVISOR) if plan.shard else 0
             allowed = round(HALF + buffers_B / whole_B, 2)
             report.ask(name, [Target(f"{name}: of one worker's peak", Spread(ratio, ratio, ratio), "≤", allowed)])
 
@@ -166,7 +170,7 @@ def main() -> None:
     columns = f"{'workers':>8}{'private':>10}{'shared':>10}{'gradients':>11}{'copies':>8}"
     print(f"  {'transport':<12}{columns}  of parameters + state")
     for transport, workers, update in cases:
-        with team(transport, workers, threads=1) as worker_group:
+        with start_worker_group(transport, workers, threads=1) as worker_group:
             ranks = worker_group.run("memory:held", hidden, update, deadline_s=300.0)
         parameters_B = ranks[0]["parameters_B"]
         private_B, shared_B = sum(r["anonymous_B"] for r in ranks), sum(r["shared_B"] for r in ranks)
@@ -181,7 +185,7 @@ def main() -> None:
         if transport == "shared":
             once = Spread(copies, copies, copies)
             report.ask(f"{workers} workers", [Target(f"{workers} shared workers: copies held", once, "≤", TARGET)])
-    of_cuts(report, 256 if options.quick else 640)
+    measure_partitioned_peaks(report, 256 if options.quick else 640)
     report.finish(options.json)
 
 

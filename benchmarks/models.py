@@ -98,7 +98,7 @@ def compare(
             step_s = time_burst(candidate, count)
         bursts[label] = partial(time_burst, candidate, count)
         round_s += 1.1 * count * step_s + measure.PAUSE_S
-    return measure.take_turns(bursts, probe, rounds=rounds or max(MIN_ROUNDS, round(seconds / round_s)))
+    return measure.time_in_rounds(bursts, probe, rounds=rounds or max(MIN_ROUNDS, round(seconds / round_s)))
 
 
 def start_rivals(
@@ -144,7 +144,7 @@ def start_rivals(
     if "jax" in selected and name in _family_jax.LOSSES:
         for label, used in (("JAX", cores), ("JAX, 1 thread", cores[:1])):
             add(label, Group(1, _family_jax.start_jax, name, used))
-            rivals.check_alike({key: candidates[key].facts[0].losses for key in ("eager", label)})
+            rivals.check_same_losses({key: candidates[key].facts[0].losses for key in ("eager", label)})
     return candidates
 
 
@@ -301,9 +301,9 @@ def main() -> None:
     """Measure and print."""
     options = parse_options()
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: steps.WORKERS])
-    measure.forkserver().set_forkserver_preload([fork_server.PRELOADED, "torch._dynamo"])  # optimizers import it
+    measure.forkserver().set_forkserver_preload([fork_server.PRELOAD_MODULE, "torch._dynamo"])  # optimizers import it
     multiprocessing.forkserver.ensure_running()
-    report = measure.Report("models", machine=measure.machine("transformers", "jax"))
+    report = measure.Report("models", machine=measure.describe_machine("transformers", "jax"))
     report.machine["peak_flops"] = report.machine["cores"] * measure_peak_flops()
     print(f"peak of these cores: {report.machine['peak_flops'] / 1e9:.0f} GFLOP/s")
     if "jax" in options.candidates and (reason := missing("jax")):

@@ -30,8 +30,8 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Worker
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.asynchronous import Asynchronous
 
@@ -89,7 +89,7 @@ class Rows(nn.Module):
         return self.table(rows).sum()
 
 
-def the_loss(outputs: Tensor, target: object) -> Tensor:
+def identity_loss(outputs: Tensor, target: object) -> Tensor:
     """Return the model's output, which is the loss."""
     return outputs
 
@@ -98,7 +98,7 @@ def null_worker(comm: Communicator, case: Case, shards: int = SHARDS) -> tuple[W
     """A worker of the parameter server, ready for its first timed step, and the batches it takes in turn."""
     module: nn.Module = (Rows if case.sparse else Whole)(case.numel)
     optimizer = torch.optim.SGD(module.parameters(), lr=LR)
-    replica = DataReplica(module, optimizer, the_loss, comm, common=False, sparse=True)
+    replica = DataReplica(module, optimizer, identity_loss, comm, common=False, sparse=True)
     worker = Asynchronous(servers=shards).start(replica, comm)
     if not case.sparse:
         batch = Batch(torch.empty(0), None, 1, comm.size)
@@ -114,7 +114,7 @@ def null_worker(comm: Communicator, case: Case, shards: int = SHARDS) -> tuple[W
 _steps: dict[str, Callable[[], object]] = {}
 
 
-def prepare(member: Member, *case: object) -> None:
+def prepare(member: WorkerContext, *case: object) -> None:
     """Build and keep the step on this worker."""
     what = Case(*case)  # type: ignore[arg-type]
     worker, batches = null_worker(member.comm, what)
@@ -128,7 +128,7 @@ def prepare(member: Member, *case: object) -> None:
     _steps[what.name] = step
 
 
-def team_burst(member: Member, name: str, steps: int, warm: int, start_at: float) -> list[float]:
+def group_burst(member: WorkerContext, name: str, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps[name], steps, warm, start_at))
 
@@ -136,10 +136,10 @@ def team_burst(member: Member, name: str, steps: int, warm: int, start_at: float
 # -- in this process ---------------------------------------------------------------------------------------------------
 
 
-class OnTeam:
+class GroupCandidate:
     """A running worker group as a candidate for one case."""
 
-    def __init__(self, worker_group: Team, case: Case) -> None:
+    def __init__(self, worker_group: WorkerGroup, case: Case) -> None:
         self._crew, self._name = worker_group, case.name
         worker_group.run("null_step:prepare", *case)
 
@@ -149,13 +149,13 @@ class OnTeam:
         return [Burst(*b) for b in self._crew.run("null_step:team_burst", self._name, steps, warm, start_at)]
 
 
-def targets_of(measured: Rounds) -> list[Target]:
+def build_targets(measured: Rounds) -> list[Target]:
     """Build the targets from the measurements."""
     ratio = measured.ratio(S512.name, S64.name)
     return [Target("sparse 512 MB / 64 MB", ratio, "≥", 0.8), Target("sparse 512 MB / 64 MB", ratio, "≤", 1.25)]
 
 
-def notes_of(measured: Rounds) -> list[str]:
+def build_notes(measured: Rounds) -> list[str]:
     """Build the notes on results that have no target."""
 
     def said(value: Spread) -> str:
@@ -177,13 +177,13 @@ def main() -> None:
     probe = measure.PingPong()
     with contextlib.closing(probe):
         for workers in (1, 2):
-            with team("shared", workers, threads=1) as worker_group:
-                candidates = {case.name: OnTeam(worker_group, case) for case in CASES}
+            with start_worker_group("shared", workers, threads=1) as worker_group:
+                candidates = {case.name: GroupCandidate(worker_group, case) for case in CASES}
                 burst_s = 0.05 if options.quick else 0.2
                 measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s)
             title = f"null step, {workers} {'worker' if workers == 1 else 'workers'}"
-            report.row(title, measured, targets_of(measured), workers=workers, shards=SHARDS)
-            for note in notes_of(measured):
+            report.row(title, measured, build_targets(measured), workers=workers, shards=SHARDS)
+            for note in build_notes(measured):
                 report.note(note)
     report.finish(options.json)
 

@@ -35,15 +35,15 @@ from torch import Tensor, nn
 from torch.distributed import pipelining
 from torch.nn import functional as F
 
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallelism.pipeline import schedules
 from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
 from manyhands.parallelism.pipeline.asynchronous.weight_stashing import StashingReplica
-from manyhands.parallelism.pipeline.runtime import Pipeline, Times, measured_bubble
+from manyhands.parallelism.pipeline.runtime import Pipeline, PipelineTimes, compute_measured_bubble
 from manyhands.parallelism.pipeline.scheduling import gpipe
 
 STAGES = 2
@@ -95,7 +95,7 @@ def batch(row: Row) -> tuple[Tensor, Tensor]:
 _pipelines: dict[str, tuple[Pipeline, Callable[[], object]]] = {}
 
 
-def pipedreaming(member: Member, row: Row) -> tuple[Pipeline, Callable[[], object]]:
+def build_pipedream_step(member: WorkerContext, row: Row) -> tuple[Pipeline, Callable[[], object]]:
     """Build this rank's stage under PipeDream, which updates within a step."""
     member.comm.mesh = Mesh(pipeline=STAGES)
     x, y = batch(row)
@@ -113,7 +113,7 @@ def pipedreaming(member: Member, row: Row) -> tuple[Pipeline, Callable[[], objec
     return replica.pipeline, lambda: worker.step(Batch(x, y, len(x)))
 
 
-def prepare(member: Member, row: list[object]) -> None:
+def prepare(member: WorkerContext, row: list[object]) -> None:
     """Build and keep a step for each schedule on this worker."""
     asked = Row(*row)  # type: ignore[arg-type]
     x, y = batch(asked)
@@ -130,15 +130,15 @@ def prepare(member: Member, row: list[object]) -> None:
             pipeline.run(x if first else None, y if last else None, len(x))
 
         _pipelines[name] = pipeline, step
-    _pipelines[PIPEDREAM] = pipedreaming(member, asked)
+    _pipelines[PIPEDREAM] = build_pipedream_step(member, asked)
 
 
-def our_burst(member: Member, name: str, steps: int, warm: int, start_at: float) -> list[float]:
+def our_burst(member: WorkerContext, name: str, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_pipelines[name][1], steps, warm, start_at))
 
 
-def our_times(member: Member, name: str) -> list[float]:
+def our_times(member: WorkerContext, name: str) -> list[float]:
     """Return the breakdown of the last batch's time on this worker."""
     times = _pipelines[name][0].times
     return [times.batch_s, times.compute_s, times.wait_s]
@@ -153,7 +153,7 @@ def zero(module: nn.Module) -> None:
 
 def torch_step(rank: int, row: Row, name: str, meeting: str) -> Callable[[], object]:
     """As the documentation of torch.distributed.pipelining has it, with stages made by hand."""
-    tune()
+    tune_allocator()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     torch.distributed.init_process_group(
@@ -176,7 +176,7 @@ def torch_step(rank: int, row: Row, name: str, meeting: str) -> Callable[[], obj
 
 def one_step(rank: int, row: Row, micro_batches: int, updates: bool = False) -> Callable[[], object]:
     """One process and one thread; an update after every micro-batch, or none."""
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
     module = nn.Sequential(*stages(row))
     x, y = batch(row)
@@ -200,7 +200,7 @@ def one_step(rank: int, row: Row, micro_batches: int, updates: bool = False) -> 
 class Ours:
     """A candidate that runs on the worker group with one schedule."""
 
-    def __init__(self, worker_group: Team, name: str) -> None:
+    def __init__(self, worker_group: WorkerGroup, name: str) -> None:
         self._crew, self._name = worker_group, name
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -213,7 +213,7 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
     """All candidates side by side."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        worker_group = stack.enter_context(team("shared", STAGES, threads=1))
+        worker_group = stack.enter_context(start_worker_group("shared", STAGES, threads=1))
         worker_group.run("pipeline:prepare", list(row))
         candidates: dict[str, measure.Candidate] = {
             f"ours, {name}": Ours(worker_group, name) for name in (*OURS, PIPEDREAM)
@@ -227,7 +227,8 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
         candidates |= groups
         found = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s)
         bubbles = {
-            name: measured_bubble([Times(*t) for t in worker_group.run("pipeline:our_times", name)]) for name in OURS
+            name: compute_measured_bubble([PipelineTimes(*t) for t in worker_group.run("pipeline:our_times", name)])
+            for name in OURS
         }
     m = row.micro_batches
     ideal = STAGES * m / (m + STAGES - 1)
@@ -250,7 +251,7 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
     )
     report.note(f"samples/s: {rates}")
     said = ", ".join(f"{name} {value:.3f}" for name, value in bubbles.items())
-    report.note(f"bubble of one batch, measured: {said}; (p − 1)/(m + p − 1) = {gpipe.bubble(STAGES, m):.3f}")
+    report.note(f"bubble of one batch, measured: {said}; (p − 1)/(m + p − 1) = {gpipe.bubble_fraction(STAGES, m):.3f}")
 
 
 def main() -> None:

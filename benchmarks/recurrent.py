@@ -18,7 +18,7 @@ import torch
 from _measure import Report, Rounds, Spread, Target
 from torch import Tensor, nn
 
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.operators.bindings import library
 from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
 
@@ -99,8 +99,8 @@ def main() -> None:
     """The parts whose name contains the text of --only."""
     options = measure.arguments(__doc__ or "", only="one of 'one_core', 'budget' and 'wavefront'")
     if library.load() is None:
-        raise SystemExit(library.missing())
-    tune()
+        raise SystemExit(library.explain_missing())
+    tune_allocator()
     torch.manual_seed(0)
     report = Report("recurrent")
     with contextlib.closing(measure.PingPong()) as probe:

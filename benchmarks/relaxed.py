@@ -42,13 +42,13 @@ from manyhands.communication.communicator import Communicator
 from manyhands.data.built_in.mnist import mnist
 from manyhands.errors import ManyhandsError
 from manyhands.interfaces import Batch, Worker
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses
 from manyhands.optim import optimizers
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.strategies.parameter_server.server import run_servers
 
 WORKERS = 2
 SHARED, GLOO = "asynchronous on shared", "asynchronous on gloo, a rank serves"
@@ -69,24 +69,24 @@ EVERY = 5  # steps between two copies
 # -- in the workers ----------------------------------------------------------------------------------------------------
 
 
-def started(comm: Communicator, text: str, module: torch.nn.Module, optimizer: str) -> tuple[DataReplica, Worker]:
+def start_worker(comm: Communicator, text: str, module: torch.nn.Module, optimizer: str) -> tuple[DataReplica, Worker]:
     """Start this rank's worker under a strategy, as the training loop does."""
-    strategy = strategy_from(text)
+    strategy = parse_strategy(text)
     replica = DataReplica(
         module,
         optimizers.build(optimizer, module.parameters()),
         losses.build("cross_entropy"),
         comm,
         common=strategy.parameters == "common",
-        sparse=strategy.sparse,
+        sparse=strategy.supports_sparse_gradients,
     )
     return replica, strategy.start(replica, comm)
 
 
-def server_burst(member: Member, servers: int, steps: int, warm: int) -> list[float]:
+def server_burst(member: WorkerContext, servers: int, steps: int, warm: int) -> list[float]:
     """Time one burst of updates on a fresh server; server ranks return nothing."""
     mark, measured = member.comm.mark(), []
-    with serving(member.comm, servers) as comm:
+    with run_servers(member.comm, servers) as comm:
         if comm is not None:
             measured = _burst_of_updates(comm, steps, warm)
     member.comm.release(mark)
@@ -102,10 +102,10 @@ def _burst_of_updates(comm: Communicator, steps: int, warm: int) -> list[float]:
 _steps: dict[str, Callable[[], object]] = {}
 
 
-def prepare(member: Member, text: str, model: str, batch: int) -> None:
+def prepare(member: WorkerContext, text: str, model: str, batch: int) -> None:
     """Build and keep the step on this worker."""
     comm = member.comm
-    _, worker = started(comm, text, build(model), "sgd(lr=0.01)")
+    _, worker = start_worker(comm, text, build(model), "sgd(lr=0.01)")
     shares = share_of_batches(batch, comm.rank, comm.size)
     batches, numbers = itertools.cycle([Batch(x, y, len(y), batch) for x, y in shares]), itertools.count()
 
@@ -116,7 +116,7 @@ def prepare(member: Member, text: str, model: str, batch: int) -> None:
     _steps[text] = step
 
 
-def step_burst(member: Member, text: str, steps: int, warm: int, start_at: float) -> list[float]:
+def step_burst(member: WorkerContext, text: str, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps[text], steps, warm, start_at))
 
@@ -128,13 +128,13 @@ def images() -> tuple[Tensor, Tensor]:
     return train.rows(torch.arange(IMAGES))
 
 
-def learn(member: Member, text: str, optimizer: str, seed: int, steps: int) -> list[list[float]]:
+def learn(member: WorkerContext, text: str, optimizer: str, seed: int, steps: int) -> list[list[float]]:
     """Train, and return on rank 0 the training loss of the servers' parameters over time."""
     comm, (inputs, labels) = member.comm, images()
     mark = comm.mark()
     torch.manual_seed(seed)
     module = mh.models.build(MODEL, inputs=(1, 28, 28), classes=10)
-    replica, worker = started(comm, text, module, optimizer)
+    replica, worker = start_worker(comm, text, module, optimizer)
     servers = vars(worker).get("store") or vars(worker)["_store"]  # ssp keeps it to itself
     batches = [
         Batch(inputs[own], labels[own], len(own), SLOW_BATCH)
@@ -150,11 +150,11 @@ def learn(member: Member, text: str, optimizer: str, seed: int, steps: int) -> l
         if comm.rank == 0 and number % EVERY == 0:
             copies.append([flat.clone() for flat in servers.flats])
             times.append(time.perf_counter() - begin)
-    worker.meet()
+    worker.synchronize()
     result = []
     if comm.rank == 0:
         for seconds, copy in zip(times, copies, strict=True):
-            with replica.using(copy) as model, torch.no_grad():
+            with replica.use_parameters(copy) as model, torch.no_grad():
                 result.append([seconds, float(F.cross_entropy(model(inputs), labels))])
     comm.barrier()
     del replica, worker, module, servers
@@ -190,7 +190,7 @@ def slow_down(replica: DataReplica, seed: int, rank: int, steps: int) -> None:
 class Updates:
     """Updates of a server as a candidate; every burst has a server of its own."""
 
-    def __init__(self, worker_group: Team, servers: int) -> None:
+    def __init__(self, worker_group: WorkerGroup, servers: int) -> None:
         self._crew, self._servers = worker_group, servers
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -202,7 +202,7 @@ class Updates:
 class Steps:
     """Steps of a strategy as a candidate."""
 
-    def __init__(self, worker_group: Team, text: str) -> None:
+    def __init__(self, worker_group: WorkerGroup, text: str) -> None:
         self._crew, self._text = worker_group, text
         worker_group.run("relaxed:prepare", text, "cnn", BATCH)
 
@@ -212,7 +212,7 @@ class Steps:
         return [Burst(*b) for b in self._crew.run("relaxed:step_burst", self._text, steps, warm, start_at)]
 
 
-def of_an_update(ranks: Sequence[Burst]) -> float:
+def compute_seconds_per_update(ranks: Sequence[Burst]) -> float:
     """Return the seconds per update, counting the updates of all workers."""
     return measure.slowest_mean(ranks) / len(ranks)
 
@@ -220,14 +220,14 @@ def of_an_update(ranks: Sequence[Burst]) -> float:
 def server(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
     """Shared memory against messages."""
     with ExitStack() as stack:
-        candidates = {SHARED: Updates(stack.enter_context(team("shared", WORKERS, threads=1)), 0)}
+        candidates = {SHARED: Updates(stack.enter_context(start_worker_group("shared", WORKERS, threads=1)), 0)}
         try:
-            over_gloo = Updates(stack.enter_context(team("gloo", WORKERS + 1, threads=1)), 1)
+            over_gloo = Updates(stack.enter_context(start_worker_group("gloo", WORKERS + 1, threads=1)), 1)
             over_gloo(3, 1)
             candidates[GLOO] = over_gloo
         except (ManyhandsError, OSError) as e:
             report.note(f"gloo is left out, and with it the target: {e}")
-        counts = dict.fromkeys(candidates, of_an_update)
+        counts = dict.fromkeys(candidates, compute_seconds_per_update)
         burst_s = 0.05 if quick else 0.2
         measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=burst_s, counts=counts)
     targets = []
@@ -240,7 +240,7 @@ def server(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None
 
 def step(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
     """What a worker of the server pays for not waiting."""
-    with team("shared", WORKERS, threads=1) as worker_group:
+    with start_worker_group("shared", WORKERS, threads=1) as worker_group:
         candidates = {text: Steps(worker_group, text) for text in (SYNCHRONOUS, ASYNCHRONOUS)}
         measured = measure.alternate(candidates, probe, rounds=rounds, burst_s=0.05 if quick else 0.3)
     ratio = measured.ratio(ASYNCHRONOUS, SYNCHRONOUS)
@@ -248,7 +248,7 @@ def step(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
     report.row(f"a step of the cnn, global batch {BATCH}, {WORKERS} workers", measured, [target])
 
 
-def reached(curve: list[list[float]], loss: float) -> float:
+def find_time_to_loss(curve: list[list[float]], loss: float) -> float:
     """Interpolate the seconds until the curve falls to ``loss``; infinite if it never does."""
     for (t0, before), (t1, after) in itertools.pairwise(curve):
         if after <= loss:
@@ -262,16 +262,16 @@ def slow(report: Report, probe: PingPong, *, rounds: int, quick: bool) -> None:
     ssp = {f"ssp(staleness={s})": f"sgd(lr={LR}, momentum={MOMENTUM})" for s in STALENESS}
     optimizer = ssp | {ASYNCHRONOUS: f"sgd(lr={LR / WORKERS}, momentum={MOMENTUM})"}
     names, every, missed = list(optimizer), [], 0
-    with team("shared", WORKERS, threads=1) as worker_group:
+    with start_worker_group("shared", WORKERS, threads=1) as worker_group:
         for r in range(rounds):
             seconds = {}
             used, before = CpuTime.now(), probe()
             for name in names[r % len(names) :] + names[: r % len(names)]:
                 curve = worker_group.run("relaxed:learn", name, optimizer[name], FIRST_SEED + r, steps)[0]
-                seconds[name] = reached(curve, loss)
+                seconds[name] = find_time_to_loss(curve, loss)
                 if math.isinf(seconds[name]):
                     seconds[name], missed = curve[-1][0], missed + 1
-            every.append(Round(seconds, (before, probe()), measure.others(used, CpuTime.now())))
+            every.append(Round(seconds, (before, probe()), measure.compute_foreign_cpu_share(used, CpuTime.now())))
     measured = Rounds(every)
     lockstep, best = names[0], measured.fastest(list(ssp))
     least = float(STALENESS[list(ssp).index(best)])

@@ -77,7 +77,7 @@ class Tagger(nn.Module):
 
 def candidate(rank: int, network: type[UNet | Tagger], how: str, threads: int) -> Callable[[], None]:
     """A training step."""
-    process_memory.tune()
+    process_memory.tune_allocator()
     torch.set_num_threads(threads)
     torch.manual_seed(0)
     model, (x, target) = network(), network.batch()
@@ -155,7 +155,7 @@ def deadline(report: Report, source: str, deadline_s: float = 5e-3) -> None:
 def main() -> None:
     """Measure and report."""
     args, report = arguments(__doc__), Report("replace")
-    process_memory.tune()
+    process_memory.tune_allocator()
     for network in (UNet, Tagger):
         for threads in (1, 2):
             steps(report, network, threads, args.rounds or (2 if args.quick else 9))

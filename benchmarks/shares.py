@@ -51,7 +51,7 @@ def samples(n: int) -> TensorDataset:
 
 
 @contextlib.contextmanager
-def half_taken(core: int) -> Iterator[None]:
+def occupy_core(core: int) -> Iterator[None]:
     """Keep ``core`` busy with another process inside the block; it also ends if this one is killed."""
     with subprocess.Popen([sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]) as busy:
         try:
@@ -98,7 +98,7 @@ def main() -> None:
         print("quiet")
         times = {f"quiet {shares}": step_s(task, shares) for shares in order}
         print("one core half taken")
-        with half_taken(cores[1]):
+        with occupy_core(cores[1]):
             times |= {shares: step_s(task, shares) for shares in order}
         rounds.append(times | {"ideal": times["quiet equal"] * 2 / 1.5})
     found = {}

@@ -59,9 +59,9 @@ def worker(candidate: str, steps: int) -> None:
     """One rank: environment variables are those of torchrun. Prints the seconds of each step and bytes."""
     import torch
 
-    from manyhands._internal.host.process_memory import tune
+    from manyhands._internal.host.process_memory import tune_allocator
 
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
     step, sent_B = (ddp(candidate) if candidate.startswith("DDP") else ours(candidate))()
     step()
@@ -101,7 +101,7 @@ def ours(compress: str) -> Made:
         from manyhands.communication.transports.gloo.communicator import GlooCommunicator
         from manyhands.communication.transports.single import SingleCommunicator
         from manyhands.interfaces import Batch
-        from manyhands.plan import strategy_from
+        from manyhands.plan import parse_strategy
         from manyhands.replica.data_replica import DataReplica
 
         model, x, y = data_and_model()
@@ -109,7 +109,7 @@ def ours(compress: str) -> Made:
         comm = SingleCommunicator() if alone else GlooCommunicator.join_launcher(timeout_s=TIMEOUT_S)
         comm.mesh = Mesh(data=comm.size)
         said = "" if alone or compress == "none" else f", compress={compress}"
-        strategy = strategy_from(f"synchronous(update='replicated'{said})")
+        strategy = parse_strategy(f"synchronous(update='replicated'{said})")
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         replica = DataReplica(model, optimizer, torch.nn.functional.cross_entropy, comm, common=False)
         live = strategy.start(replica, comm)
@@ -238,7 +238,7 @@ def main() -> None:
     if os.geteuid() != 0 or not shutil.which("ip") or not shutil.which("tc"):
         print("slow_link: skipped: network namespaces and tc need root and iproute2")
         return
-    facts = measure.machine()
+    facts = measure.describe_machine()
     print(f"{facts['processor']}, {facts['cores']} cores, {facts['system']}; load {facts['load']}")
     print(f"perceptron(hidden={HIDDEN}), batch {BATCH}, 2 workers, {said.mbit:g} Mbit/s each way")
     found: dict[str, tuple[float, float]] = {}

@@ -3,7 +3,7 @@
     ours                  2 workers on shared memory, synchronous(update='sharded'), a thread each
     DDP                   2 ranks as torchrun starts them, over gloo, a thread each; gradients as bucket views, with or
                           without static_graph, whichever was faster in a heat before the rounds
-    DDP, our allocator    the same after `manyhands._internal.host.process_memory.tune()`
+    DDP, our allocator    the same after `manyhands._internal.host.process_memory.tune_allocator()`
     one process           the plain loop, with 1 thread and with all, nothing else running
     two single workers    our engine with one worker (transport single) at half the batch on the first core, while an
                           independent copy does the same on the second: what a step costs when nobody waits for anybody
@@ -40,12 +40,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands import models
-from manyhands._internal.host.process_memory import tune
+from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.synchronous import Synchronous
@@ -125,12 +125,12 @@ def our_step(comm: Communicator, model: str, batch: int) -> Callable[[], object]
 _steps: dict[str, Callable[[], object]] = {}
 
 
-def prepare(member: Member, model: str, batch: int) -> None:
+def prepare(member: WorkerContext, model: str, batch: int) -> None:
     """Build and keep the step on this worker."""
     _steps["step"] = our_step(member.comm, model, batch)
 
 
-def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
+def our_burst(member: WorkerContext, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps["step"], steps, warm, start_at))
 
@@ -140,7 +140,7 @@ def ddp_step(
 ) -> Callable[[], object]:
     """A step under DistributedDataParallel, as the tutorial writes it."""
     if our_allocator:
-        tune()
+        tune_allocator()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     torch.distributed.init_process_group(
@@ -180,7 +180,7 @@ def plain_step(module: torch.nn.Module, shares: list[tuple[Tensor, Tensor]]) -> 
 def single_step(rank: int, model: str, batch: int, cores: list[int]) -> Callable[[], object]:
     """Our engine alone on one core, on its half of the batch, as one of the two workers would have it."""
     os.sched_setaffinity(0, {cores[rank]})
-    tune()
+    tune_allocator()
     torch.set_num_threads(1)
     return our_step(SingleCommunicator(), model, batch)
 
@@ -191,7 +191,7 @@ def single_step(rank: int, model: str, batch: int, cores: list[int]) -> Callable
 class Ours:
     """A running worker group as a candidate."""
 
-    def __init__(self, worker_group: Team) -> None:
+    def __init__(self, worker_group: WorkerGroup) -> None:
         self._crew = worker_group
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -231,7 +231,7 @@ def faster_ddp(
 def run_row(row: Row, folder: Path, probe: Any, *, rounds: int, quick: bool) -> tuple[Rounds, dict[str, Any]]:
     """Start all candidates of a row and time them in alternating rounds."""
     with ExitStack() as stack:
-        worker_group = stack.enter_context(team("shared", WORKERS, threads=1))
+        worker_group = stack.enter_context(start_worker_group("shared", WORKERS, threads=1))
         worker_group.run("step:prepare", row.model, row.batch)
         cores = sorted(os.sched_getaffinity(0))
         groups: dict[str, Group] = {

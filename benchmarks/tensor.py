@@ -30,12 +30,12 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn import functional as F
 
 from manyhands._internal.host import cpus
-from manyhands._internal.host.process_memory import tune
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.models.architectures.gpt import Block
-from manyhands.parallelism.tensor.dry_run import rehearsed
-from manyhands.parallelism.tensor.modules import cut_modules
+from manyhands._internal.host.process_memory import tune_allocator
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.models.architectures.gpt import TransformerBlock
+from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from manyhands.parallelism.tensor.modules import partition_modules
 
 RANKS = 2
 COLUMNS = ("attention.query", "attention.key", "attention.value", "mlp.up")
@@ -57,10 +57,10 @@ class Row(NamedTuple):
 ROWS = (Row("block", 128, 4, 64, 4, 1.5), Row("wide", 512, 8, 128, 8, None))
 
 
-def block(row: Row) -> Block:
+def block(row: Row) -> TransformerBlock:
     """Build the block, the same in every process."""
     torch.manual_seed(0)
-    return Block(row.width, row.heads, 0.0)
+    return TransformerBlock(row.width, row.heads, 0.0)
 
 
 def batch(row: Row) -> tuple[Tensor, Tensor]:
@@ -88,22 +88,22 @@ def step_of(module: nn.Module, row: Row) -> Callable[[], object]:
 _steps: dict[str, Callable[[], object]] = {}
 
 
-def prepare(member: Member, row: list[object]) -> None:
+def prepare(member: WorkerContext, row: list[object]) -> None:
     """Build and keep the step on this worker."""
     asked = Row(*row)  # type: ignore[arg-type]
     module = block(asked)
-    cut_modules(module, rehearsed(module, None, RANKS, batch(asked)[0][:1]).rules, member.comm)
+    partition_modules(module, plan_tensor_partition(module, None, RANKS, batch(asked)[0][:1]).rules, member.comm)
     _steps["ours"] = step_of(module, asked)
 
 
-def our_burst(member: Member, steps: int, warm: int, start_at: float) -> list[float]:
+def our_burst(member: WorkerContext, steps: int, warm: int, start_at: float) -> list[float]:
     """Time one burst on this worker."""
     return list(measure.burst(_steps["ours"], steps, warm, start_at))
 
 
 def rival_step(rank: int, row: Row, meeting: str) -> Callable[[], object]:
     """As the documentation of torch.distributed.tensor.parallel has it."""
-    tune()
+    tune_allocator()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     torch.distributed.init_process_group(
@@ -116,7 +116,7 @@ def rival_step(rank: int, row: Row, meeting: str) -> Callable[[], object]:
 
 def one_step(rank: int, row: Row, threads: int) -> Callable[[], object]:
     """Build the step of a single process."""
-    tune()
+    tune_allocator()
     torch.set_num_threads(threads)
     return step_of(block(row), row)
 
@@ -124,7 +124,7 @@ def one_step(rank: int, row: Row, threads: int) -> Callable[[], object]:
 class Ours:
     """A running worker group as a candidate."""
 
-    def __init__(self, worker_group: Team) -> None:
+    def __init__(self, worker_group: WorkerGroup) -> None:
         self._crew = worker_group
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
@@ -139,13 +139,13 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         candidates: dict[str, measure.Candidate] = {}
         for transport in ("shared", "gloo"):
-            worker_group = stack.enter_context(team(transport, RANKS, threads=1))
+            worker_group = stack.enter_context(start_worker_group(transport, RANKS, threads=1))
             worker_group.run("tensor:prepare", list(row))
             candidates[f"ours, {transport}"] = Ours(worker_group)
         groups = {
             RIVAL: Group(RANKS, rival_step, row, str(folder / "meeting")),
             ONE: Group(1, one_step, row, 1),
-            ALL: Group(1, one_step, row, cpus.cores()),
+            ALL: Group(1, one_step, row, cpus.count_usable_cores()),
         }
         for group in groups.values():
             stack.callback(group.close)

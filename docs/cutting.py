@@ -10,8 +10,8 @@ from pathlib import Path
 
 import manyhands as mh
 from manyhands import api
-from manyhands.reports.formatting import in_bytes
-from manyhands.reports.plan_picture import draw
+from manyhands.reports.formatting import format_bytes
+from manyhands.reports.plan_picture import render_plan_svg
 
 HERE = Path(__file__).parent
 PAGE, PICTURES = HERE / "cutting.md", HERE / "cutting"
@@ -46,16 +46,16 @@ def main() -> None:
     lines = [HEAD, "|---|---|---:|---:|---:|"]
     for name, model, options in CUTS:
         task = mh.Task(model=model, data="digits", batch_size=48)
-        outline = api.outlined(task, mh.Plan(transport="threads", threads=1, **options))
+        outline = api.outline_plan(task, mh.Plan(transport="threads", threads=1, **options))
         if name in DRAWN:
-            (PICTURES / f"{name}.svg").write_text(draw(outline), encoding="utf-8")
+            (PICTURES / f"{name}.svg").write_text(render_plan_svg(outline), encoding="utf-8")
         whole = sum(math.prod(shape) for shape in outline.whole.values())
         flags = [f"--{key} {value}" for key, value in options.items() if key not in UNSAID]
         cells = [
             name,
             f"`{' '.join(flags)}`",
             f"{max(part.parameters for part in outline.parts) / whole:.2f}",
-            in_bytes(max(part.sent_B + part.cut_B for part in outline.parts)),
+            format_bytes(max(part.sent_B + part.cut_B for part in outline.parts)),
             "" if outline.bubble is None else f"{outline.bubble:.2f}",
         ]
         lines.append(f"| {' | '.join(cells)} |")

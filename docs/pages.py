@@ -68,7 +68,7 @@ def format_api_reference() -> str:
 
 def format_command_reference() -> str:
     """Return a section for each command, with a table for each group of its options."""
-    _, parsers = options.declare()
+    _, parsers = options.build_parsers()
     parts = ["# Commands"]
     for name, parser in parsers.items():
         parts += [f"## {name}", parser.description or "", f"```text\n{parser.format_usage()}```"]

@@ -19,11 +19,21 @@ from typing import NamedTuple
 
 from matplotlib.axes import Axes
 
-from manyhands.interfaces import Measurement, Setting, Strategy
-from manyhands.plan import strategy_from
-from manyhands.reports.svg import COLOURS, GREY, GRID, INK, PAPER, SOFT, settings, sheet, svg
+from manyhands.interfaces import Measurement, PlanContext, Strategy
+from manyhands.plan import parse_strategy
+from manyhands.reports.svg import (
+    BACKGROUND_COLOR,
+    GRAY,
+    GRID_COLOR,
+    MUTED_TEXT_COLOR,
+    SERIES_COLORS,
+    TEXT_COLOR,
+    create_canvas,
+    render_svg,
+    use_report_style,
+)
 from manyhands.strategies.ssp import StaleSynchronous
-from manyhands.studies.store import Row, read
+from manyhands.studies.store import Row, read_rows
 
 HERE = Path(__file__).parent
 PAGE, PICTURE = HERE / "strategies.md", HERE / "strategies.svg"
@@ -85,9 +95,9 @@ class Promise(NamedTuple):
     marker: str
 
 
-EXACT = Promise("equal to one worker", COLOURS[0], "o")
-REPEATS = Promise("approximate, repeats bit for bit", COLOURS[1], "s")
-RACES = Promise("approximate, a race decides", COLOURS[2], "D")
+EXACT = Promise("equal to one worker", SERIES_COLORS[0], "o")
+REPEATS = Promise("approximate, repeats bit for bit", SERIES_COLORS[1], "s")
+RACES = Promise("approximate, a race decides", SERIES_COLORS[2], "D")
 
 
 #: Payload of a worker and step over n with `FEWEST`, `SHOWN` and `MOST` workers.
@@ -95,7 +105,7 @@ Sent = tuple[float, float, float]
 
 
 #: Plain SGD on enough workers for any rule.
-SETTING = Setting(SHOWN, "shared", shares_memory=True, elementwise=True, stateless=True)
+SETTING = PlanContext(SHOWN, "shared", shares_memory=True, elementwise=True, stateless=True)
 
 
 def promise(strategy: Strategy) -> Promise:
@@ -114,7 +124,7 @@ def places(names: Iterable[str]) -> dict[Sent, list[str]]:
     """Those that send as much share a place; what grows most comes first."""
     found: dict[Sent, list[str]] = defaultdict(list)
     for name in names:
-        strategy = strategy_from(name)
+        strategy = parse_strategy(name)
         few, some, many = (sent(strategy, workers) for workers in (FEWEST, SHOWN, MOST))
         if isinstance(strategy, StaleSynchronous):  # a pull a step at most; one in s + 1 where workers keep pace
             few = 1 + 1 / (strategy.staleness + 1)
@@ -142,25 +152,38 @@ def height(times_n: float) -> float:
 
 def draw() -> str:
     """The picture, as SVG."""
-    with settings():
-        figure, axes = sheet(WIDTH, HEIGHT)
+    with use_report_style():
+        figure, axes = create_canvas(WIDTH, HEIGHT)
         edges = list(itertools.accumulate(COLUMNS, initial=LEFT))
         for times_n, label in TICKS:
-            axes.plot([LEFT, edges[-1]], [height(times_n)] * 2, color=GRID, linewidth=1.6 if times_n == 1 else 1.0)
-            axes.text(LEFT - 8, height(times_n) + 4, label, ha="right", color=SOFT)
-        axes.text(LEFT - 8, NOTHING + 4, "nothing", ha="right", color=SOFT)
+            axes.plot(
+                [LEFT, edges[-1]], [height(times_n)] * 2, color=GRID_COLOR, linewidth=1.6 if times_n == 1 else 1.0
+            )
+            axes.text(LEFT - 8, height(times_n) + 4, label, ha="right", color=MUTED_TEXT_COLOR)
+        axes.text(LEFT - 8, NOTHING + 4, "nothing", ha="right", color=MUTED_TEXT_COLOR)
         axes.text(4, 16, "What a worker sends in a step")
-        axes.text(194, 16, f"n parameters; the mark: {SHOWN} workers, its bar: from {FEWEST} to {MOST}", color=SOFT)
-        axes.vlines(edges[1:-1], TOP, NOTHING + 16, color=GRID, linewidth=1)
-        axes.plot([LEFT, edges[-1]], [NOTHING + 16] * 2, color=GREY, linewidth=1)
+        axes.text(
+            194,
+            16,
+            f"n parameters; the mark: {SHOWN} workers, its bar: from {FEWEST} to {MOST}",
+            color=MUTED_TEXT_COLOR,
+        )
+        axes.vlines(edges[1:-1], TOP, NOTHING + 16, color=GRID_COLOR, linewidth=1)
+        axes.plot([LEFT, edges[-1]], [NOTHING + 16] * 2, color=GRAY, linewidth=1)
         for left, (first, second, names) in zip(edges, PLACES, strict=False):
             axes.text(left + 8, NOTHING + 22, f"{first}\n{second}", va="top", linespacing=1.1)
             _column(axes, left + 14, places(names))
         _axis(axes, edges[-1])
         for i, each in enumerate((EXACT, REPEATS, RACES)):  # where nothing else stands, on paper that hides the lines
-            axes.text(LEFT + COLUMNS[0] + 26, height(36) + 18 * i + 4, each.label, color=SOFT, backgroundcolor=PAPER)
+            axes.text(
+                LEFT + COLUMNS[0] + 26,
+                height(36) + 18 * i + 4,
+                each.label,
+                color=MUTED_TEXT_COLOR,
+                backgroundcolor=BACKGROUND_COLOR,
+            )
             _mark(axes, LEFT + COLUMNS[0] + 14, height(36) + 18 * i, each)
-        return svg(
+        return render_svg(
             figure,
             "spectrum",
             title="The spectrum of strategies",
@@ -169,7 +192,7 @@ def draw() -> str:
 
 
 def _mark(axes: Axes, x: float, y: float, of: Promise) -> None:
-    axes.plot(x, y, of.marker, color=of.colour, markersize=8.5, markeredgecolor=PAPER, zorder=4)
+    axes.plot(x, y, of.marker, color=of.colour, markersize=8.5, markeredgecolor=BACKGROUND_COLOR, zorder=4)
 
 
 def _column(axes: Axes, x: float, placed: Mapping[Sent, Sequence[str]]) -> None:
@@ -180,20 +203,20 @@ def _column(axes: Axes, x: float, placed: Mapping[Sent, Sequence[str]]) -> None:
         at = x + 13 * sum(1 for begin, end in taken if begin < high and low < end)
         taken.append((low, high))
         if few != many:
-            axes.plot([at, at], [height(few), height(many)], "_-", color=GREY, linewidth=2, markersize=7)
+            axes.plot([at, at], [height(few), height(many)], "_-", color=GRAY, linewidth=2, markersize=7)
         for i, name in enumerate(names):
             y = height(some) + LINE * (i - (len(names) - 1) / 2)
-            _mark(axes, at, y, promise(strategy_from(name)))
+            _mark(axes, at, y, promise(parse_strategy(name)))
             axes.text(at + 10, y + 4, CALLED.get(name, name))
 
 
 def _axis(axes: Axes, right: float) -> None:
     y, middle = HEIGHT - 10, (LEFT + right) / 2
-    axes.text(LEFT + 8, y, "lock-step", color=SOFT)
-    axes.text(right - 4, y, "lock-free", ha="right", color=SOFT)
-    axes.text(middle, y, "whom a worker waits for", ha="center", color=INK)
-    axes.plot([LEFT + 70, middle - 82], [y - 4] * 2, color=GREY, linewidth=1)
-    axes.annotate("", (right - 66, y - 4), (middle + 82, y - 4), arrowprops={"arrowstyle": "->", "color": GREY})
+    axes.text(LEFT + 8, y, "lock-step", color=MUTED_TEXT_COLOR)
+    axes.text(right - 4, y, "lock-free", ha="right", color=MUTED_TEXT_COLOR)
+    axes.text(middle, y, "whom a worker waits for", ha="center", color=TEXT_COLOR)
+    axes.plot([LEFT + 70, middle - 82], [y - 4] * 2, color=GRAY, linewidth=1)
+    axes.annotate("", (right - 66, y - 4), (middle + 82, y - 4), arrowprops={"arrowstyle": "->", "color": GRAY})
 
 
 # -- the table ---------------------------------------------------------------------------------------------------------
@@ -203,7 +226,7 @@ RESULTS = {EXACT: "exact", REPEATS: "repeats", RACES: "varies"}
 
 
 def table(rows: Sequence[Row]) -> str:
-    """A line for each strategy in the rows of a folder of `spectrum`, and the circumstances of the measurement."""
+    """A line for each strategy in the rows of a folder of `build_spectrum_study`, and the circumstances of the measurement."""
     runs: dict[tuple[str, int], dict[int, Measurement]] = defaultdict(dict)
     for row in rows:
         if row.measurement is not None:
@@ -212,7 +235,7 @@ def table(rows: Sequence[Row]) -> str:
     order = [name for _, _, names in PLACES for name in names]
     shown = sorted(((name, workers) for name, workers in runs if workers > 1), key=lambda run: order.index(run[0]))
     lines = [_line("one process", "", alone, alone)]
-    lines += [_line(f"`{run[0]}`", RESULTS[promise(strategy_from(run[0]))], runs[run], alone) for run in shown]
+    lines += [_line(f"`{run[0]}`", RESULTS[promise(parse_strategy(run[0]))], runs[run], alone) for run in shown]
     rule = "|---" * 2 + "|---:" * (len(HEAD) - 2) + "|"
     return "\n".join([f"| {' | '.join(HEAD)} |", rule, *lines, "", _circumstances(rows, alone)])
 
@@ -269,7 +292,7 @@ def write(folder: Path) -> None:
     text = PAGE.read_text(encoding="utf-8")
     before, rest = text.split(BEGIN)
     after = rest.split(END)[1]
-    PAGE.write_text(f"{before}{BEGIN}\n\n{table(read(folder))}\n\n{END}{after}", encoding="utf-8")
+    PAGE.write_text(f"{before}{BEGIN}\n\n{table(read_rows(folder))}\n\n{END}{after}", encoding="utf-8")
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -3,7 +3,7 @@
 A file's tests stay together: they share cached worker groups and computed results. The tests that name MPI form one
 more group, since every process would otherwise start its own ranks, each of which imports torch for four seconds. So
 do the GPU tests, whose process with mock devices ends whenever pytest leaves their folder. Groups start in the order
-of `LONGEST`, so that no long one is left for the end, when the other processes are idle.
+of `SLOWEST_GROUPS`, so that no long one is left for the end, when the other processes are idle.
 """
 
 import collections
@@ -15,24 +15,24 @@ from xdist.scheduler import LoadFileScheduling
 MPI = "what runs over MPI"
 DEVICES = "tests/devices/"
 #: Files that use the cached MPI ranks although their test ids do not contain "mpi".
-OVER_MPI = (
+MPI_FILES = (
     *("tests/communication/test_mpi.py", "tests/communication/test_windows.py"),
     "tests/strategies/test_window_store.py",
 )
 #: Groups that take longer than their number of tests suggests, the longest first; the rest are sorted by that number.
-LONGEST = (
+SLOWEST_GROUPS = (
     *("tests/strategies/test_contract.py", MPI, DEVICES, "tests/strategies/test_averaging.py"),
     *("tests/communication/test_contract.py", "tests/training/test_killed_workers.py", "tests/training/test_resume.py"),
-    *("tests/strategies/test_robust.py", "tests/strategies/test_remote_store.py", "tests/training/test_accidents.py"),
+    *("tests/strategies/test_robust.py", "tests/strategies/test_remote_store.py", "tests/training/test_failures.py"),
     *("tests/reports/test_browser.py", "tests/literature/test_ampnet_runtime.py"),
     *(
         "tests/literature/test_one_weird_trick.py",
-        "tests/training/test_cut_models.py",
+        "tests/training/test_partitioned_models.py",
         "tests/cli/test_from_outside.py",
     ),
     *("tests/cli/test_commands.py", "tests/strategies/test_rounds.py", "tests/api/test_train.py"),
     *("tests/projects/test_projects.py", "tests/test_documentation.py", "tests/user_loop/test_loops.py"),
-    *("tests/launch/test_starting.py", "tests/studies/test_report_page.py", "tests/training/test_brought.py"),
+    *("tests/launch/test_starting.py", "tests/studies/test_report_page.py", "tests/training/test_user_code.py"),
     *("tests/training/test_buffers.py", "tests/models/test_sparse_models.py", "tests/launch/test_interruption.py"),
     *("tests/replica/test_group_state.py", "tests/communication/test_gloo.py", "tests/test_type_checks.py"),
 )
@@ -43,22 +43,22 @@ def group(nodeid: str) -> str:
     file, _, name = nodeid.partition("::")
     if file.startswith(DEVICES):
         return DEVICES
-    return MPI if file in OVER_MPI or re.search(r"[\[-]mpi[\]-]", name) else file
+    return MPI if file in MPI_FILES or re.search(r"[\[-]mpi[\]-]", name) else file
 
 
-def put_in_order(items: list[pytest.Item]) -> None:
-    """Sort tests group by group, those of `LONGEST` first."""
+def sort_by_group(items: list[pytest.Item]) -> None:
+    """Sort tests group by group, those of `SLOWEST_GROUPS` first."""
     counts = collections.Counter(group(item.nodeid) for item in items)
-    first = {name: place for place, name in enumerate(LONGEST)}
+    first = {name: place for place, name in enumerate(SLOWEST_GROUPS)}
 
     def place(item: pytest.Item) -> tuple[int, int, str]:
         name = group(item.nodeid)
-        return first.get(name, len(LONGEST)), -counts[name], name
+        return first.get(name, len(SLOWEST_GROUPS)), -counts[name], name
 
     items.sort(key=place)
 
 
-class ByGroup(LoadFileScheduling):
+class GroupScheduling(LoadFileScheduling):
     """xdist's ``--dist loadfile`` with these groups, in the order of collection."""
 
     def __init__(self, config: pytest.Config, log: object) -> None:

@@ -6,7 +6,7 @@ import signal
 import pytest
 from hypothesis import settings
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from tests import balance, guards
 
 guards.mark_session()
@@ -48,16 +48,16 @@ def standing_teams():
     """Exempt the worker groups that `manyhands.testing` caches from the leak check, and close them with the session."""
     from manyhands import testing
 
-    make = testing.team
+    make = testing.start_worker_group
 
     def make_standing(*args, **kwargs):
-        with guards.standing():
+        with guards.session_scope():
             return make(*args, **kwargs)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(testing, "team", make_standing)
+        patch.setattr(testing, "start_worker_group", make_standing)
         yield
-    testing.close_standing()
+    testing.close_cached_groups()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -80,26 +80,26 @@ def undrawn(monkeypatch):
     """Replace charts by empty SVG, for tests that only inspect a study's rows: each drawing takes 0.2 s."""
     from manyhands.reports import html
 
-    monkeypatch.setattr(html, "draw", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
+    monkeypatch.setattr(html, "render_chart_svg", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> balance.ByGroup | None:
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> balance.GroupScheduling | None:
     """Distribute tests file by file, except those that use MPI: see `tests.balance`."""
-    return balance.ByGroup(config, log) if config.getvalue("dist") == "loadfile" else None
+    return balance.GroupScheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """Collect without garbage collection: modules and tests live to the end, and each scan would take 0.3 s."""
-    with importing():
+    with paused_gc():
         return (yield)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Skip GPU tests if there is no GPU; under xdist, put the long files first."""
     if hasattr(config, "workerinput"):  # one of xdist's processes
-        balance.put_in_order(items)
+        balance.sort_by_group(items)
     on_gpu = [item for item in items if item.get_closest_marker("gpu")]
     if on_gpu:
         import torch

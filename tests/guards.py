@@ -26,13 +26,13 @@ from multiprocessing import forkserver, resource_tracker
 MARK = "MANYHANDS_TEST_SESSION"
 
 #: Set by others while tests run: by pytest for every test, by torch when it first imports its compiler.
-NOT_OURS = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}
+IGNORED_VARIABLES = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}
 
 #: How `manyhands.communication.rendezvous_folder` names the folder in which the workers of a group rendezvous.
-TEAM_FOLDER = re.compile(r"manyhands-(\d+)-")
+GROUP_FOLDER_PATTERN = re.compile(r"manyhands-(\d+)-")
 
 #: MPICH keeps a file until all ranks have imported torch, which takes over two seconds beside other tests.
-FILES_GRACE = 8
+FILE_GRACE_FACTOR = 8
 
 _permitted_processes: set[int] = set()
 _permitted: set[object] = set()
@@ -49,7 +49,7 @@ def permit(pid: int) -> None:
 
 
 @contextlib.contextmanager
-def standing() -> Iterator[None]:
+def session_scope() -> Iterator[None]:
     """Exempt the resources that are created inside the block from the leak check; they belong to the session."""
     before = Snapshot.take()
     yield
@@ -86,8 +86,8 @@ class Snapshot:
             sockets=frozenset(sockets),
             memfds=frozenset(memfds),
             shm=frozenset(_listdir("/dev/shm")),
-            folders=frozenset(name for name in _listdir(tempfile.gettempdir()) if TEAM_FOLDER.match(name)),
-            environment={k: v for k, v in os.environ.items() if k not in NOT_OURS},
+            folders=frozenset(name for name in _listdir(tempfile.gettempdir()) if GROUP_FOLDER_PATTERN.match(name)),
+            environment={k: v for k, v in os.environ.items() if k not in IGNORED_VARIABLES},
             process_group=distributed is not None and distributed.is_available() and distributed.is_initialized(),
         )
 
@@ -95,13 +95,13 @@ class Snapshot:
 def leaks(before: Snapshot, *, grace_s: float = 2.0) -> list[str]:
     """Describe the resources created since ``before``. Those that are being released get ``grace_s`` to disappear.
 
-    Files get `FILES_GRACE` times as long: they may belong to a test beside this one, which has killed its launcher.
+    Files get `FILE_GRACE_FACTOR` times as long: they may belong to a test beside this one, which has killed its launcher.
     """
     start_s = time.monotonic()
 
     def has_time(found: list[str]) -> bool:
         only_files = all(leak.startswith(("shared memory", "temporary folder")) for leak in found)
-        return time.monotonic() < start_s + grace_s * (FILES_GRACE if only_files else 1)
+        return time.monotonic() < start_s + grace_s * (FILE_GRACE_FACTOR if only_files else 1)
 
     found = _leaks(before)
     if found and grace_s:
@@ -116,7 +116,7 @@ def clean_up(before: Snapshot) -> None:
     for pid in _new_processes(before, Snapshot.take()):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    for name in os.environ.keys() - before.environment.keys() - NOT_OURS:
+    for name in os.environ.keys() - before.environment.keys() - IGNORED_VARIABLES:
         del os.environ[name]
     os.environ.update(before.environment)
 
@@ -251,7 +251,7 @@ def _is_used_by_other_session(path: str) -> bool:
 
 def _may_be_ours(folder: str) -> bool:
     """Return False only if the folder's launcher is alive in another session; a dead one's session is unknown."""
-    match = TEAM_FOLDER.match(folder)
+    match = GROUP_FOLDER_PATTERN.match(folder)
     assert match is not None
     pid = int(match[1])
     return _status(pid)[0] in ("", "Z") or _is_ours(pid)

@@ -125,7 +125,7 @@ def test_a_command_has_the_options_that_it_is_shown_with(command):
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_an_option_that_the_text_names_exists(page):
     text = re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
-    _, parsers = options.declare()
+    _, parsers = options.build_parsers()
     takes = {name: {*parser._option_string_actions} for name, parser in parsers.items()}
     for code in re.findall(r"`([^`]+)`", text):
         first, *words = code.partition(" && ")[0].split()
@@ -196,7 +196,7 @@ def test_the_staged_site_has_every_page_link_and_option(tmp_path):
             assert (site / path).is_file(), f"{page.name}: {path}"
     train = (site / "commands.md").read_text(encoding="utf-8").partition("## train\n")[2].partition("\n## ")[0]
     in_tables = set(re.findall(r"--?[\w-]+", " ".join(re.findall(r"^\| `(.+?)` \|", train, re.MULTILINE))))
-    _, parsers = options.declare()
+    _, parsers = options.build_parsers()
     assert in_tables == {*parsers["train"]._option_string_actions} - {"-h", "--help"}
 
 

@@ -178,7 +178,7 @@ def test_thread_that_ends_within_the_grace_period_is_no_leak(before, monkeypatch
 
 def test_session_scoped_resources_are_no_leak(before):
     stop = threading.Event()
-    with guards.standing():
+    with guards.session_scope():
         thread = threading.Thread(target=stop.wait)
         thread.start()
         child = subprocess.Popen(HUNG_PROCESS)

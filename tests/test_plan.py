@@ -17,13 +17,13 @@ from manyhands.engines import engines
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.interfaces import Strategy
 from manyhands.parallelism import cut_strategies, partitions
-from manyhands.plan import Decided, Facts, Plan, resolve, strategy_from
+from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, parse_strategy, resolve
 from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS
 from manyhands.strategies import strategies
 from manyhands.strategies.synchronous import Synchronous
-from manyhands.task import Task, described, from_table
+from manyhands.task import Task, format_spec, from_table
 
-MACHINE = Facts(cores=4, batch_size=100)
+MACHINE = PlanEnvironment(cores=4, batch_size=100)
 
 
 def strategy_instances(cls: type[Strategy]) -> st.SearchStrategy[Strategy]:
@@ -80,7 +80,7 @@ def make_plan(fields: dict) -> Plan:
 
 @given(any_strategy)
 def test_strategy_text_round_trips(strategy):
-    again = strategy_from(str(strategy))
+    again = parse_strategy(str(strategy))
     assert again == strategy
     assert type(again) is type(strategy)
     assert hash(again) == hash(strategy)
@@ -88,8 +88,8 @@ def test_strategy_text_round_trips(strategy):
 
 @pytest.mark.parametrize("name", strategies)
 def test_a_bare_name_is_the_strategy_with_its_defaults(name):
-    assert strategy_from(name) == strategies.load(name)()
-    assert str(strategy_from(name)) == name
+    assert parse_strategy(name) == strategies.load(name)()
+    assert str(parse_strategy(name)) == name
 
 
 @given(axes)
@@ -108,12 +108,12 @@ def test_plan_table_round_trips(fields):
 @given(plans)
 def test_plan_text_round_trips(fields):
     plan = make_plan(fields)
-    from manyhands._internal.factories import call
+    from manyhands._internal.factories import call_factory
     from manyhands._internal.grammar import parse_call
 
     parsed = parse_call(str(plan))
     assert parsed.name == "plan"
-    assert call("plan", parsed.name, Plan, parsed.args, parsed.kwargs) == plan
+    assert call_factory("plan", parsed.name, Plan, parsed.args, parsed.kwargs) == plan
 
 
 @given(plans)
@@ -138,16 +138,16 @@ def test_a_resolved_plan_resolves_to_itself():
 # -- auto --------------------------------------------------------------------------------------------------------------
 
 
-def resolve_plan(plan: Plan, **facts: object) -> Decided:
+def resolve_plan(plan: Plan, **facts: object) -> ResolvedPlan:
     return resolve(plan, dataclasses.replace(MACHINE, **facts)).plan
 
 
 def test_resolved_plan_equals_the_plan_read_from_its_table():
     plan = resolve_plan(Plan(mesh="data=2,tensor=2"))
-    for kind in (Plan, Decided):
+    for kind in (Plan, ResolvedPlan):
         assert from_table(kind, plan.as_table(), "[plan]") == plan
         assert hash(from_table(kind, plan.as_table(), "[plan]")) == hash(plan)
-    assert type(dataclasses.replace(plan, threads=3)) is Decided
+    assert type(dataclasses.replace(plan, threads=3)) is ResolvedPlan
 
 
 def test_workers_default_to_launcher_then_mesh_then_cores():
@@ -211,7 +211,7 @@ def test_shard_option_is_equivalent_to_update_option():
         (Plan(engine="eager"), {}, "eager"),
         (Plan(engine="compiled"), {}, "compiled"),
         (Plan(engine="compiled", precision="bfloat16"), {}, "compiled"),
-        (Plan(engine="manyhands.engines.eager:Eager"), {}, "manyhands.engines.eager:Eager"),
+        (Plan(engine="manyhands.engines.eager:EagerEngine"), {}, "manyhands.engines.eager:EagerEngine"),
         (Plan(mesh="pipeline=2"), {}, "eager"),
         (Plan(shard=3), {}, "eager"),
         (Plan(precision="flexpoint"), {}, "eager"),
@@ -430,7 +430,7 @@ def test_unknown_names_are_listed_with_other_problems():
 def test_rejected_shard_gives_the_reason():
     (shared,) = problems(Plan(shard=0, strategy="slice_update"), {})
     assert "always divided" in shared.rule
-    assert resolve_plan(Plan(shard=0, strategy="replica_average")).strategy == strategy_from("replica_average")
+    assert resolve_plan(Plan(shard=0, strategy="replica_average")).strategy == parse_strategy("replica_average")
 
 
 @pytest.mark.parametrize(
@@ -472,7 +472,7 @@ def test_invalid_mesh_is_bad_input(mesh):
 
 
 def test_user_strategy_is_loaded_from_its_module():
-    strategy = strategy_from("manyhands.strategies.synchronous:Synchronous(update='sharded')")
+    strategy = parse_strategy("manyhands.strategies.synchronous:Synchronous(update='sharded')")
     assert strategy == Synchronous(update="sharded")
 
 
@@ -481,20 +481,20 @@ def test_user_strategy_is_loaded_from_its_module():
 
 def test_all_problems_of_a_task_are_listed_at_once():
     task = Task(batch_size=0, epochs=2, steps=-1, seed=-1, clip=0.0)
-    assert [p.asked.split("=")[0] for p in task.problems()] == ["batch_size", "steps", "seed", "epochs", "clip"]
+    assert [p.asked.split("=")[0] for p in task.find_problems()] == ["batch_size", "steps", "seed", "epochs", "clip"]
     with pytest.raises(InvalidPlan):
         task.check()
 
 
 @pytest.mark.parametrize("clip", [0, -1, math.inf, math.nan, "1", True])
 def test_non_positive_clip_is_a_problem(clip):
-    assert Task(clip=clip).problems()
+    assert Task(clip=clip).find_problems()
 
 
 @pytest.mark.parametrize("name", ["batch_size", "epochs", "steps", "seed"])
 @pytest.mark.parametrize("value", [-1, 1.0, True, "2"])
 def test_non_integer_count_is_a_problem(name, value):
-    assert [p for p in Task(**{name: value}).problems() if p.asked.startswith(f"{name}=")]
+    assert [p for p in Task(**{name: value}).find_problems() if p.asked.startswith(f"{name}=")]
 
 
 def test_task_defaults_to_one_epoch():
@@ -518,7 +518,7 @@ def test_task_table_names_live_objects():
 
 def test_partial_is_described_identically_in_every_process():
     """An address would be another one in each, and a resume would take it for something else."""
-    assert described(functools.partial(dict, key=dataclasses.asdict, n=2)) == (
+    assert format_spec(functools.partial(dict, key=dataclasses.asdict, n=2)) == (
         "builtins:dict(key=dataclasses:asdict, n=2)"
     )
-    assert " at 0x" not in described(functools.partial(dict, key=object()))
+    assert " at 0x" not in format_spec(functools.partial(dict, key=object()))

@@ -81,8 +81,8 @@ def test_a_command_beyond_a_limit_is_rejected(command, message, capsys):
 def test_a_mesh_must_fit_the_machine_only_if_it_is_started():
     plan = mh.Plan(mesh="data=2000000")
     with pytest.raises(BadInput, match="a worker process takes"):
-        mh.api.resolved(DIGITS, plan)
-    assert mh.api.resolved(DIGITS, plan, starts=False).plan.workers == 2_000_000
+        mh.api.resolve_for_machine(DIGITS, plan)
+    assert mh.api.resolve_for_machine(DIGITS, plan, starts=False).plan.workers == 2_000_000
 
 
 @pytest.mark.parametrize("field", ["batch_size", "steps", "epochs", "workers", "threads", "micro_batches"])

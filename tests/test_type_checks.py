@@ -6,12 +6,12 @@ import sys
 import pytest
 from jaxtyping import TypeCheckError
 
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 
 
 def test_wrong_type_is_rejected_under_pytest():
     with pytest.raises(TypeCheckError, match="numel"):
-        slices("five", 2)
+        compute_slice_bounds("five", 2)
 
 
 def test_nothing_is_checked_in_production():

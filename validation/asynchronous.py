@@ -33,17 +33,17 @@ import numpy as np
 import manyhands as mh
 from manyhands import api
 from manyhands.cluster import load
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.literature.formulas import oyama
 from manyhands.prediction import calibration, step_time
-from manyhands.prediction.context import Given
-from manyhands.simulation.spans import Spans
+from manyhands.prediction.context import PredictionContext
+from manyhands.simulation.spans import VirtualTrace
 from validation import interleaved, page, scores
 
 #: An update gathers what arrives within this many of a worker's cycles.
-GATHERS = 2.5
+CYCLES_PER_UPDATE = 2.5
 #: The minimum steps per round: a few times as many as an update gathers.
-FEWEST = 16
+MIN_ROUND_STEPS = 16
 #: As Oyama et al. report for their own model, in percent: time of a sweep, batch, staleness.
 TARGETS = (5.0, 9.0, 19.0)
 CLAIMS = (
@@ -54,7 +54,7 @@ CLAIMS = (
 
 
 @dataclass(frozen=True)
-class Statistics:
+class ArrivalStatistics:
     """Statistics of the gradients' arrival times."""
 
     epoch_s: float
@@ -67,7 +67,9 @@ class Statistics:
         return self.epoch_s, _mean(self.batch), _mean(self.staleness)
 
 
-def of_arrivals(arrivals: Sequence[Sequence[float]], batch: int, samples: int, gather_s: float) -> Statistics:
+def summarize_arrivals(
+    arrivals: Sequence[Sequence[float]], batch: int, samples: int, gather_s: float
+) -> ArrivalStatistics:
     """Summarize each worker's arrival times of gradients of ``batch`` samples, while all workers are running."""
     begun, ended = max(each[0] for each in arrivals), min(each[-1] for each in arrivals)
     inside = [[t for t in each if begun <= t <= ended] for each in arrivals]
@@ -80,12 +82,14 @@ def of_arrivals(arrivals: Sequence[Sequence[float]], batch: int, samples: int, g
     starts = np.linspace(begun, max(ended - gather_s, begun), 2000)
     counts = np.searchsorted(every, starts + gather_s) - np.searchsorted(every, starts)
     rate = (len(every) - len(inside)) / (ended - begun)
-    return Statistics(samples / (batch * rate), _shares(Counter((batch * counts).tolist())), _shares(staleness))
+    return ArrivalStatistics(
+        samples / (batch * rate), _normalize_counts(Counter((batch * counts).tolist())), _normalize_counts(staleness)
+    )
 
 
-def of_formulas(batch: int, samples: int, cycles_s: Sequence[float], gather_s: float) -> Statistics:
+def evaluate_formulas(batch: int, samples: int, cycles_s: Sequence[float], gather_s: float) -> ArrivalStatistics:
     """Compute Oyama's distributions for workers with these cycle times."""
-    total = oyama.Distribution(0, (1.0,), batch)
+    total = oyama.DiscreteDistribution(0, (1.0,), batch)
     for cycle_s in cycles_s:
         total += oyama.effective_batch(1, batch, cycle_s, gather_s)
     rates = [1 / cycle_s for cycle_s in cycles_s]
@@ -95,10 +99,10 @@ def of_formulas(batch: int, samples: int, cycles_s: Sequence[float], gather_s: f
         for value, p in zip(result.values, result.probabilities, strict=True):
             late[value] += p * rate / sum(rates)  # type: ignore[assignment]
     epoch_s = samples / (batch * sum(rates))
-    return Statistics(epoch_s, dict(zip(total.values, total.probabilities, strict=True)), dict(late))
+    return ArrivalStatistics(epoch_s, dict(zip(total.values, total.probabilities, strict=True)), dict(late))
 
 
-def arrivals_of(spans: Spans, workers: int) -> list[list[float]]:
+def extract_arrivals(spans: VirtualTrace, workers: int) -> list[list[float]]:
     """Return the arrival times of each simulated worker's pushes."""
     result: list[list[float]] = [[] for _ in range(workers)]
     for span in spans.spans:
@@ -107,7 +111,7 @@ def arrivals_of(spans: Spans, workers: int) -> list[list[float]]:
     return result
 
 
-def distance(a: Mapping[int, float], b: Mapping[int, float]) -> float:
+def compute_total_variation(a: Mapping[int, float], b: Mapping[int, float]) -> float:
     """Compute the total variation distance: 0 for identical distributions, 1 for disjoint ones."""
     return 0.5 * sum(abs(a.get(x, 0.0) - b.get(x, 0.0)) for x in {*a, *b})
 
@@ -116,7 +120,7 @@ def _mean(shares: Mapping[int, float]) -> float:
     return sum(x * p for x, p in shares.items())
 
 
-def _shares(counted: Counter[int]) -> dict[int, float]:
+def _normalize_counts(counted: Counter[int]) -> dict[int, float]:
     return {x: n / counted.total() for x, n in sorted(counted.items())}
 
 
@@ -153,7 +157,7 @@ CASES = (
 BATCH, STEPS = 32, 400
 
 
-def simulated_case(case: Case, *, steps: int = STEPS) -> tuple[Statistics, Statistics]:
+def simulate_case(case: Case, *, steps: int = STEPS) -> tuple[ArrivalStatistics, ArrivalStatistics]:
     """Return the statistics of the simulated server and those of the formulas."""
     cluster = load("ethernet_1g")
     # Fewer samples than a batch are taken as a batch, so that all steps are whole.
@@ -172,13 +176,15 @@ def simulated_case(case: Case, *, steps: int = STEPS) -> tuple[Statistics, Stati
         trace="/dev/null",
     )
     assert result.trace is not None
-    arrivals = arrivals_of(result.trace, case.workers)
-    service_s = 2 * cluster.link(cluster.level(case.workers)).seconds(4 * result.summary.parameters)
+    arrivals = extract_arrivals(result.trace, case.workers)
+    service_s = 2 * cluster.get_link(cluster.get_link_level(case.workers)).transfer_time_s(
+        4 * result.summary.parameters
+    )
     own = [case.compute_s * (case.factor if w >= case.workers - case.slow else 1.0) for w in range(case.workers)]
     cycles_s = [max(c + service_s, case.workers * service_s) for c in own]
-    gather_s = GATHERS * min(cycles_s)
+    gather_s = CYCLES_PER_UPDATE * min(cycles_s)
     samples = 100_000
-    return of_arrivals(arrivals, BATCH, samples, gather_s), of_formulas(BATCH, samples, cycles_s, gather_s)
+    return summarize_arrivals(arrivals, BATCH, samples, gather_s), evaluate_formulas(BATCH, samples, cycles_s, gather_s)
 
 
 # -- real runs ---------------------------------------------------------------------------------------------------------
@@ -212,32 +218,32 @@ SETUPS = (
 )
 
 
-def asked(setup: Setup) -> tuple[mh.Task, mh.Plan]:
+def build_request(setup: Setup) -> tuple[mh.Task, mh.Plan]:
     """Build the task and the resolved plan to run and predict."""
     task = mh.Task(
         model=setup.model, data=setup.data, batch_size=2 * setup.batch, steps=1000, optimizer=setup.optimizer
     )
     plan = mh.Plan(strategy="asynchronous(servers=1)", workers=2, threads=1, transport="shared")
-    return task, api.resolved(task, plan).plan
+    return task, api.resolve_for_machine(task, plan).plan
 
 
-def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, Statistics]]:
+def measure_and_predict(setup: Setup, turns: int) -> list[tuple[ArrivalStatistics, ArrivalStatistics]]:
     """Return, for each round, the statistics of its real steps and those predicted from its profile."""
-    task, plan = asked(setup)
+    task, plan = build_request(setup)
     assert plan.workers is not None
-    model, splits = api.built(task, None)
-    given = Given(task, calibration.cached() or load("laptop"), model, splits, here=True)
+    model, splits = api.build_model_and_data(task, None)
+    given = PredictionContext(task, calibration.load_cached_cluster() or load("laptop"), model, splits, here=True)
     tables = {"task": task.as_table(), "plan": plan.as_table()}
-    with team(plan.transport, plan.workers, threads=plan.threads) as workers:  # type: ignore[arg-type]
-        result = interleaved.alternated(workers, plan, tables, turns, (), (), fewest=FEWEST)
+    with start_worker_group(plan.transport, plan.workers, threads=plan.threads) as workers:  # type: ignore[arg-type]
+        result = interleaved.run_interleaved(workers, plan, tables, turns, (), (), fewest=MIN_ROUND_STEPS)
     pairs = []
     for turn, (profile,) in enumerate(result.profiles):
-        ends, spans = result.ends[:, turn], Spans()
-        steps = interleaved.FIRST + ends.shape[1]
-        step_time.predicted(given, plan, profile=profile, steps=steps, spans=spans)
-        predicted = [each[interleaved.FIRST :] for each in arrivals_of(spans, plan.workers)]
-        gather_s = GATHERS * (predicted[0][-1] - predicted[0][0]) / (len(predicted[0]) - 1)
-        each = (of_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), predicted))
+        ends, spans = result.ends[:, turn], VirtualTrace()
+        steps = interleaved.SKIPPED_STEPS + ends.shape[1]
+        step_time.predict_step(given, plan, profile=profile, steps=steps, spans=spans)
+        predicted = [each[interleaved.SKIPPED_STEPS :] for each in extract_arrivals(spans, plan.workers)]
+        gather_s = CYCLES_PER_UPDATE * (predicted[0][-1] - predicted[0][0]) / (len(predicted[0]) - 1)
+        each = (summarize_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), predicted))
         pairs.append((next(each), next(each)))
     return pairs
 
@@ -247,13 +253,13 @@ def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, S
 HEAD = ("", "epoch s", "formula", "%", "batch", "formula", "%", "distance", "staleness", "formula", "%", "distance")
 
 
-def _row(name: str, observed: Statistics, predicted: Statistics) -> list[str]:
+def _row(name: str, observed: ArrivalStatistics, predicted: ArrivalStatistics) -> list[str]:
     cells = [name]
     for i, (a, b) in enumerate(zip(observed.means, predicted.means, strict=True)):
         cells += [f"{a:.4g}", f"{b:.4g}", f"{100 * (b / a - 1):+.1f}" if a else "–"]
         if i == 1:
-            cells.append(f"{distance(observed.batch, predicted.batch):.3f}")
-    return [*cells, f"{distance(observed.staleness, predicted.staleness):.3f}"]
+            cells.append(f"{compute_total_variation(observed.batch, predicted.batch):.3f}")
+    return [*cells, f"{compute_total_variation(observed.staleness, predicted.staleness):.3f}"]
 
 
 def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
@@ -261,10 +267,10 @@ def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
     return statistics.median([a / b for a, b in pairs if b] or [1.0])
 
 
-def of_the_simulation() -> Iterator[str]:
+def report_simulation() -> Iterator[str]:
     """Yield the report that compares the simulated server with the formulas."""
     yield from ("### The simulated server against Oyama's formulas", "")
-    yield from scores.table(HEAD, [_row(case.name, *simulated_case(case)) for case in CASES])
+    yield from scores.table(HEAD, [_row(case.name, *simulate_case(case)) for case in CASES])
 
 
 #: For each task, the errors of the three metrics in percent.
@@ -277,7 +283,7 @@ def run(turns: int, only: str = "") -> tuple[list[list[str]], Errors]:
     for setup in SETUPS:
         if only not in str(setup):
             continue
-        pairs = measured_and_predicted(setup, turns)
+        pairs = measure_and_predict(setup, turns)
         middle = sorted(pairs, key=lambda pair: pair[0].epoch_s)[len(pairs) // 2]
         rows.append(_row(f"{setup}{' (new)' if setup.new else ''}", *middle))
         off = [
@@ -289,13 +295,13 @@ def run(turns: int, only: str = "") -> tuple[list[list[str]], Errors]:
     return rows, errors
 
 
-def figures(errors: Errors) -> dict[str, tuple[str, bool]]:
+def compute_results(errors: Errors) -> dict[str, tuple[str, bool]]:
     """Compute the mean error of each metric, for the results page."""
     means = [statistics.fmean(abs(off[i]) for _, off in errors) for i in range(3)]
     return {c: (f"{mean:.1f} %", mean <= limit) for c, mean, limit in zip(CLAIMS, means, TARGETS, strict=True)}
 
 
-def of_runs(rows: Sequence[Sequence[str]], errors: Errors) -> Iterator[str]:
+def report_runs(rows: Sequence[Sequence[str]], errors: Errors) -> Iterator[str]:
     """Format the result of `run` as report lines."""
     yield from ("", "### Real runs of two workers against predictions", "")
     yield from scores.table([x.replace("formula", "predicted") for x in HEAD], rows)
@@ -319,13 +325,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--turns", type=int, default=16, help="of each task, real and predicted")
     parser.add_argument("--only", default="", help="tasks whose text contains this")
     args = parser.parse_args(arguments)
-    lines = list(of_the_simulation())
+    lines = list(report_simulation())
     rows, errors = ([], Errors()) if args.no_runs else run(args.turns, args.only)
     if errors:
-        lines += of_runs(rows, errors)
+        lines += report_runs(rows, errors)
     print("\n".join(lines))
     if args.write and errors:
-        page.write(figures(errors))
+        page.write(compute_results(errors))
     return 0
 
 

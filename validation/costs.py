@@ -50,24 +50,24 @@ Row = tuple[str, float, str]
 
 def rows() -> Iterator[Row]:
     """Measure the rows in the order of `CLAIMS`."""
-    for (what, target), value in zip(CLAIMS.items(), _measured(), strict=True):
+    for (what, target), value in zip(CLAIMS.items(), _measure_all(), strict=True):
         yield what, value, target
 
 
-def _measured() -> Iterator[float]:
+def _measure_all() -> Iterator[float]:
     plan = mh.Plan(workers=2, transport="shared", threads=1)
-    yield _seconds(lambda: mh.predict(TASK, plan, fresh=True))
-    yield statistics.median(_seconds(lambda: mh.predict(TASK, plan)) for _ in range(5))
+    yield _time_call(lambda: mh.predict(TASK, plan, fresh=True))
+    yield statistics.median(_time_call(lambda: mh.predict(TASK, plan)) for _ in range(5))
     _search()
     result = _search()
     yield 1000 * result.took_s / result.looked_at
-    yield _sizes("synchronous", 1024, 1000)
-    yield _sizes("synchronous", 10_000, 100)
-    yield _sizes("synchronous", 1024, 1000, LATE)
-    yield _values()
+    yield _time_sized_run("synchronous", 1024, 1000)
+    yield _time_sized_run("synchronous", 10_000, 100)
+    yield _time_sized_run("synchronous", 1024, 1000, LATE)
+    yield _measure_simulation_overhead()
 
 
-def _seconds(do: Callable[[], object]) -> float:
+def _time_call(do: Callable[[], object]) -> float:
     start = time.perf_counter()
     do()
     return time.perf_counter() - start
@@ -86,23 +86,23 @@ def _search() -> Ranking:
     )
 
 
-def _sizes(strategy: str, workers: int, steps: int, late: str | None = None) -> float:
+def _time_sized_run(strategy: str, workers: int, steps: int, late: str | None = None) -> float:
     task = mh.Task(model="perceptron(hidden=50)", data="digits", batch_size=8 * workers, steps=steps)
     plan = mh.Plan(strategy=strategy, workers=workers)
-    return _seconds(
+    return _time_call(
         lambda: mh.simulate(task, plan, "ethernet_10g", sizes=True, compute_s=0.01, update_s=0.0, stragglers=late)
     )
 
 
-def _values() -> float:
+def _measure_simulation_overhead() -> float:
     """Time 64 virtual workers relative to one process that computes the same gradients in 64 times the steps."""
     many = mh.Task(model="perceptron(hidden=50)", data="mnist", batch_size=64 * 50, epochs=1)
     one = mh.Task(model="perceptron(hidden=50)", data="mnist", batch_size=50, epochs=1)
     plan, alone = mh.Plan(workers=64), mh.Plan(workers=1, transport="single", threads=1)
     ratios = []
     for _ in range(3):
-        virtual_s = _seconds(lambda: mh.simulate(many, plan, "ethernet_10g", compute_s=0.01, evaluate="never"))
-        real_s = _seconds(lambda: mh.train(one, alone, evaluate="never", progress=False))
+        virtual_s = _time_call(lambda: mh.simulate(many, plan, "ethernet_10g", compute_s=0.01, evaluate="never"))
+        real_s = _time_call(lambda: mh.train(one, alone, evaluate="never", progress=False))
         ratios.append(virtual_s / real_s)
     return statistics.median(ratios)
 
@@ -111,13 +111,14 @@ def report(result: Sequence[Row]) -> list[str]:
     """Format the report as Markdown."""
     targets = {what: target for what, _, target in result}
     lines = [
-        [what, value, targets[what], "" if reached else "missed"] for what, (value, reached) in figures(result).items()
+        [what, value, targets[what], "" if reached else "missed"]
+        for what, (value, reached) in compute_results(result).items()
     ]
     peak_GB = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
     return [*scores.table(("what", "measured", "at most", ""), lines), "", f"Largest resident set: {peak_GB:.1f} GB."]
 
 
-def figures(result: Sequence[Row]) -> dict[str, tuple[str, bool]]:
+def compute_results(result: Sequence[Row]) -> dict[str, tuple[str, bool]]:
     """Return, for each claim, the value with its unit and whether it reaches the target."""
     return {
         what: (f"{value:.2f} {target.split()[1]}", value <= float(target.split()[0])) for what, value, target in result
@@ -137,7 +138,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = report(result)
     print("\n".join(lines))
     if args.write:
-        page.write(figures(result))
+        page.write(compute_results(result))
     return 0
 
 

@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from manyhands.cluster import Cluster
-from manyhands.literature.formulas.thakur import Hop, ring_all_reduce_s
+from manyhands.literature.formulas.thakur import HopCost, ring_all_reduce_s
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Exchange:
     after_s: float = 0.0
 
 
-def largest_load(sizes_B: Sequence[float], devices: int) -> float:
+def compute_largest_load(sizes_B: Sequence[float], devices: int) -> float:
     """Return the bytes on the fullest device if each array, largest first, is placed on the emptiest."""
     loads = [0.0] * devices
     for size in sorted(sizes_B, reverse=True):
@@ -49,26 +49,28 @@ def largest_load(sizes_B: Sequence[float], devices: int) -> float:
     return max(loads)
 
 
-def of(way: str, cluster: Cluster, devices: int, parameter_B: Mapping[str, float], servers: int | None) -> Exchange:
+def build_exchange(
+    way: str, cluster: Cluster, devices: int, parameter_B: Mapping[str, float], servers: int | None
+) -> Exchange:
     """Build the exchange costs of ``devices`` devices in total, packed into the nodes of ``cluster``."""
     here = min(devices, cluster.devices_per_node)
     nodes = -(-devices // here)
     sizes = list(parameter_B.values())
     total = sum(sizes)
-    host = cluster.link("host")
+    host = cluster.get_link("host")
     if way == "parameter_server/cpu":
         copy = 1 / host.bandwidth_Bps(here)
         memory = cluster.node.memory_bandwidth
         added = (here + 3) / memory.si if memory is not None else 0.0
         return Exchange(copy, copy, added, host.latency.si)
-    within = cluster.link("within")
+    within = cluster.get_link("within")
     # Of a byte of parameters, what passes the port of the fullest device: to or from all others.
-    fullest = (here - 1) * largest_load(sizes, here) / total / within.bandwidth_Bps(here) if here > 1 else 0.0
+    fullest = (here - 1) * compute_largest_load(sizes, here) / total / within.bandwidth_Bps(here) if here > 1 else 0.0
     if way == "parameter_server/gpu":
         return Exchange(fullest, fullest, message_s=within.latency.si)
     if way == "replicated_nccl":
-        hop = Hop(within.latency.si, 1 / within.bandwidth_Bps(here))
-        ring_s = ring_all_reduce_s(1.0, here, Hop(0, hop.s_per_B))
+        hop = HopCost(within.latency.si, 1 / within.bandwidth_Bps(here))
+        ring_s = ring_all_reduce_s(1.0, here, HopCost(0, hop.s_per_B))
         return Exchange(push_s_per_B=ring_s, message_s=2 * (here - 1) * hop.latency_s)
     if way == "replicated_no_nccl":
         return Exchange(push_s_per_B=fullest, message_s=within.latency.si, after_s=fullest * total)
@@ -77,8 +79,8 @@ def of(way: str, cluster: Cluster, devices: int, parameter_B: Mapping[str, float
         # In the busier direction of a port with a server on it: gradients of the others and the parameters of the rest.
         count = servers or nodes
         each = (nodes - 1) / count + (1 - 1 / count)
-        network_s = each / cluster.link("between").bandwidth_Bps(1)
-    latency_s = within.latency.si if nodes == 1 else cluster.link("between").latency.si
+        network_s = each / cluster.get_link("between").bandwidth_Bps(1)
+    latency_s = within.latency.si if nodes == 1 else cluster.get_link("between").latency.si
     if way == "distributed_replicated_ps_sync":
         return Exchange(push_s_per_B=fullest + network_s, message_s=latency_s, after_s=fullest * total)
     if way == "dist_device_sync":

@@ -1,7 +1,7 @@
 """Alternate real and mirrored steps in the same processes, so that both see the same host load.
 
 A shared host changes its speed by half within seconds, and not equally for all cores. So a run, the profile that
-predicts it (those at other batch sizes take half as long), and the plan's exchanges alone alternate every `TURN_S`.
+predicts it (those at other batch sizes take half as long), and the plan's exchanges alone alternate every `ROUND_S`.
 Measurements are compared only within a round.
 """
 
@@ -21,41 +21,41 @@ from numpy.typing import NDArray
 
 from manyhands._internal.host import cpus
 from manyhands.cluster import Cluster
-from manyhands.cluster.measured import Curve
-from manyhands.communication.transports.common.events import Operation
+from manyhands.cluster.measured import OperationCurve
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import Team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided
+from manyhands.launch.worker_group import WorkerGroup
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import ResolvedPlan
 from manyhands.prediction import calibration
-from manyhands.prediction.calibration.collectives import Meter
-from manyhands.prediction.calibration.retries import Try
-from manyhands.prediction.operator_tables.host_slowdown import Gauge, then
+from manyhands.prediction.calibration.collectives import CurveMeter
+from manyhands.prediction.calibration.retries import BlockAttempt
+from manyhands.prediction.operator_tables.host_slowdown import SlowdownMeter, get_baselines
 from manyhands.prediction.profiles import server_timing
-from manyhands.prediction.profiles.cache import operation
-from manyhands.prediction.profiles.exchange_timing import patterns_for
-from manyhands.prediction.profiles.measure import measure, slowest
+from manyhands.prediction.profiles.cache import decode_operation
+from manyhands.prediction.profiles.exchange_timing import select_patterns_and_sizes
+from manyhands.prediction.profiles.measure import max_over_ranks, run_measurement
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.profiles.step_profile import Steps, join_records, steps_on_mirror
-from manyhands.prediction.step_time.compute_time import fetch_s
-from manyhands.simulation.sized.folded import NotAlike
+from manyhands.prediction.profiles.step_profile import ProfiledSteps, join_records, prepare_step_timer
+from manyhands.prediction.step_time.compute_time import measure_fetch_s
+from manyhands.simulation.sized.folded import AsymmetricRanksError
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task, from_table
-from manyhands.training.loop import advance
-from manyhands.training.run import Options, Run
-from manyhands.training.setup import prepare
+from manyhands.training.loop import advance_schedule
+from manyhands.training.run import RunOptions, RunState
+from manyhands.training.setup import prepare_run
 
-TURN_S = 0.12
-TURNS = 8
+ROUND_S = 0.12
+ROUNDS = 8
 #: Seconds per round for each kind of exchange.
 EXCHANGE_S = 0.05
 #: Seconds per round for measuring the machine's speed, and for fetching batches.
 GAUGE_S, FETCH_S = 0.06, 0.01
 #: The first steps of a round are not counted: the caches still hold the other workload's data.
-FIRST = 2
+SKIPPED_STEPS = 2
 
 
-class Turns(NamedTuple):
+class RoundResults(NamedTuple):
     """The workers' measurements, round by round."""
 
     #: The seconds of worker 0's real steps (round × step).
@@ -69,24 +69,26 @@ class Turns(NamedTuple):
     fetches: list[float]
 
 
-def alternated(
-    workers: Team,
-    plan: Decided,
+def run_interleaved(
+    workers: WorkerGroup,
+    plan: ResolvedPlan,
     tables: dict[str, Any],
     turns: int,
     batches: Sequence[int],
-    asked: Sequence[Operation],
+    asked: Sequence[CommOperation],
     fewest: int = 3,
-) -> Turns:
+) -> RoundResults:
     """Measure real steps and profiles in rounds, at the task's batch size and at ``batches``.
 
     ``asked``: the exchanges of a strategy that is profiled as a plain one. Exchange times are medians over rounds;
     accesses to servers' memory are kept per round. A round has at least ``fewest`` steps.
     """
-    by_rank = measure(workers, job, turns, tables, list(batches), [list(x) for x in asked], fewest, extra_s=240.0)
+    by_rank = run_measurement(
+        workers, job, turns, tables, list(batches), [list(x) for x in asked], fewest, extra_s=240.0
+    )
     assert plan.workers is not None
-    oversubscribed = plan.workers > cpus.cores()
-    tries = [[Try(each, None, None, oversubscribed) for each in turn] for turn in by_rank[0]["exchanges"]]
+    oversubscribed = plan.workers > cpus.count_usable_cores()
+    tries = [[BlockAttempt(each, None, None, oversubscribed) for each in turn] for turn in by_rank[0]["exchanges"]]
     by_turn = [[c for one in turn for c in one.curves(plan.transport, plan.workers)] for turn in tries]
     more: dict[str, Any] = {"plain": bool(by_rank[0]["plain"])}
     curves = tuple(_median_curve(each) for each in zip(*by_turn, strict=True))
@@ -96,15 +98,17 @@ def alternated(
     )
     result = []
     for turn in range(turns):
-        visited = server_timing.curves([one["visits"][turn] for one in by_rank], plan.transport, plan.workers)
+        visited = server_timing.build_visit_curves(
+            [one["visits"][turn] for one in by_rank], plan.transport, plan.workers
+        )
         each = [join_records([one["profiles"][turn][i] for one in by_rank]) for i in range(1 + len(batches))]
         result.append([dataclasses.replace(one, **more, curves=(*curves, *visited)) for one in each])
-    return Turns(
+    return RoundResults(
         by_rank[0]["times"].numpy(), np.stack([one["ends"].numpy() for one in by_rank]), result, slower, fetches
     )
 
 
-def _median_curve(each: Sequence[Curve]) -> Curve:
+def _median_curve(each: Sequence[OperationCurve]) -> OperationCurve:
     seconds = np.array([c.seconds for c in each])
     low, middle, high = np.quantile(seconds, (0.25, 0.5, 0.75), axis=0)
     spread = (high - low) / np.sqrt(len(each)) / np.where(middle > 0, middle, 1.0)
@@ -112,7 +116,7 @@ def _median_curve(each: Sequence[Curve]) -> Curve:
 
 
 def job(
-    member: Member,
+    member: WorkerContext,
     turns: int,
     tables: dict[str, Any],
     batches: Sequence[int],
@@ -120,42 +124,46 @@ def job(
     fewest: int,
 ) -> dict[str, Any]:
     """Run one worker's rounds: real steps, mirrored steps at every batch size, and the plan's exchanges."""
-    task, plan = from_table(Task, tables["task"], "[task]"), from_table(Decided, tables["plan"], "[plan]")
-    cluster, options = calibration.cached(), Options()
-    real = prepare(member, task, plan, options)
+    task, plan = from_table(Task, tables["task"], "[task]"), from_table(ResolvedPlan, tables["plan"], "[plan]")
+    cluster, options = calibration.load_cached_cluster(), RunOptions()
+    real = prepare_run(member, task, plan, options)
     each = [task, *(dataclasses.replace(task, batch_size=n) for n in batches)]
-    made = [_mirrored(member, one, plan) for one in each]
+    made = [_start_mirror(member, one, plan) for one in each]
     mirrors, plain = [steps for steps, _ in made], made[0][1]
     shares = real.sampler.batches(epochs=10**9, steps=None)
-    _steps(real, shares, 5)
+    _time_steps(real, shares, 5)
     for profiled in mirrors:
-        profiled.take(TURN_S)
-    step_s = slowest(member.comm, statistics.median(_steps(real, shares, 5)[0]))
-    turn_s = max(TURN_S, fewest * step_s)
+        profiled.take(ROUND_S)
+    step_s = max_over_ranks(member.comm, statistics.median(_time_steps(real, shares, 5)[0]))
+    turn_s = max(ROUND_S, fewest * step_s)
     count = max(fewest, int(turn_s / max(step_s, 1e-6)))
-    operations = [operation(fields) for fields in asked] if plain else _asked(member, mirrors[0].record())
-    servers = mirrors[0].visits(member.comm)
+    operations = (
+        [decode_operation(fields) for fields in asked] if plain else _list_exchanges(member, mirrors[0].record())
+    )
+    servers = mirrors[0].make_visit_timer(member.comm)
     meters = _meters(member, operations, step_s, visited=servers is not None)
     gauge = _gauge(cluster, plan)
     times, ends, profiles, exchanges, visited, slower, fetches = [], [], [], [], [], [], []
     for _ in range(turns):
         member.comm.barrier()
-        before = gauge.slower(GAUGE_S / 2)
+        before = gauge.measure_slowdown(GAUGE_S / 2)
         member.comm.barrier()
-        taken, ended = _steps(real, shares, FIRST + min(count, 500))
-        times.append(taken[FIRST:])
-        ends.append(ended[FIRST:])
+        taken, ended = _time_steps(real, shares, SKIPPED_STEPS + min(count, 500))
+        times.append(taken[SKIPPED_STEPS:])
+        ends.append(ended[SKIPPED_STEPS:])
         member.comm.barrier()
-        slower.append(math.sqrt(before * gauge.slower(GAUGE_S / 2)))  # its speed lasts for seconds, or for less
-        fetches.append(fetch_s(real.splits.train, real.sampler.largest, threads=plan.threads, seconds=FETCH_S))
+        slower.append(
+            math.sqrt(before * gauge.measure_slowdown(GAUGE_S / 2))
+        )  # its speed lasts for seconds, or for less
+        fetches.append(measure_fetch_s(real.splits.train, real.sampler.largest, threads=plan.threads, seconds=FETCH_S))
         for i, profiled in enumerate(mirrors):
             member.comm.barrier()
             profiled.begin()
-            profiled.take(turn_s / 2 if i else turn_s, skipped=FIRST)
+            profiled.take(turn_s / 2 if i else turn_s, skipped=SKIPPED_STEPS)
         profiles.append([profiled.record() for profiled in mirrors])
         exchanges.append([measured() for measured in meters])
-        visited.append([] if servers is None else servers.take(mirrors[0].median_s, EXCHANGE_S))
-    real.worker.meet()
+        visited.append([] if servers is None else servers.measure(mirrors[0].median_s, EXCHANGE_S))
+    real.worker.synchronize()
     return {
         "times": torch.tensor(times, dtype=torch.float64),
         "ends": torch.tensor(ends, dtype=torch.float64),
@@ -168,47 +176,48 @@ def job(
     }
 
 
-def _gauge(cluster: Cluster | None, plan: Decided) -> Gauge:
+def _gauge(cluster: Cluster | None, plan: ResolvedPlan) -> SlowdownMeter:
     table = () if cluster is None or cluster.measured is None else cluster.measured.operators
     assert plan.workers is not None
-    return Gauge(then(table, plan.threads, plan.workers))
+    return SlowdownMeter(get_baselines(table, plan.threads, plan.workers))
 
 
-def _asked(member: Member, record: dict[str, Any]) -> list[Operation]:
+def _list_exchanges(member: WorkerContext, record: dict[str, Any]) -> list[CommOperation]:
     """List the exchanges of a step; for a pipeline, the sends of any rank."""
     hops = torch.zeros(member.comm.size, dtype=torch.float64)
     hops[member.comm.rank] = max((n for _, n in record["hops"]), default=0)
-    with member.comm.counting("control"):
+    with member.comm.count_as("control"):
         member.comm.all_reduce(hops).wait()
-    result = [operation(fields) for *fields, _ in record["exchanges"]]
-    return result + [Operation("send", int(n), 2, (0, 1), 0, 1, False, "cut") for n in set(hops.tolist()) - {0.0}]
+    result = [decode_operation(fields) for *fields, _ in record["exchanges"]]
+    return result + [CommOperation("send", int(n), 2, (0, 1), 0, 1, False, "cut") for n in set(hops.tolist()) - {0.0}]
 
 
 def _meters(
-    member: Member, operations: Sequence[Operation], step_s: float, *, visited: bool
+    member: WorkerContext, operations: Sequence[CommOperation], step_s: float, *, visited: bool
 ) -> list[Callable[[], dict[str, Any]]]:
     comm = member.comm
     if comm.size == 1:
         return []
-    wanted = patterns_for(
+    wanted = select_patterns_and_sizes(
         operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided, visited=visited
     )
     return [
-        functools.partial(Meter(comm, name, EXCHANGE_S, max(sizes), step_s).at, sizes) for name, sizes in wanted.items()
+        functools.partial(CurveMeter(comm, name, EXCHANGE_S, max(sizes), step_s).measure_sizes, sizes)
+        for name, sizes in wanted.items()
     ]
 
 
-def _mirrored(member: Member, task: Any, plan: Decided) -> tuple[Steps, bool]:
+def _start_mirror(member: WorkerContext, task: Any, plan: ResolvedPlan) -> tuple[ProfiledSteps, bool]:
     try:
-        result = steps_on_mirror(member, task, plan, None)
+        result = prepare_step_timer(member, task, plan, None)
         result.take(0.0)
-    except NotAlike:
+    except AsymmetricRanksError:
         plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
-        return steps_on_mirror(member, task, plain, None), True
+        return prepare_step_timer(member, task, plain, None), True
     return result, False
 
 
-def _steps(run: Run, shares: Any, count: int) -> tuple[list[float], list[float]]:
+def _time_steps(run: RunState, shares: Any, count: int) -> tuple[list[float], list[float]]:
     """Time steps as the training loop does; return their durations and end times."""
     clock, times, ends = time.perf_counter, list[float](), list[float]()
     for _ in range(count):
@@ -218,7 +227,7 @@ def _steps(run: Run, shares: Any, count: int) -> tuple[list[float], list[float]]
         inputs, target = run.splits.train.rows(share.indices)
         run.worker.step(Batch(inputs, target, len(share.indices), share.global_count))
         if run.schedule is not None:
-            advance(run.schedule)
+            advance_schedule(run.schedule)
         ends.append(clock())
         times.append(ends[-1] - t0)
     return times, ends

@@ -27,7 +27,7 @@ class Limit(IntEnum):
     ISSUE = 3
 
 
-SAID = {
+DESCRIPTIONS = {
     Limit.PEAK: "peaks as specified, boost clock",
     Limit.CLOCK: "base clock",
     Limit.ECC: "and error correction on",
@@ -36,7 +36,7 @@ SAID = {
 
 #: By the name of the device: what is left of its arithmetic at the base clock, of its memory with error correction, of
 #: its arithmetic with one instruction a scheduler.
-LEFT = {
+DERATING_FACTORS = {
     # NVIDIA P100 white paper WP-08019: 1328 and 1480 MHz; error correction of HBM2 takes nothing.
     "NVIDIA P100-SXM2-16GB": (1328 / 1480, 1.0, 1.0),
     # NVIDIA K80 board specification BD-07317: 560 and 875 MHz. NVIDIA, CUDA C++ Best Practices Guide, "Theoretical
@@ -45,9 +45,9 @@ LEFT = {
 }
 
 
-def limited(device: Device, limit: Limit) -> Device:
+def derate_device(device: Device, limit: Limit) -> Device:
     """Return the device with its peaks reduced up to ``limit``; a device without known limits is unchanged."""
-    clock, ecc, issue = LEFT.get(device.name, (1.0, 1.0, 1.0))
+    clock, ecc, issue = DERATING_FACTORS.get(device.name, (1.0, 1.0, 1.0))
     arithmetic = (clock if limit >= Limit.CLOCK else 1.0) * (issue if limit >= Limit.ISSUE else 1.0)
     memory = ecc if limit >= Limit.ECC else 1.0
     peak = {dtype: replace(figure, value=figure.value * arithmetic) for dtype, figure in device.peak.items()}

@@ -45,12 +45,12 @@ from manyhands import api
 from manyhands._internal.host import cpus
 from manyhands.cluster import Cluster
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.prediction import calibration, step_time
-from manyhands.prediction.context import Given
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.step_time.compute_time import computing, correct_for_now
-from manyhands.training.partitioning import rehearsed
+from manyhands.prediction.step_time.compute_time import correct_for_host_speed, get_step_profile
+from manyhands.training.partitioning import fit_partitioning
 from validation import interleaved, page, scores
 
 HEAD = ("prediction", "mean %", "median %", "p90 %", "max %", "bias %", "rows", "failures")
@@ -87,7 +87,7 @@ CLAIMS: Mapping[Way, tuple[str, float, float]] = {
     "grid": ("the same, between batch sizes that were measured", 0.05, 0.10),
     "operators": ("the same, from tables of operators", 0.08, 0.16),
 }
-REGRET, MOST_REGRET = "time lost by taking the plan predicted as fastest", 0.03
+REGRET, MAX_REGRET = "time lost by taking the plan predicted as fastest", 0.03
 
 
 @dataclass
@@ -143,7 +143,7 @@ class Row:
 
 def rows(quick: bool) -> Iterator[Row]:
     """Yield every configuration, or only a few if ``quick``."""
-    cores = cpus.cores()
+    cores = cpus.count_usable_cores()
     for model, data, batches in MODELS[:1] + MODELS[3:4] if quick else MODELS:
         for batch in batches[:1] if quick else batches:
             for plan in (PLANS + (CUTS if model in CUT_MODELS else ()))[:: 3 if quick else 1]:
@@ -156,20 +156,23 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
     """Alternate runs and profiles, then predict the step by each method."""
     try:
         task = row.task(200)
-        decided = api.resolved(task, mh.Plan(**row.plan))
-        model, splits = api.built(task, None)
-        plan, given = rehearsed(decided, model, task, splits.train).plan, Given(task, cluster, model, splits, here=True)
+        decided = api.resolve_for_machine(task, mh.Plan(**row.plan))
+        model, splits = api.build_model_and_data(task, None)
+        plan, given = (
+            fit_partitioning(decided, model, task, splits.train).plan,
+            PredictionContext(task, cluster, model, splits, here=True),
+        )
         assert plan.workers is not None
         tables = {"task": task.as_table(), "plan": plan.as_table()}
         transport = "shared" if plan.workers == 1 else plan.transport
-        with team(transport, plan.workers, threads=plan.threads) as workers:
-            turned = interleaved.alternated(
+        with start_worker_group(transport, plan.workers, threads=plan.threads) as workers:
+            turned = interleaved.run_interleaved(
                 workers,
                 plan,
                 tables,
                 turns,
                 row.knots,
-                step_time.requested_operations(given, plan),
+                step_time.list_requested_operations(given, plan),
             )
     except ManyhandsError as e:
         row.failures["run"] = str(e).splitlines()[0]
@@ -186,13 +189,13 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 profiles = [grid(turn) for turn in result]
             else:
                 elsewhere = dataclasses.replace(given, here=False)
-                calculated = computing(elsewhere, plan, compute=way, fresh=False)
+                calculated = get_step_profile(elsewhere, plan, compute=way, fresh=False)
                 calculated = dataclasses.replace(calculated, curves=result[0][0].curves)
                 profiles = [calculated]
                 if way == "operators":  # each turn says how quick the machine was in it
                     each_turn = zip(turned.slower, turned.fetches, strict=True)
-                    profiles = [correct_for_now(calculated, k, fetch_s) for k, fetch_s in each_turn]
-            guesses = [step_time.predicted(given, plan, profile=each) for each in profiles]
+                    profiles = [correct_for_host_speed(calculated, k, fetch_s) for k, fetch_s in each_turn]
+            guesses = [step_time.predict_step(given, plan, profile=each) for each in profiles]
         except ManyhandsError as e:
             row.failures[way] = str(e).splitlines()[0]
         else:
@@ -208,7 +211,7 @@ def grid(result: Sequence[StepProfile]) -> StepProfile:
     return dataclasses.replace(near, points=points, source="grid")
 
 
-def baselines(every: Sequence[Row]) -> None:
+def add_baselines(every: Sequence[Row]) -> None:
     """Add the baselines: the roofline with one factor fitted to single workers, and perfect scaling of one worker."""
     single = [r for r in every if r.runs_s and r.plan.get("workers") == 1 and r.plan["threads"] == 1]
     ratios = [r.step_s / guess for r in single if (guess := r.best_guess("roofline"))]
@@ -221,7 +224,7 @@ def baselines(every: Sequence[Row]) -> None:
             r.predicted_s["last known"] = [alone[r.case] / r.plan.get("workers", 1)]
 
 
-def regrets(every: Sequence[Row]) -> list[tuple[str, float, str, str]]:
+def compute_regrets(every: Sequence[Row]) -> list[tuple[str, float, str, str]]:
     """Return, per model and batch size, the time lost by following the predictions, the chosen plan and the best."""
     cases: dict[tuple[str, int], list[Row]] = {}
     for r in every:
@@ -235,7 +238,7 @@ def regrets(every: Sequence[Row]) -> list[tuple[str, float, str, str]]:
     return result
 
 
-def processes_or_threads(every: Sequence[Row]) -> tuple[int, int]:
+def score_processes_vs_threads(every: Sequence[Row]) -> tuple[int, int]:
     """Count the cases that correctly predict whether two workers or two threads are faster, and all cases."""
     right = asked = 0
     cases: dict[tuple[str, int], dict[str, Row]] = {}
@@ -264,7 +267,7 @@ def report(every: Sequence[Row], command: str) -> list[str]:
     floors = sorted(r.floor for r in ran)
     p90 = floors[min(len(floors) - 1, int(0.9 * len(floors)))]
     output = [
-        f"{len(ran)} configurations on {cpus.cores()} cores, `{command}`; torch {_torch()}. By how much runs of one "
+        f"{len(ran)} configurations on {cpus.count_usable_cores()} cores, `{command}`; torch {_torch()}. By how much runs of one "
         f"configuration differ, the noise floor: median {statistics.median(floors):.1%}, mean "
         f"{statistics.fmean(floors):.1%}, 90 % under {p90:.1%}.",
         "",
@@ -292,8 +295,8 @@ def report(every: Sequence[Row], command: str) -> list[str]:
             for name, group in groups.items()
         ]
         output += ["", f"By {title}, computing measured:", "", *scores.table((title, *HEAD[1:]), each)]
-    lost = regrets(ran)
-    right, asked = processes_or_threads(ran)
+    lost = compute_regrets(ran)
+    right, asked = score_processes_vs_threads(ran)
     inside = [r for r in ran if (g := r.best_guess("measured")) is not None and abs(g / r.step_s - 1) <= 2 * r.error]
     output += [
         "",
@@ -324,7 +327,7 @@ def report(every: Sequence[Row], command: str) -> list[str]:
     return output + (["", "Not predicted or not run:", "", *(f"- {x}" for x in sorted(failed))] if failed else [])
 
 
-def figures(every: Sequence[Row]) -> dict[str, tuple[str, bool]]:
+def compute_results(every: Sequence[Row]) -> dict[str, tuple[str, bool]]:
     """Compute the values for the results page."""
     ran = [r for r in every if r.runs_s]
     result = {}
@@ -332,9 +335,9 @@ def figures(every: Sequence[Row]) -> dict[str, tuple[str, bool]]:
         score = scores.Score.of([(r.best_guess(way), r.step_s) for r in ran if way in r.predicted_s])
         reached = score.mean <= mean and score.p90 <= p90
         result[claim] = (f"{100 * score.mean:.1f} %, nine in ten under {100 * score.p90:.1f} %", reached)
-    lost = [regret for _, regret, _, _ in regrets(ran)]
+    lost = [regret for _, regret, _, _ in compute_regrets(ran)]
     mean = statistics.fmean(lost)
-    return {**result, REGRET: (f"{100 * mean:.1f} %, at most {100 * max(lost):.1f} %", mean <= MOST_REGRET)}
+    return {**result, REGRET: (f"{100 * mean:.1f} %, at most {100 * max(lost):.1f} %", mean <= MAX_REGRET)}
 
 
 def _torch() -> str:
@@ -347,14 +350,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Measure, predict and print the report."""
     parser = argparse.ArgumentParser(prog="python -m validation.measured", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="a few configurations, once: a smoke run")
-    parser.add_argument("--turns", type=int, default=interleaved.TURNS, help="of runs and of profiles, each")
+    parser.add_argument("--turns", type=int, default=interleaved.ROUNDS, help="of runs and of profiles, each")
     parser.add_argument("--only", default="", help="rows whose text contains this")
     parser.add_argument("--json", type=Path, help="all rows as one JSON document")
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
     args = parser.parse_args(arguments)
     logging.getLogger("manyhands").setLevel(logging.ERROR)
     ways: tuple[Way, ...] = ("measured", "grid", "operators", "roofline")
-    cluster = calibration.cached()
+    cluster = calibration.load_cached_cluster()
     if cluster is None:
         raise BadInput("this machine is not calibrated; first: manyhands calibrate.")
     every = [r for r in rows(args.quick) if args.only in str(r)]
@@ -366,14 +369,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         guess = row.best_guess("measured")
         error = f"{100 * (guess / row.step_s - 1):+.1f} %" if guess and row.runs_s else str(row.failures)
         print(f"[{i + 1}/{len(every)}, {time.perf_counter() - start:.0f} s] {row}: {error}", file=sys.stderr)
-    baselines(every)
+    add_baselines(every)
     command = "python -m validation.measured" + (" --quick" if args.quick else "")
     lines = report(every, command)
     print("\n".join(lines))
     if args.json:
         args.json.write_text(json.dumps([r.__dict__ for r in every], indent=1))
     if args.write:
-        page.write(figures(every))
+        page.write(compute_results(every))
     return 0
 
 

@@ -22,9 +22,9 @@ from typing import Any
 
 import manyhands as mh
 from manyhands import api
-from manyhands.prediction.memory.footprint import footprint
-from manyhands.prediction.memory.parts import Memory
-from manyhands.training.partitioning import rehearsed
+from manyhands.prediction.memory.footprint import predict_memory
+from manyhands.prediction.memory.parts import PlanMemory
+from manyhands.training.partitioning import fit_partitioning
 from validation import page
 from validation.scores import Score
 
@@ -32,7 +32,7 @@ CLAIM = "peak memory of a process, runs that no rule was made from"
 #: The bound on the mean error.
 TARGET = 0.05
 #: Enough steps for the heap to reach a steady state.
-TURNS = 6
+TRAIN_STEPS = 6
 
 SGD, MOMENTUM, ADAM = "sgd(lr=0.01)", "sgd(lr=0.01,momentum=0.9)", "adam(lr=0.001)"
 WIDE, DEEP = "perceptron(hidden=(2000,2000))", "perceptron(hidden=(1500,1500,1500))"
@@ -130,11 +130,11 @@ HELD_OUT = (
 
 
 @dataclass(frozen=True)
-class Found:
+class MemoryResult:
     """The predicted and measured memory of a row."""
 
     row: Row
-    predicted: Memory
+    predicted: PlanMemory
     measured_B: int
 
     @property
@@ -144,20 +144,22 @@ class Found:
         return self.predicted.resident_B - process_B, self.measured_B - process_B
 
 
-def run(row: Row) -> Found:
+def run(row: Row) -> MemoryResult:
     """Predict, then train."""
-    task = mh.Task(model=row.model, data=row.data, optimizer=row.optimizer, batch_size=row.batch_size, steps=TURNS)
+    task = mh.Task(
+        model=row.model, data=row.data, optimizer=row.optimizer, batch_size=row.batch_size, steps=TRAIN_STEPS
+    )
     plan = mh.Plan(**row.plan)
-    decided = api.resolved(task, plan)
-    model, splits = api.built(task, None)
-    decided = rehearsed(decided, model, task, splits.train)
-    predicted = footprint(task, decided.plan, model, splits)
+    decided = api.resolve_for_machine(task, plan)
+    model, splits = api.build_model_and_data(task, None)
+    decided = fit_partitioning(decided, model, task, splits.train)
+    predicted = predict_memory(task, decided.plan, model, splits)
     summary = api.train(task, plan, progress=False).summary
     assert summary is not None
-    return Found(row, predicted, int(summary.peak_memory_B))
+    return MemoryResult(row, predicted, int(summary.peak_memory_B))
 
 
-def report(results: Sequence[Found], failed: Sequence[str]) -> list[str]:
+def report(results: Sequence[MemoryResult], failed: Sequence[str]) -> list[str]:
     """Format the report as Markdown."""
     held_out = [f for f in results if f.row in HELD_OUT]
     seen = [f for f in results if f.row in SEEN]
@@ -184,13 +186,13 @@ def report(results: Sequence[Found], failed: Sequence[str]) -> list[str]:
     return [*lines, *(f"\nFailed: {why}" for why in failed)]
 
 
-def figures(results: Sequence[Found]) -> dict[str, tuple[str, bool]]:
+def compute_results(results: Sequence[MemoryResult]) -> dict[str, tuple[str, bool]]:
     """Compute the error of the held-out rows, for the results page."""
     error = Score.of(_pairs([f for f in results if f.row in HELD_OUT])).mean
     return {CLAIM: (f"{100 * error:.1f} %", error <= TARGET)}
 
 
-def _pairs(results: Sequence[Found]) -> list[tuple[float | None, float]]:
+def _pairs(results: Sequence[MemoryResult]) -> list[tuple[float | None, float]]:
     return [(f.predicted.resident_B, f.measured_B) for f in results]
 
 
@@ -219,7 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = report(results, failed)
     print("\n".join(lines))
     if args.write:
-        page.write(figures(results))
+        page.write(compute_results(results))
     return 1 if failed else 0
 
 

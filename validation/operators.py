@@ -5,7 +5,7 @@
 
 One run measures all networks in rounds: in each slot, steps with timestamps, from which tables are made, alternate with
 steps without, which are to be predicted. Then each network is held out in turn: a table is made from all others, and
-its step is traced on fake tensors, estimated, and compared with the measurement. `STRANGERS` are in no table at all. If
+its step is traced on fake tensors, estimated, and compared with the measurement. `UNSEEN_NETWORKS` are in no table at all. If
 one batch size is held out, the table has the network at its other batch sizes. The noise floor is the deviation of a
 step's per-round medians, some minutes apart, from their median: no prediction can be more accurate.
 """
@@ -27,35 +27,35 @@ import torch
 
 from manyhands.models import losses
 from manyhands.optim import optimizers
-from manyhands.prediction.analytic.operations import Operations, count
-from manyhands.prediction.operator_tables import price
-from manyhands.prediction.operator_tables.collection import Observed, observe, table_of
-from manyhands.prediction.operator_tables.networks import NETWORKS, Cell, Network
+from manyhands.prediction.analytic.operations import StepTrace, trace_step
+from manyhands.prediction.operator_tables import estimate_step
+from manyhands.prediction.operator_tables.collection import NetworkMeasurement, build_table, measure_networks
+from manyhands.prediction.operator_tables.networks import NETWORKS, BenchmarkNetwork, BenchmarkWorkload
 from validation import scores
 
 _OURS = "manyhands.prediction.operator_tables.networks"
 
 #: What people train, and sizes that no other network here has.
-STRANGERS: tuple[Network, ...] = (
-    Network("perceptron(hidden=50)", (784,), 10, (25, 100, 400)),
-    Network("perceptron(hidden=(300, 100))", (784,), 10, (10, 50, 200)),
-    Network("cnn", (1, 28, 28), 10, (25, 50, 100)),
-    Network("gpt(layers=3, width=192, heads=6)", (64,), 65, (2, 6), words=True),
-    Network("gpt", (64,), 65, (4, 12), words=True),
-    Network("alexnet(scale=0.1875)", (3, 64, 64), 10, (8, 24)),
-    Network(f"{_OURS}:Lstm(width=96)", (20,), 50, (20, 50), words=True, one_class=True),
-    Network(f"{_OURS}:residual(width=24)", (3, 32, 32), 10, (10, 32)),
+UNSEEN_NETWORKS: tuple[BenchmarkNetwork, ...] = (
+    BenchmarkNetwork("perceptron(hidden=50)", (784,), 10, (25, 100, 400)),
+    BenchmarkNetwork("perceptron(hidden=(300, 100))", (784,), 10, (10, 50, 200)),
+    BenchmarkNetwork("cnn", (1, 28, 28), 10, (25, 50, 100)),
+    BenchmarkNetwork("gpt(layers=3, width=192, heads=6)", (64,), 65, (2, 6), words=True),
+    BenchmarkNetwork("gpt", (64,), 65, (4, 12), words=True),
+    BenchmarkNetwork("alexnet(scale=0.1875)", (3, 64, 64), 10, (8, 24)),
+    BenchmarkNetwork(f"{_OURS}:Lstm(width=96)", (20,), 50, (20, 50), words=True, one_class=True),
+    BenchmarkNetwork(f"{_OURS}:residual(width=24)", (3, 32, 32), 10, (10, 32)),
 )
 ROUNDS = 4
 SECONDS, QUICK_SECONDS = 330.0, 60.0
 #: The number of table networks in a quick run.
-FEW = 10
+QUICK_NETWORK_COUNT = 10
 
 HEAD = ("held out", "mean %", "median %", "p90 %", "max %", "bias %", "steps", "failures")
 
 
 @dataclass(frozen=True)
-class Told:
+class StepResult:
     """The measured and predicted time of one step."""
 
     held_out: str  # network, batch or stranger
@@ -71,57 +71,57 @@ class Told:
     floor: float  # of the rounds, relative
 
 
-def validate(*, quick: bool, threads: int, co_runners: int) -> list[Told]:
+def validate(*, quick: bool, threads: int, co_runners: int) -> list[StepResult]:
     """Measure all networks, then predict each from tables that leave it out."""
-    networks = (*NETWORKS, *STRANGERS)
+    networks = (*NETWORKS, *UNSEEN_NETWORKS)
     if quick:
-        networks = (*NETWORKS[:FEW], *STRANGERS[:4])
+        networks = (*NETWORKS[:QUICK_NETWORK_COUNT], *UNSEEN_NETWORKS[:4])
     strange = set(networks) - set(NETWORKS)
     seconds = QUICK_SECONDS if quick else SECONDS
-    seen = observe(seconds, threads, co_runners, networks, rounds=ROUNDS)
+    seen = measure_networks(seconds, threads, co_runners, networks, rounds=ROUNDS)
     cells = list(dict.fromkeys(x.cell for x in seen))
-    traced = {cell: _traced(cell) for cell in cells}
+    traced = {cell: _trace_step(cell) for cell in cells}
     usual = [x for x in seen if x.cell.network not in strange]
     results = []
     for cell in cells:
-        ways: dict[str, Callable[[Observed], bool]] = {"stranger": lambda _: True}
+        ways: dict[str, Callable[[NetworkMeasurement], bool]] = {"stranger": lambda _: True}
         if cell.network not in strange:
             ways = {
                 "network": lambda x, c=cell: x.cell.network != c.network,  # type: ignore[misc]
                 "batch": lambda x, c=cell: x.cell != c,  # type: ignore[misc]
             }
         for held_out, stays in ways.items():
-            table = table_of([x for x in usual if stays(x)])
-            results.append(_told(held_out, cell, traced[cell], seen, table, threads, co_runners))
+            table = build_table([x for x in usual if stays(x)])
+            results.append(_predict_step(held_out, cell, traced[cell], seen, table, threads, co_runners))
     return results
 
 
-def _traced(cell: Cell) -> Operations:
-    return count(cell.network.build(), *cell.network.samples(cell.batch), losses.build("cross_entropy"))
+def _trace_step(cell: BenchmarkWorkload) -> StepTrace:
+    return trace_step(cell.network.build(), *cell.network.make_samples(cell.batch), losses.build("cross_entropy"))
 
 
-def _told(
+def _predict_step(
     held_out: str,
-    cell: Cell,
-    operations: Operations,
-    seen: Sequence[Observed],
+    cell: BenchmarkWorkload,
+    operations: StepTrace,
+    seen: Sequence[NetworkMeasurement],
     table: Sequence[Any],
     threads: int,
     co_runners: int,
-) -> Told:
-    optimizer = optimizers.trial(cell.optimizer)
-    estimate = price(operations, table, threads=threads, co_runners=co_runners, optimizer=optimizer)
+) -> StepResult:
+    optimizer = optimizers.build_probe(cell.optimizer)
+    estimate = estimate_step(operations, table, threads=threads, co_runners=co_runners, optimizer=optimizer)
     rounds = [[sum(parts) for parts in x.rounds] for x in seen if x.cell == cell]
     by_round = [statistics.median(r) for r in zip(*rounds, strict=False)]
     measured_s = statistics.median(by_round)
     floor = statistics.fmean(abs(s / measured_s - 1) for s in by_round)
-    return Told(
+    return StepResult(
         held_out, cell.network.model, cell.batch, cell.optimizer, measured_s, estimate.total_s, estimate.error_s,
         estimate.shares, estimate.seconds, len(by_round), floor,
     )  # fmt: skip
 
 
-def report(results: Sequence[Told]) -> list[str]:
+def report(results: Sequence[StepResult]) -> list[str]:
     """Format the report as Markdown."""
     lines = [f"{platform.machine()}, torch {torch.__version__}; errors of a whole step with its update, %.", ""]
     by = {k: [x for x in results if x.held_out == k] for k in ("stranger", "network", "batch")}

@@ -16,13 +16,13 @@ def write(results: Mapping[str, tuple[str, bool]]) -> None:
     """
     lines = PAGE.read_text(encoding="utf-8").splitlines()
     for claim, (value, _) in results.items():
-        i = row_of(claim, lines)
+        i = find_row(claim, lines)
         first, _, *others = lines[i].split(" | ")
         lines[i] = " | ".join((first, value, *others))
     PAGE.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
-def row_of(claim: str, lines: list[str]) -> int:
+def find_row(claim: str, lines: list[str]) -> int:
     """Find the line of a claim's row; raise `ValueError` unless there is exactly one."""
     matches = [i for i, line in enumerate(lines) if line.startswith(f"| {claim} | ")]
     if len(matches) != 1:

@@ -37,7 +37,7 @@ from torch.nn import functional as F
 from manyhands.cluster import Cluster, load
 from manyhands.literature.formulas import megatron, paleo, pipeline, thakur, wait_free
 from manyhands.prediction.analytic import data_sheet, operations, roofline
-from manyhands.prediction.analytic.operations import Operations
+from manyhands.prediction.analytic.operations import StepTrace
 from validation import exchange, limits, networks, page, scores, tables
 from validation.limits import Limit
 from validation.tables import Row
@@ -61,9 +61,11 @@ Constants = Mapping[tuple[str, str], float]
 
 
 @functools.cache
-def step(program: str, model: str, batch: int) -> Operations:
+def step(program: str, model: str, batch: int) -> StepTrace:
     """Trace a training step of a network from the tables, without allocating its memory."""
-    return operations.count(networks.build(program, model), *networks.batch(program, model, batch), F.cross_entropy)
+    return operations.trace_step(
+        networks.build(program, model), *networks.batch(program, model, batch), F.cross_entropy
+    )
 
 
 @functools.cache
@@ -71,7 +73,7 @@ def timeline(
     program: str, model: str, batch: int, cluster: str, limit: Limit = Limit.PEAK
 ) -> tuple[list[tuple[float, str]], ...]:
     """List, for forward and backward, each operator's roofline time and the parameters sent before or after it."""
-    traced, device = step(program, model, batch), limits.limited(load(cluster).device, limit)
+    traced, device = step(program, model, batch), limits.derate_device(load(cluster).device, limit)
     phases: list[list[tuple[float, str]]] = []
     for phase in ("forward", "backward"):
         ops = [x for x in traced if x.phase == phase]
@@ -84,7 +86,7 @@ def timeline(
         for i, x in enumerate(ops):
             travels = " ".join(name for name in dict.fromkeys(x.parameters) if at[name] == i)
             phases.append([]) if i == 0 else None
-            phases[-1].append((data_sheet.operator_s(x, device), travels))
+            phases[-1].append((data_sheet.estimate_operator_s(x, device), travels))
     return tuple(phases)
 
 
@@ -93,7 +95,7 @@ def predicted_s(row: Row, constant: float, limit: Limit = Limit.PEAK) -> float:
     name = tables.CLUSTERS[row.platform]
     cluster = load(name)
     sizes = step(row.program, row.model, row.batch).parameter_B
-    way = exchange.of(row.way, cluster, row.devices, sizes, row.servers)
+    way = exchange.build_exchange(row.way, cluster, row.devices, sizes, row.servers)
     forward, backward = timeline(row.program, row.model, row.batch, name, limit)
     alone = row.devices == 1 and row.way != "parameter_server/cpu"
 
@@ -109,21 +111,21 @@ def predicted_s(row: Row, constant: float, limit: Limit = Limit.PEAK) -> float:
     computed = wait_free.forward_s(pulled) + wait_free.backward_s(timed(backward, way.push_s_per_B))
     updated = 0.0
     if row.way != "parameter_server/cpu":  # there the host updates, while gradients arrive
-        device = limits.limited(cluster.device, limit)
-        updated = data_sheet.operator_s(operations.update(sizes), device) / constant
+        device = limits.derate_device(cluster.device, limit)
+        updated = data_sheet.estimate_operator_s(operations.make_update_operator(sizes), device) / constant
     return computed + updated + way.after_s
 
 
-def constants(rows: Sequence[Row], limit: Limit = Limit.PEAK) -> dict[tuple[str, str], float]:
+def fit_constants(rows: Sequence[Row], limit: Limit = Limit.PEAK) -> dict[tuple[str, str], float]:
     """Fit one constant per (device, program): the geometric mean of those that make each single-device row exact."""
     result: dict[tuple[str, str], list[float]] = {}
     for row in rows:
         if row.devices == 1:
-            result.setdefault(row.constant, []).append(_exact(row, limit))
+            result.setdefault(row.constant, []).append(_solve_constant(row, limit))
     return {key: statistics.geometric_mean(each) for key, each in result.items()}
 
 
-def _exact(row: Row, limit: Limit) -> float:
+def _solve_constant(row: Row, limit: Limit) -> float:
     """Find the constant that predicts a row exactly, by bisection: a larger constant gives a shorter step."""
     low, high = 1e-3, 10.0
     for _ in range(60):
@@ -138,32 +140,34 @@ def _exact(row: Row, limit: Limit) -> float:
 def roofline_s(row: Row) -> float:
     """Estimate a step as roofline times plus all gradients over the slowest link, without overlap."""
     device = load(tables.CLUSTERS[row.platform]).device
-    peak, memory = device.peak_of("float32"), device.memory_bandwidth.si
+    peak, memory = device.get_peak_flops("float32"), device.memory_bandwidth.si
     traced = step(row.program, row.model, row.batch)
-    computed = sum(roofline.seconds(x.flops, x.moved_B, peak_flops_per_s=peak, memory_Bps=memory) for x in traced)
-    workers, link_Bps = _slowest(row)
+    computed = sum(
+        roofline.compute_min_time_s(x.flops, x.moved_B, peak_flops_per_s=peak, memory_Bps=memory) for x in traced
+    )
+    workers, link_Bps = _find_slowest_link(row)
     moved_B = 2 * (workers - 1) / workers * sum(traced.parameter_B.values())
     return computed + moved_B / link_Bps
 
 
 def paleo_s(row: Row, percent: float) -> float:
     """Estimate a step by Paleo: a layer reads, computes and writes in sequence; a tree over the slowest link."""
-    workers, link_Bps = _slowest(row)
+    workers, link_Bps = _find_slowest_link(row)
     device = load(tables.CLUSTERS[row.platform]).device
-    platform = paleo.Platform(device.peak_of("float32"), device.memory_bandwidth.si, link_Bps, percent)
+    platform = paleo.Platform(device.get_peak_flops("float32"), device.memory_bandwidth.si, link_Bps, percent)
     traced = step(row.program, row.model, row.batch)
-    layers = [paleo.Layer(x.flops, x.read_B, x.written_B) for x in traced]
+    layers = [paleo.PaleoLayer(x.flops, x.read_B, x.written_B) for x in traced]
     return paleo.step_s(layers, sum(traced.parameter_B.values()), workers, platform, scheme="tree")
 
 
-def _slowest(row: Row) -> tuple[int, float]:
+def _find_slowest_link(row: Row) -> tuple[int, float]:
     """Return the participants and bandwidth of the slowest level: between nodes if several, else within one."""
     cluster = load(tables.CLUSTERS[row.platform])
-    nodes = cluster.nodes_for(row.devices)
+    nodes = cluster.count_nodes(row.devices)
     if nodes > 1:
-        return nodes, cluster.link("between").bandwidth_Bps(1)
+        return nodes, cluster.get_link("between").bandwidth_Bps(1)
     level = "host" if row.way == "parameter_server/cpu" else "within"
-    return row.devices, cluster.link(level).bandwidth_Bps(row.devices)
+    return row.devices, cluster.get_link(level).bandwidth_Bps(row.devices)
 
 
 def paleo_percents(rows: Sequence[Row]) -> dict[tuple[str, str], float]:
@@ -172,7 +176,7 @@ def paleo_percents(rows: Sequence[Row]) -> dict[tuple[str, str], float]:
     for row in rows:
         if row.devices == 1:
             pairs.setdefault(row.constant, []).append((paleo_s(row, 1.0), row.step_s))
-    return {key: paleo.percent_of_peak(each) for key, each in pairs.items()}
+    return {key: paleo.fit_percent_of_peak(each) for key, each in pairs.items()}
 
 
 def last_known_s(row: Row, rows: Sequence[Row]) -> float | None:
@@ -184,33 +188,33 @@ def last_known_s(row: Row, rows: Sequence[Row]) -> float | None:
 # -- the other tables --------------------------------------------------------------------------------------------------
 
 TRANSFORMERS = {
-    "megatron-22B": megatron.Transformer(48, 6144, 64),
-    "gpt3-175B": megatron.Transformer(96, 12288, 96),
-    "turing-530B": megatron.Transformer(105, 20480, 128),
-    "megatron-1T": megatron.Transformer(128, 25600, 160),
+    "megatron-22B": megatron.TransformerShape(48, 6144, 64),
+    "gpt3-175B": megatron.TransformerShape(96, 12288, 96),
+    "turing-530B": megatron.TransformerShape(105, 20480, 128),
+    "megatron-1T": megatron.TransformerShape(128, 25600, 160),
 }
 
 
 def language_s(row: tables.Language, cluster: Cluster, constant: float = 1.0) -> float:
     """Estimate a Megatron step: FLOPs at peak times ``constant``, tensor traffic and pipeline bubble; no overlap."""
     model, micro_batches = TRANSFORMERS[row.model], row.batch // row.micro_batch
-    stages, link = row.pipeline, cluster.link("within")
-    hop = thakur.Hop(link.latency.si, 1 / link.bandwidth_Bps(row.tensor))
-    peak = cluster.device.peak_of("bfloat16") * constant
+    stages, link = row.pipeline, cluster.get_link("within")
+    hop = thakur.HopCost(link.latency.si, 1 / link.bandwidth_Bps(row.tensor))
+    peak = cluster.device.get_peak_flops("bfloat16") * constant
     sbh_B = 2.0 * row.micro_batch * model.length * model.width
     reduced_s = thakur.ring_all_reduce_s(sbh_B, row.tensor, hop)
     count = megatron.tensor_traffic_B(model, row.micro_batch, recompute=row.recompute) / sbh_B  # type: ignore[arg-type]
     flops = megatron.flops_per_step(model, row.batch, recompute=row.recompute)  # type: ignore[arg-type]
     stage_s = flops / row.devices / peak / micro_batches + count * reduced_s * model.layers / stages
-    hand_over_s = cluster.link("between").seconds(sbh_B / (row.tensor if row.sequence_parallel else 1))
+    hand_over_s = cluster.get_link("between").transfer_time_s(sbh_B / (row.tensor if row.sequence_parallel else 1))
     handed_s = hand_over_s if stages > 1 else 0.0
     return pipeline.step_s(stage_s / 3, 2 * stage_s / 3, stages, micro_batches, chunks=row.chunks, hand_over_s=handed_s)
 
 
 def reduction_s(row: tables.Reduction) -> float:
     """Estimate a ring all-reduce over NVLink from the cluster file."""
-    link = load({"A100": "dgx_a100", "V100": "dgx1_v100"}[row.device]).link("within")
-    hop = thakur.Hop(link.latency.si, 1 / link.bandwidth_Bps(row.devices))
+    link = load({"A100": "dgx_a100", "V100": "dgx1_v100"}[row.device]).get_link("within")
+    hop = thakur.HopCost(link.latency.si, 1 / link.bandwidth_Bps(row.devices))
     return thakur.ring_all_reduce_s(row.size_B, row.devices, hop)
 
 
@@ -231,7 +235,7 @@ def report(folder: Path) -> list[str]:
     rows = tables.images(folder)
     single, held_out = [r for r in rows if r.devices == 1], [r for r in rows if r.devices > 1]
     output = ["### Audit of the tables", "", *(f"- {x}" for x in tables.audit(folder)), ""]
-    fitted, percents = constants(single), paleo_percents(single)
+    fitted, percents = fit_constants(single), paleo_percents(single)
 
     def of(key: tuple[str, str]) -> list[Row]:
         return [r for r in single if r.constant == key]
@@ -293,14 +297,14 @@ def report(folder: Path) -> list[str]:
             for (p, m), r in worst
         ],
     )
-    output += ["", *_made_of(single, held_out), "", *_others(folder)]
+    output += ["", *_report_limits(single, held_out), "", *_report_other_tables(folder)]
     return output
 
 
-def figures(folder: Path) -> dict[str, tuple[str, bool]]:
+def compute_results(folder: Path) -> dict[str, tuple[str, bool]]:
     """Compute the values for the results page."""
     rows = tables.images(folder)
-    fitted, held_out = constants([r for r in rows if r.devices == 1]), [r for r in rows if r.devices > 1]
+    fitted, held_out = fit_constants([r for r in rows if r.devices == 1]), [r for r in rows if r.devices > 1]
     ours = [(predicted_s(r, fitted[r.constant]), r.step_s) for r in held_out]
     errors = Score(ours).mean, Score([(predicted_s(r, 1.0), r.step_s) for r in held_out]).mean
     ranks = _ranks(held_out, ours)[1]
@@ -308,14 +312,14 @@ def figures(folder: Path) -> dict[str, tuple[str, bool]]:
     return {**result, CLAIMS[2]: (ranks, float(ranks) >= TARGETS[2])}
 
 
-def _made_of(single: Sequence[Row], held_out: Sequence[Row]) -> list[str]:
+def _report_limits(single: Sequence[Row], held_out: Sequence[Row]) -> list[str]:
     """Report how much of a constant the documented limits explain, limit by limit."""
     kinds = list(dict.fromkeys(r.constant for r in single))
     rows = []
     for limit in Limit:
-        left = constants(single, limit)
+        left = fit_constants(single, limit)
         pairs = [(predicted_s(r, 1.0, limit), r.step_s) for r in held_out]
-        rows.append((limits.SAID[limit], *(f"{left[k]:.3f}" for k in kinds), f"{100 * Score(pairs).mean:.1f}"))
+        rows.append((limits.DESCRIPTIONS[limit], *(f"{left[k]:.3f}" for k in kinds), f"{100 * Score(pairs).mean:.1f}"))
     head = ("limits taken in", *(f"left to fit: {device}, {program}" for device, program in kinds))
     return ["### What of a constant documents explain", "", *scores.table((*head, "no constant: mean %"), rows)]
 
@@ -333,7 +337,7 @@ def _ranks(rows: Sequence[Row], pairs: Sequence[tuple[float | None, float]]) -> 
     return f"{speed:.3f} ({n} groups)", f"{times:.3f}"
 
 
-def _others(folder: Path) -> list[str]:
+def _report_other_tables(folder: Path) -> list[str]:
     a100 = load("dgx_a100")
     languages, reductions = tables.languages(folder), tables.reductions(folder)
     rows = [
@@ -366,7 +370,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = report(Path(args.folder))
     print("\n".join(lines))
     if args.write:
-        page.write(figures(Path(args.folder)))
+        page.write(compute_results(Path(args.folder)))
     return 0
 
 

@@ -25,11 +25,11 @@ from pathlib import Path
 import torch
 
 import manyhands as mh
-from manyhands.cluster import Cluster, Figure, load
-from manyhands.plan import strategy_from
-from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.faults.stragglers import Delays, stragglers_from
-from manyhands.simulation.replica import Sizes
+from manyhands.cluster import Cluster, Quantity, load
+from manyhands.plan import parse_strategy
+from manyhands.simulation.costs.compute import ComputeCost
+from manyhands.simulation.faults.stragglers import Delays, parse_stragglers
+from manyhands.simulation.replica import FlatBufferSpec
 from manyhands.simulation.sized import large
 from manyhands.simulation.sized import run as sizes
 from manyhands.strategies import strategies
@@ -43,9 +43,9 @@ CLAIMS = (
     "approximated against exact simulations",
     "`scale` against published steps on 2–256 GPUs",
 )
-MOST_S, MOST_ERROR, MOST_PUBLISHED_ERROR = 60.0, 0.05, 0.15
+MAX_SIMULATION_S, MAX_ERROR, MAX_PUBLISHED_ERROR = 60.0, 0.05, 0.15
 #: sandblaster reads values, and hogwild needs one node.
-PRICED = [name for name in strategies if name not in ("sandblaster", "hogwild")]
+SIZE_ONLY_STRATEGIES = [name for name in strategies if name not in ("sandblaster", "hogwild")]
 LATE, RARELY, ALWAYS = "lognormal(sigma=0.3)", "pareto(alpha=2.5)", "slow(workers=1, factor=3)"
 #: Strategy, workers, steps, seconds of computing, stragglers, sites. Servers are idle, about saturated, and overloaded.
 CASES = (
@@ -72,28 +72,30 @@ CASES = (
 )
 
 
-def run_of(
+def build_run(
     strategy: str, workers: int, steps: int, compute_s: float, late: str = "", numel: int = 100_000
-) -> sizes.Sized:
+) -> sizes.SizedRun:
     """Build a size-only run on a model of ``numel`` parameters."""
-    buffer_spec = Sizes("model", 0, numel, torch.float32, ((0, numel),), ((numel,),))
-    run = sizes.few_steps(strategy_from(strategy), workers, buffer_spec, steps, StepCost(compute_s, 0.0, 1, numel))
-    delays = Delays([stragglers_from(late)] if late else [], workers, 0)
+    buffer_spec = FlatBufferSpec("model", 0, numel, torch.float32, ((0, numel),), ((numel,),))
+    run = sizes.build_probe_run(
+        parse_strategy(strategy), workers, buffer_spec, steps, ComputeCost(compute_s, 0.0, 1, numel)
+    )
+    delays = Delays([parse_stragglers(late)] if late else [], workers, 0)
     return dataclasses.replace(run, delays=delays, shares_memory=False)
 
 
-def cluster_of(workers: int, sites: int) -> Cluster:
+def build_cluster(workers: int, sites: int) -> Cluster:
     """Build a cluster on 100 Gigabit Ethernet in which ``workers`` fill ``sites`` sites."""
     nodes = load("ethernet_100g")
-    per_site = Figure(-(-nodes.nodes_for(workers) // sites), "count", "assumed")
-    links = {**nodes.links, "sites": load("h100_sites").link("sites")}
+    per_site = Quantity(-(-nodes.count_nodes(workers) // sites), "count", "assumed")
+    links = {**nodes.links, "sites": load("h100_sites").get_link("sites")}
     return dataclasses.replace(nodes, links=links, nodes_per_site=per_site)
 
 
-def error_of(strategy: str, workers: int, steps: int, compute_s: float, late: str, sites: int) -> float:
+def compute_error(strategy: str, workers: int, steps: int, compute_s: float, late: str, sites: int) -> float:
     """Compute the relative error of the approximated run's duration."""
-    run, cluster = run_of(strategy, workers, steps, compute_s, late), cluster_of(workers, sites)
-    exact = sizes.run(run, lambda: large.prices_for(run.strategy, cluster, workers))
+    run, cluster = build_run(strategy, workers, steps, compute_s, late), build_cluster(workers, sites)
+    exact = sizes.run(run, lambda: large.build_exchange_costs(run.strategy, cluster, workers))
     return max(large.run(run, cluster).clocks.last) / max(exact.clocks.last) - 1
 
 
@@ -101,10 +103,10 @@ def error() -> Figures:
     """Measure the approximation error over all `CASES`."""
     errors = []
     for case in CASES:
-        errors.append(error_of(*case))
+        errors.append(compute_error(*case))
         print(f"{100 * errors[-1]:+6.1f} %  {case}", flush=True)
     mean, worst = statistics.mean(map(abs, errors)), max(map(abs, errors))
-    return {CLAIMS[2]: (f"{100 * mean:.1f} %, worst {100 * worst:.0f} %", mean <= MOST_ERROR)}
+    return {CLAIMS[2]: (f"{100 * mean:.1f} %, worst {100 * worst:.0f} %", mean <= MAX_ERROR)}
 
 
 def _processor_s(strategy: str, workers: int, steps: int, cluster: str, compute_s: float) -> float:
@@ -118,9 +120,11 @@ def _processor_s(strategy: str, workers: int, steps: int, cluster: str, compute_
 
 def speed() -> Figures:
     """Time the simulation of every strategy that runs without values."""
-    slowest_s = max(_processor_s(name, 100_000, 10_000, "h100_sites", 0.5) for name in PRICED)
+    slowest_s = max(_processor_s(name, 100_000, 10_000, "h100_sites", 0.5) for name in SIZE_ONLY_STRATEGIES)
     stale_s = _processor_s("ssp(staleness=3, servers=1)", 1024, 1000, "ethernet_10g", 0.01)
-    return {claim: (f"{s:.1f} s", s <= MOST_S) for claim, s in zip(CLAIMS, (slowest_s, stale_s), strict=False)}
+    return {
+        claim: (f"{s:.1f} s", s <= MAX_SIMULATION_S) for claim, s in zip(CLAIMS, (slowest_s, stale_s), strict=False)
+    }
 
 
 @functools.cache
@@ -135,13 +139,15 @@ def published(folder: Path) -> Figures:
     errors: dict[int, list[tuple[float, float]]] = {}
     for row in rows:
         if row.devices > 1 and row.series in alone_s:
-            run = run_of("synchronous", row.devices, 1, alone_s[row.series], numel=_parameters(row.program, row.model))
+            run = build_run(
+                "synchronous", row.devices, 1, alone_s[row.series], numel=_parameters(row.program, row.model)
+            )
             step_s = max(large.run(run, load(tables.CLUSTERS[row.platform])).clocks.last)
             errors.setdefault(row.devices, []).append((step_s / row.step_s - 1, alone_s[row.series] / row.step_s - 1))
 
     def means(pairs: Sequence[tuple[float, float]]) -> tuple[str, bool]:
         ours, perfect = (statistics.mean(map(abs, column)) for column in zip(*pairs, strict=True))
-        return f"{100 * ours:.1f} % (perfect scaling: {100 * perfect:.1f} %)", ours <= MOST_PUBLISHED_ERROR
+        return f"{100 * ours:.1f} % (perfect scaling: {100 * perfect:.1f} %)", ours <= MAX_PUBLISHED_ERROR
 
     for devices, pairs in sorted(errors.items()):
         print(f"{devices:4} GPUs, {len(pairs):3} rows: {means(pairs)[0]}")

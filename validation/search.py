@@ -25,12 +25,12 @@ from typing import NamedTuple
 
 import manyhands as mh
 from manyhands._internal.host import cpus
-from manyhands.api import resolved
+from manyhands.api import resolve_for_machine
 from manyhands.errors import BadInput
-from manyhands.plan import Decided
+from manyhands.plan import ResolvedPlan
 from validation import page, unseen
 from validation.scores import table
-from validation.trials import CLAIMS, machine, task_of
+from validation.trials import CLAIMS, apply_machine_load, build_task
 
 #: The seconds of a run, the rounds that find the plans within `NEAR` of the fastest, and the rounds of those.
 RUN_S, FIRST_ROUNDS, NEAR, ROUNDS = 0.25, 2, 1.5, 16
@@ -40,7 +40,7 @@ REGRET, SLOWER, TIME = "time lost by the choice of `search`", "its choice over o
 class Answer(NamedTuple):
     """What a search chose, and the seconds from the command to its first answer and to its end."""
 
-    plan: Decided
+    plan: ResolvedPlan
     first_s: float
     whole_s: float
 
@@ -50,7 +50,7 @@ def batch_size(network: str) -> int:
     return unseen.BATCH_SIZES[list(unseen.NETWORKS).index(network) % len(unseen.BATCH_SIZES)]
 
 
-def searched(task: mh.Task) -> Answer:
+def run_search(task: mh.Task) -> Answer:
     """Run the search command as a user would."""
     options = [f"--{name}={getattr(task, name)}" for name in ("model", "data", "loss", "optimizer", "epochs")]
     command = [sys.executable, "-m", "manyhands", "search", *options, f"--batch-size={task.batch_size}", "--json"]
@@ -60,29 +60,29 @@ def searched(task: mh.Task) -> Answer:
         first_s = next(time.monotonic() - start for line in search.stderr if "best after" in line)
         choice = json.loads(search.communicate()[0])["choice"]
     plan = mh.Plan(**choice | {"fetchers": "auto"})
-    return Answer(resolved(task, plan).plan, first_s, time.monotonic() - start)
+    return Answer(resolve_for_machine(task, plan).plan, first_s, time.monotonic() - start)
 
 
-def rivals(task: mh.Task) -> list[Decided]:
+def list_rival_plans(task: mh.Task) -> list[ResolvedPlan]:
     """List the plans that a patient user would try."""
-    cores, updates = cpus.cores(), ("synchronous", "synchronous(update='replicated')")
+    cores, updates = cpus.count_usable_cores(), ("synchronous", "synchronous(update='replicated')")
     alone = (mh.Plan(workers=1, threads=threads) for threads in {1, cores})
     together = (mh.Plan(workers=cores, threads=1, strategy=strategy) for strategy in updates)
     plans = itertools.product((*alone, *together), ("eager", "native"))
-    return [resolved(task, dataclasses.replace(plan, engine=engine)).plan for plan, engine in plans]
+    return [resolve_for_machine(task, dataclasses.replace(plan, engine=engine)).plan for plan, engine in plans]
 
 
-def step_s(task: mh.Task, plan: Decided, about_s: float) -> float:
+def step_s(task: mh.Task, plan: ResolvedPlan, about_s: float) -> float:
     """Measure the mean step of a real run, without its first quarter."""
     quarter = max(4, round(RUN_S / about_s / 4))
     run = mh.train(dataclasses.replace(task, epochs=None, steps=4 * quarter), plan, evaluate=quarter, progress=False)
     return float(run.history[-1]["train_s"] - run.history[0]["train_s"]) / (3 * quarter)
 
 
-def trained(task: mh.Task, chosen: Sequence[Decided]) -> dict[Decided, list[float]]:
+def time_plans(task: mh.Task, chosen: Sequence[ResolvedPlan]) -> dict[ResolvedPlan, list[float]]:
     """Time `ROUNDS` runs of the chosen plans, the best single-worker plan, and all that are near the fastest."""
     about_s = {}
-    for plan in dict.fromkeys((*chosen, *rivals(task))):
+    for plan in dict.fromkeys((*chosen, *list_rival_plans(task))):
         try:
             about_s[plan] = step_s(task, plan, RUN_S)
         except BadInput:  # the native engine does not compute every network
@@ -95,7 +95,9 @@ def trained(task: mh.Task, chosen: Sequence[Decided]) -> dict[Decided, list[floa
     return {plan: [times[plan] for times in rounds] for plan in near}
 
 
-def over_fastest(plan: Decided, times_s: dict[Decided, list[float]], among: Sequence[Decided]) -> float:
+def compute_regret(
+    plan: ResolvedPlan, times_s: dict[ResolvedPlan, list[float]], among: Sequence[ResolvedPlan]
+) -> float:
     """Compute the step time of ``plan`` relative to the fastest of ``among``, minus 1."""
     ratios = []
     for half in (0, 1):
@@ -114,19 +116,19 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help="put the figures into docs/results.md")
     args = parser.parse_args()
     logging.disable(logging.WARNING)
-    tasks, answers = {name: task_of(name, batch_size(name)) for name in args.networks}, defaultdict(list)
+    tasks, answers = {name: build_task(name, batch_size(name)) for name in args.networks}, defaultdict(list)
     for _, kind, name in itertools.product(range(args.turns), args.machines, tasks):
-        with machine(kind):
-            answers[kind, name].append(answer := searched(tasks[name]))
+        with apply_machine_load(kind):
+            answers[kind, name].append(answer := run_search(tasks[name]))
         print(kind, name, answer.plan, f"{answer.first_s:.1f} s, {answer.whole_s:.1f} s", file=sys.stderr)
     regrets, slower, lines = defaultdict(list), [], []
     for (kind, name), of_case in answers.items():
         chosen = [answer.plan for answer in of_case]
-        with machine(kind):
-            times_s = trained(tasks[name], chosen)
+        with apply_machine_load(kind):
+            times_s = time_plans(tasks[name], chosen)
         alone = [plan for plan in times_s if plan.workers == 1]
-        regrets[kind] += (own := [max(over_fastest(plan, times_s, list(times_s)), 0.0) for plan in chosen])
-        slower += [over_fastest(plan, times_s, alone) for plan in chosen if plan.workers > 1]
+        regrets[kind] += (own := [max(compute_regret(plan, times_s, list(times_s)), 0.0) for plan in chosen])
+        slower += [compute_regret(plan, times_s, alone) for plan in chosen if plan.workers > 1]
         choices = " ".join(f"{plan.workers}×{plan.threads}{plan.engine[0]}" for plan in chosen)
         lines.append([kind, name, choices, " ".join(f"{100 * regret:.0f}" for regret in own)])
     print(*table(["machine", "network", "workers × threads, engine", "regret, %"], lines), sep="\n")

@@ -38,7 +38,7 @@ PARTS = ("compute", "communicate", "wait", "update")
 Row = dict[str, Any]
 
 
-def task_of(network: str, batch_size: int) -> mh.Task:
+def build_task(network: str, batch_size: int) -> mh.Task:
     """Build the task of one of the frozen networks."""
     data, loss, optimizer = unseen.NETWORKS[network]
     model, data = (f"{unseen.__name__}:{name}" for name in (network, data))
@@ -46,7 +46,7 @@ def task_of(network: str, batch_size: int) -> mh.Task:
 
 
 @contextlib.contextmanager
-def machine(kind: str) -> Iterator[None]:
+def apply_machine_load(kind: str) -> Iterator[None]:
     """Keep one core busy with another process during this context if ``kind`` is ``busy``."""
     if kind != "busy":
         yield
@@ -58,21 +58,21 @@ def machine(kind: str) -> Iterator[None]:
             other.kill()
 
 
-def trained(task: mh.Task, plan: mh.Plan) -> Measurement:
+def train_briefly(task: mh.Task, plan: mh.Plan) -> Measurement:
     """Train for `TRAIN_S` and return the summary; a shorter task might get other engines or fetchers."""
     summary = mh.train(dataclasses.replace(task, seconds=TRAIN_S), plan, progress=False).summary
     assert summary is not None
     return summary
 
 
-def measured(turns: int, machines: Sequence[str]) -> Iterator[Row]:
+def measure_rows(turns: int, machines: Sequence[str]) -> Iterator[Row]:
     """Yield a row for each prediction and the run after it. Both resolve every ``auto`` on their own."""
     for _, kind in itertools.product(range(turns), machines):
-        with machine(kind):
+        with apply_machine_load(kind):
             for network, batch_size, workers in itertools.product(unseen.NETWORKS, unseen.BATCH_SIZES, (1, 2)):
-                task, plan = task_of(network, batch_size), mh.Plan(workers=workers)
+                task, plan = build_task(network, batch_size), mh.Plan(workers=workers)
                 guess = mh.predict(task, plan, memory=False)
-                run = trained(task, plan)
+                run = train_briefly(task, plan)
                 case = {"machine": kind, "case": f"{network}, batch {batch_size}, {workers} workers"}
                 yield case | {"predicted_s": guess.step_s, "range_s": guess.range_s, "real_s": run.step_s.median}
 
@@ -88,7 +88,7 @@ def scores(rows: Sequence[Row]) -> dict[str, Score]:
     return {"each": Score.of(single), "median of the turns": Score.of(medians), "the run before": Score.of(repeats)}
 
 
-def _figure(score: Score) -> tuple[str, bool]:
+def _format_score(score: Score) -> tuple[str, bool]:
     text = f"{100 * score.mean:.1f} %, nine in ten under {100 * score.p90:.1f} %"
     return text, score.mean <= 0.05 and score.p90 <= 0.12
 
@@ -101,8 +101,8 @@ def report(rows: Sequence[Row]) -> dict[str, tuple[str, bool]]:
             continue
         by_method = scores(own)
         lines += [[kind, name, *score.cells()] for name, score in by_method.items()]
-        results[claim] = _figure(by_method["median of the turns"])
-        text, reached = _figure(by_method["each"])
+        results[claim] = _format_score(by_method["median of the turns"])
+        text, reached = _format_score(by_method["each"])
         single[f"{kind} {text} (two runs differ by {100 * by_method['the run before'].mean:.0f} %)"] = reached
         share = statistics.fmean(row["range_s"][0] <= row["real_s"] <= row["range_s"][1] for row in own)
         bar = statistics.median(row["range_s"][1] / row["predicted_s"] - 1 for row in own)
@@ -121,9 +121,9 @@ def parts(turns: int) -> None:
     """
     differences = defaultdict(list)
     for _, network, workers in itertools.product(range(turns), unseen.NETWORKS, (1, 2)):
-        task = task_of(network, unseen.BATCH_SIZES[0])
+        task = build_task(network, unseen.BATCH_SIZES[0])
         guess = mh.predict(task, mh.Plan(workers=workers), compute="measured", memory=False, fresh=True)
-        run = trained(task, guess.plan)
+        run = train_briefly(task, guess.plan)
         real_s = run.step_s.median
         each = [getattr(guess.summary.step_parts_s, part) - getattr(run.step_parts_s, part) for part in PARTS]
         whole = guess.step_s - real_s
@@ -151,7 +151,7 @@ def main() -> None:
         return
     rows = list(map(json.loads, args.rows.read_text().splitlines())) if args.rows and args.rows.exists() else []
     with open(args.rows or os.devnull, "a") as file:
-        for row in measured(args.turns, args.machines):
+        for row in measure_rows(args.turns, args.machines):
             rows.append(row)
             print(json.dumps(row), file=file, flush=True)
     results = report(rows)

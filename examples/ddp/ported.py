@@ -35,7 +35,7 @@ def main(path):
             F.cross_entropy(model(images), labels).backward()
             optimizer.step()
 
-    if worker.main:
+    if worker.is_main:
         images, labels = next(iter(DataLoader(digits.test, len(digits.test))))
         with torch.no_grad():
             print(f"test accuracy {(model(images).argmax(1) == labels).float().mean():.3f}")

@@ -21,7 +21,7 @@
     └── NoNumbers                    internal: a simulation of sizes needs a value of a tensor
 
 Four are defined where they are raised: `CheckpointNotWritten` in ``training.checkpoints.checkpoint``,
-`LastCheckpointNotWritten` in ``api.train``, `NotAlike` in ``simulation.sized.folded``, `NoNumbers` in
+`LastCheckpointNotWritten` in ``api.train``, `AsymmetricRanksError` in ``simulation.sized.folded``, `MissingValuesError` in
 ``simulation.sized.tensors``.
 
 A message says what was asked, what the rule is and what would work, in that order. It quotes the user's names, paths

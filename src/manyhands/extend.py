@@ -5,30 +5,38 @@ own package, and name the class as ``my_pkg.module:Name`` wherever a built-in na
 """
 
 from manyhands._internal.registry import Reference
-from manyhands.communication.communicator import Board, Bulletin, Communicator, Lock, Received, Window, Work
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Compressor, Cost
-from manyhands.communication.transport import Missing, Rendezvous, Seat, Start, Transport
+from manyhands.communication.communicator import (
+    Board,
+    Communicator,
+    Lock,
+    OneSidedWindow,
+    ProgressCounters,
+    Received,
+    Work,
+)
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import Compressor, ExchangeCost
+from manyhands.communication.transport import Rendezvous, StartMethod, Transport, UnavailableReason, WorkerSlot
 from manyhands.communication.transports.common.world import World
 from manyhands.engines.engine import Engine, Program, WholeStep
 from manyhands.errors import Problem
 from manyhands.interfaces import (
     Batch,
     Block,
-    Buffer,
+    BufferRef,
     Exchange,
     Partners,
     Piece,
+    PlanContext,
     Replica,
-    Setting,
     StateSlice,
     Strategy,
     Traffic,
     Worker,
 )
-from manyhands.parallelism.cut import Asked, Cut, Division, Held, Workload
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule
+from manyhands.parallelism.cut import Cut, CutOptions, LocalPartition, RankOutline, Workload
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.robust.aggregation import Aggregation
 
@@ -39,46 +47,46 @@ __all__ = [  # noqa: RUF022
     "Traffic",
     "Exchange",
     "Partners",
-    "Setting",
+    "PlanContext",
     "Problem",
     "Reference",
     "Replica",
     "Batch",
     "Piece",
-    "Buffer",
+    "BufferRef",
     "StateSlice",
     "Aggregation",
     # Compressors
     "Compressor",
-    "Layout",
-    "State",
-    "Cost",
+    "VectorLayout",
+    "CompressorState",
+    "ExchangeCost",
     # Transports
     "Transport",
-    "Start",
-    "Seat",
+    "StartMethod",
+    "WorkerSlot",
     "Rendezvous",
-    "Missing",
+    "UnavailableReason",
     "World",
     "Communicator",
     "Work",
     "Received",
     "Lock",
-    "Bulletin",
+    "ProgressCounters",
     "Board",
-    "Window",
+    "OneSidedWindow",
     # Engines
     "Engine",
     "Program",
     "WholeStep",
     # Partitions of the model
     "Cut",
-    "Asked",
+    "CutOptions",
     "Workload",
-    "Division",
-    "Held",
+    "LocalPartition",
+    "RankOutline",
     "Block",
     "DataReplica",
-    "Schedule",
-    "Action",
+    "PipelineSchedule",
+    "PipelineAction",
 ]

@@ -11,19 +11,21 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from manyhands._internal.number_checks import is_positive, is_whole
-from manyhands._internal.registry import module_of
+from manyhands._internal.number_checks import is_int_at_least, is_positive
+from manyhands._internal.registry import get_module_name
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.models import returns_loss
 
 #: Epochs of a task that gives neither epochs nor steps: quick, and enough to see the loss fall.
 DEFAULT_EPOCHS = 1
 #: torch stores a seed in a signed 64-bit word.
-LARGEST_SEED = 2**63 - 1
+MAX_SEED = 2**63 - 1
 #: The spec for "no schedule", or "no loss" (the model returns its own).
-NONE = "none"
+NONE_SPEC = "none"
 
 
+@keep_old_names(problems="find_problems")
 @dataclass(frozen=True, eq=False)
 class Task:
     """What to learn. A task made of text can be printed, stored in a file and resumed from it.
@@ -68,7 +70,7 @@ class Task:
         if returns_loss(self.model) and self.loss == Task.loss:
             object.__setattr__(self, "loss", None)
 
-    def problems(self) -> list[Problem]:
+    def find_problems(self) -> list[Problem]:
         """Return what is wrong with the numbers; names are looked up when the task is resolved."""
         problems = []
 
@@ -79,12 +81,12 @@ class Task:
                 problems.append(Problem(f"{name}={value!r}", rule, fix))
 
         for name, at_least in (("batch_size", 1), ("epochs", 1), ("steps", 1), ("seed", 0)):
-            valid = is_whole(getattr(self, name), at_least)
+            valid = is_int_at_least(getattr(self, name), at_least)
             check(name, valid, f"{name} is an integer of at least {at_least}.", f"E.g. {name}={max(at_least, 10)}.")
         check(
             "seed",
-            not is_whole(self.seed, LARGEST_SEED + 1),
-            f"torch takes seeds up to {LARGEST_SEED}.",
+            not is_int_at_least(self.seed, MAX_SEED + 1),
+            f"torch takes seeds up to {MAX_SEED}.",
             "E.g. seed=1.",
         )
         if self.epochs is not None and self.steps is not None:
@@ -114,8 +116,8 @@ class Task:
         return problems
 
     def check(self) -> None:
-        """Raise `InvalidPlan` if `problems` finds any."""
-        if problems := self.problems():
+        """Raise `InvalidPlan` if `find_problems` finds any."""
+        if problems := self.find_problems():
             raise InvalidPlan(problems)
 
     @property
@@ -132,39 +134,41 @@ class Task:
         because a key that is left out means the default.
         """
         table = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)}
-        table["loss"] = NONE if self.loss is None else self.loss
-        table["metrics"] = listed(self.metrics)
-        return {k: v if isinstance(v, str | int | float) else described(v) for k, v in table.items() if v is not None}
+        table["loss"] = NONE_SPEC if self.loss is None else self.loss
+        table["metrics"] = format_metric_specs(self.metrics)
+        return {k: v if isinstance(v, str | int | float) else format_spec(v) for k, v in table.items() if v is not None}
 
 
-def described(value: Any) -> str:
+def format_spec(value: Any) -> str:
     """Format a task's model, data, loss etc. for messages and files: as its text, ``module:name``, or ``<Type>``."""
     if isinstance(value, str):
         return value
     if isinstance(value, functools.partial):
-        inner = ", ".join([*map(_argument, value.args), *(f"{k}={_argument(v)}" for k, v in value.keywords.items())])
-        return f"{described(value.func)}({inner})"
+        inner = ", ".join(
+            [*map(_format_argument, value.args), *(f"{k}={_format_argument(v)}" for k, v in value.keywords.items())]
+        )
+        return f"{format_spec(value.func)}({inner})"
     name = getattr(value, "__qualname__", None)
     if callable(value) and name is not None and "<" not in name:
-        return f"{module_of(value)}:{name}"
+        return f"{get_module_name(value)}:{name}"
     return f"<{getattr(value, 'name', None) or type(value).__name__}>"
 
 
-def listed(metrics: Any) -> str | None:
+def format_metric_specs(metrics: Any) -> str | None:
     """Return metrics as one text, in angle brackets if one of them is a live object."""
     if metrics is None:
         return None
-    text = ", ".join(map(described, metrics if isinstance(metrics, list | tuple) else [metrics]))
+    text = ", ".join(map(format_spec, metrics if isinstance(metrics, list | tuple) else [metrics]))
     return f"<{text}>" if "<" in text else text
 
 
-def _argument(value: Any) -> str:
+def _format_argument(value: Any) -> str:
     """Return ``repr(value)``, unless it contains a memory address, which differs between processes."""
     text = repr(value)
-    return described(value) if " at 0x" in text else text
+    return format_spec(value) if " at 0x" in text else text
 
 
-def _defines(main: ModuleType, path: str) -> bool:
+def _is_defined_in(main: ModuleType, path: str) -> bool:
     return hasattr(main, re.split(r"[:.(]", path)[1])
 
 
@@ -174,7 +178,11 @@ def from_table(kind: type[Any], table: Mapping[str, Any], where: str) -> Any:
     for key, value in table.items():
         if key not in names:
             raise UnknownName(f"key in {where}", key, names)
-        if isinstance(value, str) and value.startswith("__main__:") and not _defines(sys.modules["__main__"], value):
+        if (
+            isinstance(value, str)
+            and value.startswith("__main__:")
+            and not _is_defined_in(sys.modules["__main__"], value)
+        ):
             raise BadInput(
                 f"{where} has {key} = {value}: the script of that run defines it, and only that script finds it. "
                 "Continue from that script with resume=True, or name it as my_script:name."
@@ -184,4 +192,4 @@ def from_table(kind: type[Any], table: Mapping[str, Any], where: str) -> Any:
                 f"{where} has {key} = {value}: that run was given a live object, which a file cannot store. "
                 "Name the object as my_pkg.module:factory, or start from Python and pass the object."
             )
-    return kind(**{k: None if k in ("loss", "schedule") and v == NONE else v for k, v in table.items()})
+    return kind(**{k: None if k in ("loss", "schedule") and v == NONE_SPEC else v for k, v in table.items()})

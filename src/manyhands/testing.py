@@ -12,23 +12,23 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from manyhands._internal.registry import import_object, module_of
-from manyhands.communication import transport_named
+from manyhands._internal.registry import get_module_name, import_object
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.transports import ALONE
+from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.diagnostics import verify
 from manyhands.interfaces import Strategy
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import strategy_from
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import parse_strategy
+from manyhands.strategies.parameter_server.server import run_servers
 
 __all__ = ["check_strategy", "run_ranks"]
 
 #: The default limit for one call on all ranks.
 DEADLINE_S = 60.0
 
-_standing_teams: dict[tuple[str, int], Team] = {}
+_cached_groups: dict[tuple[str, int], WorkerGroup] = {}
 
 
 def run_ranks(
@@ -46,21 +46,21 @@ def run_ranks(
     dicts or tensors. If a rank raises, `WorkerFailed` is raised with its traceback.
     """
     path = f"{fn.__module__}:{fn.__qualname__}"
-    workers = standing_team(on, n + servers)
+    workers = get_cached_group(on, n + servers)
     reusable = False
     try:
-        answers = workers.run("manyhands.testing:_call", path, list(args), servers, deadline_s=timeout_s)
+        answers = workers.run("manyhands.testing:_call_on_rank", path, list(args), servers, deadline_s=timeout_s)
         reusable = all(usable for _, usable in answers)  # an error that ``fn`` caught may have ended the group
         return [result for result, _ in answers[:n]]
     finally:
         if not reusable:
-            _standing_teams.pop((on, n + servers), None)
+            _cached_groups.pop((on, n + servers), None)
             workers.close()
 
 
 def check_strategy(
     strategy: Strategy | str, *, workers: int = 2, on: str = "shared", optimizer: str = "sgd(lr=0.1, momentum=0.9)"
-) -> verify.Row:
+) -> verify.StrategyCheck:
     """Check the guarantees of a strategy, also your own, against plain torch; return what was measured.
 
     - One worker equals plain torch bit for bit.
@@ -75,59 +75,69 @@ def check_strategy(
         check_strategy("my_pkg.module:MyStrategy", workers=4)
     """
     for size in (1, workers):
-        transport = ALONE if size == 1 else on
-        servers = strategy_from(strategy).server_ranks(in_memory=transport_named(transport).servers_in_memory())
-        row = verify.Row(**_run_parity(strategy, size, on=transport, optimizer=optimizer, servers=servers))
+        transport = SINGLE_WORKER if size == 1 else on
+        servers = parse_strategy(strategy).count_server_ranks(
+            in_memory=get_transport(transport).has_in_memory_servers()
+        )
+        row = verify.StrategyCheck(
+            **_run_strategy_check(strategy, size, on=transport, optimizer=optimizer, servers=servers)
+        )
         if not row.passed:
             raise AssertionError(f"{row.strategy} with {size} workers on {row.transport}: {row.problem}")
     return row
 
 
-def _run_parity(strategy: Strategy | str, size: int, *, on: str, optimizer: str, servers: int) -> Any:
-    """Run `parity_row` on ``size`` ranks and return rank 0's result."""
+def _run_strategy_check(strategy: Strategy | str, size: int, *, on: str, optimizer: str, servers: int) -> Any:
+    """Run `check_strategy_on_rank` on ``size`` ranks and return rank 0's result."""
     args = [str(strategy), optimizer]
-    kind = type(strategy_from(strategy))
-    if module_of(kind) != "__main__":
-        return run_ranks(parity_row, size, on=on, args=args, servers=servers)[0]
+    kind = type(parse_strategy(strategy))
+    if get_module_name(kind) != "__main__":
+        return run_ranks(check_strategy_on_rank, size, on=on, args=args, servers=servers)[0]
     # Cached workers have not run the main script. Workers that are sent one of its classes do.
-    with contextlib.closing(_start_team(on, size + servers, live=kind)) as workers:
-        answers = workers.run("manyhands.testing:_call", f"{__name__}:parity_row", args, servers, deadline_s=DEADLINE_S)
+    with contextlib.closing(_start_group(on, size + servers, live=kind)) as workers:
+        answers = workers.run(
+            "manyhands.testing:_call_on_rank",
+            f"{__name__}:check_strategy_on_rank",
+            args,
+            servers,
+            deadline_s=DEADLINE_S,
+        )
     result, _ = answers[0]
     return result
 
 
-def parity_row(comm: Communicator, strategy: str, optimizer: str) -> dict[str, Any]:
+def check_strategy_on_rank(comm: Communicator, strategy: str, optimizer: str) -> dict[str, Any]:
     """Run one rank's part of `check_strategy`."""
-    return dataclasses.asdict(verify.check(comm, strategy_from(strategy), optimizer))
+    return dataclasses.asdict(verify.verify_strategy(comm, parse_strategy(strategy), optimizer))
 
 
-def standing_team(on: str, n: int) -> Team:
+def get_cached_group(on: str, n: int) -> WorkerGroup:
     """Return the cached group of ``n`` ranks on a transport, starting it at first use."""
-    if (on, n) not in _standing_teams:
-        _standing_teams[on, n] = _start_team(on, n)
-    return _standing_teams[on, n]
+    if (on, n) not in _cached_groups:
+        _cached_groups[on, n] = _start_group(on, n)
+    return _cached_groups[on, n]
 
 
-def _start_team(on: str, n: int, live: Any = None) -> Team:
-    return team(on, n, threads=1, timeout_s=20.0, allocator="plain", live=live)
+def _start_group(on: str, n: int, live: Any = None) -> WorkerGroup:
+    return start_worker_group(on, n, threads=1, timeout_s=20.0, allocator="plain", live=live)
 
 
-def standing_pids() -> set[int]:
+def get_cached_worker_pids() -> set[int]:
     """Return the process ids of all cached workers."""
-    return {pid for workers in _standing_teams.values() for pid in workers.pids}
+    return {pid for workers in _cached_groups.values() for pid in workers.pids}
 
 
 @atexit.register
-def close_standing() -> None:
+def close_cached_groups() -> None:
     """Stop all cached worker groups, concurrently because MPI takes seconds to exit."""
-    for workers in _standing_teams.values():
-        workers.dismiss()
-    while _standing_teams:
-        _standing_teams.popitem()[1].close()
+    for workers in _cached_groups.values():
+        workers.request_exit()
+    while _cached_groups:
+        _cached_groups.popitem()[1].close()
 
 
-def _call(member: Member, path: str, args: list[Any], servers: int) -> Any:
+def _call_on_rank(member: WorkerContext, path: str, args: list[Any], servers: int) -> Any:
     member.comm.step = None
-    with serving(member.comm, servers) as comm:
+    with run_servers(member.comm, servers) as comm:
         result = None if comm is None else import_object(path, kind="function")(comm, *args)
     return result, member.comm.usable

@@ -17,14 +17,14 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import manyhands as mh
 from manyhands import api, cli
-from manyhands.api.common.add_worker import Growth, refusal
-from manyhands.api.common.resolve_plan import Decision
-from manyhands.api.common.run_workers import holding
+from manyhands.api.common.add_worker import JoinSupervisor, find_join_problem
+from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.common.run_workers import lock_run_folder
 from manyhands.communication.topology import Mesh
 from manyhands.errors import ManyhandsError
 from manyhands.launch import add_worker_requests
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 from tests.training.joined_runs import BATCH, Going, N, Recording, numbered, own_rank
 from tests.training.worker_deaths import events
 from tests.waiting import advance_clock, wait_until
@@ -35,7 +35,7 @@ STRATEGIES = ["ssp", "asynchronous", "downpour(fetch=2, push=3)", "gossip", "dil
 
 def count_expected_samples(steps):
     """Count how often an undisturbed run takes each sample."""
-    epochs = [order(N, 0, epoch) for epoch in range(steps * BATCH // N + 1)]
+    epochs = [make_permutation(N, 0, epoch) for epoch in range(steps * BATCH // N + 1)]
     return Counter(torch.cat(epochs)[: steps * BATCH].tolist())
 
 
@@ -261,9 +261,9 @@ def test_ctrl_c_during_a_join_ends_the_run_with_all_its_steps_saved(tmp_path, mo
 
 
 def test_plan_that_cannot_add_workers_reports_the_reason():
-    plan = api.resolved(mh.Task(), mh.Plan("local", workers=2, transport="gloo")).plan
-    assert not refusal(plan, traced=False)
-    assert "--trace" in refusal(plan, traced=True)
+    plan = api.resolve_for_machine(mh.Task(), mh.Plan("local", workers=2, transport="gloo")).plan
+    assert not find_join_problem(plan, traced=False)
+    assert "--trace" in find_join_problem(plan, traced=True)
     for change, words in [
         ({"device": "cuda"}, "GPUs"),
         ({"shares": "2,1"}, "--workers 3 --shares 2,1,1."),
@@ -272,16 +272,16 @@ def test_plan_that_cannot_add_workers_reports_the_reason():
         ({"transport": "mpi"}, "shared and gloo"),
         ({"strategy": "gossip(graph=torus)"}, "takes no new workers"),
     ]:
-        assert words in refusal(dataclasses.replace(plan, **change), traced=False)
+        assert words in find_join_problem(dataclasses.replace(plan, **change), traced=False)
 
 
 def find_rejection_reason(model, data=None, batch_size=BATCH, **plan):
     """Return why a run of `local` takes no further worker; empty if it pauses for one."""
     task = mh.Task(model, numbered() if data is None else data, batch_size=batch_size)
-    decision = Decision(task, mh.Plan("local", transport="gloo", engine="eager", fetchers=0, **plan))
+    decision = PlanResolver(task, mh.Plan("local", transport="gloo", engine="eager", fetchers=0, **plan))
     decision.build(None)
     inbox, team = Mock(), Mock(lost=set())
-    Growth(decision, inbox).poll(team)
+    JoinSupervisor(decision, inbox).poll(team)
     assert team.pause.called != inbox.answer.called
     return "" if team.pause.called else inbox.answer.call_args.kwargs["refused"]
 
@@ -315,10 +315,10 @@ def test_join_command_reports_a_missing_answer(tmp_path, capsys, monkeypatch):
         assert cli.main(["join", str(tmp_path), *options]) == status
         assert words in " ".join(capsys.readouterr().err.split())
 
-    monkeypatch.setattr(add_worker_requests, "OPENING_S", 0.0)
+    monkeypatch.setattr(add_worker_requests, "INBOX_OPEN_TIMEOUT_S", 0.0)
     fails(2, "no run is going")
     fails(2, "positive number", "--timeout", "0")
-    with holding(tmp_path, False, None):
+    with lock_run_folder(tmp_path, False, None):
         fails(2, "torchrun")
         with add_worker_requests.open_inbox(tmp_path, "") as inbox:
             fails(1, "withdrawn", "--timeout", "0.01")
@@ -333,7 +333,7 @@ def test_ctrl_c_withdraws_a_request_or_reports_that_it_is_too_late(tmp_path, mon
         raise KeyboardInterrupt
 
     monkeypatch.setattr(add_worker_requests, "_wait_for_answer", interrupted)
-    with holding(tmp_path, False, None), add_worker_requests.open_inbox(tmp_path, "") as inbox:
+    with lock_run_folder(tmp_path, False, None), add_worker_requests.open_inbox(tmp_path, "") as inbox:
         with pytest.raises(KeyboardInterrupt):
             add_worker_requests.request_worker(tmp_path)
         assert inbox.has_request() == ("may still join" in caplog.text) == taken

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from manyhands.api.common.run_workers import Spare
+from manyhands.api.common.run_workers import ReleasableModel
 
 
 def held_B(model: nn.Module) -> int:
@@ -12,7 +12,7 @@ def held_B(model: nn.Module) -> int:
 
 def test_released_model_has_no_memory_until_restored():
     model, values = nn.Linear(8, 4), nn.Linear(8, 4).state_dict()
-    spare, before = Spare(model), held_B(model)
+    spare, before = ReleasableModel(model), held_B(model)
     spare.release(nn.Linear(8, 4))
     assert held_B(model) == 0
     spare.restore()
@@ -24,7 +24,7 @@ def test_released_model_has_no_memory_until_restored():
 def test_model_in_training_is_not_released():
     model = nn.Linear(8, 4)
     before = held_B(model)
-    Spare(model).release(model)
+    ReleasableModel(model).release(model)
     assert held_B(model) == before
 
 
@@ -32,6 +32,6 @@ def test_tensor_shared_with_the_user_is_not_released():
     pretrained = torch.randn(4, 8)
     model = nn.Linear(8, 4)
     model.weight = nn.Parameter(pretrained)
-    Spare(model).release(nn.Linear(8, 4))
+    ReleasableModel(model).release(nn.Linear(8, 4))
     assert model.weight.untyped_storage().nbytes() == pretrained.nbytes
     assert model.bias.untyped_storage().nbytes() == 0

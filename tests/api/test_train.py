@@ -19,7 +19,7 @@ import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, UnknownName
 from manyhands.plan import Plan
 from manyhands.task import Task, from_table
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 from tests.matrices import halved
 from tests.training import factories
 from tests.training.factories import HERE
@@ -75,7 +75,7 @@ def plain(
         scheduler = schedule(opt) if schedule else None
         for epoch in range(epochs):
             total = 0.0
-            for indices in order(len(splits.train), seed, epoch).split(batch_size):
+            for indices in make_permutation(len(splits.train), seed, epoch).split(batch_size):
                 x, target = splits.train.rows(indices)
                 opt.zero_grad()
                 loss = F.cross_entropy(model(x), target)
@@ -201,10 +201,10 @@ def test_more_workers_than_samples_is_correct_and_reported():
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_bytes_per_step_match_the_declared_traffic(strategy):
-    from manyhands.plan import strategy_from
+    from manyhands.plan import parse_strategy
 
     summary = trained(4, strategy).summary
-    declared = strategy_from(summary.strategy).traffic(summary.parameters, 4, 8).sent_B_per_step
+    declared = parse_strategy(summary.strategy).traffic(summary.parameters, 4, 8).sent_B_per_step
     assert summary.sent_B_per_step == declared
 
 

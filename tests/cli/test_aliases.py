@@ -23,7 +23,9 @@ def test_both_spellings_set_the_same_option(command, name, earlier_name, key):
     parsed = options.parse([command, name, "3", *script])
     assert getattr(parsed, key) == 3
     assert parsed == options.parse([command, earlier_name, "3", *script])
-    assert re.search(rf"^  {name}( \w)?, {earlier_name} ", options.declare()[1][command].format_help(), re.MULTILINE)
+    assert re.search(
+        rf"^  {name}( \w)?, {earlier_name} ", options.build_parsers()[1][command].format_help(), re.MULTILINE
+    )
 
 
 def test_time_limit_of_a_study_differs_from_the_seconds_of_each_run():

@@ -16,7 +16,7 @@ def no_workers(monkeypatch):
     def team(*_, **__):
         raise AssertionError("a worker was started")
 
-    monkeypatch.setattr(run_workers, "team", team)
+    monkeypatch.setattr(run_workers, "start_worker_group", team)
 
 
 SMALL = ("train", "--data", "digits")

@@ -8,16 +8,16 @@ import re
 import pytest
 
 from manyhands import api
-from manyhands._internal.host.quota import cpu_quota
+from manyhands._internal.host.quota import read_cpu_quota
 from manyhands.cli import options
 from manyhands.cli.commands.list_names import KINDS
-from manyhands.cli.documents.run_summary import in_parts
+from manyhands.cli.documents.run_summary import format_step_parts
 from manyhands.diagnostics import doctor, listing, verify
 from manyhands.errors import BadInput
 from manyhands.interfaces import StepParts
 from manyhands.operators.bindings import library
 from manyhands.plan import Plan
-from manyhands.reports.formatting import in_bytes, seconds
+from manyhands.reports.formatting import format_bytes, format_seconds
 from manyhands.strategies import strategies
 from manyhands.task import Task
 
@@ -33,13 +33,13 @@ def test_fresh_option_reaches_predict_and_search(run, monkeypatch, command):
 
 
 def test_every_task_and_plan_field_has_an_option():
-    option_names = {action.dest for action in options.declare()[1]["train"]._actions}
+    option_names = {action.dest for action in options.build_parsers()[1]["train"]._actions}
     field_names = {f.name for kind in (Task, Plan) for f in dataclasses.fields(kind)}
     assert field_names <= option_names
 
 
 def test_help_shows_the_actual_defaults():
-    helps = {action.dest: action.help for action in options.declare()[1]["train"]._actions}
+    helps = {action.dest: action.help for action in options.build_parsers()[1]["train"]._actions}
     for field in [*dataclasses.fields(Task), *dataclasses.fields(Plan)]:
         if field.default not in (None, dataclasses.MISSING):
             match = re.search(r"\(default: (.*)\)$", helps[field.name])
@@ -48,11 +48,11 @@ def test_help_shows_the_actual_defaults():
 
 
 def test_help_lists_every_registry_kind():
-    assert tuple(listing.KINDS) == KINDS
+    assert tuple(listing.REGISTRIES_BY_KIND) == KINDS
 
 
 def test_durations_and_sizes_have_three_digits():
-    assert [seconds(s) for s in (0, 5e-7, 0.00021, 0.0042, 12.34, 4321)] == [
+    assert [format_seconds(s) for s in (0, 5e-7, 0.00021, 0.0042, 12.34, 4321)] == [
         "0 s",
         "under 1 µs",
         "210 µs",
@@ -60,7 +60,7 @@ def test_durations_and_sizes_have_three_digits():
         "12.3 s",
         "4,321 s",
     ]
-    assert [in_bytes(b) for b in (0, 999, 15040, 270082048, 3e9)] == ["0 B", "999 B", "15 kB", "270 MB", "3 GB"]
+    assert [format_bytes(b) for b in (0, 999, 15040, 270082048, 3e9)] == ["0 B", "999 B", "15 kB", "270 MB", "3 GB"]
 
 
 # -- list --------------------------------------------------------------------------------------------------------------
@@ -69,16 +69,16 @@ def test_durations_and_sizes_have_three_digits():
 def test_list_names_everything(run):
     status, out, _ = run("list", "--json")
     assert status == 0
-    assert json.loads(out) == {kind: list(registry) for kind, registry in listing.KINDS.items()}
+    assert json.loads(out) == {kind: list(registry) for kind, registry in listing.REGISTRIES_BY_KIND.items()}
     assert "synchronous" in run("list")[1]
 
 
-@pytest.mark.parametrize("kind", listing.KINDS)
+@pytest.mark.parametrize("kind", listing.REGISTRIES_BY_KIND)
 def test_each_kind_is_listed_in_full(run, kind):
     status, out, _ = run("list", kind, "--json")
     entries = json.loads(out)[kind]
     assert status == 0
-    assert [e["name"] for e in entries] == list(listing.KINDS[kind])
+    assert [e["name"] for e in entries] == list(listing.REGISTRIES_BY_KIND[kind])
     assert all(e["about"] for e in entries)
     text = run("list", kind)[1]
     assert all(e["about"] in text for e in entries)
@@ -142,7 +142,7 @@ def test_verify_passes_every_strategy_on_available_transports(run, transports):
     assert status == 0, out
     assert result["passed"]
     assert {r["transport"] for r in result["rows"]} == set(transports)
-    assert len(result["rows"]) == len(transports) * len(list(verify.variants()))
+    assert len(result["rows"]) == len(transports) * len(list(verify.iter_strategy_variants()))
     assert {r["strategy"].partition("(")[0] for r in result["rows"]} == set(strategies)
     for r in result["rows"]:
         assert r["counted_B"] == r["declared_B"] or (r["sends_at_most"] and r["counted_B"] < r["declared_B"])
@@ -224,7 +224,7 @@ def test_doctor_tries_every_transport(run):
     assert result["works"]
     assert result["default_transport"] == "shared"
     transports = {f["name"]: f for f in result["transports"]}
-    assert list(transports) == list(listing.KINDS["transports"])
+    assert list(transports) == list(listing.REGISTRIES_BY_KIND["transports"])
     for name in ("single", "threads", "shared", "gloo", "simulated"):
         assert transports[name]["ok"] is True, transports[name]
     assert "torch" in {f["name"] for f in result["versions"]}
@@ -235,7 +235,7 @@ def test_a_quick_doctor_starts_no_workers(run, monkeypatch):
     def team(*_, **__):
         raise AssertionError("a worker was started")
 
-    monkeypatch.setattr(doctor, "team", team)
+    monkeypatch.setattr(doctor, "start_worker_group", team)
     status, out, _ = run("doctor", "--quick")
     assert status == 0
     assert "not tried (--quick)" in out
@@ -244,8 +244,12 @@ def test_a_quick_doctor_starts_no_workers(run, monkeypatch):
 @pytest.mark.parametrize(
     ("native", "value", "cure"),
     [
-        (library.Search(library=ctypes.CDLL(None), name="avx2"), "the build for avx2", ""),
-        (library.Search(reason="it was not compiled", cure="install g++"), "none: it was not compiled", "install g++"),
+        (library.LibrarySearchResult(library=ctypes.CDLL(None), name="avx2"), "the build for avx2", ""),
+        (
+            library.LibrarySearchResult(reason="it was not compiled", cure="install g++"),
+            "none: it was not compiled",
+            "install g++",
+        ),
     ],
     ids=["there", "missing"],
 )
@@ -257,14 +261,14 @@ def test_doctor_reports_the_native_library(run, monkeypatch, native, value, cure
 
 
 def test_doctor_fails_when_the_default_transport_does(run, monkeypatch):
-    make = doctor.team
+    make = doctor.start_worker_group
 
     def team(transport, *rest, **settings):
         if transport == "shared":
             raise doctor.BadInput("no room in memory")
         return make("threads", *rest, **settings)
 
-    monkeypatch.setattr(doctor, "team", team)
+    monkeypatch.setattr(doctor, "start_worker_group", team)
     status, out, _ = run("doctor")
     assert status == 1
     assert "- shared" in out
@@ -275,7 +279,9 @@ def test_doctor_fails_when_the_default_transport_does(run, monkeypatch):
 
 def test_doctor_suggests_how_to_install_what_is_missing(run, monkeypatch, tmp_path):
     find = doctor.importlib.util.find_spec
-    monkeypatch.setattr(doctor.importlib.util, "find_spec", lambda n: None if n in doctor.EXTRAS else find(n))
+    monkeypatch.setattr(
+        doctor.importlib.util, "find_spec", lambda n: None if n in doctor.OPTIONAL_PACKAGES else find(n)
+    )
     monkeypatch.setenv("MANYHANDS_DATA", str(tmp_path))
     monkeypatch.setenv("HOME", str(tmp_path))
     _, out, _ = run("doctor", "--quick")
@@ -304,7 +310,7 @@ def test_the_control_groups_quota_is_read(tmp_path, files, groups, quota):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
     (tmp_path / "own").write_text(groups)
-    assert cpu_quota(tmp_path, tmp_path / "own") == quota
+    assert read_cpu_quota(tmp_path, tmp_path / "own") == quota
 
 
 def test_plan_prints_drawing_path_and_listing_describes_replicas(run, tmp_path):
@@ -313,11 +319,11 @@ def test_plan_prints_drawing_path_and_listing_describes_replicas(run, tmp_path):
     assert status == 0
     assert f"the drawing is in {picture}" in err
     assert picture.is_file()
-    replicas = {e.name: e.facts["replicas"] for e in listing.details("strategies")}
+    replicas = {e.name: e.facts["replicas"] for e in listing.describe_entries("strategies")}
     assert replicas["ampnet"].startswith("none")
     assert replicas["pipedream"] == "bit-identical"
 
 
 def test_step_parts_are_formatted_with_their_sum():
-    text = in_parts(StepParts(compute=0.5, communicate=0.25, wait=0.125, update=0.125))
+    text = format_step_parts(StepParts(compute=0.5, communicate=0.25, wait=0.125, update=0.125))
     assert text == "compute 500 ms + communicate 250 ms + wait 125 ms + update 125 ms = 1 s (means of worker 0)"

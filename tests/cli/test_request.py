@@ -6,7 +6,7 @@ import tomllib
 import pytest
 
 from manyhands.cli import options
-from manyhands.cli.arguments.request import requested
+from manyhands.cli.arguments.request import build_task_and_plan
 
 PLAN = """
 [task]
@@ -41,14 +41,14 @@ def test_resume_with_another_mesh_or_worker_count_drops_the_partitioning(
     tmp_path, arguments, mesh, pipeline, micro_batches
 ):
     (tmp_path / "plan.toml").write_text(PLAN)
-    _, plan, _ = requested(options.parse(["train", "--resume", "--out", str(tmp_path), *arguments]))
+    _, plan, _ = build_task_and_plan(options.parse(["train", "--resume", "--out", str(tmp_path), *arguments]))
     assert (str(plan.mesh), plan.pipeline, plan.micro_batches) == (mesh, pipeline, micro_batches)
     assert plan.buffers == "rank0", "what is not about the mesh stays"
 
 
 def test_requested_micro_batches_are_kept_on_resume_with_any_mesh(tmp_path):
     (tmp_path / "plan.toml").write_text(PLAN + "micro_batches = 8\n")
-    _, plan, _ = requested(options.parse(["train", "--resume", "--out", str(tmp_path), "--workers", "1"]))
+    _, plan, _ = build_task_and_plan(options.parse(["train", "--resume", "--out", str(tmp_path), "--workers", "1"]))
     assert (plan.micro_batches, plan.workers) == (8, 1)
 
 

@@ -62,7 +62,7 @@ def test_the_command_prints_a_table_and_writes_a_page(run, tmp_path):
 @pytest.mark.parametrize(
     ("option", "value", "message"),
     [
-        ("--workers", "0,2", "whole numbers from 1"),
+        ("--workers", "0,2", "integers from 1"),
         ("--price", "-1", "above 0"),
         ("--compute-s", "0", "above 0"),
         ("--critical-batch", "100", "--batch-per-worker"),

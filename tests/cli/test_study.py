@@ -58,8 +58,8 @@ def trained(monkeypatch):
 
     monkeypatch.setattr(api, "train", train)
     monkeypatch.setattr(api, "predict", predict)
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
-    monkeypatch.setattr(machine_noise, "contention", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "measure_contention", lambda: 1.0)
     return calls
 
 
@@ -128,14 +128,14 @@ def test_quick_selects_the_short_form_of_a_built_in_study(run, trained, tmp_path
         seen.append((most, quick))
         return one
 
-    monkeypatch.setattr(presets, "default", default)
+    monkeypatch.setattr(presets, "build_default_study", default)
     assert run("study", "--quick", "--workers", 3, "--out", "there", "-q")[0] == 0
     assert seen == [(3, True)]
-    assert presets.default(2, quick=True) is one
+    assert presets.build_default_study(2, quick=True) is one
 
 
 def test_every_short_form_is_shorter():
-    full, short = presets.default(2), presets.default(2, quick=True)
+    full, short = presets.build_default_study(2), presets.build_default_study(2, quick=True)
     assert short.cells() == [cell for cell in full.cells() if cell.task["seed"] == 0] != full.cells()
 
 
@@ -198,10 +198,10 @@ def test_task_options_reach_the_task(run, file, trained):
 
 
 def test_every_field_of_a_task_is_an_option():
-    from manyhands.cli.commands.study import STUDY_TASK
+    from manyhands.cli.commands.study import STUDY_TASK_OPTIONS
     from manyhands.studies.grid import TASK_KEYS
 
-    assert set(STUDY_TASK) == set(TASK_KEYS)
+    assert set(STUDY_TASK_OPTIONS) == set(TASK_KEYS)
 
 
 @pytest.mark.usefixtures("undrawn")

@@ -15,7 +15,7 @@ DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads
 
 def parse_task_and_plan(*typed):
     """Return the task and plan that the arguments of ``train`` request."""
-    return request.requested(options.parse(["train", *map(str, typed)]))[:2]
+    return request.build_task_and_plan(options.parse(["train", *map(str, typed)]))[:2]
 
 
 def test_summary_shows_batch_size_learning_rate_and_times(run):

@@ -3,14 +3,14 @@
 import dataclasses
 
 from manyhands.cluster import load
-from manyhands.cluster.measured import Curve, Measured, OperatorTime
+from manyhands.cluster.measured import Measurements, OperationCurve, OperatorTime
 
 SIZES = (64, 4096, 1 << 20)
 
 
 def curve(transport="shared", operation="all_reduce", ranks=2, seconds=(1e-5, 2e-5, 4e-4), spread=0.02, **more):
     sizes = more.pop("sizes_B", SIZES[: len(seconds)])
-    return Curve(
+    return OperationCurve(
         transport=transport,
         operation=operation,
         ranks=ranks,
@@ -39,8 +39,8 @@ OPERATOR = OperatorTime(
 
 def calibrated(*curves, operators=(), host=None, notes=()):
     """A node of sixteen cores, with tables."""
-    measured = Measured(
+    measured = Measurements(
         when="2026-11-21T19:00:00Z", curves=curves, operators=tuple(operators), host=host or {"cores": 2}, notes=notes
     )
     base = load("ethernet_10g")
-    return dataclasses.replace(base, links={"within": base.link("within")}, measured=measured)
+    return dataclasses.replace(base, links={"within": base.get_link("within")}, measured=measured)

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.cluster import Cluster, Figure, Link, clusters
+from manyhands.cluster import Cluster, Link, Quantity, clusters
 from manyhands.cluster.file import dumps, load, parse, read, write
-from manyhands.cluster.hardware import LEVELS, plausible
+from manyhands.cluster.hardware import LINK_LEVELS, get_plausible_ranges
 from manyhands.cluster.quantity import UNITS
 from manyhands.errors import BadInput, UnknownName
 
@@ -46,8 +46,8 @@ torch = "2.13.0"
 def test_file_is_parsed_to_its_values():
     small = parse(SMALL)
     assert small.devices == 8
-    assert small.device.peak_of("float32") == 8e10
-    assert small.device.memory_bandwidth == Figure(12, "GB/s", "stream", 0.02)
+    assert small.device.get_peak_flops("float32") == 8e10
+    assert small.device.memory_bandwidth == Quantity(12, "GB/s", "stream", 0.02)
     assert small.links["between"].bandwidth.si == 1.25e8
     assert small.versions == {"torch": "2.13.0"}
 
@@ -57,7 +57,7 @@ def test_preset_round_trips(name):
     ready = load(name)
     assert ready.name == name
     assert parse(dumps(ready)) == ready
-    assert set(ready.links) <= set(LEVELS)
+    assert set(ready.links) <= set(LINK_LEVELS)
 
 
 def test_write_round_trips_and_leaves_no_temporary_file(tmp_path):
@@ -69,8 +69,8 @@ def test_write_round_trips_and_leaves_no_temporary_file(tmp_path):
 @given(st.floats(1e8, 1e14), st.sampled_from([u for u, (m, _) in UNITS.items() if m == "rate"]))
 def test_any_plausible_bandwidth_round_trips(si, unit):
     small = parse(SMALL)
-    quantity = Figure(si / UNITS[unit][1], unit, "made up")
-    if plausible(type(small.device))["memory_bandwidth"].complaint(quantity.value, unit) is None:
+    quantity = Quantity(si / UNITS[unit][1], unit, "made up")
+    if get_plausible_ranges(type(small.device))["memory_bandwidth"].find_error(quantity.value, unit) is None:
         text = dumps(small).replace("value = 12\n", f"value = {quantity.value!r}\n").replace("GB/s", unit, 1)
         assert parse(text).device.memory_bandwidth.si == pytest.approx(si, rel=1e-12)
 
@@ -122,26 +122,26 @@ def test_missing_cluster_is_rejected(name, fragments, tmp_path, monkeypatch):
 
 
 def test_link_time_is_latency_plus_shared_bandwidth():
-    link = parse(SMALL).link("between")
-    alone, together = link.seconds(1e6), link.seconds(1e6, users=4)
+    link = parse(SMALL).get_link("between")
+    alone, together = link.transfer_time_s(1e6), link.transfer_time_s(1e6, users=4)
     assert alone == 50e-6 + 1e6 / (1.25e8 * 0.949)
     assert together - 50e-6 == pytest.approx(4 * (alone - 50e-6), rel=1e-12)
-    assert link.seconds(1e6, users=9) == together  # a node has no more devices on the port
+    assert link.transfer_time_s(1e6, users=9) == together  # a node has no more devices on the port
 
 
 def test_link_level_depends_on_worker_count():
     small = parse(SMALL)
-    assert [small.level(n) for n in (1, 4, 5, 8)] == ["within", "within", "between", "between"]
+    assert [small.get_link_level(n) for n in (1, 4, 5, 8)] == ["within", "within", "between", "between"]
     with pytest.raises(BadInput, match="2 nodes of 4 devices, 8 workers at most"):
-        small.level(9)
+        small.get_link_level(9)
 
 
 def test_missing_entry_raises_when_accessed():
     small = parse(SMALL)
     with pytest.raises(BadInput, match=r"no link 'host'.*within, between"):
-        small.link("host")
+        small.get_link("host")
     with pytest.raises(BadInput, match=r"no peak for bfloat16.*float32"):
-        small.device.peak_of("bfloat16")
+        small.device.get_peak_flops("bfloat16")
 
 
 def test_every_quantity_has_unit_and_source():
@@ -152,7 +152,7 @@ def test_every_quantity_has_unit_and_source():
 
 
 def _iter_quantities(component):
-    if isinstance(component, Figure):
+    if isinstance(component, Quantity):
         yield component
     elif isinstance(component, dict):
         for value in component.values():
@@ -174,4 +174,4 @@ def test_preset_matches_its_file():
 
 def test_package_exports():
     assert isinstance(load("laptop"), Cluster)
-    assert isinstance(load("laptop").link("within"), Link)
+    assert isinstance(load("laptop").get_link("within"), Link)

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cluster.file import dumps, parse
-from manyhands.cluster.measured import OPERATIONS, Curve, OperatorTime
-from manyhands.communication.transports.common.events import Operation
+from manyhands.cluster.measured import OPERATIONS, OperationCurve, OperatorTime
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput, UnknownName
 from tests.cluster.measured_tables import OPERATOR, calibrated, curve
 
@@ -39,7 +39,7 @@ def test_curve_is_log_log_between_knots_and_linear_beyond():
     slope = (4e-4 - 2e-5) / (2**20 - 4096)
     assert subject.at(2**22) == pytest.approx(4e-4 + slope * (2**22 - 2**20))
     assert subject.at(0) == 1e-5
-    assert (subject.spread_at(1), subject.spread_at(2**30)) == (0.02, 0.02)
+    assert (subject.get_spread(1), subject.get_spread(2**30)) == (0.02, 0.02)
 
 
 def test_curve_is_linear_next_to_zero():
@@ -49,7 +49,7 @@ def test_curve_is_linear_next_to_zero():
 
 def test_operation_names_match_the_transports():
     assert {"all_reduce", "send", "pull", "barrier"} <= set(OPERATIONS)
-    assert Operation._fields[0] == "name"
+    assert CommOperation._fields[0] == "name"
 
 
 operator = st.builds(
@@ -149,5 +149,5 @@ def test_error_in_second_row_names_its_line():
 
 def test_datasheet_cluster_has_no_measurements():
     cluster = calibrated(curve())
-    assert isinstance(cluster.measured.curve("shared", "all_reduce", 2), Curve)
-    assert cluster.measured.curve("shared", "all_reduce", 3) is None
+    assert isinstance(cluster.measured.find_curve("shared", "all_reduce", 2), OperationCurve)
+    assert cluster.measured.find_curve("shared", "all_reduce", 3) is None

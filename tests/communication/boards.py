@@ -4,7 +4,7 @@ from manyhands.communication.communicator import Communicator
 from tests.waiting import perturb_order
 
 
-def stay_within(comm: Communicator, steps: int, bound: int) -> int:
+def measure_max_lead(comm: Communicator, steps: int, bound: int) -> int:
     """Return this rank's largest lead over the slowest rank at the end of a wait."""
     board, lead = comm.board(), 0
     for clock in range(steps):

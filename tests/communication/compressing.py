@@ -3,17 +3,17 @@
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import compressor_from
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import parse_compressor
 
 
-def vector(numel: int, seed: int, dtype: torch.dtype = torch.float64, scale: float = 1.0) -> torch.Tensor:
+def make_vector(numel: int, seed: int, dtype: torch.dtype = torch.float64, scale: float = 1.0) -> torch.Tensor:
     generator = torch.Generator().manual_seed(seed)
     return (torch.randn(numel, generator=generator, dtype=torch.float64) * scale).to(dtype)
 
 
-def residuals(state: State, size: int) -> torch.Tensor:
+def sum_residuals(state: CompressorState, size: int) -> torch.Tensor:
     """Sum a rank's residuals: that of its vector, and ``size`` times that of its slice's mean."""
     left = state.tensors["residual"].clone()
     if state.parts:
@@ -23,14 +23,14 @@ def residuals(state: State, size: int) -> torch.Tensor:
     return left
 
 
-def aggregates(comm: Communicator, text: str, shapes: list, steps: int, scale: float, dtype: str) -> dict:
+def run_aggregation(comm: Communicator, text: str, shapes: list, steps: int, scale: float, dtype: str) -> dict:
     """Aggregate gradients seeded by rank and step; return each step's result and what was sent."""
     kind = getattr(torch, dtype)
-    compressor, layout = compressor_from(text), Layout([tuple(s) for s in shapes], kind)
+    compressor, layout = parse_compressor(text), VectorLayout([tuple(s) for s in shapes], kind)
     state = compressor.start(layout, comm.rank, comm.size)
     given, means, sent = [], [], []
     for step in range(steps):
-        gradient = vector(layout.numel, 100 * step + comm.rank, kind, scale)
+        gradient = make_vector(layout.numel, 100 * step + comm.rank, kind, scale)
         given.append(gradient.clone())
         before = comm.counters.sent_B("step"), comm.counters.messages("step")
         means.append(compressor.aggregate(gradient, comm, state).clone())
@@ -39,6 +39,6 @@ def aggregates(comm: Communicator, text: str, shapes: list, steps: int, scale: f
         "given": torch.stack(given),
         "means": torch.stack(means),
         "sent": sent,
-        "left": residuals(state, comm.size) if compressor.feedback and comm.size > 1 else torch.zeros(layout.numel),
+        "left": sum_residuals(state, comm.size) if compressor.feedback and comm.size > 1 else torch.zeros(layout.numel),
         "numbers": state.numbers,
     }

@@ -12,9 +12,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import DONE, Communicator, Received, Work, wrong_length
-from manyhands.communication.rendezvous_folder import TeamFolder
-from manyhands.communication.transport import Rendezvous, Seat, Start, Transport
+from manyhands.communication.communicator import DONE, Communicator, Received, Work, make_length_error
+from manyhands.communication.rendezvous_folder import RendezvousFolder
+from manyhands.communication.transport import Rendezvous, StartMethod, Transport, WorkerSlot
 from manyhands.communication.transports.common import exchange
 from manyhands.errors import DeadlineExceeded
 
@@ -23,14 +23,14 @@ class Post(Transport):
     """Processes of one host and a folder."""
 
     name = f"{__name__}:Post"
-    start = Start.FORKED
+    start = StartMethod.FORKED
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
-        return TeamFolder()
+        return RendezvousFolder()
 
     @classmethod
-    def join(cls, seat: Seat) -> Communicator:
+    def join(cls, seat: WorkerSlot) -> Communicator:
         return PostCommunicator(Path(seat.folder), "all", range(seat.size), seat.rank, timeout_s=seat.timeout_s)
 
 
@@ -68,7 +68,7 @@ class PostCommunicator(Communicator):
         content, sender = letters[0].read_bytes(), int(letters[0].name.split("-")[1])
         letters[0].unlink()
         if len(content) != like.nbytes:
-            raise wrong_length(self._names[self.rank], self._names[sender], 0, len(content), like)
+            raise make_length_error(self._names[self.rank], self._names[sender], 0, len(content), like)
         if content:
             like.copy_(torch.frombuffer(bytearray(content), dtype=like.dtype))
         return sender

@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 
 from manyhands.communication.compression import compressors, powersgd, strom, terngrad
 from manyhands.communication.compression.common import bits
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.sparse_entries import largest
-from manyhands.communication.compression.compressor import compressor_from
-from manyhands.communication.compression.one_bit import levels
+from manyhands.communication.compression.common.sparse_entries import find_top_k
+from manyhands.communication.compression.compressor import parse_compressor
+from manyhands.communication.compression.one_bit import compute_levels
 from manyhands.errors import BadInput, DamagedPayload, UnknownName
 from manyhands.testing import run_ranks
-from tests.communication.compressing import aggregates, vector
+from tests.communication.compressing import make_vector, run_aggregation
 from tests.matrices import halved
 
 #: A row each: the schemes as they come, and the variants that take another path.
@@ -46,34 +46,34 @@ ROWS = (
         "entropy(of='int8')",
     ),
 )
-ONE_SHOT = [t for t in ROWS if isinstance(compressor_from(t), OneShot)]
+ONE_SHOT = [t for t in ROWS if isinstance(parse_compressor(t), OneShot)]
 #: Tensors as a model has them, and one that needs several slices of 64.
 SHAPES = ((20, 12), (20,), (3, 4, 2, 2), (), (7, 20))
-NUMEL = Layout(SHAPES).numel
+NUMEL = VectorLayout(SHAPES).numel
 #: Float64 rounds at 1e-16; a few hundred numbers of order 1 are added up.
 CLOSE = 1e-12
 
 
 def test_every_scheme_has_a_row():
-    assert {compressor_from(t).name for t in ROWS} == set(compressors)
+    assert {parse_compressor(t).name for t in ROWS} == set(compressors)
 
 
 @pytest.mark.parametrize("text", [*ROWS, *compressors])
 def test_compressor_text_round_trips(text):
-    made = compressor_from(text)
-    assert compressor_from(str(made)) == made
+    made = parse_compressor(text)
+    assert parse_compressor(str(made)) == made
     assert made.paper.year
 
 
 @functools.lru_cache
 def run(text: str, size: int, on: str = "simulated", steps: int = 6, scale: float = 1.0, dtype: str = "float64"):
-    return run_ranks(aggregates, size, on=on, args=(text, [list(s) for s in SHAPES], steps, scale, dtype))
+    return run_ranks(run_aggregation, size, on=on, args=(text, [list(s) for s in SHAPES], steps, scale, dtype))
 
 
 # -- together: conservation, equal bits, bytes -------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("text", "size"), halved([t for t in ROWS if compressor_from(t).feedback], [2, 3, 5]))
+@pytest.mark.parametrize(("text", "size"), halved([t for t in ROWS if parse_compressor(t).feedback], [2, 3, 5]))
 def test_sent_and_residuals_add_up_to_the_gradients(text, size):
     if "warmup" in text:
         pytest.skip("clipped, and with momentum: see below")
@@ -100,11 +100,11 @@ def test_strom_adaptive_records_the_clipped_residual():
 @pytest.mark.parametrize(("text", "size"), halved(ROWS, [2, 3, 5]))
 def test_all_ranks_get_the_same_bits_and_send_what_is_declared(text, size):
     results = run(text, size)
-    cost = compressor_from(text).cost(Layout(SHAPES, torch.float64), size)
+    cost = parse_compressor(text).cost(VectorLayout(SHAPES, torch.float64), size)
     for result in results:
         assert torch.equal(result["means"], results[0]["means"])
         for sent_B, messages in result["sent"]:
-            if compressor_from(text).variable:
+            if parse_compressor(text).variable:
                 assert sent_B <= cost.sent_B
                 assert messages <= cost.messages
             else:
@@ -127,7 +127,7 @@ def test_the_other_transports_agree_to_rounding(text, on):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("text", [t for t in ROWS if compressor_from(t).lossless])
+@pytest.mark.parametrize("text", [t for t in ROWS if parse_compressor(t).lossless])
 def test_lossless_schemes_return_the_exact_mean(text, size):
     results = run(text, size)
     mean = sum(r["given"] for r in results) / size
@@ -138,7 +138,7 @@ def test_lossless_schemes_return_the_exact_mean(text, size):
 def test_single_rank_sends_nothing_and_keeps_its_gradient(text):
     (result,) = run(text, 1)
     assert not any(sent_B for sent_B, _ in result["sent"])
-    if not compressor_from(text).replaces_optimizer:
+    if not parse_compressor(text).replaces_optimizer:
         assert torch.equal(result["means"], result["given"])
 
 
@@ -156,20 +156,20 @@ DTYPES = st.sampled_from([torch.float32, torch.float64])
 
 
 @st.composite
-def layouts(draw: st.DrawFn) -> Layout:
+def layouts(draw: st.DrawFn) -> VectorLayout:
     shapes = draw(st.lists(st.lists(st.integers(1, 9), max_size=3).map(tuple), min_size=1, max_size=4))
-    return Layout(shapes, draw(DTYPES))
+    return VectorLayout(shapes, draw(DTYPES))
 
 
-def value(layout: Layout, seed: int, scale: float = 1.0) -> torch.Tensor:
-    return vector(layout.numel, seed, layout.dtype, scale)
+def value(layout: VectorLayout, seed: int, scale: float = 1.0) -> torch.Tensor:
+    return make_vector(layout.numel, seed, layout.dtype, scale)
 
 
 @pytest.mark.parametrize("text", ONE_SHOT)
 @given(layout=layouts(), seed=st.integers(0, 999), scale=st.sampled_from([1e-30, 0.01, 1.0, 100.0]))
 @settings(max_examples=12, deadline=None)
 def test_a_payload_is_as_long_as_declared_and_decoding_repeats(text, layout, seed, scale):
-    compressor, x = compressor_from(text), value(layout, seed, scale)
+    compressor, x = parse_compressor(text), value(layout, seed, scale)
     state = compressor.start(layout, 0, 2)
     payload = compressor.encode(x.clone(), state)
     assert payload.dtype == torch.uint8
@@ -185,11 +185,11 @@ def test_a_payload_is_as_long_as_declared_and_decoding_repeats(text, layout, see
     assert not rest.any()
 
 
-@pytest.mark.parametrize("text", [t for t in ONE_SHOT if compressor_from(t).contraction(100) > 0])
+@pytest.mark.parametrize("text", [t for t in ONE_SHOT if parse_compressor(t).contraction(100) > 0])
 @given(layout=layouts(), seed=st.integers(0, 999))
 @settings(max_examples=20, deadline=None)
 def test_error_is_within_the_declared_contraction(text, layout, seed):
-    compressor, x = compressor_from(text), value(layout, seed)
+    compressor, x = parse_compressor(text), value(layout, seed)
     state = compressor.start(layout, 0, 2)
     error = (compressor.decode(compressor.encode(x.clone(), state), state) - x).double().square().sum()
     bound = (1 - compressor.contraction(layout.numel)) * x.double().square().sum()
@@ -197,8 +197,8 @@ def test_error_is_within_the_declared_contraction(text, layout, seed):
 
 
 def test_random_k_expected_error_is_one_minus_k_over_n():
-    compressor = compressor_from("random_k(ratio=0.25)")
-    state, x = compressor.start(Layout(((200,),)), 0, 2), vector(200, 1, torch.float32)
+    compressor = parse_compressor("random_k(ratio=0.25)")
+    state, x = compressor.start(VectorLayout(((200,),)), 0, 2), make_vector(200, 1, torch.float32)
     left = []
     for _ in range(300):
         indices = compressor.indices(state)
@@ -218,10 +218,10 @@ UNBIASED = (
 
 @pytest.mark.parametrize("text", UNBIASED)
 def test_unbiased_schemes_have_no_bias_and_bounded_variance(text):
-    compressor, draws, n = compressor_from(text), 400, 150
+    compressor, draws, n = parse_compressor(text), 400, 150
     assert compressor.unbiased
-    layout = Layout(((n,),), torch.float64)
-    state, x = compressor.start(layout, 0, 2), vector(n, 3)
+    layout = VectorLayout(((n,),), torch.float64)
+    state, x = compressor.start(layout, 0, 2), make_vector(n, 3)
     seen = torch.zeros(draws, n, dtype=torch.float64)
     for draw in seen:
         if isinstance(compressor, OneShot):
@@ -230,7 +230,7 @@ def test_unbiased_schemes_have_no_bias_and_bounded_variance(text):
             indices = compressor.indices(state)
             draw += compressor.decode(compressor.encode(x, indices), indices, n)
     # Along single values draws are too rare to be normal; along directions they are sums of many.
-    along = torch.stack([x / x.norm(), *vector(30 * n, 7).view(30, n)])
+    along = torch.stack([x / x.norm(), *make_vector(30 * n, 7).view(30, n)])
     seen_along = seen @ along.t()
     z = (seen_along.mean(0) - along @ x) / (seen_along.std(0) / math.sqrt(draws))
     assert z.abs().max() < 3.5  # 31 of them; the seed is fixed
@@ -251,8 +251,8 @@ SPECIAL = {
 @pytest.mark.parametrize("values", SPECIAL.values(), ids=SPECIAL)
 @pytest.mark.parametrize("text", ONE_SHOT)
 def test_extreme_gradients_decode_to_finite_values(text, values):
-    compressor, x = compressor_from(text), torch.tensor(values)
-    layout = Layout(((len(values),),))
+    compressor, x = parse_compressor(text), torch.tensor(values)
+    layout = VectorLayout(((len(values),),))
     state = compressor.start(layout, 0, 2)
     for _ in range(3):
         decoded = compressor.decode(compressor.encode(x.clone(), state), state)
@@ -263,8 +263,8 @@ def test_extreme_gradients_decode_to_finite_values(text, values):
 
 def test_empty_vector_is_accepted():
     for text in ROWS:
-        compressor = compressor_from(text)
-        assert compressor.cost(Layout(((0, 3),)), 4).sent_B == 0
+        compressor = parse_compressor(text)
+        assert compressor.cost(VectorLayout(((0, 3),)), 4).sent_B == 0
 
 
 # -- damaged payloads --------------------------------------------------------------------------------------------------
@@ -274,8 +274,8 @@ def test_empty_vector_is_accepted():
 @given(data=st.data())
 @settings(max_examples=30, deadline=None)
 def test_damaged_payload_is_rejected_or_decoded_within_bounds(text, data):
-    compressor = compressor_from(text)
-    layout = Layout(((9, 5), (7,)))
+    compressor = parse_compressor(text)
+    layout = VectorLayout(((9, 5), (7,)))
     state = compressor.start(layout, 0, 2)
     payload = compressor.encode(value(layout, 5), state).numpy().copy()
     if data.draw(st.booleans()):
@@ -296,8 +296,8 @@ def test_damaged_payload_is_rejected_or_decoded_within_bounds(text, data):
 
 @pytest.mark.parametrize("text", ONE_SHOT)
 def test_payload_of_another_layout_is_rejected(text):
-    compressor = compressor_from(text)
-    layout, other = Layout(((9, 5),)), Layout(((1, 1),))
+    compressor = parse_compressor(text)
+    layout, other = VectorLayout(((9, 5),)), VectorLayout(((1, 1),))
     # As long as the first vector's, which has most of its values.
     payload = compressor.encode(torch.full((45,), 9.0), compressor.start(layout, 0, 2))
     with pytest.raises(DamagedPayload):
@@ -347,26 +347,26 @@ OUT_OF_RANGE = {
 @pytest.mark.parametrize(("text", "message"), OUT_OF_RANGE.items())
 def test_options_out_of_range_are_rejected_with_the_rule(text, message):
     with pytest.raises(BadInput, match=message):
-        compressor_from(text)
+        parse_compressor(text)
 
 
 @pytest.mark.parametrize(("text", "near"), [("top_q", "top_k"), ("top_k(ration=0.1)", "ratio"), ("bfloat", "bfloat16")])
 def test_misspelled_name_suggests_the_closest_match(text, near):
     with pytest.raises(UnknownName, match=f"Did you mean '{near}'"):
-        compressor_from(text)
+        parse_compressor(text)
 
 
 def test_non_compressor_is_rejected():
     with pytest.raises(BadInput, match="it must be text"):
-        compressor_from(3)
+        parse_compressor(3)
     with pytest.raises(BadInput, match="a subclass"):
-        compressor_from("builtins:dict")
+        parse_compressor("builtins:dict")
 
 
 @pytest.mark.parametrize("text", ["strom", "strom_adaptive", "top_k", "dgc", "qsgd", "entropy"])
 def test_indices_of_31_bits_are_guarded(text):
     with pytest.raises(BadInput, match="2147483648 values"):
-        compressor_from(text).start(Layout(((2**16, 2**15),)), 0, 2)
+        parse_compressor(text).start(VectorLayout(((2**16, 2**15),)), 0, 2)
 
 
 # -- routes ------------------------------------------------------------------------------------------------------------
@@ -375,13 +375,13 @@ def test_indices_of_31_bits_are_guarded(text):
 @pytest.mark.parametrize("text", ONE_SHOT)
 @pytest.mark.parametrize("size", [2, 3, 8, 64])
 def test_one_shot_schemes_never_send_more_than_a_dense_exchange(text, size):
-    layout = Layout(((100, 100), (100,)))
-    assert compressor_from(text).cost(layout, size).sent_B <= compressor_from("none").cost(layout, size).sent_B
+    layout = VectorLayout(((100, 100), (100,)))
+    assert parse_compressor(text).cost(layout, size).sent_B <= parse_compressor("none").cost(layout, size).sent_B
 
 
 def test_entries_of_8_bytes_are_gathered_up_to_a_density_of_one_over_p():
-    layout = Layout(((1000,),))
-    routes = [compressor_from(f"top_k(ratio={ratio})").cost(layout, 4).route for ratio in (0.24, 0.25, 0.26)]
+    layout = VectorLayout(((1000,),))
+    routes = [parse_compressor(f"top_k(ratio={ratio})").cost(layout, 4).route for ratio in (0.24, 0.25, 0.26)]
     assert routes == ["gather", "gather", "dense"]
 
 
@@ -390,7 +390,7 @@ def test_strom_entries_are_gathered_up_to_a_density_of_two_over_p():
     n = 320
     for scale, beats in ((0.5, True), (5.0, False)):
         text = "strom(threshold=1.0)"
-        results = run_ranks(aggregates, 4, on="simulated", args=(text, [[n]], 1, scale, "float32"))
+        results = run_ranks(run_aggregation, 4, on="simulated", args=(text, [[n]], 1, scale, "float32"))
         entries = sum(int((r["given"].abs() >= 1).sum()) for r in results)
         dense_B = 2 * 3 * 4 * n // 4
         assert (entries / 4 / n < 2 / 4) == beats
@@ -400,12 +400,12 @@ def test_strom_entries_are_gathered_up_to_a_density_of_two_over_p():
 
 
 def test_ternary_numbers_are_added_up_where_that_is_shorter():
-    layout = Layout(((4000,),))
-    assert [compressor_from("terngrad").cost(layout, p).route for p in (2, 4, 5, 16)] == ["gather"] * 2 + ["sum"] * 2
+    layout = VectorLayout(((4000,),))
+    assert [parse_compressor("terngrad").cost(layout, p).route for p in (2, 4, 5, 16)] == ["gather"] * 2 + ["sum"] * 2
     text = "terngrad(clip=0.0)"
-    results = run_ranks(aggregates, 5, on="simulated", args=(text, [[4000]], 1, 1.0, "float64"))
+    results = run_ranks(run_aggregation, 5, on="simulated", args=(text, [[4000]], 1, 1.0, "float64"))
     assert all(torch.equal(r["means"], results[0]["means"]) for r in results)
-    assert results[0]["sent"][0] == list(compressor_from(text).cost(Layout(((4000,),), torch.float64), 5)[:2])
+    assert results[0]["sent"][0] == list(parse_compressor(text).cost(VectorLayout(((4000,),), torch.float64), 5)[:2])
     scale = max(float(r["given"].abs().max()) for r in results)
     whole = results[0]["means"][0] * 5 / scale
     assert (whole - whole.round()).abs().max() <= CLOSE
@@ -414,7 +414,7 @@ def test_ternary_numbers_are_added_up_where_that_is_shorter():
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 7, 8, 100])
 def test_a_sum_of_ternary_numbers_fits_its_bits(workers):
-    assert 2 * workers + 1 <= 2 ** terngrad.bits_of_sum(workers) < 2 * (2 * workers + 1)
+    assert 2 * workers + 1 <= 2 ** terngrad.count_sum_bits(workers) < 2 * (2 * workers + 1)
 
 
 # -- single schemes ----------------------------------------------------------------------------------------------------
@@ -423,7 +423,7 @@ def test_a_sum_of_ternary_numbers_fits_its_bits(workers):
 @given(st.lists(st.integers(-5, 5), min_size=1, max_size=60), st.data())
 def test_top_k_selection_matches_sorting(values, data):
     x, k = np.array(values, np.float32), data.draw(st.integers(1, len(values)))
-    result = largest(x, k)
+    result = find_top_k(x, k)
     assert sorted(set(result.tolist())) == result.tolist()
     assert sorted(np.abs(x[result])) == sorted(np.abs(x))[len(values) - k :]
 
@@ -431,7 +431,7 @@ def test_top_k_selection_matches_sorting(values, data):
 @pytest.mark.parametrize("k", [1, 7, 500, 5000])
 @pytest.mark.parametrize("kind", ["normal", "sorted", "mostly zero", "periodic"])
 def test_top_k_selection_is_exact_with_a_misleading_sample(k, kind):
-    x = vector(50_000, 1, torch.float32).numpy()
+    x = make_vector(50_000, 1, torch.float32).numpy()
     if kind == "sorted":
         x = np.sort(x)
     if kind == "mostly zero":
@@ -439,7 +439,7 @@ def test_top_k_selection_is_exact_with_a_misleading_sample(k, kind):
         x[np.arange(50_000) % 100 > 3] = 0
     if kind == "periodic":  # the sample sees every third value, and the largest are elsewhere
         x[::3] *= 1e-3
-    assert np.array_equal(np.sort(np.abs(x[largest(x, k)])), np.sort(np.abs(x))[-k:])
+    assert np.array_equal(np.sort(np.abs(x[find_top_k(x, k)])), np.sort(np.abs(x))[-k:])
 
 
 @given(st.lists(st.floats(-3, 3, width=32), min_size=1, max_size=80))
@@ -452,8 +452,8 @@ def test_stroms_words_are_indices_and_signs(values):
 
 def test_strom_subtracts_one_threshold_at_a_time():
     """Clearing what was sent, as public descriptions have it, would lose 1.7 here."""
-    compressor = compressor_from("strom(threshold=0.5)")
-    layout = Layout(((2,),), torch.float64)
+    compressor = parse_compressor("strom(threshold=0.5)")
+    layout = VectorLayout(((2,),), torch.float64)
     state, left = compressor.start(layout, 0, 2), torch.tensor([2.2, -0.4], dtype=torch.float64)
     sent = []
     for _ in range(5):
@@ -465,16 +465,16 @@ def test_strom_subtracts_one_threshold_at_a_time():
 
 
 def test_strom_adaptives_threshold_stays_above_zero_while_gradients_are_zero():
-    compressor, zeros = compressor_from("strom_adaptive(threshold=0.001, adapt=0.01, shake=2)"), torch.zeros(100)
-    state = compressor.start(Layout(((100,),)), 0, 2)
+    compressor, zeros = parse_compressor("strom_adaptive(threshold=0.001, adapt=0.01, shake=2)"), torch.zeros(100)
+    state = compressor.start(VectorLayout(((100,),)), 0, 2)
     for _ in range(60):
         assert not compressor.decode(compressor.encode(zeros, state), state).any()
     assert state.numbers["threshold"] == torch.finfo(torch.float32).tiny
 
 
 def test_strom_adaptives_threshold_follows_the_density():
-    compressor = compressor_from("strom_adaptive(threshold=0.1)")
-    state, x = compressor.start(Layout(((5000,),)), 0, 2), vector(5000, 1, torch.float32)
+    compressor = parse_compressor("strom_adaptive(threshold=0.1)")
+    state, x = compressor.start(VectorLayout(((5000,),)), 0, 2), make_vector(5000, 1, torch.float32)
     lengths = [compressor.encode(x, state).numel() for _ in range(20)]
     assert lengths[0] == 8 + 2 * 625  # nearly all are beyond it: two bits a value
     assert state.numbers["threshold"] == pytest.approx(0.2, rel=0.01)  # it doubles in 20 steps, no faster
@@ -489,7 +489,7 @@ def test_strom_adaptives_threshold_follows_the_density():
 @settings(deadline=None)
 def test_one_bit_levels_are_the_positive_and_negative_means_per_column(layout, seed):
     x = value(layout, seed).numpy()
-    above, below = levels(x, x >= 0, layout.columns)
+    above, below = compute_levels(x, x >= 0, layout.columns)
     for column, up, down in zip(np.split(x, layout.columns[1:]), above, below, strict=True):
         positive, negative = column[column >= 0], column[column < 0]
         assert up == pytest.approx(positive.mean() if positive.size else 0, rel=1e-5)
@@ -497,7 +497,7 @@ def test_one_bit_levels_are_the_positive_and_negative_means_per_column(layout, s
 
 
 def test_a_column_is_the_weights_into_one_unit():
-    layout = Layout(((3, 4), (5,), (2, 2, 2), ()))
+    layout = VectorLayout(((3, 4), (5,), (2, 2, 2), ()))
     assert layout.columns.tolist() == [0, 4, 8, 12, 17, 21, 25]
     assert layout.tensors.tolist() == [0, 12, 17, 25]
     part = layout.part(6, 19)
@@ -516,7 +516,7 @@ def test_sign_sgd_returns_the_majority_vote():
 
 
 def test_sign_sgd_alternates_the_vote_of_zeros():
-    compressor, layout = compressor_from("sign_sgd"), Layout(((10,),))
+    compressor, layout = parse_compressor("sign_sgd"), VectorLayout(((10,),))
     states = [compressor.start(layout, rank, 2) for rank in (0, 1)]
     votes = [[compressor.decode(compressor.encode(torch.zeros(10), s), s) for s in states] for _ in range(2)]
     for both in (*votes, *zip(*votes, strict=True)):
@@ -526,7 +526,7 @@ def test_sign_sgd_alternates_the_vote_of_zeros():
 @given(layouts(), st.integers(0, 99))
 @settings(deadline=None, max_examples=30)
 def test_ternary_numbers_are_zero_or_the_scale(layout, seed):
-    compressor, x = compressor_from("terngrad"), value(layout, seed)
+    compressor, x = parse_compressor("terngrad"), value(layout, seed)
     state = compressor.start(layout, 0, 2)
     decoded = compressor.decode(compressor.encode(x, state), state)
     for tensor, decoded_tensor in zip(
@@ -538,10 +538,10 @@ def test_ternary_numbers_are_zero_or_the_scale(layout, seed):
 
 
 def test_flexpoint_rounds_to_half_a_step_and_predicts_its_exponents():
-    compressor, layout = compressor_from("flexpoint"), Layout(((400,), (200,)), torch.float64)
+    compressor, layout = parse_compressor("flexpoint"), VectorLayout(((400,), (200,)), torch.float64)
     state = compressor.start(layout, 0, 2)
     for step in range(40):
-        x = vector(600, step, scale=0.01 * (1 + step / 100))
+        x = make_vector(600, step, scale=0.01 * (1 + step / 100))
         payload = compressor.encode(x, state)
         exponents = payload[1200:].numpy().astype(int)
         steps = np.repeat(2.0**-exponents, [400, 200])
@@ -555,7 +555,7 @@ def test_flexpoint_rounds_to_half_a_step_and_predicts_its_exponents():
 
 
 def test_flexpoint_clips_overflows_and_adapts_for_the_next_write():
-    compressor, layout = compressor_from("flexpoint"), Layout(((4,),), torch.float64)
+    compressor, layout = parse_compressor("flexpoint"), VectorLayout(((4,),), torch.float64)
     state, x = compressor.start(layout, 0, 2), torch.tensor([1.0, -0.5, 0.25, 0.0], dtype=torch.float64)
     for _ in range(5):
         assert torch.equal(compressor.decode(compressor.encode(x, state), state), x)
@@ -570,10 +570,12 @@ def test_flexpoint_clips_overflows_and_adapts_for_the_next_write():
 
 def test_powersgd_matches_a_reference_and_is_exact_at_sufficient_rank():
     results = run("powersgd(rank=2)", 3)
-    compressor, layout = compressor_from("powersgd(rank=2)"), Layout(SHAPES, torch.float64)
+    compressor, layout = parse_compressor("powersgd(rank=2)"), VectorLayout(SHAPES, torch.float64)
     low, whole = compressor.matrices(layout)
     assert [(m.rows, m.columns, m.rank) for m in low] == [(20, 12, 2), (3, 16, 2), (7, 20, 2)]
-    qs = powersgd._cut(compressor.start(layout, 0, 3).tensors["q"].clone(), [(m.columns, m.rank) for m in low])
+    qs = powersgd._split_matrices(
+        compressor.start(layout, 0, 3).tensors["q"].clone(), [(m.columns, m.rank) for m in low]
+    )
     left = torch.zeros(NUMEL, dtype=torch.float64)
     for step, mean in enumerate(results[0]["means"]):
         left += sum(r["given"][step] for r in results) / 3
@@ -600,7 +602,7 @@ def test_dgc_that_sends_everything_is_sgd_with_momentum():
 
 
 def test_dgc_sends_less_and_less_during_its_warm_up():
-    compressor = compressor_from("dgc(ratio=0.001, warmup=8)")
+    compressor = parse_compressor("dgc(ratio=0.001, warmup=8)")
     assert [compressor.density(step) for step in (0, 1, 2, 4, 6, 8, 99)] == [
         *(0.25, 0.25, 0.0625, 0.015625, 0.00390625, 0.001, 0.001)
     ]
@@ -610,9 +612,9 @@ def test_dgc_sends_less_and_less_during_its_warm_up():
     "of", ["strom(threshold=2.0)", "top_k(ratio=0.01)", "one_bit", "two_bit(threshold=2.0)", "none"]
 )
 def test_entropy_coding_is_lossless_and_shrinks_redundant_payloads(of):
-    inner, outer = compressor_from(of), compressor_from(f"entropy(of={of!r})")
-    layout = Layout(((100, 200),))
-    state, x = inner.start(layout, 0, 2), vector(20_000, 1, torch.float32)
+    inner, outer = parse_compressor(of), parse_compressor(f"entropy(of={of!r})")
+    layout = VectorLayout(((100, 200),))
+    state, x = inner.start(layout, 0, 2), make_vector(20_000, 1, torch.float32)
     plain, coded = inner.encode(x, state), outer.encode(x, state)
     assert torch.equal(inner.decode(plain, state), outer.decode(coded, state))
     assert coded.numel() <= plain.numel() + 1
@@ -627,7 +629,7 @@ WHOLE = st.lists(st.integers(0, 2**34), max_size=50).map(lambda v: np.array(v, n
 
 @given(WHOLE)
 def test_elias_gamma_round_trips_with_the_theoretical_length(values):
-    coded = bits.gamma(values + 1)
+    coded = bits.to_gamma(values + 1)
     assert np.array_equal(bits.from_gamma(coded, values.size), values + 1)
     expected_bits = sum(2 * (int(v) + 1).bit_length() - 1 for v in values)
     assert coded.size == -(-expected_bits // 8)
@@ -635,13 +637,13 @@ def test_elias_gamma_round_trips_with_the_theoretical_length(values):
 
 @given(st.lists(st.integers(0, 5000), max_size=50).map(lambda v: np.array(v, np.int64)), st.integers(0, 12))
 def test_rice_code_round_trips(values, r):
-    assert np.array_equal(bits.from_rice(bits.rice(values, r), values.size, r), values)
+    assert np.array_equal(bits.from_rice(bits.to_rice(values, r), values.size, r), values)
 
 
 @given(st.integers(1, 8), st.data())
 def test_bit_planes_round_trip(width, data):
     values = np.array(data.draw(st.lists(st.integers(0, 2**width - 1), max_size=40)), np.uint8)
-    coded = bits.planes(values, width)
+    coded = bits.to_planes(values, width)
     assert coded.size == bits.planes_B(values.size, width)
     assert np.array_equal(bits.from_planes(coded, values.size, width), values)
 
@@ -649,13 +651,13 @@ def test_bit_planes_round_trip(width, data):
 @pytest.mark.parametrize("mean", [0.0, 0.4, 3.0, 900.0])
 def test_rices_parameter_is_the_best_for_geometric_gaps(mean):
     gaps = np.random.default_rng(1).geometric(1 / (mean + 1), 4000) - 1
-    lengths = [bits.rice(gaps, r).size for r in range(16)]
-    assert bits.rice(gaps, bits.best_rice(gaps)).size <= 1.02 * min(lengths)
+    lengths = [bits.to_rice(gaps, r).size for r in range(16)]
+    assert bits.to_rice(gaps, bits.choose_rice_parameter(gaps)).size <= 1.02 * min(lengths)
 
 
 def test_random_numbers_differ_by_rank_step_and_vector_and_repeat_with_the_run():
-    compressor, layout = compressor_from("terngrad"), Layout(((500,),))
-    x = vector(500, 1, torch.float32)
+    compressor, layout = parse_compressor("terngrad"), VectorLayout(((500,),))
+    x = make_vector(500, 1, torch.float32)
     drawn = {}
     for rank, index in itertools.product((0, 1), (0, 1)):
         state = compressor.start(layout, rank, 2, index)
@@ -667,16 +669,16 @@ def test_random_numbers_differ_by_rank_step_and_vector_and_repeat_with_the_run()
 
 
 def test_chunked_encoding_is_correct_across_chunk_boundaries():
-    n = 2 * bits.CHUNK + 1001
-    layout, x = Layout(((n,),)), vector(n, 1, torch.float32)
+    n = 2 * bits.CHUNK_NUMEL + 1001
+    layout, x = VectorLayout(((n,),)), make_vector(n, 1, torch.float32)
 
     def decoded(text: str) -> np.ndarray:
-        compressor = compressor_from(text)
+        compressor = parse_compressor(text)
         state = compressor.start(layout, 0, 2)
         return compressor.decode(compressor.encode(x.clone(), state), state).numpy()
 
     values = x.numpy()
-    above, below = levels(values, values >= 0, layout.columns)[:, 0]
+    above, below = compute_levels(values, values >= 0, layout.columns)[:, 0]
     assert np.array_equal(decoded("one_bit"), np.where(values >= 0, above, below))
     for bucket in (512, 1000, 100_000):
         norms = np.sqrt(np.add.reduceat(values.astype(np.float64) ** 2, np.arange(0, n, bucket)))
@@ -687,5 +689,5 @@ def test_chunked_encoding_is_correct_across_chunk_boundaries():
             assert np.abs(result / step - np.rint(result / step)).max() < 1e-3
     ternary = decoded("terngrad(clip=0.0)")
     assert set(np.unique(ternary * np.sign(values))) == {0, np.abs(values).max()}
-    assert [p.stop for p in bits.chunks(n, 512)][-1] == n
-    assert all(p.start % 512 == 0 for p in bits.chunks(n, 512))
+    assert [p.stop for p in bits.split_into_chunks(n, 512)][-1] == n
+    assert all(p.start % 512 == 0 for p in bits.split_into_chunks(n, 512))

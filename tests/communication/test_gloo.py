@@ -16,12 +16,12 @@ import torch
 import torch.distributed as dist
 
 from manyhands import testing
-from manyhands.communication.reduction import coefficients, reduce_into
+from manyhands.communication.reduction import normalize_weights, reduce_into
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
-from manyhands.communication.transports.gloo.notices import Notices
+from manyhands.communication.transports.gloo.notices import FailureNotices
 from manyhands.communication.transports.nccl.communicator import NcclCommunicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock, PeerLost, Vetoed
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from tests import guards
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 def run(fn, size: int, path: Path, *, dies: int | None = None) -> None:
     """Run ``fn(path, rank, size)`` in ``size`` processes; all but rank ``dies`` must succeed silently."""
-    with team("shared", 1):
+    with start_worker_group("shared", 1):
         pass  # processes are forked from a server; now it runs, and has imported torch
     context = multiprocessing.get_context("forkserver")
     ranks = [context.Process(target=as_rank, args=(fn, path, r, size)) for r in range(size)]
@@ -191,7 +191,7 @@ def check_weighted_means(path: str, rank: int, size: int) -> None:
     for dtype in (torch.float16, torch.bfloat16):  # summed here, in rank order and float32
         parts, x, calls = mean(rank + 1.0, dtype)
         expected = torch.empty(1000, dtype=dtype)
-        reduce_into(expected, parts, coefficients([1.0, 2.0, 3.0]))
+        reduce_into(expected, parts, normalize_weights([1.0, 2.0, 3.0]))
         assert torch.equal(x, expected)
         assert set(calls) == {"send", "recv"}
     comm.barrier()
@@ -289,12 +289,12 @@ def test_rendezvous_in_a_missing_folder_is_rejected(tmp_path):
 
 
 def test_failure_notices_are_private_to_their_rendezvous(tmp_path):
-    first, second = Notices(tmp_path / "first"), Notices(tmp_path / "second")
+    first, second = FailureNotices(tmp_path / "first"), FailureNotices(tmp_path / "second")
     first.post("gone", 3)
-    assert Notices(tmp_path / "first").wait_for(3)
+    assert FailureNotices(tmp_path / "first").wait_for(3)
     second.post("failed", 3)
     assert not second.wait_for(3)
-    assert not first.gone(1)
+    assert not first.is_dead(1)
 
 
 def catch_peer_failure(comm):

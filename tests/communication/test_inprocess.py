@@ -43,7 +43,7 @@ def test_cost_function_receives_a_record_of_each_operation():
             comm.send(torch.zeros(5), 0)
         if comm.rank == 0:
             comm.recv(torch.zeros(5))
-        with comm.counting("consensus"):
+        with comm.count_as("consensus"):
             comm.barrier()
 
     SimulatedWorld(4, lambda operation: seen.append(operation) or 0.0).run(rank)

@@ -9,12 +9,12 @@ import pytest
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import Context
+from manyhands.communication.counting import CommContext
 from manyhands.communication.transports.shared import mutex
 from manyhands.communication.transports.shared.segment import Segment
 from manyhands.errors import BadInput, DeadlineExceeded
 from manyhands.testing import run_ranks
-from tests.communication.boards import stay_within
+from tests.communication.boards import measure_max_lead
 from tests.waiting import HANG_GUARD_S, perturb_order, wait_until
 
 SHARING = ("single", "threads", "shared", "simulated")
@@ -67,7 +67,7 @@ def test_waiting_for_the_previous_rank_orders_the_writes(on, size):
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("bound", [0, 1, 3])
 def test_no_rank_leads_by_more_than_the_bound(on, bound):
-    assert max(run_ranks(stay_within, 3, on=on, args=(60, bound))) <= bound
+    assert max(run_ranks(measure_max_lead, 3, on=on, args=(60, bound))) <= bound
 
 
 def time_out_on_lock_or_board(comm: Communicator, what: str, folder: str) -> str:
@@ -129,17 +129,17 @@ def test_lock_of_a_killed_holder_is_recovered_and_names_it():
     segment = Segment.create()
     try:
         region = segment.map(segment.reserve(mutex.LINE_B), mutex.LINE_B)
-        mutex.initialise(region.address)
+        mutex.initialize(region.address)
 
         def die_with_it() -> None:
-            mutex.RobustMutex(region, 0, 5, Context(), timeout_s=5).__enter__()
+            mutex.RobustMutex(region, 0, 5, CommContext(), timeout_s=5).__enter__()
             os.kill(os.getpid(), signal.SIGKILL)
 
         child = multiprocessing.get_context("fork").Process(target=die_with_it)
         child.start()
         child.join(HANG_GUARD_S)
         assert child.exitcode == -signal.SIGKILL
-        lock = mutex.RobustMutex(region, 0, 1, Context(), timeout_s=5)
+        lock = mutex.RobustMutex(region, 0, 1, CommContext(), timeout_s=5)
         for _ in range(2):  # it is an ordinary lock again
             with lock:
                 pass
@@ -151,8 +151,8 @@ def test_lock_of_a_killed_holder_is_recovered_and_names_it():
 def count_server_accesses(comm: Communicator) -> list[int]:
     x = torch.zeros(100)
     sent_B, messages = comm.counters.sent_B(), comm.counters.messages()
-    comm.access("pull", x)
-    comm.access("push", x[:10])
+    comm.record_access("pull", x)
+    comm.record_access("push", x[:10])
     return [comm.counters.sent_B() - sent_B, comm.counters.messages() - messages]
 
 

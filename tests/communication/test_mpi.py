@@ -194,7 +194,7 @@ def split_often(comm: MpiCommunicator) -> None:
     inner = comm.split(0).split(0)
     for extent in (1, comm.size) * 1200:
         comm.mesh = Mesh(data=comm.size // extent, tensor=extent)
-        comm.over(frozenset({"data"}))
+        comm.get_axis_group(frozenset({"data"}))
     comm.release(comm.mark())
     with pytest.raises(CommunicationError, match=f"rank {comm.rank} failed in split: "):
         [comm.split(0) for _ in range(2500)]

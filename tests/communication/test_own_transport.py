@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.communication.transports import transport_named
+from manyhands.communication.transports import get_transport
 from manyhands.errors import BadInput
 from tests.communication.post import Post
 
@@ -53,4 +53,4 @@ def test_plan_rejects_a_transport_that_cannot_start_workers(tmp_path, monkeypatc
     (tmp_path / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(BadInput, match=rule):
-        transport_named(f"{name}:Mine")
+        get_transport(f"{name}:Mine")

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.communication.reduction import SLICE_QUANTUM, coefficients, reduce_into, slices
+from manyhands.communication.reduction import SLICE_QUANTUM, compute_slice_bounds, normalize_weights, reduce_into
 from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.errors import BadInput, Vetoed
 
@@ -43,7 +43,7 @@ def build(problem):
     """Parts of one dtype, and factors; an odd seed stands for a plain sum."""
     seed, numel, dtype, given_weights = problem
     parts = make_parts(seed, len(given_weights), numel, dtype)
-    return parts, None if seed % 2 else coefficients([float(w) for w in given_weights])
+    return parts, None if seed % 2 else normalize_weights([float(w) for w in given_weights])
 
 
 # -- slices ------------------------------------------------------------------------------------------------------------
@@ -51,14 +51,14 @@ def build(problem):
 
 @given(numels, sizes)
 def test_slices_are_a_partition_in_rank_order(numel, size):
-    bounds = slices(numel, size)
+    bounds = compute_slice_bounds(numel, size)
     assert len(bounds) == size
     assert [i for lo, hi in bounds for i in range(lo, hi)] == list(range(numel))
 
 
 @given(numels, sizes)
 def test_slices_begin_on_the_quantum_and_only_the_last_are_short(numel, size):
-    bounds = slices(numel, size)
+    bounds = compute_slice_bounds(numel, size)
     assert all(lo % SLICE_QUANTUM == 0 or lo == numel for lo, _ in bounds)
     lengths = [hi - lo for lo, hi in bounds]
     assert lengths == sorted(lengths, reverse=True)
@@ -70,14 +70,14 @@ def test_slices_begin_on_the_quantum_and_only_the_last_are_short(numel, size):
 
 @given(st.lists(weights, min_size=1, max_size=9))
 def test_coefficients_sum_to_one_or_are_all_zero(given_weights):
-    factors = coefficients(given_weights)
+    factors = normalize_weights(given_weights)
     assert [f == 0 for f in factors] == [w == 0 for w in given_weights] or min(w for w in given_weights if w) < 1e-300
     assert math.isclose(sum(factors), 1.0 if any(given_weights) else 0.0)
 
 
 @given(st.lists(st.none(), min_size=1, max_size=9))
 def test_no_weights_mean_a_plain_sum(given_weights):
-    assert coefficients(given_weights) is None
+    assert normalize_weights(given_weights) is None
 
 
 @given(st.lists(weights, min_size=1, max_size=5), st.integers(0, 4), st.sampled_from([math.inf, -math.inf, math.nan]))
@@ -85,7 +85,7 @@ def test_a_weight_that_is_not_finite_vetoes_and_names_its_rank(given_weights, ra
     rank %= len(given_weights)
     given_weights[rank] = bad
     with pytest.raises(Vetoed) as caught:
-        coefficients(given_weights)
+        normalize_weights(given_weights)
     assert caught.value.rank == rank
 
 
@@ -125,7 +125,7 @@ def test_reducing_slice_by_slice_gives_the_bits_of_reducing_whole(problem, size)
     parts, factors = build(problem)
     expected = reduce_parts(parts, factors)
     out = torch.empty_like(parts[0])
-    for lo, hi in slices(out.numel(), size):
+    for lo, hi in compute_slice_bounds(out.numel(), size):
         reduce_into(out[lo:hi], [p[lo:hi] for p in parts], factors)
     assert torch.equal(out, expected)
 
@@ -133,7 +133,7 @@ def test_reducing_slice_by_slice_gives_the_bits_of_reducing_whole(problem, size)
 @pytest.mark.parametrize("dtype", FLOATS)
 def test_the_bits_do_not_depend_on_torchs_threads(dtype):
     """Above torch's grain of 32,768 elements its threads split a vector anywhere, not at our quantum."""
-    parts, factors = make_parts(0, 3, 100_003, dtype), coefficients([1.0, 2.0, 4.0])
+    parts, factors = make_parts(0, 3, 100_003, dtype), normalize_weights([1.0, 2.0, 4.0])
     before, results = torch.get_num_threads(), []
     try:
         for threads in (1, 2, 3):

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from manyhands._internal.host import futex
-from manyhands.communication.reduction import coefficients, reduce_into
+from manyhands.communication.reduction import normalize_weights, reduce_into
 from manyhands.communication.transports.shared import mailbox
 from manyhands.communication.transports.shared.communicator import BLOCK_B, ONE_SHOT_B, SharedCommunicator
 from manyhands.communication.transports.shared.segment import Segment
@@ -124,7 +124,7 @@ def test_waiting_for_a_message_to_leave_is_accounted_and_names_the_step(monkeypa
 def test_a_mean_in_blocks_equals_the_mean_of_whole_vectors(weights):
     parts = torch.randn(2, 2 * BLOCK_B * torch.get_num_threads() + 77, generator=torch.Generator().manual_seed(0))
     expected = torch.empty_like(parts[0])
-    reduce_into(expected, list(parts), coefficients(weights))
+    reduce_into(expected, list(parts), normalize_weights(weights))
 
     def rank(comm):
         x = comm.allocate(len(expected)).copy_(parts[comm.rank])

@@ -9,7 +9,7 @@ import torch
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
 from manyhands.testing import run_ranks
-from tests.communication.boards import stay_within
+from tests.communication.boards import measure_max_lead
 from tests.waiting import perturb_order, wait_until
 
 SIZES = (1, 2, pytest.param(4, marks=pytest.mark.slow))
@@ -64,7 +64,7 @@ def check_counts(comm: Communicator) -> None:
     window, x = comm.window(80), torch.zeros(10)
     tallies = comm.counters.tallies["service"]
     before = [(tallies[what].calls, tallies[what].sent_B) for what in ("get", "put")]
-    with comm.counting("service"):
+    with comm.count_as("service"):
         window.get((comm.rank + 1) % comm.size, (0, x), (40, x[:3]))
         window.put((comm.rank + 1) % comm.size, (0, x))
         window.put(comm.rank, (0, x))
@@ -163,7 +163,7 @@ def test_target_rank_need_not_call_mpi_on_one_host(tmp_path):
 
 @pytest.mark.parametrize("bound", [0, 1, 3])
 def test_no_rank_leads_by_more_than_the_bound(bound):
-    assert max(run_ranks(stay_within, 2, on="mpi", args=(60, bound))) <= bound
+    assert max(run_ranks(measure_max_lead, 2, on="mpi", args=(60, bound))) <= bound
 
 
 def time_out_on_lock_and_board(comm: Communicator) -> list[str]:

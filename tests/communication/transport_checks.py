@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import DTYPES, Communicator
-from manyhands.communication.counting import Counters, reference_B
-from manyhands.communication.reduction import coefficients, reduce_into, slices
+from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
+from manyhands.communication.counting import CommCounters, compute_reference_bytes
+from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, CommunicationError, Vetoed
 
@@ -24,7 +24,7 @@ SELF_REDUCING = frozenset({"single", "threads", "shared", "simulated"})
 #: Empty, single, odd, one slice quantum, and lengths that no worker count divides.
 NUMELS = (0, 1, 7, 64, 1000, 4099)
 
-FLOATS = tuple(d for d in DTYPES if d.is_floating_point)
+FLOATS = tuple(d for d in SUMMABLE_DTYPES if d.is_floating_point)
 
 
 def sample(rank: int, numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
@@ -49,7 +49,7 @@ def assert_reduced(
     comm: Communicator, got: Tensor, parts: Sequence[Tensor], weights: list[float] | None = None
 ) -> None:
     """``got`` is the sum, or weighted mean, of ``parts``: to rounding everywhere, exactly where the sum is ours."""
-    factors = coefficients(weights) if weights is not None else None
+    factors = normalize_weights(weights) if weights is not None else None
     if comm.transport in SELF_REDUCING:
         expected = torch.empty_like(got)
         reduce_into(expected, parts, factors)
@@ -80,7 +80,7 @@ def weightings(size: int) -> Iterator[list[float]]:
 def check_all_reduce_is_the_sum(comm: Communicator) -> Tensor:
     """Check the sum for every dtype and length."""
     results = []
-    for dtype in DTYPES:
+    for dtype in SUMMABLE_DTYPES:
         for numel in NUMELS:
             x = sample(comm.rank, numel, dtype)
             comm.all_reduce(x).wait()
@@ -213,12 +213,12 @@ def check_one_rank_is_untouched(comm: Communicator) -> None:
 
 
 def check_reduce_scatter(comm: Communicator) -> None:
-    """The bounds are those of `slices`, the slice is the sum."""
-    for dtype in DTYPES:
+    """The bounds are those of `compute_slice_bounds`, the slice is the sum."""
+    for dtype in SUMMABLE_DTYPES:
         for numel in NUMELS:
             x = sample(comm.rank, numel, dtype)
             lo, hi = comm.reduce_scatter(x)
-            assert (lo, hi) == (slices(numel, comm.size)[comm.rank] if comm.size > 1 else (0, numel))
+            assert (lo, hi) == (compute_slice_bounds(numel, comm.size)[comm.rank] if comm.size > 1 else (0, numel))
             assert_reduced(comm, x[lo:hi], [p[lo:hi] for p in samples(comm, numel, dtype)])
 
 
@@ -258,7 +258,7 @@ def check_all_gather_of_uneven_bounds(comm: Communicator) -> Tensor:
         ends.append(ends[-1] + 3 * r)
     bounds = list(itertools.pairwise(ends))
     results = []
-    for dtype in DTYPES:
+    for dtype in SUMMABLE_DTYPES:
         for x in (torch.zeros(ends[-1], dtype=dtype), comm.allocate(ends[-1], dtype)):
             lo, hi = bounds[comm.rank]
             x[lo:hi] = sample(comm.rank, hi - lo, dtype)
@@ -272,7 +272,7 @@ def check_all_gather_of_uneven_bounds(comm: Communicator) -> Tensor:
 
 def check_all_to_all_transposes(comm: Communicator) -> None:
     """Chunk q of rank p becomes chunk p of rank q; the shape stays."""
-    for dtype in DTYPES:
+    for dtype in SUMMABLE_DTYPES:
         for chunk in (0, 1, 5, 1000):
             x = sample(comm.rank, chunk * comm.size, dtype).view(comm.size, chunk)
             before = x.clone()
@@ -287,7 +287,7 @@ def check_all_to_all_transposes(comm: Communicator) -> None:
 def check_broadcast_from_each_root(comm: Communicator) -> None:
     """Everybody ends with the root's tensor; shapes may have many dims."""
     for root in range(comm.size):
-        for dtype in DTYPES:
+        for dtype in SUMMABLE_DTYPES:
             for numel in NUMELS:
                 x = sample(comm.rank, numel, dtype)
                 comm.broadcast(x, root).wait()
@@ -351,7 +351,7 @@ def check_common_memory(comm: Communicator) -> Tensor:
     comm.barrier()
     assert float(x[0]) == (7.0 if comm.shares_memory or comm.rank == comm.size - 1 else 0.0)
     comm.barrier()
-    lo, hi = slices(1000, comm.size)[comm.rank]
+    lo, hi = compute_slice_bounds(1000, comm.size)[comm.rank]
     x[lo:hi] = sample(0, 1000, torch.float64)[lo:hi]
     comm.all_gather(x).wait()
     assert same_bits(x, sample(0, 1000, torch.float64))
@@ -390,7 +390,7 @@ def check_memory_is_given_back(comm: Communicator) -> None:
 def check_ring_of_messages(comm: Communicator) -> None:
     """Each rank sends to the next, in every dtype and length; the result names the sender."""
     before, after = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
-    for dtype in DTYPES:
+    for dtype in SUMMABLE_DTYPES:
         for numel in NUMELS:
             work = comm.send(sample(comm.rank, numel, dtype), after)
             like = torch.empty(numel, dtype=dtype)
@@ -524,15 +524,15 @@ def check_over_axes_of_a_mesh(comm: Communicator) -> None:
     """`over` is the group of the ranks that differ only along the axes named; a group knows its own mesh."""
     outer = next(d for d in (2, 3, 1) if comm.size % d == 0)
     before, comm.mesh = comm.mesh, (mesh := Mesh(data=outer, tensor=comm.size // outer))
-    everyone = comm.over(frozenset({"data", "tensor"}))
+    everyone = comm.get_axis_group(frozenset({"data", "tensor"}))
     assert everyone is comm
     for axis in mesh:
         axes = frozenset({axis})
-        group = comm.over(axes)
+        group = comm.get_axis_group(axes)
         members = next(g for g in mesh.groups(axes) if comm.rank in g)
         assert group.size == mesh[axis] == len(members)
         assert group.rank == members.index(comm.rank)
-        assert group is comm.over(axes)
+        assert group is comm.get_axis_group(axes)
         x = sample(comm.rank, 33)
         group.all_reduce(x).wait()
         assert_reduced(group, x, [sample(r, 33) for r in members])
@@ -551,7 +551,7 @@ def check_groups_of_a_mesh_in_any_order(comm: Communicator) -> None:
         if stage:
             wanted = [frozenset(), frozenset(mesh), wanted[2], wanted[0]]
         turn = comm.rank % len(wanted)
-        groups = {axes: comm.over(axes) for axes in (*wanted[turn:], *wanted[:turn])}
+        groups = {axes: comm.get_axis_group(axes) for axes in (*wanted[turn:], *wanted[:turn])}
         for axes in wanted:
             if axes != frozenset(mesh):
                 members = next(g for g in mesh.groups(axes) if comm.rank in g)
@@ -562,13 +562,13 @@ def check_groups_of_a_mesh_in_any_order(comm: Communicator) -> None:
                 assert groups[axes].rank == members.index(comm.rank)
         # A group's groups are those of the whole: nothing is left to be made.
         plane = groups[wanted[2]]
-        assert plane.over(frozenset({"data"})).size == data
-        assert plane.over(frozenset({"data", "tensor"})) is plane
+        assert plane.get_axis_group(frozenset({"data"})).size == data
+        assert plane.get_axis_group(frozenset({"data", "tensor"})) is plane
     comm.mesh = Mesh(data=comm.size)
     if comm.rank == 0:  # one axis: there is nothing to make, so nobody need take part
-        assert comm.over(frozenset({"data"})) is comm
-        assert comm.over(frozenset()).size == 1
-        comm.over(frozenset()).barrier()
+        assert comm.get_axis_group(frozenset({"data"})) is comm
+        assert comm.get_axis_group(frozenset()).size == 1
+        comm.get_axis_group(frozenset()).barrier()
     comm.barrier()
 
 
@@ -578,13 +578,13 @@ def check_groups_of_a_mesh_in_any_order(comm: Communicator) -> None:
 def check_bytes_counted_are_those_of_the_reference(comm: Communicator) -> None:
     """Every operation is counted under its purpose, on the world and on subgroups."""
     P, rank = comm.size, comm.rank
-    comm.context.counters = Counters()
+    comm.context.counters = CommCounters()
     x = torch.ones(96, dtype=torch.float64)  # 768 bytes: a multiple of every size up to 8 but 5 and 7
     n_B = 768
-    with comm.counting("consensus"):
+    with comm.count_as("consensus"):
         comm.all_reduce(x).wait()
     assert comm.counters.sent_B("step") == 0
-    assert comm.counters.sent_B("consensus") == reference_B("all_reduce", n_B, P) == 2 * (P - 1) * n_B // P
+    assert comm.counters.sent_B("consensus") == compute_reference_bytes("all_reduce", n_B, P) == 2 * (P - 1) * n_B // P
     comm.reduce_scatter(x)
     comm.all_gather(x).wait()
     if 96 % P == 0:
@@ -612,9 +612,9 @@ def check_bytes_counted_are_those_of_the_reference(comm: Communicator) -> None:
     half = comm.split(rank % 2)
     before = comm.counters.sent_B()
     half.all_reduce(x).wait()
-    assert comm.counters.sent_B() - before == reference_B("all_reduce", n_B, half.size)
+    assert comm.counters.sent_B() - before == compute_reference_bytes("all_reduce", n_B, half.size)
     assert min(comm.counters.wait_s, comm.counters.communicate_s) >= 0  # each is a difference of two totals
-    assert (comm.counters.moved_B > 0) == comm.counts_moved or P == 1
+    assert (comm.counters.moved_B > 0) == comm.counts_moved_bytes or P == 1
 
 
 CHECKS = [value for name, value in sorted(globals().items()) if name.startswith("check_")]

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from manyhands.data import Arrays, Dataset, Splits, load
-from manyhands.data.dataset import Collated, map_tensors
+from manyhands.data.dataset import CollatedDataset, map_tensors
 from manyhands.data.loading import as_dataset
 from manyhands.errors import BadInput, UnknownName
 
@@ -136,7 +136,7 @@ def test_unrelated_rows_attribute_is_ignored(kind: Any):
 
 def test_tensors_in_memory_become_arrays():
     assert isinstance(as_dataset(TensorDataset(X, Y)), Arrays)
-    assert isinstance(as_dataset(Subset(TensorDataset(X, Y), [0, 1])), Collated)
+    assert isinstance(as_dataset(Subset(TensorDataset(X, Y), [0, 1])), CollatedDataset)
 
 
 def test_options_and_the_folder_reach_a_factory_that_names_them(tmp_path: Path):
@@ -187,7 +187,7 @@ def test_rows_are_the_items_stacked_for_every_pytree(tree: tuple[Any, Any], numb
 @given(st.lists(st.integers(0, 11), max_size=9))
 def test_a_users_data_set_and_arrays_give_the_same_rows(numbers: list[int]):
     indices = torch.tensor(numbers, dtype=torch.int64)
-    for a, b in zip(Arrays(X, Y).rows(indices), Collated(Squares()).rows(indices), strict=True):
+    for a, b in zip(Arrays(X, Y).rows(indices), CollatedDataset(Squares()).rows(indices), strict=True):
         assert assert_same_samples(a, b)
         assert a.dtype == b.dtype
 
@@ -201,7 +201,7 @@ def test_getitems_is_called_once_per_batch():
             return [self[i] for i in numbers]
 
     items = Batched()
-    Collated(items).rows(torch.tensor([1, 2, 3]))
+    CollatedDataset(items).rows(torch.tensor([1, 2, 3]))
     assert items.asked == 1
 
 

@@ -43,8 +43,8 @@ def test_the_real_files_give_60_000_and_10_000_scaled_images(monkeypatch: pytest
     assert (y.shape, y.dtype) == ((60000,), torch.int64)
     assert (float(x.min()), float(x.max())) == (0.0, 1.0)
     assert y[:10].tolist() == [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
-    assert float(x.mean()) == pytest.approx(module.MEAN, abs=5e-5)
-    assert float(x.std()) == pytest.approx(module.DEVIATION, abs=5e-5)
+    assert float(x.mean()) == pytest.approx(module.PIXEL_MEAN, abs=5e-5)
+    assert float(x.std()) == pytest.approx(module.PIXEL_STD, abs=5e-5)
     assert (len(splits.train), len(splits.test or ()), splits.inputs, splits.classes) == (60000, 10000, (1, 28, 28), 10)
     assert str(REAL) in splits.source
 
@@ -260,11 +260,11 @@ class Mirror:
 def test_a_download_is_kept_and_used_again(
     stand_ins: dict[IdxFile, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: Unreachable
 ):
-    monkeypatch.setattr(download, "_open", Mirror(stand_ins))
+    monkeypatch.setattr(download, "_open_url", Mirror(stand_ins))
     assert len(load("mnist").train) == 30
     kept = sorted(p.name for p in (tmp_path / "home/.cache/manyhands/mnist").iterdir())
     assert kept == sorted(f"{f.name}.gz" for f in stand_ins)
-    monkeypatch.setattr(download, "_open", network)
+    monkeypatch.setattr(download, "_open_url", network)
     assert len(load("mnist").train) == 30
     assert not network.asked
 
@@ -273,7 +273,7 @@ def test_a_download_is_kept_and_used_again(
 def test_a_damaged_download_leaves_nothing_behind(
     stand_ins: dict[IdxFile, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spoil: Callable[[bytes], bytes]
 ):
-    monkeypatch.setattr(download, "_open", Mirror(stand_ins, spoil))
+    monkeypatch.setattr(download, "_open_url", Mirror(stand_ins, spoil))
     with pytest.raises(BadInput, match="could not be downloaded"):
         load("mnist")
     assert not [p for p in (tmp_path / "home").rglob("*") if p.is_file()]
@@ -283,7 +283,7 @@ def test_only_https_is_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.undo()  # the real opener: it refuses before any connection
     with pytest.raises(OSError, match="is not HTTPS"):
         download.fetch("http://localhost/x", tmp_path / "x", cap_B=1, check=len)
-    redirect = download._StayOnHttps().redirect_request
+    redirect = download._HttpsOnlyRedirectHandler().redirect_request
     with pytest.raises(OSError, match="redirects to http://b/x, which is not HTTPS"):
         redirect(urllib.request.Request("https://a/x"), io.BytesIO(), 302, "Found", {}, "http://b/x")
 

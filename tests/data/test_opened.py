@@ -12,9 +12,9 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset
 
 import manyhands as mh
-from manyhands.data.dataset import Collated
-from manyhands.data.loaders.open_handles import fresh, open_thing
-from manyhands.data.loading import opened_anew
+from manyhands.data.dataset import CollatedDataset
+from manyhands.data.loaders.open_handles import copy_dataset, find_open_handle
+from manyhands.data.loading import reopen_data
 from tests.waiting import perturb_order
 
 SAMPLES = 24
@@ -74,7 +74,7 @@ def test_threads_with_one_open_file_get_the_records_they_asked_for(records: Reco
 
 def test_a_file_that_is_opened_at_the_first_item_is_opened_for_each_thread(path: Path):
     items = Records(path, at_once=False)
-    mine, theirs = (Collated(opened_anew(items)) for _ in range(2))
+    mine, theirs = (CollatedDataset(reopen_data(items)) for _ in range(2))
     for each in (mine, theirs):
         assert each[3][1] == 1
     assert mine.items.file is not theirs.items.file
@@ -86,7 +86,7 @@ def test_a_file_that_is_opened_at_the_first_item_is_opened_for_each_thread(path:
 
 def test_picklable_data_set_reopens_in_its_copies(path: Path):
     items = Reopening(path)
-    copied = fresh(Subset(items, [1, 2]))
+    copied = copy_dataset(Subset(items, [1, 2]))
     assert copied.dataset.file is not items.file
     assert copied[1][0] == 2
     for each in (items, copied.dataset):
@@ -99,20 +99,20 @@ def test_open_resources_are_found_in_nested_attributes(records: Records):
     for name, value in {"in a list": [records.file], "in a dict": {"a": records.file}, "a database": database}.items():
         held[name] = Records(records.path, at_once=False)
         held[name].more = value
-    assert {name: open_thing(items) is not None for name, items in held.items()} == dict.fromkeys(held, True)
+    assert {name: find_open_handle(items) is not None for name, items in held.items()} == dict.fromkeys(held, True)
     database.close()
 
 
 def test_data_set_without_open_resources_needs_no_lock(path: Path):
     plain = Records(path, at_once=False)
     plain.more = [threading.Lock(), torch.zeros(3), np.zeros(3), lambda: None]  # type: ignore[attr-defined]
-    assert open_thing(plain) is None
+    assert find_open_handle(plain) is None
 
 
 def test_samples_that_were_loaded_can_be_handed_to_another_thread_or_process(records: Records):
     splits = mh.data.load((records, records))
-    again = opened_anew(splits)
+    again = reopen_data(splits)
     assert isinstance(again, mh.data.Splits)
-    assert isinstance(again.train, Collated)
+    assert isinstance(again.train, CollatedDataset)
     assert again.train.items is not records
     assert again.train[5][1] == 1

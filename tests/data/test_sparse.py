@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.data import load
-from manyhands.data.dataset import tensors
-from manyhands.data.sparsity import delta, omega, rho
+from manyhands.data.dataset import list_tensors
+from manyhands.data.sparsity import compute_delta, compute_omega, compute_rho
 from manyhands.errors import BadInput
 
 
@@ -25,8 +25,8 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
     n, width, features = data.draw(st.integers(1, 12)), data.draw(st.integers(1, 4)), data.draw(st.integers(1, 20))
     numbers = data.draw(st.lists(st.integers(0, features - 1), min_size=n * width, max_size=n * width))
     indices = torch.tensor(numbers).view(n, width)  # an index may come twice in a row: padding
-    assert (omega(indices), delta(indices), rho(indices)) == count_sparsity(indices)
-    assert delta(indices) <= rho(indices) <= omega(indices) * delta(indices) + 1e-12
+    assert (compute_omega(indices), compute_delta(indices), compute_rho(indices)) == count_sparsity(indices)
+    assert compute_delta(indices) <= compute_rho(indices) <= compute_omega(indices) * compute_delta(indices) + 1e-12
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
 def test_sparsity_measures_match_set_based_counts(spec: str):
     inputs = load(spec).train.inputs
     indices = inputs if isinstance(inputs, torch.Tensor) else inputs[0]
-    assert (omega(indices), delta(indices), rho(indices)) == count_sparsity(indices)
+    assert (compute_omega(indices), compute_delta(indices), compute_rho(indices)) == count_sparsity(indices)
 
 
 @given(st.integers(1, 200), st.integers(1, 40), st.integers(1, 6))
@@ -53,29 +53,29 @@ def test_generated_samples_have_the_promised_support_and_delta(samples: int, han
     assert indices.shape == (samples, support)
     assert (indices.min() >= 0) & (indices.max() < features)
     assert (indices[:, 1:] > indices[:, :-1]).all()  # sorted, none twice
-    assert omega(indices) == support
-    assert delta(indices) == -(-samples // hands) / samples
+    assert compute_omega(indices) == support
+    assert compute_delta(indices) == -(-samples // hands) / samples
     for deal in indices.split(hands):
         assert deal.unique().numel() == deal.numel()
 
 
 def test_delta_formula_is_a_bound_if_support_does_not_divide_features():
     (indices, _) = load("sparse_logistic(samples=500, features=103, support=10)").train.inputs
-    assert delta(indices) <= 50 / 500
+    assert compute_delta(indices) <= 50 / 500
     assert indices.max() >= 100  # the cards left over differ from deal to deal
 
 
 def test_samples_of_one_shuffle_have_disjoint_supports():
     (indices, _) = load("sparse_logistic(samples=200, features=2000, support=10)").train.inputs
-    assert rho(indices) == delta(indices) == 1 / 200
+    assert compute_rho(indices) == compute_delta(indices) == 1 / 200
 
 
 def test_the_defaults_are_sparse_enough_for_hogwild():
     """Whose guarantee is for small Δ and ρ; the issue asks for Δ ≤ 0.05."""
     (indices, _) = load("sparse_logistic").train.inputs
-    assert (omega(indices), delta(indices)) == (10, 0.005)
-    assert rho(indices) <= 0.05
-    assert delta(load("ratings").train.inputs) <= 0.05
+    assert (compute_omega(indices), compute_delta(indices)) == (10, 0.005)
+    assert compute_rho(indices) <= 0.05
+    assert compute_delta(load("ratings").train.inputs) <= 0.05
 
 
 def test_targets_are_separable_and_balanced():
@@ -114,7 +114,7 @@ def test_sparse_data_depends_only_on_its_seed(name: str):
     assert torch.equal(torch.random.get_rng_state(), state)
 
     def numbers(train: object) -> list[torch.Tensor]:
-        return [*tensors(train.inputs), *tensors(train.target)]
+        return [*list_tensors(train.inputs), *list_tensors(train.target)]
 
     assert all(torch.equal(a, b) for a, b in zip(numbers(one), numbers(same), strict=True))
     assert not all(torch.equal(a, b) for a, b in zip(numbers(one), numbers(other), strict=True))

@@ -17,7 +17,7 @@ from manyhands.data.built_in import tinyshakespeare as module
 from manyhands.data.built_in.markov import markov
 from manyhands.data.dataset import Arrays
 from manyhands.data.files import download
-from manyhands.data.text import split, windows
+from manyhands.data.text import make_windows, split_text
 from manyhands.errors import BadInput, DamagedFile
 from tests.data.conftest import Unreachable
 from tests.data.mnist_files import PLACES
@@ -32,7 +32,7 @@ TEXT = b"To be, or not to be: that is the question.\n" * 20
 @pytest.fixture
 def fake_text(monkeypatch: pytest.MonkeyPatch) -> bytes:
     """A small text in place of the real one."""
-    monkeypatch.setattr(module, "LENGTH_B", len(TEXT))
+    monkeypatch.setattr(module, "FILE_SIZE_B", len(TEXT))
     monkeypatch.setattr(module, "SHA256", hashlib.sha256(TEXT).hexdigest())
     return TEXT
 
@@ -45,7 +45,7 @@ def arrays(dataset: Any) -> Arrays:
 @given(st.integers(1, 300), st.integers(1, 40))
 def test_windows_predict_every_character_once_but_the_first_and_the_last_few(n: int, length: int):
     text = torch.arange(n)
-    samples = windows(text, length)
+    samples = make_windows(text, length)
     assert len(samples) == (n - 1) // length
     assert torch.equal(samples.target.flatten(), text[1 : 1 + len(samples) * length])
     assert n - 1 - samples.target.numel() == (n - 1) % length
@@ -57,9 +57,9 @@ def test_no_character_is_both_trained_and_tested_on(n: int, length: int):
     text = torch.arange(n)
     if length >= n - n * 9 // 10:
         with pytest.raises(BadInput, match="to test on"):
-            split("made up", text, length=length)
+            split_text("made up", text, length=length)
         return
-    train, test = split("made up", text, length=length)
+    train, test = split_text("made up", text, length=length)
     assert len(train) > 0
     assert len(test) > 0
     assert int(train.target.max()) < n * 9 // 10 <= int(test.inputs.min())
@@ -117,10 +117,10 @@ def test_missing_file_without_network_suggests_a_fix(network: Unreachable):
 def test_a_download_is_kept_and_used_again(
     fake_text: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: Unreachable
 ):
-    monkeypatch.setattr(download, "_open", lambda url, timeout_s: io.BytesIO(fake_text))
+    monkeypatch.setattr(download, "_open_url", lambda url, timeout_s: io.BytesIO(fake_text))
     first = load("tinyshakespeare(length=8)")
     assert [p.name for p in (tmp_path / "home/.cache/manyhands/tinyshakespeare").iterdir()] == ["input.txt"]
-    monkeypatch.setattr(download, "_open", network)
+    monkeypatch.setattr(download, "_open_url", network)
     assert load("tinyshakespeare(length=8)").source == first.source
     assert not network.asked
 
@@ -130,7 +130,7 @@ def test_a_download_is_kept_and_used_again(
 def test_a_damaged_download_leaves_nothing_behind(
     fake_text: bytes, sent: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(download, "_open", lambda url, timeout_s: io.BytesIO(sent))
+    monkeypatch.setattr(download, "_open_url", lambda url, timeout_s: io.BytesIO(sent))
     with pytest.raises(BadInput, match="could not be downloaded"):
         load("tinyshakespeare")
     assert not [p for p in (tmp_path / "home").rglob("*") if p.is_file()]

@@ -35,7 +35,7 @@ def pytest_pyfunc_call(pyfuncitem):
     if "machines" not in values:
         return None
     arguments = {name: values[name] for name in inspect.signature(pyfuncitem.function).parameters}
-    with guards.standing():
+    with guards.session_scope():
         failure = values["machines"][values["gpus"]].call(pyfuncitem.function, arguments)
     if failure:
         pytest.fail(failure, pytrace=False)

@@ -29,7 +29,7 @@ def wide():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 10))
 
 
-def task_of(**options):
+def make_task(**options):
     return mh.Task(**{"model": layers, "data": "digits", "steps": 2, "batch_size": 32} | options)
 
 
@@ -38,10 +38,10 @@ def train(out=None, resume=False, callbacks=(), **options):
     plan = {name: options.pop(name) for name in vars(mh.Plan()) if name in options}
     plan = mh.Plan(**{"workers": 1, "device": "cuda", "timeout_s": 20, "engine": "eager", "threads": 1} | plan)
     watching = {"progress": False, "evaluate": "end", "log": "none", "callbacks": callbacks}
-    return mh.train(task_of(**options), plan, out=out, resume=resume, **watching)
+    return mh.train(make_task(**options), plan, out=out, resume=resume, **watching)
 
 
-def resumed(folder, **options):
+def train_and_resume(folder, **options):
     """Two steps, an evaluation and a checkpoint; then the same again."""
     train(folder, **options)
     result = train(folder, resume=True, steps=4, **options)

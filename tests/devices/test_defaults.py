@@ -3,7 +3,7 @@
 import pytest
 
 from manyhands.errors import InvalidPlan
-from manyhands.plan import Facts, Plan, resolve
+from manyhands.plan import Plan, PlanEnvironment, resolve
 
 
 @pytest.mark.parametrize(
@@ -26,10 +26,10 @@ from manyhands.plan import Facts, Plan, resolve
     ids=str,
 )
 def test_there_is_a_worker_for_each_gpu_unless_the_plan_needs_cores(options, count, expected):
-    plan = resolve(Plan(**options), Facts(cores=16, gpus=count, stateless=True)).plan
+    plan = resolve(Plan(**options), PlanEnvironment(cores=16, gpus=count, stateless=True)).plan
     assert (plan.workers, plan.device, plan.transport) == expected
 
 
 def test_ampnet_is_rejected_on_gpus():
     with pytest.raises(InvalidPlan, match=r"ampnet on cuda.*device=cpu"):
-        resolve(Plan("ampnet", "pipeline=2", device="cuda", transport="gloo"), Facts(cores=2, gpus=2))
+        resolve(Plan("ampnet", "pipeline=2", device="cuda", transport="gloo"), PlanEnvironment(cores=2, gpus=2))

@@ -14,7 +14,7 @@ import manyhands as mh
 from manyhands.engines import compiled, cuda_graph
 from manyhands.errors import BadInput, ManyhandsError
 from tests.devices.fake_graphs import GRAPHS
-from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, train
+from tests.devices.runs import assert_same_model, cases, layers, normed, stand_in_only, train, train_and_resume
 
 GPUS_NEEDED = 1
 
@@ -118,7 +118,7 @@ TEAMS = {
 
 @cases(TEAMS, quick=())
 def test_a_resumed_run_with_graphs_equals_eager(gpus, case, tmp_path):
-    assert_same_model(resumed(tmp_path, engine="graph", **TEAMS[case]), train(steps=4, **TEAMS[case]), gpus)
+    assert_same_model(train_and_resume(tmp_path, engine="graph", **TEAMS[case]), train(steps=4, **TEAMS[case]), gpus)
 
 
 def hooked():
@@ -195,11 +195,14 @@ def graphed(model):
 @stand_in_only
 def test_the_number_of_graphs_is_bounded(gpus):
     model = nn.Linear(1, 1)
-    forward, sizes = graphed(model), [*range(1, cuda_graph.MOST_SHAPES + 3)] * 3
+    forward, sizes = graphed(model), [*range(1, cuda_graph.MAX_CAPTURED_SHAPES + 3)] * 3
     GRAPHS.clear()
     for size in sizes:
         forward({"x": torch.ones(size, 1, device="cuda")}, None).backward()
-    assert (GRAPHS["captures"], GRAPHS["replays"]) == (2 * cuda_graph.MOST_SHAPES, 4 * cuda_graph.MOST_SHAPES)
+    assert (GRAPHS["captures"], GRAPHS["replays"]) == (
+        2 * cuda_graph.MAX_CAPTURED_SHAPES,
+        4 * cuda_graph.MAX_CAPTURED_SHAPES,
+    )
     assert model.weight.grad.item() == sum(sizes)
 
 
@@ -240,11 +243,11 @@ def test_compiled_reports_what_a_gpu_lacks(gpus):
     ):
         train(engine="compiled")
     with mock.patch.dict("sys.modules", triton=None):
-        assert "pip install triton" in compiled.gpu_problem()
+        assert "pip install triton" in compiled.find_gpu_problem()
 
 
 @pytest.mark.slow
 def test_compiled_learns_what_eager_learns(gpus):
     """Under the fake torch compiles nothing, so there this shows only that the compiled module trains."""
-    with mock.patch.object(compiled, "gpu_problem", str if gpus == "stand-in" else compiled.gpu_problem):
+    with mock.patch.object(compiled, "find_gpu_problem", str if gpus == "stand-in" else compiled.find_gpu_problem):
         assert_same_model(train(engine="compiled", model=normed), train(model=normed), gpus)

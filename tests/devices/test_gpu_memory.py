@@ -10,7 +10,7 @@ import torch
 import manyhands as mh
 from manyhands.cli.documents.run_summary import build_predict_document
 from manyhands.reports.terminal import render_text
-from tests.devices.runs import task_of, train
+from tests.devices.runs import make_task, train
 
 GPUS_NEEDED = 1
 WIDE = {"model": "perceptron(hidden=2000)", "optimizer": "adam"}
@@ -37,7 +37,7 @@ def test_summary_without_gpu_memory_is_kept(gpus, tmp_path):
 
 @pytest.mark.slow
 def test_predict_reports_gpu_memory_and_whether_it_fits(gpus):
-    task, plan = task_of(**WIDE), mh.Plan(workers=1)
+    task, plan = make_task(**WIDE), mh.Plan(workers=1)
     prediction = mh.predict(task, plan)
     text = render_text(build_predict_document(task, prediction))
     assert 1 <= prediction.summary.peak_gpu_memory_B / (PARAMETER_B * prediction.summary.parameters) < 10

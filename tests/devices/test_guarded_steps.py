@@ -14,11 +14,11 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, NonFiniteLoss
 from manyhands.interfaces import guard
-from manyhands.plan import Facts, resolve
+from manyhands.plan import PlanEnvironment, resolve
 from manyhands.training import nonfinite
 from manyhands.training.checkpoints.checkpoint import load_newest
 from manyhands.training.gpu import deferred_losses
-from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, train
+from tests.devices.runs import assert_same_model, cases, layers, normed, train, train_and_resume
 
 GPUS_NEEDED = 1
 
@@ -62,7 +62,7 @@ def outcome(folder, **options):
     usual = {"model": normed, "optimizer": "adam", "schedule": "cosine", "ema": 0.9, "steps": 7, "batch_size": 8}
     error = ""
     try:
-        with patch.object(deferred_losses, "EVERY_S", 1e6), patch.object(nonfinite, "MOST", 2):
+        with patch.object(deferred_losses, "READ_INTERVAL_S", 1e6), patch.object(nonfinite, "MAX_CONSECUTIVE_SKIPS", 2):
             train(folder, **usual | options)
     except NonFiniteLoss as e:
         error = str(e).replace(folder, "")
@@ -107,7 +107,7 @@ def test_a_step_that_is_not_finite_ends_as_on_the_cpu(gpus, case, tmp_path):
 )
 def test_fused_updates_keep_the_optimizers_options(gpus, optimizer, tmp_path):
     options = {"optimizer": f"{optimizer}weight_decay=0.3)"}
-    assert_same_model(resumed(tmp_path, **options), train(device="cpu", steps=4, **options), gpus)
+    assert_same_model(train_and_resume(tmp_path, **options), train(device="cpu", steps=4, **options), gpus)
 
 
 def steep(outputs, target):
@@ -159,7 +159,7 @@ def test_float16_rejects_parameters_in_half_precision(gpus):
 )
 def test_float16_is_rejected_without_loss_scaling(plan):
     with pytest.raises(InvalidPlan, match="precision='float16'"):
-        resolve(mh.Plan(workers=2, precision="float16", **plan), Facts(cores=2, gpus=2))
+        resolve(mh.Plan(workers=2, precision="float16", **plan), PlanEnvironment(cores=2, gpus=2))
 
 
 def test_tf32_holds_during_a_run_and_not_after_it(gpus):

@@ -11,7 +11,16 @@ from manyhands.api.common import trial_run
 from manyhands.errors import ManyhandsError
 from manyhands.strategies import strategies
 from tests.devices.fake_cuda import GPUS
-from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, task_of, train
+from tests.devices.runs import (
+    assert_same_model,
+    cases,
+    layers,
+    make_task,
+    normed,
+    stand_in_only,
+    train,
+    train_and_resume,
+)
 from tests.user_loop.running import warnings_logged
 
 GPUS_NEEDED = 1
@@ -37,7 +46,7 @@ ROUNDED = {name: {"precision": name} for name in ("bfloat16", "flexpoint")}
 
 @cases(EXACT | ROUNDED, quick=EXACT)
 def test_a_resumed_run_learns_what_the_cpu_learns(gpus, case, tmp_path):
-    result = resumed(f"{tmp_path}/gpu", **(EXACT | ROUNDED)[case])
+    result = train_and_resume(f"{tmp_path}/gpu", **(EXACT | ROUNDED)[case])
     if case in EXACT:
         assert_same_model(result, train(device="cpu", steps=4, **EXACT[case]), gpus)
 
@@ -114,8 +123,8 @@ def test_the_copy_of_rnn_weights_is_explained_on_a_gpu(gpus, device, count):
 
 @pytest.mark.parametrize("compute", [None, pytest.param("measured", marks=pytest.mark.slow)])
 def test_predict_measures_a_step(gpus, compute):
-    with patch.object(trial_run, "RUNS", 1):
-        assert mh.predict(task_of(), mh.Plan(workers=1), compute=compute, fresh=True).summary.step_s.median > 0
+    with patch.object(trial_run, "TRIAL_RUNS", 1):
+        assert mh.predict(make_task(), mh.Plan(workers=1), compute=compute, fresh=True).summary.step_s.median > 0
 
 
 def test_devices_cannot_be_mixed(gpus):

@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands.communication.transports.nccl.communicator import NcclCommunicator
 from manyhands.errors import BadInput, DeadlineExceeded
-from manyhands.launch.worker_group import team
-from manyhands.training.run import device_of
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.training.run import get_device
 from tests.devices.fake_cuda import GPUS
 from tests.devices.fake_nccl import ENDINGS
 from tests.devices.runs import layers, stand_in_only, train
@@ -20,7 +20,7 @@ GPUS_NEEDED = 2
 
 
 def on_ranks(job, *arguments, transport="gloo", size=2):
-    with team(transport, size, threads=1, timeout_s=20) as workers:
+    with start_worker_group(transport, size, threads=1, timeout_s=20) as workers:
         return workers.run(f"{job.__module__}:{job.__name__}", *arguments, deadline_s=50)
 
 
@@ -93,8 +93,8 @@ def test_two_ranks_on_one_gpu_are_rejected(gpus, tmp_path):
 
 def renumber(member):
     comm, plan = member.comm, mh.Plan(device="cuda")
-    before = device_of(plan, comm)
-    return comm.rank == 1 or device_of(plan, comm.without([1])) == before
+    before = get_device(plan, comm)
+    return comm.rank == 1 or get_device(plan, comm.exclude_ranks([1])) == before
 
 
 def test_a_worker_keeps_its_gpu_when_another_is_lost(gpus):

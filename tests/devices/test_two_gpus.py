@@ -6,7 +6,7 @@ import pytest
 
 import manyhands as mh
 from manyhands.prediction.search import race
-from tests.devices.runs import assert_same_model, cases, normed, resumed, task_of, train, wide
+from tests.devices.runs import assert_same_model, cases, make_task, normed, train, train_and_resume, wide
 from tests.devices.test_guarded_steps import assert_fails_as_on_the_cpu, loader
 from tests.devices.test_ranks import as_launched, on_ranks
 
@@ -55,7 +55,7 @@ OTHERS = {
 @cases(EXACT | OTHERS, quick={"synchronous"})
 def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
     options = (EXACT | OTHERS)[case]
-    result = resumed(tmp_path, **{"workers": 2} | options)
+    result = train_and_resume(tmp_path, **{"workers": 2} | options)
     assert result.summary.transport == options.get("transport", "nccl")
     if case in EXACT:
         task = {name: value for name, value in options.items() if name not in vars(mh.Plan())}
@@ -82,7 +82,7 @@ def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, half, tmp_path):
 @pytest.mark.parametrize("compute", [None, "measured"])
 @pytest.mark.parametrize("mesh", ["data=2", "pipeline=2"])
 def test_predict_measures_a_step(gpus, mesh, compute):
-    assert mh.predict(task_of(), mh.Plan(mesh=mesh), compute=compute, fresh=True).summary.step_s.median > 0
+    assert mh.predict(make_task(), mh.Plan(mesh=mesh), compute=compute, fresh=True).summary.step_s.median > 0
 
 
 @pytest.mark.slow
@@ -93,8 +93,8 @@ def test_one_workers_loss_that_is_not_finite_ends_as_on_the_cpu(gpus, nonfinite,
 
 def test_search_runs_plans_on_one_and_two_gpus_with_each_engine(gpus):
     lists = {"strategies": ["synchronous"], "compressors": ["none"], "meshes": ["data"], "micro_batches": [1]}
-    with patch.object(race, "next_round", lambda *_: []):
-        ranking = mh.search(task_of(), workers=[1, 2], threads=[1], **lists)
+    with patch.object(race, "choose_next_round", lambda *_: []):
+        ranking = mh.search(make_task(), workers=[1, 2], threads=[1], **lists)
     ran = {(row.plan.workers, row.plan.device, row.plan.engine) for row in ranking.ranked if row.timed}
     assert ran == {(workers, "cuda", engine) for workers in (1, 2) for engine in ("eager", "graph")}, ranking.refused
 
@@ -102,7 +102,7 @@ def test_search_runs_plans_on_one_and_two_gpus_with_each_engine(gpus):
 @pytest.mark.slow
 def test_search_ranks_plans(gpus):
     ranking = mh.search(
-        task_of(),
+        make_task(),
         workers=[1, 2, 4],
         strategies=["synchronous"],
         compressors=["none"],

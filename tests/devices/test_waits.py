@@ -8,13 +8,13 @@ import torch
 from torch import nn
 
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
-from manyhands.data.pixels import Pixels
+from manyhands.data.pixels import ByteImages
 from manyhands.models import host_copies
 from manyhands.training.gpu import deferred_losses
 from manyhands.training.logging import step_log
 from manyhands.training.sampling import to_gpu
 from tests.devices.fake_cuda import GPUS
-from tests.devices.runs import assert_same_model, cases, normed, resumed, stand_in_only, train, wide
+from tests.devices.runs import assert_same_model, cases, normed, stand_in_only, train, train_and_resume, wide
 from tests.devices.test_ranks import as_launched, on_ranks
 
 GPUS_NEEDED = 1
@@ -25,7 +25,7 @@ def waits_of_two_steps(folder=None, **options):
     counts = []
     for steps in (2, 4):
         GPUS.waits.clear()
-        with patch.object(deferred_losses, "EVERY_S", 1e6), patch.object(step_log, "EVERY_S", 1e6):
+        with patch.object(deferred_losses, "READ_INTERVAL_S", 1e6), patch.object(step_log, "MIN_LOG_INTERVAL_S", 1e6):
             train(folder and f"{folder}/{steps}", steps=steps, **options)
         counts.append(GPUS.waits.copy())
     return Counter(reason for reason, _ in (counts[1] - counts[0]).elements())
@@ -76,13 +76,13 @@ def test_over_nccl_a_step_neither_reads_nor_copies(gpus, tmp_path):
 @stand_in_only
 @pytest.mark.slow
 def test_with_data_that_does_not_fit_the_host_waits_only_for_earlier_steps(gpus):
-    with patch.object(to_gpu, "ROOM", 0):
+    with patch.object(to_gpu, "MAX_MEMORY_FRACTION", 0):
         assert waits_of_two_steps() == {"event": 2}
 
 
 def test_data_that_does_not_fit_trains_the_same(gpus, tmp_path):
-    with patch.object(to_gpu, "ROOM", 0):
-        assert_same_model(resumed(tmp_path), train(device="cpu", steps=4), gpus)
+    with patch.object(to_gpu, "MAX_MEMORY_FRACTION", 0):
+        assert_same_model(train_and_resume(tmp_path), train(device="cpu", steps=4), gpus)
 
 
 @pytest.mark.parametrize("ahead", [False, True])
@@ -95,7 +95,7 @@ def test_batches_are_prefetched_and_errors_are_raised_in_order(gpus, ahead):
             yield k, {"x": torch.tensor([k]).expand(3)}, None
         raise OSError("unreadable")
 
-    copies = to_gpu.copied(batches(), "cuda:0", ahead=ahead)
+    copies = to_gpu.copy_batches(batches(), "cuda:0", ahead=ahead)
     assert next(copies)[1]["x"].is_cuda
     assert len(fetched) == 1 + ahead
     assert next(copies)[1]["x"].tolist() == [1, 1, 1]
@@ -104,7 +104,10 @@ def test_batches_are_prefetched_and_errors_are_raised_in_order(gpus, ahead):
 
 
 def test_images_lie_on_the_gpu_as_bytes(gpus):
-    data, rows = Pixels(torch.arange(200, dtype=torch.uint8).view(4, 50), torch.arange(4), (0.1, 0.3)), torch.arange(2)
+    data, rows = (
+        ByteImages(torch.arange(200, dtype=torch.uint8).view(4, 50), torch.arange(4), (0.1, 0.3)),
+        torch.arange(2),
+    )
     there = data.to("cuda")
     assert there.size_B == 200 + 4 * 8 + 4
     torch.testing.assert_close(there.rows(rows.cuda())[0].cpu(), data.rows(rows)[0])
@@ -113,10 +116,10 @@ def test_images_lie_on_the_gpu_as_bytes(gpus):
 def test_a_host_copy_serves_views_until_the_tensor_changes(gpus):
     here = torch.arange(16).view(4, 4)[1:]
     there = here.cuda()
-    host_copies.remember(there, lambda: here)
-    assert torch.equal(host_copies.known(there[1:, 2:]), here[1:, 2:])
+    host_copies.register_host_copy(there, lambda: here)
+    assert torch.equal(host_copies.find_host_copy(there[1:, 2:]), here[1:, 2:])
     there[0, 0] = -100
-    assert host_copies.known(there) is None
+    assert host_copies.find_host_copy(there) is None
 
 
 def test_one_worker_keeps_no_parameters_on_the_host(gpus):

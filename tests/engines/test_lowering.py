@@ -5,15 +5,15 @@ import torch
 from torch import fx, nn
 from torch.nn import functional as F
 
-from manyhands.engines.chain.lowering import lower
-from manyhands.engines.chain.torch_functions import Unfit
+from manyhands.engines.chain.lowering import lower_model
+from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.models import factory
 
 IMAGES, VECTORS = torch.zeros(2, 1, 28, 28), torch.zeros(2, 12)
 
 
 def kinds(model, inputs=IMAGES):
-    return [layer.kind for layer in lower(model, inputs).layers]
+    return [layer.kind for layer in lower_model(model, inputs).layers]
 
 
 class Mnist(nn.Module):
@@ -45,7 +45,7 @@ class Mnist(nn.Module):
 
 def test_a_traced_forward_in_functional_style_is_a_chain():
     model = Mnist()
-    lowered = lower(fx.symbolic_trace(model), IMAGES)
+    lowered = lower_model(fx.symbolic_trace(model), IMAGES)
     assert [layer.kind for layer in lowered.layers] == [
         *("convolution", "convolution", "dropout", "flatten", "linear", "dropout", "linear")
     ]
@@ -90,7 +90,7 @@ def ours(name):
 
 
 def test_our_own_networks_are_chains():
-    cnn = lower(ours("cnn"), IMAGES)
+    cnn = lower_model(ours("cnn"), IMAGES)
     assert [layer.kind for layer in cnn.layers] == ["convolution", "convolution", "flatten", "linear"]
     assert kinds(ours("perceptron")) == ["linear", "linear"]
     assert kinds(ours("logistic")) == ["linear"]
@@ -109,8 +109,8 @@ def test_a_users_forward_is_neither_translated_nor_called():
         def forward(self, x):
             pytest.fail("it was called")
 
-    with pytest.raises(Unfit, match="Failing has its own forward"):
-        lower(nn.Sequential(Failing(12, 3)), VECTORS)
+    with pytest.raises(UnsupportedModel, match="Failing has its own forward"):
+        lower_model(nn.Sequential(Failing(12, 3)), VECTORS)
 
 
 @pytest.mark.parametrize(
@@ -130,8 +130,8 @@ def test_a_traced_forward_with_more_than_a_chain_of_layers_is_rejected(rule, rea
         def forward(self, x):
             return self.last(rule(self.last, x))
 
-    with pytest.raises(Unfit, match=reason):
-        lower(fx.symbolic_trace(Around()), VECTORS)
+    with pytest.raises(UnsupportedModel, match=reason):
+        lower_model(fx.symbolic_trace(Around()), VECTORS)
 
 
 def test_lowering_preserves_the_batch():
@@ -171,13 +171,13 @@ def sequential(*modules, inputs=IMAGES):
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_unsupported_layers_are_named(module, reason):
-    with pytest.raises(Unfit, match=reason):
-        lower(sequential(module), IMAGES)
+    with pytest.raises(UnsupportedModel, match=reason):
+        lower_model(sequential(module), IMAGES)
 
 
 @pytest.mark.parametrize("size", [1, 2, 4, 7, (4, 14), (None, 2)])
 def test_adaptive_pooling_in_even_windows_is_pooling(size):
     model = sequential(nn.Tanh(), nn.AdaptiveAvgPool2d(size))
-    pooling = lower(model, IMAGES).layers[1]
+    pooling = lower_model(model, IMAGES).layers[1]
     images = torch.randn(2, 1, 28, 28)
     assert torch.allclose(F.avg_pool2d(images, pooling.kernel_size), model[1](images), atol=1e-6)

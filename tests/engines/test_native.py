@@ -12,9 +12,9 @@ from torch.nn.utils import parametrizations
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.engines import native as native_engine
-from manyhands.engines.chain.lowering import lower
+from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.chain.speedup import estimate_chain_gain
-from manyhands.engines.native import Native, NativeStep, end_native
+from manyhands.engines.native import NativeEngine, NativeStep, stop_native_engine
 from manyhands.interfaces import Batch
 from manyhands.models import factory, losses
 from manyhands.models.losses import CrossEntropy, SquaredError
@@ -22,7 +22,7 @@ from manyhands.operators.bindings import library
 from manyhands.replica.data_replica import DataReplica
 from tests.engines.test_lowering import Mnist
 
-pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
+pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 
 INPUTS, CLASSES = 12, 5
 LOSS = CrossEntropy()
@@ -53,14 +53,14 @@ class Run:
             loss, _ = self.replica.gradients(one)
             self.losses.append(float(loss))
             self.gradients.append(torch.cat([p.grad for p in self.replica.pieces]))
-            self.agreed.append(self.replica._engine is not None and self.replica._engine.agreed)
+            self.agreed.append(self.replica._engine is not None and self.replica._engine.is_verified)
             for piece in self.replica.pieces:
                 self.replica.apply(piece, 0, piece.flat.numel())
             if between is not None:
                 between(self.model)
         self.generator = torch.get_rng_state()
         self.recorded = 0 if self.replica._follower is None else self.replica._follower.statistics.native_steps
-        end_native(self.model)
+        stop_native_engine(self.model)
 
 
 def compare_with_eager(make, **options):
@@ -396,7 +396,7 @@ def test_a_batch_has_the_same_program_whichever_comes_first(monkeypatch):
     ],
 )
 def test_the_rule_prefers_a_chain_for_small_layers_on_few_threads(name, samples, threads, is_chain):
-    layers = lower(factory.build(name, inputs=(1, 28, 28), classes=10), torch.zeros(2, 1, 28, 28)).layers
+    layers = lower_model(factory.build(name, inputs=(1, 28, 28), classes=10), torch.zeros(2, 1, 28, 28)).layers
     assert (estimate_chain_gain(layers, samples, threads) > 1) == is_chain
 
 
@@ -483,7 +483,7 @@ def test_a_scripted_model_is_not_recorded(caplog):
 
 def test_a_native_part_may_begin_with_a_module_that_overwrites_its_inputs():
     model = nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.ReLU(inplace=True), nn.Linear(4, 2))
-    assert Native().refusal(model, nn.CrossEntropyLoss(), torch.eye(4)) == ""
+    assert NativeEngine().find_obstacle(model, nn.CrossEntropyLoss(), torch.eye(4)) == ""
 
 
 def test_a_loss_beyond_float32_is_not_finite():

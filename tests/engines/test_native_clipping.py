@@ -9,9 +9,9 @@ import torch
 from torch import nn
 from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grads_with_norm_
 
-from manyhands.engines.patches.clipping import native_clipping
+from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.operators.bindings import library
-from manyhands.user_loop.step.torch_hooks import around_norm
+from manyhands.user_loop.step.torch_hooks import intercept_total_norm
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="no native library")
 
@@ -38,7 +38,7 @@ def is_native() -> bool:
 def test_norm_is_accurate_and_scaling_matches_torch(max_norm):
     actual, expected = make_parameters(), make_parameters()
     exact = torch.cat([p.grad.double().flatten() for p in expected[:-1]]).norm().float()
-    with native_clipping():
+    with use_native_clipping():
         norm = clip_grad_norm_(iter(actual), max_norm)
     torch.testing.assert_close(norm, exact, rtol=2e-7, atol=0)  # one rounding of a float
     clip_grads_with_norm_(expected, max_norm, norm)
@@ -51,7 +51,7 @@ def test_threads_do_not_change_the_result():
         for threads in (1, 3):
             torch.set_num_threads(threads)
             parameters = make_parameters()
-            with native_clipping():
+            with use_native_clipping():
                 results.append([clip_grad_norm_(parameters, 1.0), *gradients(parameters)])
     finally:
         torch.set_num_threads(before)
@@ -62,7 +62,7 @@ def test_threads_do_not_change_the_result():
 def test_nonfinite_norms_behave_as_in_torch(value):
     actual, expected = make_parameters(), make_parameters()
     actual[3].grad[62] = expected[3].grad[62] = value
-    with native_clipping():
+    with use_native_clipping():
         with pytest.raises(RuntimeError, match="non-finite"):
             clip_grad_norm_(actual, 1.0, error_if_nonfinite=True)
         norm = clip_grad_norm_(actual, 1.0)
@@ -83,15 +83,15 @@ def test_other_cases_equal_torch(case):
         return [clip_grad_norm_(chosen, 0.1, 1 if case == "order" else 2), gradients(parameters)]
 
     expected = clip()
-    with native_clipping():
+    with use_native_clipping():
         torch.testing.assert_close(clip(), expected, rtol=0, atol=0)
 
 
 def test_contexts_exit_in_any_order_and_affect_one_thread():
     before = dict(vars(clip_grad))
     with contextlib.ExitStack() as first, contextlib.ExitStack() as second, ThreadPoolExecutor(1) as pool:
-        first.enter_context(native_clipping())
-        second.enter_context(native_clipping())
+        first.enter_context(use_native_clipping())
+        second.enter_context(use_native_clipping())
         assert not pool.submit(is_native).result(timeout=30)
         first.close()
         assert is_native()
@@ -100,7 +100,7 @@ def test_contexts_exit_in_any_order_and_affect_one_thread():
 
 @pytest.mark.parametrize("is_first", [True, False])
 def test_wrapper_of_the_norm_is_never_bypassed(is_first):
-    contexts = [native_clipping(), around_norm(lambda *_: [torch.tensor([3.0, 4.0])])]
+    contexts = [use_native_clipping(), intercept_total_norm(lambda *_: [torch.tensor([3.0, 4.0])])]
     with contexts[not is_first], contexts[is_first]:
         assert clip_grad_norm_(make_parameters(), 1.0) == 5
         assert is_native() == is_first

@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.engines.chain.evaluation import GROUP, NativeOutputs
-from manyhands.engines.chain.lowering import lower
+from manyhands.engines.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
+from manyhands.engines.chain.lowering import lower_model
 from manyhands.operators.bindings import library
 
-pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
+pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 
 
 class Counted(nn.Module):
@@ -26,8 +26,8 @@ class Counted(nn.Module):
 
 
 def make_evaluator(model, shape):
-    evaluator = NativeOutputs(model)
-    evaluator.prepare(lower(model.layers, torch.randn(2, *shape)), shape)
+    evaluator = NativeEvaluator(model)
+    evaluator.prepare(lower_model(model.layers, torch.randn(2, *shape)), shape)
     return evaluator.eval()
 
 
@@ -36,7 +36,7 @@ def count_model_calls(model, shape, batches):
     evaluator = make_evaluator(model, shape)
     before = Counted.calls
     generator = torch.Generator().manual_seed(0)
-    inputs = [torch.randn(GROUP + 9, *shape, generator=generator) for _ in range(batches)]
+    inputs = [torch.randn(EVAL_CHUNK_SIZE + 9, *shape, generator=generator) for _ in range(batches)]
     with torch.no_grad():
         actual = [evaluator(x) for x in inputs]
         calls = Counted.calls - before

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from manyhands.engines.patches.optimizer_step import RULES, native_update
+from manyhands.engines.patches.optimizer_step import RULES, use_native_update
 from manyhands.operators.bindings import library, updates
 from tests.operators.test_updates import RECIPES
 
@@ -44,7 +44,7 @@ def train(make, change=None, *, native, shapes=SHAPES, steps=5):
     torch.manual_seed(0)
     parameters = [nn.Parameter(torch.randn(shape)) for shape in shapes]
     optimizer = make([{"params": parameters[:2], "lr": 0.02}, {"params": parameters[2:]}])
-    with native_update(optimizer) if native else contextlib.nullcontext() as update:
+    with use_native_update(optimizer) if native else contextlib.nullcontext() as update:
         for step in range(steps):
             optimizer.zero_grad(set_to_none=step != 1)
             for i, p in enumerate(parameters):
@@ -182,7 +182,7 @@ def test_channels_last_is_native_and_float64_is_not():
     model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
     twin = copy.deepcopy(model)
     optimizer, reference = optim.Adam(model.parameters()), optim.Adam(twin.parameters())
-    with native_update(optimizer) as update:
+    with use_native_update(optimizer) as update:
         for dtype in (torch.float32, torch.float32, torch.float64):
             x = torch.randn(2, 3, 4, 4, dtype=dtype)
             for m, o in ((model, optimizer), (twin, reference)):
@@ -199,7 +199,7 @@ def test_closure_runs_with_gradients_and_stale_graphs_are_detected():
     p = nn.Parameter(torch.ones(2))
     optimizer = optim.SGD([p], lr=0.25)
     stale = p.square().sum()
-    with native_update(optimizer), torch.no_grad():
+    with use_native_update(optimizer), torch.no_grad():
         assert optimizer.step(closure=lambda: p.square().sum().backward() or 7) == 7
     assert p.tolist() == [0.5, 0.5]
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
@@ -209,7 +209,7 @@ def test_closure_runs_with_gradients_and_stale_graphs_are_detected():
 def test_copy_of_the_optimizer_updates_its_own_parameters():
     p = nn.Parameter(torch.ones(1))
     optimizer = optim.SGD([p], lr=1.0)
-    with native_update(optimizer):
+    with use_native_update(optimizer):
         twin = copy.deepcopy(optimizer)
         (q,) = twin.param_groups[0]["params"]
         p.grad, q.grad = torch.ones(1), torch.ones(1)
@@ -222,7 +222,7 @@ def test_grad_scaler_unscales_and_skips(fused):
     p = nn.Parameter(torch.ones(1))
     optimizer = optim.SGD([p], lr=0.25, fused=fused)
     scaler = torch.amp.GradScaler("cpu")
-    with native_update(optimizer):
+    with use_native_update(optimizer):
         for factor in (1.0, torch.inf, 1.0):
             optimizer.zero_grad()
             scaler.scale(p.sum() * factor).backward()
@@ -236,12 +236,12 @@ def test_earlier_scheduler_is_native_but_a_users_wrapper_is_kept():
     p.grad = torch.ones(1)
     optimizer = optim.SGD([p], lr=1.0)
     scheduler = optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
-    with native_update(optimizer) as update:
+    with use_native_update(optimizer) as update:
         optimizer.step()
         scheduler.step()
     assert update.native_steps == 1
     optimizer.step = functools.wraps(optimizer.step)(lambda: "mine")
-    with native_update(optimizer) as update:
+    with use_native_update(optimizer) as update:
         assert optimizer.step() == "mine"
     assert update.reason == "its step has been replaced"
 

@@ -13,16 +13,16 @@ from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
 import manyhands as mh
-from manyhands.engines.chain.function import Run as ChainRun
-from manyhands.engines.chain.lowering import lower
-from manyhands.engines.native import Native
-from manyhands.engines.patches.operators import native_operators
+from manyhands.engines.chain.function import DifferentiableChain as ChainRun
+from manyhands.engines.chain.lowering import lower_model
+from manyhands.engines.native import NativeEngine
+from manyhands.engines.patches.operators import use_native_operators
 from manyhands.models.architectures.cnn import ChannelsLast
 from manyhands.operators.bindings import library
 from tests.engines.test_native import CLASSES, Run, batch, compare_with_eager
 from tests.user_loop.running import count_native_nodes
 
-pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
+pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 
 BATCHES = [batch(6, (1, 4, 4), seed) for seed in range(4)]
 
@@ -232,7 +232,7 @@ def test_a_users_loss_may_differentiate_the_outputs(create_graph):
 
 def test_an_evaluation_follows_a_change():
     run = Run(build_chain, "native", BATCHES)
-    answering, x = run.replica.answering.eval(), BATCHES[0].inputs
+    answering, x = run.replica.inference_model.eval(), BATCHES[0].inputs
     with torch.no_grad():
         answering(x)
         run.model[2] = nn.Sigmoid().eval()
@@ -240,13 +240,13 @@ def test_an_evaluation_follows_a_change():
 
 
 def test_a_model_with_its_own_forward_is_not_rejected():
-    assert Native().refusal(Clipped(4, 2), nn.CrossEntropyLoss(), torch.eye(4)) == ""
+    assert NativeEngine().find_obstacle(Clipped(4, 2), nn.CrossEntropyLoss(), torch.eye(4)) == ""
 
 
 @pytest.mark.parametrize("patched", [(nn.Conv2d, "forward"), (nn.Conv2d, "_conv_forward"), (F, "conv2d")])
 def test_operators_do_not_bypass_a_patch(patched, monkeypatch):
     layer, x = nn.Conv2d(64, 64, 3, padding=1), torch.randn(8, 64, 16, 16)
-    with native_operators(layer):
+    with use_native_operators(layer):
         assert count_native_nodes(layer(x)) == 1
         monkeypatch.setattr(*patched, lambda *args: x)
         assert layer(x) is x
@@ -273,7 +273,7 @@ def test_second_derivatives_of_every_kind_of_layer_match_torch():
         *(nn.Linear(9, 3), nn.LogSoftmax(1)),
     )
     x, results = torch.randn(7, 2, 8, 12, requires_grad=True), []
-    for compute in (model, ChainRun(lower(model, x.detach()))):
+    for compute in (model, ChainRun(lower_model(model, x.detach()))):
         torch.manual_seed(1)
         (slope,) = torch.autograd.grad(compute(x).square().sum(), x, create_graph=True)
         results.append([slope, *torch.autograd.grad(slope.square().sum(), list(model.parameters()))])

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import manyhands as mh
 from manyhands.api.common import loader_processes
 from manyhands.errors import BadInput
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.parallelism.pipeline.splitting import stages
 from tests.user_loop.launching import RUN, command, ended, job_with_a_free_port, slurm_variables, started, write
 from tests.user_loop.running import (
@@ -116,7 +116,7 @@ def train_each_request(member, folder):
 
 
 def test_train_rejects_differing_requests_on_every_rank(tmp_path):
-    with team("gloo", 2, threads=1, timeout_s=60) as workers:
+    with start_worker_group("gloo", 2, threads=1, timeout_s=60) as workers:
         first, second = workers.run(f"{__name__}:train_each_request", str(tmp_path), deadline_s=250)
     assert first == second
     for message, (expected, *_) in zip(first, make_requests(0), strict=True):
@@ -136,7 +136,7 @@ def train_with_other_timings(member, folder):
     outcomes = []
     with (
         patch.object(stages, "_time_parts", return_value=[[9, 1, 1], [1, 1, 9]][rank]),
-        patch.object(loader_processes, "_fetchers_for", return_value=1 - rank),
+        patch.object(loader_processes, "_choose_fetcher_count", return_value=1 - rank),
     ):
         for options in ({}, {"strategy": "pipedream"}, {"compress": "auto"}):
             plan = mh.Plan(mesh="pipeline=2", device="cpu", **options)
@@ -149,7 +149,7 @@ def train_with_other_timings(member, folder):
 
 
 def test_ranks_with_different_timings_use_rank_0s_choices(tmp_path):
-    with team("gloo", 2, threads=1, timeout_s=60) as workers:
+    with start_worker_group("gloo", 2, threads=1, timeout_s=60) as workers:
         first, second = workers.run(f"{__name__}:train_with_other_timings", str(tmp_path), deadline_s=250)
     assert first == second
     for outcome in second:

@@ -7,12 +7,12 @@ import pytest
 import torch.distributed as dist
 
 from manyhands.communication.transports.torch_distributed import addresses
-from manyhands.communication.transports.torch_distributed.rendezvous import LaunchedRank, meet
+from manyhands.communication.transports.torch_distributed.rendezvous import LaunchedRank, wait_for_ranks
 from manyhands.errors import CommunicationError, DeadlineExceeded
 
 
 def attend(store, rank, timeout_s=20):
-    return meet(LaunchedRank(store, rank, 3, rank, one_host=True), timeout_s)[0]
+    return wait_for_ranks(LaunchedRank(store, rank, 3, rank, one_host=True), timeout_s)[0]
 
 
 @pytest.mark.parametrize("came_before", [(), (0,), (1,), (1, 0), (2, 2, 0, 1, 0)])
@@ -38,4 +38,4 @@ def test_closed_store_is_reported():
 
 def test_loopback_is_not_offered_to_other_hosts(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "127.0.1.1")
-    assert addresses.own("127.0.0.1") == addresses.own("") == ""
+    assert addresses.find_own_address("127.0.0.1") == addresses.find_own_address("") == ""

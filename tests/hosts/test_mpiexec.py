@@ -14,7 +14,7 @@ import pytest
 from manyhands.communication.transports.mpi import Mpi, launcher
 from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from tests import guards
 from tests.user_loop.launching import needs
 
@@ -61,7 +61,7 @@ def test_each_mpiexec_gets_its_own_options(monkeypatch, tmp_path, version, user,
 def test_mpiexec_error_output_is_shown(monkeypatch, tmp_path, capfd):
     needs("mpi")
     stand_in(monkeypatch, tmp_path, "another")
-    with pytest.raises(WorkerFailed, match=r"ended with status 7.*above"), team("mpi", 2):
+    with pytest.raises(WorkerFailed, match=r"ended with status 7.*above"), start_worker_group("mpi", 2):
         pass
     assert "no slots" in capfd.readouterr().err
 
@@ -70,7 +70,7 @@ def test_mpiexec_error_output_is_shown(monkeypatch, tmp_path, capfd):
 def test_inside_an_allocation_all_ranks_start_on_this_host():
     needs("mpi")
     words = [*launcher.mpiexec(2), "sh", "-c", "echo $MPI_LOCALNRANKS$OMPI_COMM_WORLD_LOCAL_SIZE"]
-    assert subprocess.check_output(words, env=launcher.variables(), text=True, timeout=30).split() == ["2", "2"]
+    assert subprocess.check_output(words, env=launcher.build_environment(), text=True, timeout=30).split() == ["2", "2"]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def describe(member):
 @pytest.mark.usefixtures("allocation")
 def test_open_mpi_oversubscribes_without_binding_or_listeners(open_mpi, monkeypatch, capfd):
     monkeypatch.setenv("MPI4PY_LIBMPI", str(open_mpi / "lib/libmpi.so.40"))
-    with team("mpi", 3) as workers:
+    with start_worker_group("mpi", 3) as workers:
         assert workers.run(f"{__name__}:describe") == [["Open MPI", len(os.sched_getaffinity(0)), []]] * 3
     assert "Error" not in capfd.readouterr().err
 
@@ -106,5 +106,5 @@ def test_mismatched_mpiexec_and_library_are_rejected(open_mpi, monkeypatch, tmp_
     monkeypatch.setattr(launcher, "find_mpiexec", lambda: str(mpich))
     monkeypatch.setenv("MPI4PY_LIBMPI", str(open_mpi / "lib/libmpi.so.40"))
     monkeypatch.setenv("OMPI_MCA_btl_sm_backing_directory", str(tmp_path))  # files stay without Open MPI's own launcher
-    with pytest.raises(BadInput, match="another MPI"), team("mpi", 2):
+    with pytest.raises(BadInput, match="another MPI"), start_worker_group("mpi", 2):
         pass

@@ -22,17 +22,17 @@ def in_step_with_pty(monkeypatch):
 
 
 def test_task_0_without_further_evidence_is_the_shell():
-    assert environment.launched() is None
+    assert environment.detect_launcher() is None
 
 
 def test_other_tasks_are_ranks(monkeypatch):
     monkeypatch.setenv("SLURM_PROCID", "1")
-    assert environment.launched().rank == 1
+    assert environment.detect_launcher().rank == 1
 
 
 def test_a_program_that_is_the_task_itself_is_a_rank(monkeypatch):
     monkeypatch.setenv("SLURM_TASK_PID", str(os.getpid()))
-    assert environment.launched().size == 4
+    assert environment.detect_launcher().size == 4
 
 
 @pytest.mark.parametrize("has_terminal", [True, False], ids=["the shell", "a script of a further srun"])
@@ -43,7 +43,7 @@ def test_other_process_group_is_a_shell_command_only_with_a_terminal(monkeypatch
         try:
             task.stdout.readline()
             monkeypatch.setenv("SLURM_TASK_PID", str(task.pid))
-            assert (environment.launched() is None) == has_terminal
+            assert (environment.detect_launcher() is None) == has_terminal
         finally:
             task.kill()
             os.close(ours)

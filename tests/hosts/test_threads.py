@@ -10,9 +10,9 @@ import torch
 from manyhands import Task, data, testing
 from manyhands._internal.host import cpus
 from manyhands.api.common import loader_processes
-from manyhands.api.common.resolve_plan import machine_facts, with_equal_threads
+from manyhands.api.common.resolve_plan import collect_machine_environment, equalize_threads
 from manyhands.launch import environment
-from manyhands.plan import Facts, Plan, resolve
+from manyhands.plan import Plan, PlanEnvironment, resolve
 
 TORCHRUN = "RANK=0 MASTER_ADDR=localhost WORLD_SIZE=32"
 OPEN_MPI = "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=32 OMPI_COMM_WORLD_LOCAL_SIZE=4"
@@ -43,19 +43,21 @@ def set_variables(monkeypatch, line):
 def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota, threads):
     set_variables(monkeypatch, variables)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
-    monkeypatch.setattr(cpus, "cores", lambda: own_cores)
-    monkeypatch.setattr(environment.quota, "own_quota", lambda: quota)
-    assert resolve(Plan(device="cpu"), machine_facts()).plan.threads == threads
+    monkeypatch.setattr(cpus, "count_usable_cores", lambda: own_cores)
+    monkeypatch.setattr(environment.quota, "get_cpu_quota", lambda: quota)
+    assert resolve(Plan(device="cpu"), collect_machine_environment()).plan.threads == threads
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux" or cpus.cores() < 2, reason="binds a rank to one of several cores")
+@pytest.mark.skipif(
+    sys.platform != "linux" or cpus.count_usable_cores() < 2, reason="binds a rank to one of several cores"
+)
 def test_bound_rank_behind_shell_scripts_sees_its_launchers_cores(tmp_path):
     (tmp_path / "rank.py").write_text("from manyhands.launch.environment import *; print(host_cores(launched()))")
     bound = ["env", *OPEN_MPI.split(), "taskset", "-c", str(min(os.sched_getaffinity(0)))]
     script = ["sh", "-c", '"$@"; exit', "script"]
     command = [*bound, *script, *script, sys.executable, tmp_path / "rank.py"]
-    assert int(subprocess.check_output(command, timeout=55)) == cpus.cores()
+    assert int(subprocess.check_output(command, timeout=55)) == cpus.count_usable_cores()
 
 
 def test_fetchers_share_the_cores_with_the_workers_of_their_own_host(monkeypatch):
@@ -66,15 +68,15 @@ def test_fetchers_share_the_cores_with_the_workers_of_their_own_host(monkeypatch
         def __getitem__(self, i):
             return torch.zeros(3), i % 2
 
-    monkeypatch.setattr(loader_processes, "_item_s", lambda *_: (0.1, 0.1))
-    machine = Facts(cores=12, launched=32, launcher="torchrun", host_ranks=4, batch_size=64)
+    monkeypatch.setattr(loader_processes, "_time_sample_fetch", lambda *_: (0.1, 0.1))
+    machine = PlanEnvironment(cores=12, launched=32, launcher="torchrun", host_ranks=4, batch_size=64)
     task = Task(model="perceptron", data=Items(), batch_size=64, steps=100)
-    resolved = loader_processes.with_fetchers(resolve(Plan(), machine), task, data.load(Items()), machine=machine)
+    resolved = loader_processes.resolve_fetchers(resolve(Plan(), machine), task, data.load(Items()), machine=machine)
     assert resolved.plan.fetchers == 3
 
 
 def agreed_threads(comm):
-    return with_equal_threads(resolve(Plan(workers=1), Facts(cores=(8, 3, 4)[comm.rank])).plan, comm).threads
+    return equalize_threads(resolve(Plan(workers=1), PlanEnvironment(cores=(8, 3, 4)[comm.rank])).plan, comm).threads
 
 
 def test_ranks_of_unequal_hosts_take_the_same_number_of_threads():
@@ -83,4 +85,4 @@ def test_ranks_of_unequal_hosts_take_the_same_number_of_threads():
 
 def test_single_srun_task_may_start_workers_even_with_slurm_mpi(monkeypatch):
     set_variables(monkeypatch, f"{SRUN} SLURM_STEP_NUM_TASKS=1 PMI_RANK=0 PMI_SIZE=1")
-    assert environment.launched() is None
+    assert environment.detect_launcher() is None

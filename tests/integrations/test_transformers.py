@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from manyhands._internal.registry import import_object
 from manyhands.errors import OutOfStep
 from manyhands.testing import run_ranks
-from manyhands.user_loop.join import seated
+from manyhands.user_loop.join import script_context
 from tests.user_loop.running import assert_all_equal, fresh
 
 pytestmark = [
@@ -28,7 +28,7 @@ TOLERANCE = {"classifier": 1e-12, "causal": 2e-6, "seq2seq": 2e-6}
 
 def job(comm, name, plan, options):
     function = import_object(f"tests.integrations.transformers_jobs:{name}", kind="job")
-    with fresh(options.pop("dtype", "float64")), seated(comm, {"device": "cpu"}):
+    with fresh(options.pop("dtype", "float64")), script_context(comm, {"device": "cpu"}):
         return None if plan is None and comm.rank else function(plan, **options)
 
 

@@ -19,7 +19,7 @@ transformers.logging.disable_progress_bar()  # whose lock would stay in /dev/shm
 SIZES = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
 
 
-def model_of(kind, dropout=0.0):
+def build_model(kind, dropout=0.0):
     torch.manual_seed(1)
     if kind == "classifier":
         config = transformers.BertConfig(**SIZES, hidden_dropout_prob=dropout, attention_probs_dropout_prob=0.0)
@@ -76,7 +76,7 @@ def trainer_of(folder, kind="causal", *, stock=False, dropout=0.0, stream=False,
         "use_cpu": True,
     }
     return getattr(transformers if stock else ours, f"{prefix}Trainer")(
-        model_of(kind, dropout),
+        build_model(kind, dropout),
         getattr(transformers, f"{prefix}TrainingArguments")(folder, **defaults | arguments),
         data_collator=collate,
         train_dataset=data(samples(kind, 21)),
@@ -141,7 +141,7 @@ def stop_alone(plan, folder):
 
 def own_loop(plan, folder):
     worker = NoWorker() if plan is None else mh.join(**plan)
-    model, loader = model_of("causal"), DataLoader(samples("causal", 21), 5, collate_fn=collate)
+    model, loader = build_model("causal"), DataLoader(samples("causal", 21), 5, collate_fn=collate)
     model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
     for _ in range(2):
         for batch in loader:
@@ -152,6 +152,6 @@ def own_loop(plan, folder):
         text = model.eval().generate(
             torch.tensor([[3, 4, 5]]), max_new_tokens=4, output_logits=True, return_dict_in_generate=True
         )
-    if worker.main:
+    if worker.is_main:
         model.save_pretrained(Path(folder))
     return {"weights": weights(model), "tokens": text.sequences, "logits": torch.stack(text.logits)}

@@ -9,7 +9,7 @@ import pytest
 from manyhands import cluster
 from manyhands._internal import files
 from manyhands.errors import BadInput
-from manyhands.studies.lookup import find
+from manyhands.studies.lookup import find_study
 
 TEXT = 'name = "Grüße"\n[task]\nseed = 1\n'
 
@@ -49,12 +49,12 @@ def test_unsupported_encoding_error_has_line_and_fix(tmp_path: Path):
 def test_binary_study_file_is_rejected_with_the_cause(tmp_path: Path):
     (tmp_path / "x.toml").write_bytes(b'[study]\nname = "\xe4"\n')
     with pytest.raises(BadInput, match="line 2 has the byte 0xe4"):
-        find(tmp_path / "x.toml")
+        find_study(tmp_path / "x.toml")
 
 
 def test_a_pipe_is_never_replaced(tmp_path):
     os.mkfifo(pipe := tmp_path / "pipe")
-    with pytest.raises(OSError, match="not a regular file"), files.replacing(pipe):
+    with pytest.raises(OSError, match="not a regular file"), files.open_atomic(pipe):
         pass
     assert pipe.is_fifo()
 
@@ -71,7 +71,7 @@ def test_a_new_file_is_synced_before_it_replaces_the_old_one(tmp_path, monkeypat
     path.write_text("old")
     synced = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_size, path.read_text())))
-    with files.replacing(path) as file:
+    with files.open_atomic(path) as file:
         file.write("newer")
     assert synced == [(5, "old")]
     assert path.read_text() == "newer"

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands._internal.grammar import Call, format_call, format_description, format_value, parse_call
+from manyhands._internal.grammar import ParsedCall, format_call, format_description, format_value, parse_call
 from manyhands.errors import BadInput
 
 names = st.from_regex(r"[a-z_][a-z0-9_]{0,8}", fullmatch=True).filter(str.isidentifier)
@@ -17,7 +17,9 @@ plain = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) |
 
 
 def calls(values: st.SearchStrategy) -> st.SearchStrategy:
-    return st.builds(Call, names, st.lists(values, max_size=2).map(tuple), st.dictionaries(names, values, max_size=3))
+    return st.builds(
+        ParsedCall, names, st.lists(values, max_size=2).map(tuple), st.dictionaries(names, values, max_size=3)
+    )
 
 
 values = st.recursive(
@@ -55,7 +57,7 @@ def test_nan_survives_as_nan():
     assert math.isnan(again)
 
 
-@pytest.mark.parametrize("value", [[math.inf], (math.nan, 1.0), Call("y", (math.inf,))])
+@pytest.mark.parametrize("value", [[math.inf], (math.nan, 1.0), ParsedCall("y", (math.inf,))])
 def test_infinities_survive_inside_other_values(value):
     again = parse_call(format_call("x", v=value)).kwargs["v"]
     assert format_value(again) == format_value(value)
@@ -63,11 +65,11 @@ def test_infinities_survive_inside_other_values(value):
 
 
 def test_names_without_brackets_and_with_empty_ones_are_the_same_call():
-    assert parse_call("cnn") == parse_call("cnn()") == parse_call("  cnn ") == Call("cnn")
+    assert parse_call("cnn") == parse_call("cnn()") == parse_call("  cnn ") == ParsedCall("cnn")
 
 
 def test_nested_bare_names_are_calls():
-    assert parse_call("x(a=top_k, b=y(1))").kwargs == {"a": Call("top_k"), "b": Call("y", (1,))}
+    assert parse_call("x(a=top_k, b=y(1))").kwargs == {"a": ParsedCall("top_k"), "b": ParsedCall("y", (1,))}
 
 
 @pytest.mark.parametrize(
@@ -109,7 +111,7 @@ def test_any_text_is_parsed_or_rejected(text):
         parsed = parse_call(text)
     except BadInput:
         return
-    assert isinstance(parsed, Call)
+    assert isinstance(parsed, ParsedCall)
 
 
 @pytest.mark.parametrize("depth", [50, 100_000])

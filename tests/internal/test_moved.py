@@ -9,7 +9,7 @@ import torch
 
 from manyhands._internal.moved import MOVED, MovedFinder
 from manyhands._internal.registry import import_object
-from manyhands.interfaces import rows_of
+from manyhands.interfaces import slice_samples
 
 FILES = {
     "__init__.py": "",
@@ -131,9 +131,14 @@ def test_importing_the_package_loads_no_moved_module():
 
 def test_rows_of_takes_its_bounds_by_either_name():
     x = torch.arange(5)
-    for rows in (rows_of(x, 0, 2), rows_of(x, lo=0, hi=2), rows_of(x, first=0, last=2), rows_of(x, 0, last=2)):
+    for rows in (
+        slice_samples(x, 0, 2),
+        slice_samples(x, lo=0, hi=2),
+        slice_samples(x, first=0, last=2),
+        slice_samples(x, 0, last=2),
+    ):
         assert rows.tolist() == [0, 1]
     with pytest.raises(TypeError, match="each bound once"):
-        rows_of(x, 0, 2, first=1)
+        slice_samples(x, 0, 2, first=1)
     with pytest.raises(TypeError, match="each bound once"):
-        rows_of(x, 0)
+        slice_samples(x, 0)

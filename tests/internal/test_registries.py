@@ -12,7 +12,7 @@ import sys
 import pytest
 
 import manyhands
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 from manyhands.communication.transport import Transport
 from manyhands.interfaces import Strategy
 from manyhands.parallelism import cut_strategies
@@ -35,9 +35,9 @@ MODULES = [m.name for m in pkgutil.walk_packages(manyhands.__path__, "manyhands.
 PACKAGES = [m.name for m in pkgutil.walk_packages(manyhands.__path__, "manyhands.") if m.ispkg]
 
 
-def catalogues_of(package: str) -> dict[str, Catalogue]:
+def catalogues_of(package: str) -> dict[str, Registry]:
     """The catalogues that a package's ``__init__`` defines."""
-    return {n: v for n, v in vars(importlib.import_module(package)).items() if isinstance(v, Catalogue)}
+    return {n: v for n, v in vars(importlib.import_module(package)).items() if isinstance(v, Registry)}
 
 
 #: Each catalogue once, though a package above may offer it too.
@@ -88,8 +88,8 @@ def test_every_class_with_a_name_is_listed(base, title):
 
 
 def test_only_partitioning_strategies_update_within_a_step():
-    every = Catalogue("strategy", {**strategies, **cut_strategies})
-    within = [name for name in every if every.load(name)().updates_within]
+    every = Registry("strategy", {**strategies, **cut_strategies})
+    within = [name for name in every if every.load(name)().updates_during_passes]
     assert within == list(cut_strategies)
 
 

@@ -64,7 +64,7 @@ def test_neither_warm_up_nor_preparation_is_counted(wall_clock):
         wall_clock.advance(7.0)
         return next(durations)
 
-    assert timing.repeated(wall_clock.advance, 0.0, prepare=prepare, min_runs=4) == [1.0, 2.0, 3.0, 4.0]
+    assert timing.time_repeatedly(wall_clock.advance, 0.0, prepare=prepare, min_runs=4) == [1.0, 2.0, 3.0, 4.0]
 
 
 @pytest.mark.parametrize(("max_runs", "runs"), [(None, 10), (4, 4)])
@@ -75,7 +75,7 @@ def test_budget_is_wall_time_after_warm_up_for_any_clock(wall_clock, max_runs, r
         wall_clock.advance(3.0)
         processor.advance(1.0)
 
-    assert timing.repeated(work, 30.0, max_runs=max_runs, clock=processor) == [1.0] * runs
+    assert timing.time_repeatedly(work, 30.0, max_runs=max_runs, clock=processor) == [1.0] * runs
 
 
 def test_candidates_alternate_and_a_lagging_one_is_dropped(clock):
@@ -138,6 +138,6 @@ def test_the_thread_count_is_restored_after_an_error():
         inside.append(torch.get_num_threads())
         raise KeyError
 
-    with pytest.raises(KeyError), timing.threads(before + 1):
+    with pytest.raises(KeyError), timing.use_torch_threads(before + 1):
         fail()
     assert (inside, torch.get_num_threads()) == ([before + 1], before)

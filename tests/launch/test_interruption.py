@@ -13,7 +13,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands.launch import interruption
-from manyhands.launch.interruption import Halt, halt_together
+from manyhands.launch.interruption import HaltState, halt_together
 from manyhands.training.checkpoints import checkpoint
 from tests.training import factories
 from tests.waiting import hang, wait_until
@@ -107,7 +107,7 @@ def test_all_workers_checkpoint_the_same_step(tmp_path, transport, strategy):
 
 
 def test_run_that_halts_too_late_ends_without_a_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(interruption, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(interruption, "HALT_TIMEOUT_S", 0.2)
     with pytest.raises(KeyboardInterrupt):
         train(tmp_path, stuck=True, plan={"transport": "shared"}, out=tmp_path / "run")
     assert not (tmp_path / "run" / "checkpoints").exists()
@@ -116,7 +116,7 @@ def test_run_that_halts_too_late_ends_without_a_checkpoint(tmp_path, monkeypatch
 def passed(halt, *signals) -> int:
     """After how many of ``signals`` the program still ran."""
     count = 0
-    with contextlib.suppress(KeyboardInterrupt), interruption.halting(halt):
+    with contextlib.suppress(KeyboardInterrupt), interruption.halt_on_signal(halt):
         for number in signals:
             signal.raise_signal(number)
             count += 1
@@ -128,11 +128,11 @@ def test_a_second_signal_ends_at_once():
 
 
 def test_signal_before_the_first_step_ends_the_run_at_once():
-    assert passed(lambda: halt_together([Halt(), Halt()]), signal.SIGINT) == 0
+    assert passed(lambda: halt_together([HaltState(), HaltState()]), signal.SIGINT) == 0
 
 
 def test_workers_halt_at_the_first_step_that_none_has_begun():
-    halts = [Halt() for _ in range(4)]
+    halts = [HaltState() for _ in range(4)]
     begun = [2, 7, 0, 5]
     for halt, last in zip(halts, begun, strict=True):
         assert not any(halt.due(step) for step in range(last + 1))
@@ -144,7 +144,7 @@ def test_workers_halt_at_the_first_step_that_none_has_begun():
 
 
 def test_queried_worker_waits_until_the_halt_step_is_set():
-    halt = Halt()
+    halt = HaltState()
     assert not halt.due(3)
     assert halt.ask() == 3
     with ThreadPoolExecutor(1) as pool:

@@ -14,8 +14,8 @@ from manyhands.communication.topology import Mesh
 from manyhands.data.built_in.boolean_trees import boolean_trees
 from manyhands.data.built_in.list_reduction import list_reduction
 from manyhands.errors import ManyhandsError
-from manyhands.interfaces import Batch, rows_of
-from manyhands.literature.ampnet.graph import Graph, graph_of
+from manyhands.interfaces import Batch, slice_samples
+from manyhands.literature.ampnet.graph import Graph, to_graph
 from manyhands.literature.ampnet.list_rnn import list_rnn
 from manyhands.literature.ampnet.placement import place_nodes
 from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
@@ -23,7 +23,7 @@ from manyhands.literature.ampnet.strategy import AMPNet
 from manyhands.literature.ampnet.tree import tree_rnn
 
 
-def chain() -> nn.Sequential:
+def build_chain() -> nn.Sequential:
     inner = nn.Sequential(nn.Linear(8, 8), nn.ReLU(inplace=True))
     return nn.Sequential(nn.Flatten(), nn.Linear(6, 8), nn.Tanh(), inner, nn.Dropout(0.0), nn.Linear(8, 3))
 
@@ -36,7 +36,7 @@ def no_chain(classes: int) -> nn.Module:
     return nn.Linear(8, classes)
 
 
-def plain_list(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
+def run_plain_list_rnn(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
     """Compute the recurrence for one list in plain torch."""
     linear = model.cell[0]
     h = model.start.state
@@ -46,7 +46,7 @@ def plain_list(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
     return F.linear(h, model.head.weight, model.head.bias)
 
 
-def plain_tree(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
+def run_plain_tree_rnn(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
     """Compute the recursion for one tree in plain torch."""
     tokens = {p: t for p, t in zip(inputs["place"][0].tolist(), inputs["token"][0], strict=True) if p}
     linear = model.cell.linear
@@ -65,13 +65,13 @@ def plain_tree(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
 
 #: The model, the same in plain torch for an instance, and its samples.
 MODELS: dict[str, tuple[Callable[[], nn.Module], Callable[[Any, Any], Tensor]]] = {
-    "chain": (chain, lambda model, inputs: model(inputs)),
-    "list": (lambda: list_rnn(10, hidden=6, embedding=4), plain_list),
-    "tree": (lambda: tree_rnn(2, hidden=5), plain_tree),
+    "chain": (build_chain, lambda model, inputs: model(inputs)),
+    "list": (lambda: list_rnn(10, hidden=6, embedding=4), run_plain_list_rnn),
+    "tree": (lambda: tree_rnn(2, hidden=5), run_plain_tree_rnn),
 }
 
 
-def batch(model: str, n: int, seed: int = 0) -> tuple[Any, Tensor]:
+def make_batch(model: str, n: int, seed: int = 0) -> tuple[Any, Tensor]:
     if model == "chain":
         generator = torch.Generator().manual_seed(seed)
         return torch.randn(n, 6, generator=generator, dtype=torch.float64), torch.arange(n) % 3
@@ -79,7 +79,7 @@ def batch(model: str, n: int, seed: int = 0) -> tuple[Any, Tensor]:
     return make(samples=n, test=1, seed=seed).train.rows(torch.arange(n))
 
 
-def build(model: str) -> nn.Module:
+def build_model(model: str) -> nn.Module:
     """Build an identical model on every rank, with a local generator since threads share the global one."""
     module = MODELS[model][0]().double()
     generator = torch.Generator().manual_seed(7)
@@ -89,49 +89,49 @@ def build(model: str) -> nn.Module:
     return module
 
 
-def optimizer(name: str, parameters: Any) -> torch.optim.Optimizer:
+def build_optimizer(name: str, parameters: Any) -> torch.optim.Optimizer:
     if name == "adam":
         return torch.optim.Adam(parameters, lr=0.01)
     return torch.optim.SGD(parameters, lr=0.1, momentum=0.9 if name == "momentum" else 0.0)
 
 
-def replica_of(
+def build_replica(
     comm: Communicator, model: nn.Module, strategy: AMPNet, sample: Any, loss: Any = F.cross_entropy, opt: str = "sgd"
 ) -> GraphReplica:
     """Build this rank's replica as the training loop does."""
     comm.mesh = Mesh(pipeline=comm.size)
-    graph = graph_of(model)
+    graph = to_graph(model)
     place = place_nodes(graph, comm.size, sample)
     keep_nodes(model, graph, place, comm.rank)
-    local_optimizer = optimizer(opt, model.parameters())
+    local_optimizer = build_optimizer(opt, model.parameters())
     return GraphReplica(model, local_optimizer, loss, comm, graph=graph, place=place, strategy=strategy, common=False)
 
 
-def instances(x: Any, y: Tensor, samples: int) -> list[tuple[Any, Tensor]]:
-    return [(rows_of(x, lo, lo + samples), y[lo : lo + samples]) for lo in range(0, len(y), samples)]
+def split_instances(x: Any, y: Tensor, samples: int) -> list[tuple[Any, Tensor]]:
+    return [(slice_samples(x, lo, lo + samples), y[lo : lo + samples]) for lo in range(0, len(y), samples)]
 
 
-def differences(model: nn.Module, other: nn.Module) -> float:
+def max_parameter_difference(model: nn.Module, other: nn.Module) -> float:
     """Return the largest difference of any parameter on this rank."""
     theirs = dict(other.named_parameters())
     return max(float((p - theirs[name]).detach().abs().max()) for name, p in model.named_parameters())
 
 
-def sequential_difference(comm: Communicator, name: str, samples: int, opt: str) -> list[float]:
+def compare_with_sequential_sgd(comm: Communicator, name: str, samples: int, opt: str) -> list[float]:
     """Train with one active key; return the largest parameter and loss differences from SGD on each instance."""
-    model = build(name)
+    model = build_model(name)
     plain, forward = copy.deepcopy(model), MODELS[name][1]
-    theirs = optimizer(opt, plain.parameters())
-    first, _ = batch(name, 1)
+    theirs = build_optimizer(opt, plain.parameters())
+    first, _ = make_batch(name, 1)
     strategy = AMPNet(max_active_keys=1, samples=samples)
-    replica = replica_of(comm, model, strategy, first, opt=opt)
+    replica = build_replica(comm, model, strategy, first, opt=opt)
     worker = strategy.start(replica, comm)
     loss_difference = 0.0
     for seed in range(2):
-        x, y = batch(name, 7, seed)
+        x, y = make_batch(name, 7, seed)
         loss = worker.step(Batch(x, y, 7))
         total = 0.0
-        for inputs, target in instances(x, y, samples):
+        for inputs, target in split_instances(x, y, samples):
             theirs.zero_grad()
             instance_loss = F.cross_entropy(forward(plain, inputs), target)
             instance_loss.backward()
@@ -140,19 +140,19 @@ def sequential_difference(comm: Communicator, name: str, samples: int, opt: str)
         loss_difference = max(loss_difference, abs(float(loss) - total / 7))
         assert set(replica.runtime.staleness) <= {0}
     assert replica.runtime.peak_active == (1 if comm.rank == 0 else 0)
-    return [differences(model, plain), loss_difference]
+    return [max_parameter_difference(model, plain), loss_difference]
 
 
-def gradient_difference(comm: Communicator, name: str, max_active_keys: int) -> float:
+def compare_gradients_with_autograd(comm: Communicator, name: str, max_active_keys: int) -> float:
     """Return the largest difference between gradients accumulated without an update and autograd's."""
-    model = build(name)
+    model = build_model(name)
     plain, forward = copy.deepcopy(model), MODELS[name][1]
-    first, _ = batch(name, 1)
+    first, _ = make_batch(name, 1)
     strategy = AMPNet(max_active_keys=max_active_keys, min_update_frequency=1000)
-    replica = replica_of(comm, model, strategy, first)
-    x, y = batch(name, 9, 3)
+    replica = build_replica(comm, model, strategy, first)
+    x, y = make_batch(name, 9, 3)
     replica.gradients(Batch(x, y, 9))
-    for inputs, target in instances(x, y, 1):
+    for inputs, target in split_instances(x, y, 1):
         F.cross_entropy(forward(plain, inputs), target).backward()
     theirs = dict(plain.named_parameters())
     assert not replica.runtime.updates
@@ -161,27 +161,27 @@ def gradient_difference(comm: Communicator, name: str, max_active_keys: int) -> 
     return max(float((p.grad - theirs[n].grad).abs().max()) for n, p in model.named_parameters())
 
 
-def relaxed(comm: Communicator, name: str, max_active_keys: int, frequency: int) -> dict[str, Any]:
+def train_with_many_keys(comm: Communicator, name: str, max_active_keys: int, frequency: int) -> dict[str, Any]:
     """Train two steps with several active keys; return the logs, outputs, parameters and traffic."""
-    model = build(name)
+    model = build_model(name)
     before = {purpose: comm.counters.sent_B(purpose) for purpose in ("cut", "step")}  # of tests before this one
-    first, _ = batch(name, 1)
+    first, _ = make_batch(name, 1)
     strategy = AMPNet(max_active_keys, frequency)
-    replica = replica_of(comm, model, strategy, first)
+    replica = build_replica(comm, model, strategy, first)
     worker = strategy.start(replica, comm)
     for seed in range(2):
-        x, y = batch(name, 12, seed)
+        x, y = make_batch(name, 12, seed)
         worker.step(Batch(x, y, 12))
     runtime = replica.runtime
-    assert all(store.empty for store in runtime._stores.values())
-    x, _ = batch(name, 5, 9)
+    assert all(store.is_empty for store in runtime._stores.values())
+    x, _ = make_batch(name, 5, 9)
     model.eval()
     with torch.no_grad():
-        outputs = replica.answering(x)
+        outputs = replica.inference_model(x)
     return {
         "updates": [list(u) for u in runtime.updates],
-        "left": [n.gathered for n in runtime.learning.values()],
-        "visits": [len(n.visits) for n in runtime.learning.values()],
+        "left": [n.gathered for n in runtime.update_trackers.values()],
+        "visits": [len(n.visits) for n in runtime.update_trackers.values()],
         "peak": runtime.peak_active,
         "answers": outputs,
         "parameters": {n: p.detach().clone() for n, p in model.named_parameters()},
@@ -190,12 +190,12 @@ def relaxed(comm: Communicator, name: str, max_active_keys: int, frequency: int)
     }
 
 
-def not_finite(comm: Communicator) -> str:
+def run_with_infinite_input(comm: Communicator) -> str:
     """Make one instance's loss infinite; check that parameters stay finite, and return the error's name."""
-    model = build("chain")
-    x, y = batch("chain", 8)
+    model = build_model("chain")
+    x, y = make_batch("chain", 8)
     x[3] = float("inf")
-    replica = replica_of(comm, model, AMPNet(2), x[:1])
+    replica = build_replica(comm, model, AMPNet(2), x[:1])
     try:
         replica.gradients(Batch(x, y, 8))
     except ManyhandsError as e:
@@ -204,11 +204,11 @@ def not_finite(comm: Communicator) -> str:
     return "nothing"
 
 
-def a_rank_does_not_come(comm: Communicator) -> str:
+def run_with_absent_rank(comm: Communicator) -> str:
     """Return the error that rank 0 gets when rank 1 skips the second batch."""
-    model = build("chain")
-    x, y = batch("chain", 4)
-    replica = replica_of(comm, model, AMPNet(2), x[:1])
+    model = build_model("chain")
+    x, y = make_batch("chain", 4)
+    replica = build_replica(comm, model, AMPNet(2), x[:1])
     replica.gradients(Batch(x, y, 4))
     if comm.rank == 1:
         return ""
@@ -223,32 +223,32 @@ def a_rank_does_not_come(comm: Communicator) -> str:
     return "nothing"
 
 
-def resumed_difference(comm: Communicator) -> float:
+def measure_resume_error(comm: Communicator) -> float:
     """Return the largest parameter difference that a resume causes, with gradients accumulated across it."""
     ends = []
     for resumes in (False, True):
-        model = build("list")
-        first, _ = batch("list", 1)
+        model = build_model("list")
+        first, _ = make_batch("list", 1)
         strategy = AMPNet(max_active_keys=1, min_update_frequency=4)
-        replica = replica_of(comm, model, strategy, first, opt="momentum")
+        replica = build_replica(comm, model, strategy, first, opt="momentum")
         worker = strategy.start(replica, comm)
-        worker.step(Batch(*batch("list", 7, 0), 7))
+        worker.step(Batch(*make_batch("list", 7, 0), 7))
         if resumes:
             state, moments = worker.state_dict(), replica.optimizer_state()
             assert any(gathered for _, gathered, _ in state["gathered"].values())
             kept = {n: p.detach().clone() for n, p in model.named_parameters()}
-            model = build("list")
-            replica = replica_of(comm, model, strategy, first, opt="momentum")
+            model = build_model("list")
+            replica = build_replica(comm, model, strategy, first, opt="momentum")
             worker = strategy.start(replica, comm)
             with torch.no_grad():
                 for n, p in model.named_parameters():
                     p.copy_(kept[n])
             replica.load_optimizer_state(moments)
             worker.load_state_dict(state)
-        worker.step(Batch(*batch("list", 7, 1), 7))
+        worker.step(Batch(*make_batch("list", 7, 1), 7))
         ends.append(model)
-    return differences(*ends)
+    return max_parameter_difference(*ends)
 
 
-def put_together(results: list[dict[str, Any]]) -> dict[str, Tensor]:
+def merge_parameters(results: list[dict[str, Any]]) -> dict[str, Tensor]:
     return dict(itertools.chain.from_iterable(r["parameters"].items() for r in results))

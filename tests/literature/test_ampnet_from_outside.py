@@ -14,7 +14,7 @@ from manyhands.literature.ampnet.strategy import AMPNet
 from manyhands.models.architectures.perceptron import perceptron
 from manyhands.testing import run_ranks
 from tests.data.mnist_files import REAL, needs_mnist
-from tests.literature.ampnets import replica_of
+from tests.literature.ampnets import build_replica
 
 pytestmark = [pytest.mark.slow, needs_mnist]
 
@@ -42,14 +42,14 @@ def train_with_stale_gradients(comm) -> tuple[float, int]:
     model = perceptron((1, 28, 28), 10)
     inputs, labels = default_collate([splits.train[i] for i in range(4000)])
     strategy = AMPNet(samples=10)
-    replica = replica_of(comm, model, strategy, inputs[:10])
+    replica = build_replica(comm, model, strategy, inputs[:10])
     worker = strategy.start(replica, comm)
     for x, y in zip(inputs.split(100), labels.split(100), strict=True):
         worker.step(Batch(x, y, 100))
     inputs, labels = default_collate([splits.test[i] for i in range(2000)])
     model.eval()
     with torch.no_grad():
-        accuracy = (replica.answering(inputs).argmax(1) == labels).double().mean()
+        accuracy = (replica.inference_model(inputs).argmax(1) == labels).double().mean()
     return float(accuracy), max(update.staleness for update in replica.runtime.updates)
 
 

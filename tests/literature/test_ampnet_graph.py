@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from torch import nn
 
 from manyhands.data.built_in.boolean_trees import boolean_trees
-from manyhands.data.built_in.boolean_trees import value as truth
-from manyhands.data.built_in.list_reduction import list_reduction, reduced
+from manyhands.data.built_in.boolean_trees import evaluate_tree as truth
+from manyhands.data.built_in.list_reduction import list_reduction, reduce_digits
 from manyhands.errors import BadInput, UnknownName
 from manyhands.literature.ampnet import (
     Add,
@@ -32,21 +32,23 @@ from manyhands.literature.ampnet import (
     Transform,
     Ungroup,
 )
-from manyhands.literature.ampnet.graph import check_norms, graph_of, whole_input
-from manyhands.literature.ampnet.nodes.node import Store
-from manyhands.literature.ampnet.placement import _balance, place_nodes
-from manyhands.literature.ampnet.update_rule import Learning
+from manyhands.literature.ampnet.graph import check_batch_norm_instances, pick_whole_input, to_graph
+from manyhands.literature.ampnet.nodes.node import NodeStore
+from manyhands.literature.ampnet.placement import _balance_runs, place_nodes
+from manyhands.literature.ampnet.update_rule import NodeUpdateTracker
 from tests.literature import ampnets
 
 NAMES = st.sampled_from(["t", "n", "at", "depth"])
 STATES = st.builds(
-    lambda key, counters: State.of(key, **counters), st.integers(0, 9), st.dictionaries(NAMES, st.integers(-5, 5))
+    lambda key, counters: State.from_counters(key, **counters),
+    st.integers(0, 9),
+    st.dictionaries(NAMES, st.integers(-5, 5)),
 )
 
 
 def make_nodes(**changes):
     defaults = {
-        "x": Source(whole_input),
+        "x": Source(pick_whole_input),
         "a": Transform(nn.Linear(4, 3)),
         "b": Transform(nn.Linear(3, 2)),
         "loss": Loss(),
@@ -75,9 +77,9 @@ def test_state_update_and_its_inverse_cancel(state, name, by):
 def test_state_equality_ignores_counter_order(state, counters):
     forth, back = State(state.key), State(state.key)
     for name, value in counters.items():
-        forth = forth.put(**{name: value})
+        forth = forth.with_counters(**{name: value})
     for name, value in reversed(counters.items()):
-        back = back.put(**{name: value})
+        back = back.with_counters(**{name: value})
     assert forth == back
     assert hash(forth) == hash(back)
     assert all(forth[name] == value for name, value in counters.items())
@@ -86,7 +88,7 @@ def test_state_equality_ignores_counter_order(state, counters):
 def test_wrong_inverse_is_rejected():
     wrong = Isu(Add("t"), inverse=Add("t"))
     with pytest.raises(BadInput, match="inverse"):
-        wrong.forward(0, Message((), State.of(0, t=0)), Store())
+        wrong.forward(0, Message((), State.from_counters(0, t=0)), NodeStore())
 
 
 def make_tensors(n, width, *, requires_grad=True):
@@ -104,8 +106,8 @@ STRUCTURAL = {
     "split": (Split((1, 3), dim=-1), [make_tensors(1, 4)]),
     "split of tensors": (Split((1, 2)), [make_tensors(3, 4)]),
     "broadcast": (Broadcast(3), [make_tensors(2, 4)]),
-    "ungroup": (Ungroup(lambda s, p: [s.put(i=i) for i in range(2)]), [make_tensors(2, 4)]),
-    "flatmap": (Flatmap(lambda s, p: [s.put(i=i) for i in range(3)]), [make_tensors(1, 4)]),
+    "ungroup": (Ungroup(lambda s, p: [s.with_counters(i=i) for i in range(2)]), [make_tensors(2, 4)]),
+    "flatmap": (Flatmap(lambda s, p: [s.with_counters(i=i) for i in range(3)]), [make_tensors(1, 4)]),
     "transform": (Transform(nn.Linear(4, 3).double()), [make_tensors(1, 4)]),
 }
 
@@ -114,10 +116,10 @@ STRUCTURAL = {
 def test_node_backward_matches_autograd(name):
     """Same ports and states, nothing is left in the store, and the gradient is that of the node as torch sees it."""
     node, payloads = STRUCTURAL[name]
-    states = [State.of(3, t=4 + (i if name == "phi" else 0)) for i in range(len(payloads))]
+    states = [State.from_counters(3, t=4 + (i if name == "phi" else 0)) for i in range(len(payloads))]
     weight = lambda x: torch.arange(1.0, 1 + x.numel(), dtype=torch.float64).view(x.shape)  # noqa: E731
     with torch.no_grad():
-        store = Store()
+        store = NodeStore()
         leaving = [
             sent
             for port, payload in enumerate(payloads)
@@ -128,9 +130,9 @@ def test_node_backward_matches_autograd(name):
             for way, message in reversed(leaving)
             for sent in node.backward(way, Message(tuple(map(weight, message.payload)), message.state), store)
         ]
-    assert store.empty
+    assert store.is_empty
     assert sorted((port, str(m.state)) for port, m in back) == [(i, str(s)) for i, s in enumerate(states)]
-    plain = Store(learning=False)
+    plain = NodeStore(learning=False)
     seen = [s for i, p in enumerate(payloads) for s in node.forward(i, Message(p, states[i]), plain)]
     total = sum((x * weight(x)).sum() for _, message in seen for x in message.payload)
     theirs = torch.autograd.grad(total, [x for payload in payloads for x in payload])
@@ -140,20 +142,20 @@ def test_node_backward_matches_autograd(name):
 
 
 def test_a_group_gives_each_message_its_part_back():
-    group = Group(lambda s: s.put(at=s["at"] // 2), lambda s: s["at"] % 2, lambda s: 2)
-    store, parts = Store(), [torch.ones(1, 3), 2 * torch.ones(2, 3)]
-    assert group.forward(0, Message((parts[1],), State.of(0, at=7)), store) == []
-    ((_, joined),) = group.forward(0, Message((parts[0],), State.of(0, at=6)), store)
+    group = Group(lambda s: s.with_counters(at=s["at"] // 2), lambda s: s["at"] % 2, lambda s: 2)
+    store, parts = NodeStore(), [torch.ones(1, 3), 2 * torch.ones(2, 3)]
+    assert group.forward(0, Message((parts[1],), State.from_counters(0, at=7)), store) == []
+    ((_, joined),) = group.forward(0, Message((parts[0],), State.from_counters(0, at=6)), store)
     assert torch.equal(joined.payload[0], torch.cat(parts))
-    assert joined.state == State.of(0, at=3)
+    assert joined.state == State.from_counters(0, at=3)
     back = group.backward(0, joined, store)
     assert [m.state["at"] for _, m in back] == [6, 7]
     assert all(torch.equal(m.payload[0], part) for (_, m), part in zip(back, parts, strict=True))
-    assert store.empty
+    assert store.is_empty
 
 
 def test_missing_gradient_stays_none():
-    store = Store()
+    store = NodeStore()
     with torch.no_grad():
         Broadcast(2).forward(0, Message(make_tensors(1, 2), State(0)), store)
         Broadcast(2).backward(0, Message((None,), State(0)), store)
@@ -234,10 +236,10 @@ def test_feature_mismatch_along_a_chain_is_rejected(widths, broken_layer):
     for layers, fits in ((sizes, True), (broken, at == 0)):
         model = nn.Sequential(*(nn.Linear(a, b) for a, b in layers))
         if fits:
-            assert len(graph_of(model).learners) == len(layers)
+            assert len(to_graph(model).trainable_nodes) == len(layers)
         else:
             with pytest.raises(BadInput, match="features and is sent"):
-                graph_of(model)
+                to_graph(model)
 
 
 def test_a_printed_graph_names_nodes_and_edges():
@@ -253,29 +255,29 @@ def test_unknown_node_error_suggests_the_nearest_name():
 
 def test_model_that_is_neither_graph_nor_sequential_is_rejected():
     with pytest.raises(BadInput, match="must be an ampnet Graph or a plain"):
-        graph_of(nn.Linear(2, 2))
+        to_graph(nn.Linear(2, 2))
 
 
 def test_repeated_module_in_a_sequential_is_kept():
     act, tied, x = nn.Tanh(), nn.Linear(4, 4), torch.randn(3, 4)
     model = nn.Sequential(nn.Linear(4, 4), act, nn.Linear(4, 4), act, nn.Linear(4, 2))
-    graph = graph_of(model)
+    graph = to_graph(model)
     assert torch.equal(graph(x), model(x))
-    assert graph.learners == ["part0", "part1", "part2"]
+    assert graph.trainable_nodes == ["part0", "part1", "part2"]
     with pytest.raises(BadInput, match="part0 and part1 share a parameter"):
-        graph_of(nn.Sequential(tied, act, tied, nn.Linear(4, 2)))
+        to_graph(nn.Sequential(tied, act, tied, nn.Linear(4, 2)))
 
 
 def test_batch_norm_needs_two_samples_in_every_instance():
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
-    check_norms(graph_of(model), 8, {24, 6})
-    check_norms(graph_of(nn.Sequential(nn.Linear(4, 2))), 1, {24})
+    check_batch_norm_instances(to_graph(model), 8, {24, 6})
+    check_batch_norm_instances(to_graph(nn.Sequential(nn.Linear(4, 2))), 1, {24})
     with pytest.raises(BadInput, match=r"smallest is of 1 sample.*Use samples=2"):
-        check_norms(graph_of(model), 1, {24})
+        check_batch_norm_instances(to_graph(model), 1, {24})
     with pytest.raises(BadInput, match=r"batches of 9 and 24.*Use samples=5"):
-        check_norms(graph_of(model), 4, {24, 9})
+        check_batch_norm_instances(to_graph(model), 4, {24, 9})
     with pytest.raises(BadInput, match="another batch size"):
-        check_norms(graph_of(model), 4, {24, 1})
+        check_batch_norm_instances(to_graph(model), 4, {24, 1})
 
 
 # -- placement and learning --------------------------------------------------------------------------------------------
@@ -299,7 +301,7 @@ def test_placement_matches_exhaustive_search(costs_and_messages, ranks):
             spent[at[i]] += costs[i] + sum(between[i][j] for j in range(n) if at[j] != at[i])
         return max(spent)
 
-    runs = _balance(costs, between, [True] * n, ranks)
+    runs = _balance_runs(costs, between, [True] * n, ranks)
     assert [i for lo, hi in runs for i in range(lo, hi)] == list(range(n))
     cuts = itertools.combinations(range(1, n), ranks - 1)
     assert max_run_cost(runs) == min(max_run_cost(list(itertools.pairwise((0, *c, n)))) for c in cuts)
@@ -308,20 +310,20 @@ def test_placement_matches_exhaustive_search(costs_and_messages, ranks):
 @pytest.mark.parametrize("name", ampnets.MODELS)
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 def test_every_rank_owns_a_trainable_node(name, ranks):
-    graph = graph_of(ampnets.build(name))
-    place = place_nodes(graph, ranks, ampnets.batch(name, 1)[0])
+    graph = to_graph(ampnets.build_model(name))
+    place = place_nodes(graph, ranks, ampnets.make_batch(name, 1)[0])
     assert set(place) == set(graph.nodes)
-    assert {place[n] for n in graph.learners} == set(range(ranks))
+    assert {place[n] for n in graph.trainable_nodes} == set(range(ranks))
     assert all(place[n] == 0 for n in graph.sources)
     with pytest.raises(BadInput, match="every rank needs at least one"):
-        place_nodes(graph, 9, ampnets.batch(name, 1)[0])
+        place_nodes(graph, 9, ampnets.make_batch(name, 1)[0])
 
 
 @given(st.integers(1, 4), st.integers(1, 4), st.randoms(use_true_random=False))
 def test_staleness_is_bounded_in_any_message_order(keys, frequency, random):
     """Visits of instances that begin, loop and come back in any order, some of them very late."""
-    node = Learning("a", keys, frequency)
-    ahead = [State.of(key, t=t) for key in range(8) for t in range(random.randint(1, 3))]
+    node = NodeUpdateTracker("a", keys, frequency)
+    ahead = [State.from_counters(key, t=t) for key in range(8) for t in range(random.randint(1, 3))]
     out, updates, back = [], [], 0
     while ahead or out:
         if ahead and (not out or random.random() < 0.5):
@@ -333,8 +335,8 @@ def test_staleness_is_bounded_in_any_message_order(keys, frequency, random):
             updates += [update] if update else []
     assert all(u.staleness <= keys and u.gathered >= frequency for u in updates)
     assert not node.visits
-    assert not node.of_instance
-    assert not node.wanted
+    assert not node.visits_by_instance
+    assert not node.keys_with_gradient
     assert node.gathered < frequency  # nothing was put off that could be done at the end
     assert [u.number for u in updates] == list(range(1, len(updates) + 1))
 
@@ -344,7 +346,7 @@ def test_staleness_is_bounded_in_any_message_order(keys, frequency, random):
 
 @given(st.integers(0, 3), st.lists(st.integers(0, 9), min_size=1, max_size=9))
 def test_a_list_is_reduced_to_a_digit(operator, digits):
-    assert 0 <= reduced(operator, digits) <= 9
+    assert 0 <= reduce_digits(operator, digits) <= 9
 
 
 def test_list_reduction_targets_match_the_lists():
@@ -353,9 +355,9 @@ def test_list_reduction_targets_match_the_lists():
     for token, length, digit in zip(inputs["token"].tolist(), inputs["length"].tolist(), target.tolist(), strict=True):
         assert 2 <= length <= 6
         assert not any(token[length:])
-        assert reduced(token[0] - 10, token[1:length]) == digit
+        assert reduce_digits(token[0] - 10, token[1:length]) == digit
     assert torch.equal(list_reduction(samples=50, test=5, longest=6, seed=3).train.rows(torch.arange(50))[1], target)
-    assert [reduced(op, [7, 2, 3]) for op in range(4)] == [4, 5, 8, 3]
+    assert [reduce_digits(op, [7, 2, 3]) for op in range(4)] == [4, 5, 8, 3]
 
 
 def test_boolean_tree_targets_match_the_trees():

@@ -7,7 +7,7 @@ import pytest
 
 import manyhands as mh
 from manyhands import api
-from manyhands.reports.plan_picture import draw
+from manyhands.reports.plan_picture import render_plan_svg
 
 #: A step of the lists is all of them, so that each step sends what the outline has counted.
 TASKS = {
@@ -22,7 +22,7 @@ def test_outline_matches_nodes_and_traffic_of_training(model):
     data, batch_size, strategy = TASKS[model]
     task = mh.Task(model=model, data=data, steps=2, batch_size=batch_size)
     plan = mh.Plan(strategy, mesh="pipeline=2", transport="threads", threads=1)
-    outline = api.outlined(task, plan)
+    outline = api.outline_plan(task, plan)
     nodes = [set(part.nodes) for part in outline.parts]
     assert nodes[0]
     assert nodes[1]
@@ -38,7 +38,7 @@ def test_outline_matches_nodes_and_traffic_of_training(model):
 
 def test_placed_graph_can_be_drawn():
     task = mh.Task(model="list_rnn", data="list_reduction(samples=5, test=5)", steps=1)
-    picture = draw(api.outlined(task, mh.Plan("ampnet", mesh="pipeline=2", transport="threads")))
+    picture = render_plan_svg(api.outline_plan(task, mh.Plan("ampnet", mesh="pipeline=2", transport="threads")))
     text = " ".join(ElementTree.fromstring(picture).itertext())
     assert "worker 0 (pipeline 0)" in text
     assert "cell.0.weight" in text

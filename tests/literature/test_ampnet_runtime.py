@@ -24,9 +24,9 @@ from manyhands.literature.ampnet import (
     Transform,
     Ungroup,
 )
-from manyhands.literature.ampnet.graph import whole_input
+from manyhands.literature.ampnet.graph import pick_whole_input
 from manyhands.literature.ampnet.placement import place_nodes
-from manyhands.literature.ampnet.runtime import Runtime
+from manyhands.literature.ampnet.runtime import GraphRuntime
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
 from tests.literature import ampnets
@@ -52,27 +52,29 @@ ROUNDING = {"chain": 0.0, "list": 0.0, "tree": 1e-12}
 @pytest.mark.parametrize("optimizer", ["sgd", pytest.param("momentum", marks=slow), pytest.param("adam", marks=slow)])
 def test_one_active_key_is_sequential_sgd(name, on, size, optimizer):
     """Bit for bit where visits are added up in autograd's order."""
-    for difference, loss in run_ranks(ampnets.sequential_difference, size, on=on, args=(name, 1, optimizer)):
+    for difference, loss in run_ranks(ampnets.compare_with_sequential_sgd, size, on=on, args=(name, 1, optimizer)):
         assert difference <= ROUNDING[name]
         assert loss <= 1e-12
 
 
 def test_instances_of_several_samples_are_mini_batches():
     """Of 7 samples in threes the last has one."""
-    assert run_ranks(ampnets.sequential_difference, 2, on="threads", args=("chain", 3, "momentum")) == [[0, 0]] * 2
+    assert (
+        run_ranks(ampnets.compare_with_sequential_sgd, 2, on="threads", args=("chain", 3, "momentum")) == [[0, 0]] * 2
+    )
 
 
 @pytest.mark.parametrize(("on", "size"), TRANSPORTS)
 @pytest.mark.parametrize("name", ampnets.MODELS)
 def test_gradients_through_loops_and_branches_match_autograd(name, on, size):
-    for difference in run_ranks(ampnets.gradient_difference, size, on=on, args=(name, 4)):
+    for difference in run_ranks(ampnets.compare_gradients_with_autograd, size, on=on, args=(name, 4)):
         assert difference <= 1e-12
 
 
 @pytest.mark.parametrize(("on", "size"), TRANSPORTS)
 @pytest.mark.parametrize(("name", "keys", "frequency"), [("chain", 4, 1), ("list", 3, 2), ("tree", 4, 1)])
 def test_many_active_keys_keep_staleness_bounded(name, keys, frequency, on, size):
-    results = run_ranks(ampnets.relaxed, size, on=on, args=(name, keys, frequency))
+    results = run_ranks(ampnets.train_with_many_keys, size, on=on, args=(name, keys, frequency))
     updates = [u for r in results for u in r["updates"]]
     assert updates
     assert all(gathered >= frequency and staleness <= keys for _, _, gathered, staleness in updates)
@@ -86,17 +88,17 @@ def test_many_active_keys_keep_staleness_bounded(name, keys, frequency, on, size
         assert all(r["sent_B"] > 0 for r in results)
     assert all(r["step_B"] == 0 for r in results)  # as the strategy declares
     # The ranks' outputs equal those of the merged model in one process.
-    model = ampnets.build(name)
-    model.load_state_dict(ampnets.put_together(results), strict=True)
+    model = ampnets.build_model(name)
+    model.load_state_dict(ampnets.merge_parameters(results), strict=True)
     model.eval()
     with torch.no_grad():
-        whole = model(ampnets.batch(name, 5, 9)[0])
+        whole = model(ampnets.make_batch(name, 5, 9)[0])
     for r in results:
         torch.testing.assert_close(r["answers"], whole, rtol=1e-12, atol=1e-12)
 
 
 def test_races_are_deterministic_in_virtual_time():
-    first, second = (run_ranks(ampnets.relaxed, 2, on="simulated", args=("list", 3, 1)) for _ in range(2))
+    first, second = (run_ranks(ampnets.train_with_many_keys, 2, on="simulated", args=("list", 3, 1)) for _ in range(2))
     assert [r["updates"] for r in first] == [r["updates"] for r in second]
     assert all(torch.equal(a, b) for x, y in zip(first, second, strict=True) for a, b in zip(
         x["parameters"].values(), y["parameters"].values(), strict=True
@@ -105,33 +107,35 @@ def test_races_are_deterministic_in_virtual_time():
 
 @pytest.mark.parametrize("on", ["threads", pytest.param("gloo", marks=slow)])
 def test_nonfinite_loss_stops_all_ranks_with_finite_parameters(on):
-    assert run_ranks(ampnets.not_finite, 2, on=on) == ["NonFiniteLoss"] * 2
+    assert run_ranks(ampnets.run_with_infinite_input, 2, on=on) == ["NonFiniteLoss"] * 2
 
 
 def test_accumulated_gradients_survive_a_resume():
-    assert run_ranks(ampnets.resumed_difference, 2, on="threads") == [0.0, 0.0]
+    assert run_ranks(ampnets.measure_resume_error, 2, on="threads") == [0.0, 0.0]
 
 
 @pytest.mark.parametrize("on", ["shared", pytest.param("gloo", marks=slow)])
 def test_a_deadline_names_rank_node_and_instance(on):
     try:
-        message = run_ranks(ampnets.a_rank_does_not_come, 2, on=on, timeout_s=20)[0]
+        message = run_ranks(ampnets.run_with_absent_rank, 2, on=on, timeout_s=20)[0]
     except (CommunicationError, WorkerFailed) as e:
         message = str(e)
     else:  # rank 0's message was never received, and a later test would get it
-        testing._standing_teams.pop((on, 2), contextlib.ExitStack()).close()
+        testing._cached_groups.pop((on, 2), contextlib.ExitStack()).close()
     assert "rank 0" in message
     assert "node part0 waits for the gradient of instance 0" in message
 
 
 def build_runtime(graph):
     where = dict.fromkeys(graph.nodes, 0)
-    return Runtime(graph, where, SingleCommunicator(), loss=torch.nn.functional.mse_loss, update=lambda name, n: None)
+    return GraphRuntime(
+        graph, where, SingleCommunicator(), loss=torch.nn.functional.mse_loss, update=lambda name, n: None
+    )
 
 
 def test_incomplete_join_is_reported_as_a_deadlock():
     nodes = {
-        "x": Source(whole_input),
+        "x": Source(pick_whole_input),
         "both": Broadcast(2),
         "one": Isu(Begin("t", 0)),
         "two": Isu(Begin("t", 1)),
@@ -147,12 +151,12 @@ def test_incomplete_join_is_reported_as_a_deadlock():
 
 
 def test_node_errors_name_the_node():
-    nodes = {"x": Source(whole_input), "count": Isu(Add("t")), "loss": Loss()}
+    nodes = {"x": Source(pick_whole_input), "count": Isu(Add("t")), "loss": Loss()}
     graph = Graph(nodes, ["x -> count", "count -> loss"], batched=True)
     with pytest.raises(KeyError, match="no counter 't'") as caught:
         build_runtime(graph).train(torch.ones(1, 2), torch.ones(1, 2), 1)
     assert "in node count of an ampnet graph, instance 0" in caught.value.__notes__
-    nodes = {"x": Source(whole_input), "a": Transform(torch.nn.LSTM(2, 2)), "loss": Loss()}
+    nodes = {"x": Source(pick_whole_input), "a": Transform(torch.nn.LSTM(2, 2)), "loss": Loss()}
     with pytest.raises(BadInput, match="node a: its module returned"):
         build_runtime(Graph(nodes, ["x -> a", "a -> loss"], batched=True)).train(torch.ones(1, 2), torch.ones(1, 2), 1)
 
@@ -163,7 +167,7 @@ class Two(torch.nn.Module):
 
 
 def test_output_must_be_one_tensor():
-    nodes = {"x": Source(whole_input), "a": Transform(Two()), "loss": Loss()}
+    nodes = {"x": Source(pick_whole_input), "a": Transform(Two()), "loss": Loss()}
     graph = Graph(nodes, ["x -> a", "a -> loss"], batched=True)
     with pytest.raises(BadInput, match="instance 0 brings 2 tensors to the loss"):
         place_nodes(graph, 0, torch.ones(1, 2))
@@ -186,7 +190,7 @@ def test_instance_reaching_the_loss_twice_is_rejected():
     with pytest.raises(BadInput, match="node loss: instance 0 reaches the loss again"):
         build_runtime(graph).train(more, torch.ones(2, 1), 2)
     with pytest.raises(BadInput, match=r"have ended, but instance 0 \[t=1\] is still on its way to loss"):
-        build_runtime(graph).answer(more[:1], 1)
+        build_runtime(graph).evaluate(more[:1], 1)
 
 
 def test_messages_left_in_a_join_after_evaluation_are_reported():
@@ -194,14 +198,14 @@ def test_messages_left_in_a_join_after_evaluation_are_reported():
         "x": Source(first_sample),
         "apart": Ungroup(by_row),
         "which": Cond(lambda state: int(state["t"] > 0)),
-        "wait": Group(lambda state: state.put(t=9), lambda state: 0, lambda state: 2),
+        "wait": Group(lambda state: state.with_counters(t=9), lambda state: 0, lambda state: 2),
         "either": Phi(2),
         "loss": Loss(),
     }
     edges = ["x -> apart", "apart -> which", "which.0 -> either.0", "which.1 -> wait", "wait -> either.1"]
     graph_runtime = build_runtime(Graph(nodes, [*edges, "either -> loss"]))
     with pytest.raises(BadInput, match="wait has 1 messages of instance 0"):
-        graph_runtime.answer(torch.ones(1, 2, 2), 1)
+        graph_runtime.evaluate(torch.ones(1, 2, 2), 1)
 
 
 # -- as users train it -------------------------------------------------------------------------------------------------

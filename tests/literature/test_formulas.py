@@ -23,12 +23,12 @@ from manyhands.literature.formulas import (
     thakur,
     yan,
 )
-from manyhands.literature.formulas.thakur import Hop
+from manyhands.literature.formulas.thakur import HopCost
 from manyhands.parallelism.pipeline.scheduling import gpipe, interleaved, one_f_one_b, schedule
 from manyhands.prediction.analytic import roofline, winograd
 
-MESSAGES, BYTES, ADDED = Hop(1, 0), Hop(0, 1), Hop(0, 0, 1)
-HOP = Hop(3.4e-6, 1 / 240e9, 1 / 1000e9)
+MESSAGES, BYTES, ADDED = HopCost(1, 0), HopCost(0, 1), HopCost(0, 0, 1)
+HOP = HopCost(3.4e-6, 1 / 240e9, 1 / 1000e9)
 ranks = st.integers(1, 40)
 sizes = st.floats(1, 1e9)
 
@@ -91,9 +91,9 @@ def test_a_reduce_scatter_and_a_gather_are_an_all_reduce(size_B, p):
 def test_bruck_pairwise_and_scatter_gather_costs():
     assert thakur.bruck_all_gather_s(6.0, 6, MESSAGES) == 3
     assert thakur.bruck_all_gather_s(6.0, 6, BYTES) == 5
-    assert thakur.pairwise_all_to_all_s(8.0, 8, Hop(1, 1)) == 7 + 7
-    assert thakur.bruck_all_to_all_s(8.0, 8, Hop(1, 1)) == 3 + 12
-    assert thakur.scatter_gather_broadcast_s(8.0, 8, Hop(1, 1)) == 3 + 7 + 14
+    assert thakur.pairwise_all_to_all_s(8.0, 8, HopCost(1, 1)) == 7 + 7
+    assert thakur.bruck_all_to_all_s(8.0, 8, HopCost(1, 1)) == 3 + 12
+    assert thakur.scatter_gather_broadcast_s(8.0, 8, HopCost(1, 1)) == 3 + 7 + 14
 
 
 # -- levels ------------------------------------------------------------------------------------------------------------
@@ -112,8 +112,8 @@ def test_levels_move_as_many_bytes_as_one_ring(size_B, p, q):
 
 
 def test_the_outer_link_carries_the_least():
-    slow = Hop(0, 1.0)
-    assert hierarchical.all_reduce_s(8.0, [(8, Hop(0, 0)), (2, slow)]) == thakur.ring_all_reduce_s(1.0, 2, slow)
+    slow = HopCost(0, 1.0)
+    assert hierarchical.all_reduce_s(8.0, [(8, HopCost(0, 0)), (2, slow)]) == thakur.ring_all_reduce_s(1.0, 2, slow)
     assert hierarchical.all_reduce_s(8.0, []) == 0
 
 
@@ -122,7 +122,7 @@ def test_the_outer_link_carries_the_least():
 
 @given(st.integers(1, 64), st.floats(1e8, 1e11), st.floats(1e8, 1e11))
 def test_with_enough_servers_the_workers_own_port_is_the_bound(workers, worker_Bps, server_Bps):
-    servers = parameter_server.enough_servers(workers, worker_Bps=worker_Bps, server_Bps=server_Bps)
+    servers = parameter_server.min_servers_needed(workers, worker_Bps=worker_Bps, server_Bps=server_Bps)
     seconds = parameter_server.exchange_s(1e8, workers, servers, worker_Bps=worker_Bps, server_Bps=server_Bps)
     assert seconds == pytest.approx(2e8 / worker_Bps, rel=1e-9)
     if servers > 1:
@@ -133,7 +133,7 @@ def test_with_enough_servers_the_workers_own_port_is_the_bound(workers, worker_B
 # -- Paleo -------------------------------------------------------------------------------------------------------------
 
 GPU = paleo.Platform(peak_flops_per_s=6.144e12, memory_Bps=336.5e9, network_Bps=2.5e9)
-LAYERS = [paleo.Layer(1e11, 2e8, 1e8), paleo.Layer(2e10, 1e9, 1e8)]
+LAYERS = [paleo.PaleoLayer(1e11, 2e8, 1e8), paleo.PaleoLayer(2e10, 1e9, 1e8)]
 
 
 def test_a_layer_reads_computes_and_writes_one_after_the_other():
@@ -162,7 +162,7 @@ def test_hybrid_parallelism_exchanges_no_dense_weights():
 def test_percent_of_peak_is_recovered_from_timings(percent):
     real = paleo.Platform(GPU.peak_flops_per_s, GPU.memory_Bps, percent_of_peak=percent)
     pairs = [(paleo.layer_s(x, GPU), paleo.layer_s(x, real)) for x in LAYERS]
-    assert paleo.percent_of_peak(pairs) == pytest.approx(percent, rel=1e-12)
+    assert paleo.fit_percent_of_peak(pairs) == pytest.approx(percent, rel=1e-12)
 
 
 # -- roofline, Winograd ------------------------------------------------------------------------------------------------
@@ -170,22 +170,22 @@ def test_percent_of_peak_is_recovered_from_timings(percent):
 
 def test_roofline_bounds_are_equal_at_the_ridge():
     machine = {"peak_flops_per_s": 10.6e12, "memory_Bps": 732e9}
-    at = roofline.ridge(**machine)
-    assert roofline.seconds(at * 1e9, 1e9, **machine) == pytest.approx(1e9 / 732e9, rel=1e-12)
-    assert roofline.seconds(2 * at * 1e9, 1e9, **machine) == pytest.approx(2e9 / 732e9, rel=1e-12)
-    assert roofline.seconds(at * 1e8, 1e9, **machine) == pytest.approx(1e9 / 732e9, rel=1e-12)
+    at = roofline.compute_ridge_point(**machine)
+    assert roofline.compute_min_time_s(at * 1e9, 1e9, **machine) == pytest.approx(1e9 / 732e9, rel=1e-12)
+    assert roofline.compute_min_time_s(2 * at * 1e9, 1e9, **machine) == pytest.approx(2e9 / 732e9, rel=1e-12)
+    assert roofline.compute_min_time_s(at * 1e8, 1e9, **machine) == pytest.approx(1e9 / 732e9, rel=1e-12)
 
 
 @pytest.mark.parametrize(("tile", "kernel", "fewer"), [(2, 3, 2.25), (4, 3, 4.0), (4, 5, 6.25), (6, 3, 5.0625)])
 def test_winograd_savings_match_the_paper(tile, kernel, fewer):
-    conv = winograd.Convolution(2, 3, 5, 12, 24, kernel)
-    assert winograd.direct_multiplications(conv) / winograd.multiplications(conv, tile) == fewer
+    conv = winograd.ConvolutionShape(2, 3, 5, 12, 24, kernel)
+    assert winograd.count_direct_multiplications(conv) / winograd.count_multiplications(conv, tile) == fewer
 
 
 def test_partial_winograd_tiles_count_as_whole():
-    conv = winograd.Convolution(1, 1, 1, 5, 5, 3)
-    assert winograd.multiplications(conv, 4) == 4 * 36
-    assert winograd.transformed(conv, 4) == (4 * 36, 4 * 36, 36)
+    conv = winograd.ConvolutionShape(1, 1, 1, 5, 5, 3)
+    assert winograd.count_multiplications(conv, 4) == 4 * 36
+    assert winograd.count_transformed_elements(conv, 4) == (4 * 36, 4 * 36, 36)
 
 
 # -- Oyama et al.: asynchronous SGD ------------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ def test_effective_batch_conserves_gradients(workers, batch, gradient_s, update_
 
 @given(periods, periods)
 def test_the_mean_staleness_is_the_ratio_of_the_two_times(gradient_s, update_s):
-    distribution = oyama.staleness(gradient_s, update_s)
+    distribution = oyama.staleness_distribution(gradient_s, update_s)
     assert distribution.mean == pytest.approx(gradient_s / update_s, rel=1e-9)
     assert len(distribution.probabilities) <= 2
 
@@ -241,54 +241,54 @@ def test_server_limits_the_cycle_after_saturation():
 
 # -- Yan et al.: partitions, replicas, servers, threads ----------------------------------------------------------------
 
-NET = [yan.Layer(2e8, 4e5, 1e7), yan.Layer(4e8, 2e5, 4e7), yan.Layer(1e8, 4e3, 8e7)]
-XEON = yan.Machine(flops_per_s=2e10, interference=0.1, threads=8, network_Bps=1.25e9, latency_s=5e-5)
+NET = [yan.YanLayer(2e8, 4e5, 1e7), yan.YanLayer(4e8, 2e5, 4e7), yan.YanLayer(1e8, 4e3, 8e7)]
+XEON = yan.YanMachine(flops_per_s=2e10, interference=0.1, threads=8, network_Bps=1.25e9, latency_s=5e-5)
 
 
 def test_one_machine_alone_is_serial_training():
-    seconds = yan.epoch_s(NET, XEON, yan.Configuration(1, 1, 0, 1), examples=1000, batch=10)
+    seconds = yan.epoch_s(NET, XEON, yan.MachineAllocation(1, 1, 0, 1), examples=1000, batch=10)
     assert seconds == pytest.approx(1000 * 7e8 / 2e10, rel=1e-12)
 
 
 def test_threads_without_interference_scale_linearly():
-    alone = yan.Machine(2e10, 0.0, 8, 1.25e9)
-    one, eight = (yan.epoch_s(NET, alone, yan.Configuration(1, 1, 0, h), examples=800, batch=8) for h in (1, 8))
+    alone = yan.YanMachine(2e10, 0.0, 8, 1.25e9)
+    one, eight = (yan.epoch_s(NET, alone, yan.MachineAllocation(1, 1, 0, h), examples=800, batch=8) for h in (1, 8))
     assert one / eight == pytest.approx(8, rel=1e-12)
-    assert yan.rate(XEON, 8) / yan.rate(XEON, 1) == pytest.approx(8 / 1.7, rel=1e-12)
+    assert yan.machine_flops_per_s(XEON, 8) / yan.machine_flops_per_s(XEON, 1) == pytest.approx(8 / 1.7, rel=1e-12)
 
 
 def test_a_free_network_makes_replicas_and_partitions_linear():
-    free = yan.Machine(2e10, 0.0, 1, math.inf)
-    serial = yan.epoch_s(NET, free, yan.Configuration(1, 1, 0, 1), examples=1000, batch=10)
+    free = yan.YanMachine(2e10, 0.0, 1, math.inf)
+    serial = yan.epoch_s(NET, free, yan.MachineAllocation(1, 1, 0, 1), examples=1000, batch=10)
     for p, r in ((4, 1), (1, 4), (2, 3)):
-        seconds = yan.epoch_s(NET, free, yan.Configuration(p, r, 1, 1), examples=1000, batch=10)
+        seconds = yan.epoch_s(NET, free, yan.MachineAllocation(p, r, 1, 1), examples=1000, batch=10)
         assert seconds == pytest.approx(serial / (p * r), rel=1e-12)
 
 
 @pytest.mark.parametrize(("network_Bps", "batch"), list(itertools.product((1.25e7, 1.25e8, 1.25e10), (1, 64))))
 @pytest.mark.parametrize("overlapped", [True, False])
 def test_best_allocation_matches_exhaustive_search(network_Bps, batch, overlapped):
-    machine = yan.Machine(2e10, 0.3, 4, network_Bps, 5e-5)
+    machine = yan.YanMachine(2e10, 0.3, 4, network_Bps, 5e-5)
     options = {"examples": 10_000, "batch": batch, "overlapped": overlapped}
-    best = yan.epoch_s(NET, machine, yan.best(NET, machine, 9, **options), **options)
-    exhaustive_best = min(yan.epoch_s(NET, machine, c, **options) for c in yan.configurations(9, 4))
+    best = yan.epoch_s(NET, machine, yan.find_best_allocation(NET, machine, 9, **options), **options)
+    exhaustive_best = min(yan.epoch_s(NET, machine, c, **options) for c in yan.iter_allocations(9, 4))
     assert best == pytest.approx(exhaustive_best, rel=1e-12)
 
 
 def test_memory_limit_forces_partitions_or_is_rejected():
     options = {"examples": 1000, "batch": 10}
-    assert yan.best(NET, XEON, 8, memory_B=4e7, **options).partitions >= 4
+    assert yan.find_best_allocation(NET, XEON, 8, memory_B=4e7, **options).partitions >= 4
     with pytest.raises(BadInput, match="13 would"):
-        yan.best(NET, XEON, 8, memory_B=1e7, **options)
+        yan.find_best_allocation(NET, XEON, 8, memory_B=1e7, **options)
 
 
 # -- Färber & Asanović: bunches ----------------------------------------------------------------------------------------
 
-SPEECH, SPERT = (153, 1000, 56), bunch_mode.Nodes(connections_per_s=1.2e8, word_s=4e-8, message_s=1e-6)
+SPEECH, SPERT = (153, 1000, 56), bunch_mode.NodeSpeeds(connections_per_s=1.2e8, word_s=4e-8, message_s=1e-6)
 
 
 def test_an_online_pattern_on_one_node_is_plain_training():
-    plain = bunch_mode.weights(SPEECH) / SPERT.connections_per_s
+    plain = bunch_mode.count_weights(SPEECH) / SPERT.connections_per_s
     assert bunch_mode.pattern_parallel_s(SPEECH, 1, 1, SPERT) == pytest.approx(plain, rel=1e-12)
     assert bunch_mode.network_parallel_s(SPEECH, 1, 1, SPERT) == pytest.approx(plain, rel=1e-12)
     assert bunch_mode.connection_updates_per_s(SPEECH, 1, plain) == pytest.approx(1.2e8, rel=1e-12)
@@ -297,7 +297,7 @@ def test_an_online_pattern_on_one_node_is_plain_training():
 @pytest.mark.parametrize("units", [(64, 128, 64), (64, 128, 128, 64)])
 @pytest.mark.parametrize("nodes", [2, 4, 8])
 def test_the_two_cost_models_are_equal_at_the_crossover(units, nodes):
-    where = bunch_mode.crossover(units, nodes, SPERT)
+    where = bunch_mode.crossover_bunch_size(units, nodes, SPERT)
     below, above = (max(1, int(where * x)) // nodes * nodes for x in (0.5, 2.0))
     for bunch, quicker in ((below, "network"), (above + nodes, "pattern")):
         if bunch:
@@ -307,7 +307,7 @@ def test_the_two_cost_models_are_equal_at_the_crossover(units, nodes):
 
 
 def test_no_crossover_without_hidden_layers():
-    assert bunch_mode.crossover((10, 10), 4, SPERT) == math.inf
+    assert bunch_mode.crossover_bunch_size((10, 10), 4, SPERT) == math.inf
 
 
 def test_eight_nodes_reach_the_rate_that_the_paper_predicts():
@@ -326,8 +326,8 @@ def test_eight_nodes_reach_the_rate_that_the_paper_predicts():
 
 #: From the paper's figures for one worker: 100 MB in 147 ms and 1 GB in 1.01 s; scalars, 1.8 ms to 8.8 ms at 100.
 _BPS = (1e9 - 1e8) / (1.01 - 0.147)
-SERVICE = null_step.Service(16, worker_Bps=_BPS, server_Bps=_BPS, step_s=0.147 - 1e8 / _BPS, per_worker_s=0.0)
-SCALAR = null_step.Service(16, worker_Bps=_BPS, server_Bps=_BPS, step_s=1.73e-3, per_worker_s=(8.8e-3 - 1.8e-3) / 99)
+SERVICE = null_step.ServerPool(16, worker_Bps=_BPS, server_Bps=_BPS, step_s=0.147 - 1e8 / _BPS, per_worker_s=0.0)
+SCALAR = null_step.ServerPool(16, worker_Bps=_BPS, server_Bps=_BPS, step_s=1.73e-3, per_worker_s=(8.8e-3 - 1.8e-3) / 99)
 
 
 @pytest.mark.parametrize(("moved_B", "measured_s", "within"), [(1e8, 0.613, 0.1), (1e9, 7.16, 0.2)])
@@ -358,18 +358,22 @@ def test_backup_workers_gain_only_if_the_step_shortens():
 @pytest.mark.parametrize("make", [gpipe.gpipe, one_f_one_b.one_f_one_b])
 def test_pipeline_step_matches_the_simulated_schedule(make, stages, micro_batches):
     rows = make(stages, micro_batches)
-    assert pipeline.bubble(stages, micro_batches) == pytest.approx(schedule.bubble(rows), rel=1e-12)
-    assert pipeline.step_s(1, 1, stages, micro_batches) == pytest.approx(schedule.makespan(rows), rel=1e-12)
-    held = [pipeline.in_flight(s, stages, micro_batches, flush=make is gpipe.gpipe) for s in range(stages)]
-    assert held == schedule.in_flight(rows)
+    assert pipeline.bubble_fraction(stages, micro_batches) == pytest.approx(
+        schedule.compute_bubble_fraction(rows), rel=1e-12
+    )
+    assert pipeline.step_s(1, 1, stages, micro_batches) == pytest.approx(schedule.compute_makespan(rows), rel=1e-12)
+    held = [pipeline.max_in_flight(s, stages, micro_batches, flush=make is gpipe.gpipe) for s in range(stages)]
+    assert held == schedule.count_peak_in_flight(rows)
 
 
 @pytest.mark.parametrize("chunks", [2, 4])
 def test_interleaving_divides_the_bubble(chunks):
     rows = interleaved.interleaved(4, 8, chunks=chunks)
-    assert pipeline.bubble(4, 8, chunks) == pytest.approx(schedule.bubble(rows), rel=1e-12)
+    assert pipeline.bubble_fraction(4, 8, chunks) == pytest.approx(schedule.compute_bubble_fraction(rows), rel=1e-12)
     # The schedule's unit is a chunk's forward; a stage has ``chunks`` of them.
-    assert pipeline.step_s(chunks, chunks, 4, 8, chunks=chunks) == pytest.approx(schedule.makespan(rows), rel=1e-12)
+    assert pipeline.step_s(chunks, chunks, 4, 8, chunks=chunks) == pytest.approx(
+        schedule.compute_makespan(rows), rel=1e-12
+    )
 
 
 def test_transfer_time_is_paid_once_in_each_direction():
@@ -378,9 +382,9 @@ def test_transfer_time_is_paid_once_in_each_direction():
 
 # -- Megatron ----------------------------------------------------------------------------------------------------------
 
-GPT_22B = megatron.Transformer(48, 6144, 64)
-GPT_175B = megatron.Transformer(96, 12288, 96)
-GPT_530B = megatron.Transformer(105, 20480, 128)
+GPT_22B = megatron.TransformerShape(48, 6144, 64)
+GPT_175B = megatron.TransformerShape(96, 12288, 96)
+GPT_530B = megatron.TransformerShape(105, 20480, 128)
 
 
 def test_megatron_flops_match_the_closed_form():
@@ -422,19 +426,21 @@ def test_full_recomputation_keeps_only_the_layer_input():
 
 @given(st.floats(1, 100), st.floats(1e5, 1e7))
 def test_daly_refines_young_where_failures_are_rare(write_s, failure_s):
-    young, daly = (f(write_s, failure_s) for f in (checkpoint_interval.young_s, checkpoint_interval.daly_s))
+    young, daly = (
+        f(write_s, failure_s) for f in (checkpoint_interval.young_s, checkpoint_interval.compute_daly_interval_s)
+    )
     assert daly == pytest.approx(young, rel=0.03)
 
 
 def test_daly_interval_minimizes_the_expected_time():
     write_s, failure_s = 60.0, 3600.0
     best = min(range(60, 3600), key=lambda t: checkpoint_interval.wall_s(1e6, t, write_s, 30, failure_s))
-    assert checkpoint_interval.daly_s(write_s, failure_s) == pytest.approx(best, rel=0.005)
-    assert checkpoint_interval.daly_s(7200, 3600) == 3600
+    assert checkpoint_interval.compute_daly_interval_s(write_s, failure_s) == pytest.approx(best, rel=0.005)
+    assert checkpoint_interval.compute_daly_interval_s(7200, 3600) == 3600
 
 
 def test_cluster_failing_every_three_hours_is_90_percent_efficient():
     """419 unexpected interruptions of 16,384 devices in 54 days: one in 3.1 h."""
     failure_s = 54 * 86400 / 419
-    interval = checkpoint_interval.daly_s(30, failure_s)
+    interval = checkpoint_interval.compute_daly_interval_s(30, failure_s)
     assert 1e6 / checkpoint_interval.wall_s(1e6, interval, 30, 60, failure_s) > 0.9

@@ -11,19 +11,19 @@ from hypothesis import strategies as st
 from torch import nn
 
 import manyhands as mh
-from manyhands.api import outlined
+from manyhands.api import outline_plan
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.data.dataset import Arrays
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss, UnknownName
 from manyhands.interfaces import Batch
-from manyhands.literature.one_weird_trick.network import SCHEMES, dense_layers, split_network
-from manyhands.literature.one_weird_trick.passes import averaged_B, exchanged_B, passes
+from manyhands.literature.one_weird_trick.network import SCHEMES, find_dense_layers, split_network
+from manyhands.literature.one_weird_trick.passes import dense_traffic_B, gradient_traffic_B, plan_passes
 from manyhands.literature.one_weird_trick.replica import SplitNetworkReplica
 from manyhands.models import losses
-from manyhands.plan import strategy_from
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan import parse_strategy
+from manyhands.plan.partitioning import build_cut
 from manyhands.replica.data_replica import DataReplica
-from manyhands.training.evaluation.evaluator import CHUNK, evaluate
+from manyhands.training.evaluation.evaluator import MAX_CHUNK_SIZE, evaluate
 from tests.matrices import halved
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
@@ -50,12 +50,12 @@ def batch(step, samples):
 
 def dry_run(model, option):
     """Dry-run the partition of ``model`` on two workers."""
-    return cut_of(mh.Plan(mesh="data=2", tensor=option)).rehearse(model.float(), torch.zeros(1, 2, 6, 6))
+    return build_cut(mh.Plan(mesh="data=2", tensor=option)).rehearse(model.float(), torch.zeros(1, 2, 6, 6))
 
 
 def train_rank(comm, how, counts, *, update="replicated", loss=F.cross_entropy, clip=None, poison=None):
     """Train on shares of ``counts`` samples; return this rank's parameters, blocks, losses and counters."""
-    model, strategy = build_model(), strategy_from(f"synchronous(update='{update}')")
+    model, strategy = build_model(), parse_strategy(f"synchronous(update='{update}')")
     network = split_network(model, comm, **how)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     options = {"common": strategy.parameters == "common", "blocks": network.blocks, "clip": clip}
@@ -134,7 +134,7 @@ def test_update_after_each_pass_is_sgd_on_its_rows():
         replica = SplitNetworkReplica(
             model, optimizer, F.cross_entropy, comm, network=network, common=False, blocks=network.blocks
         )
-        worker = strategy_from("synchronous(update='replicated')").start(replica, comm)
+        worker = parse_strategy("synchronous(update='replicated')").start(replica, comm)
         x, y = batch(0, 5)
         lo, hi = [(0, 2), (2, 5)][comm.rank]
         worker.step(Batch(x[lo:hi], y[lo:hi], hi - lo, 5))
@@ -181,7 +181,7 @@ def test_one_worker_is_left_whole():
 
 @given(scheme=st.sampled_from(SCHEMES), counts=counts_of_workers)
 def test_each_row_passes_exactly_once_and_no_pass_is_empty(scheme, counts):
-    planned = passes(scheme, counts)
+    planned = plan_passes(scheme, counts)
     assert len(planned) <= (1 if scheme == "a" else len(counts))
     assert all(sum(hi - lo for lo, hi in rows) for rows in planned)
     for rank, n in enumerate(counts):
@@ -191,8 +191,8 @@ def test_each_row_passes_exactly_once_and_no_pass_is_empty(scheme, counts):
 
 
 def test_scheme_b_passes_by_worker_and_c_mixes_workers():
-    assert passes("b", [2, 1]) == [[(0, 2), (0, 0)], [(0, 0), (0, 1)]]
-    assert passes("c", [4, 4]) == [[(0, 2), (0, 2)], [(2, 4), (2, 4)]]
+    assert plan_passes("b", [2, 1]) == [[(0, 2), (0, 0)], [(0, 0), (0, 1)]]
+    assert plan_passes("c", [4, 4]) == [[(0, 2), (0, 2)], [(2, 4), (2, 4)]]
 
 
 # -- bytes -------------------------------------------------------------------------------------------------------------
@@ -202,15 +202,15 @@ def test_scheme_b_passes_by_worker_and_c_mixes_workers():
 @pytest.mark.parametrize("counts", [[4, 4], [5, 0, 3, 2], [7, 3], [1, 0]], ids=str)
 def test_traffic_matches_the_closed_form(scheme, counts):
     for rank, (*_, counters) in enumerate(SimulatedWorld(len(counts)).run(train_rank, {"scheme": scheme}, counts)):
-        assert counters.sent_B("cut") == STEPS * sum(exchanged_B(scheme, counts, WIDTHS, rank, itemsize=8))
+        assert counters.sent_B("cut") == STEPS * sum(dense_traffic_B(scheme, counts, WIDTHS, rank, itemsize=8))
         averaged = counters.tallies["step"]["all_reduce"].sent_B
-        assert averaged == STEPS * averaged_B(2 * 3 * 9 + 3, len(counts), itemsize=8), "convolutions alone"
+        assert averaged == STEPS * gradient_traffic_B(2 * 3 * 9 + 3, len(counts), itemsize=8), "convolutions alone"
 
 
 @given(size=st.integers(2, 8), each=st.integers(1, 5), widths=st.lists(st.integers(1, 5), min_size=3, max_size=5))
 def test_all_schemes_send_the_same_for_even_shares(size, each, widths):
     widths, counts = [size * n for n in widths], [size * each] * size
-    (sent,) = {exchanged_B(scheme, counts, widths, rank) for scheme in SCHEMES for rank in range(size)}
+    (sent,) = {dense_traffic_B(scheme, counts, widths, rank) for scheme in SCHEMES for rank in range(size)}
     once = 4 * sum(counts) * (size - 1) // size
     assert sent.boundary == 2 * once * widths[0]
     assert sent.hidden == 2 * once * sum(widths[1:-1])
@@ -220,12 +220,12 @@ def test_all_schemes_send_the_same_for_even_shares(size, each, widths):
 def test_on_eight_workers_alexnet_sends_a_third_of_what_data_parallelism_does():
     """Krizhevsky's net in the shape of arXiv:1404.5997, 128 images a worker, float32."""
     convolutions, whole = 2_469_696, 61_100_840
-    sent = exchanged_B("a", [128] * 8, [9216, 4096, 4096, 1000])
-    boundary = averaged_B(convolutions, 8) + sent.boundary
-    assert averaged_B(whole, 8) / 1e6 == pytest.approx(427.7, abs=0.05)
+    sent = dense_traffic_B("a", [128] * 8, [9216, 4096, 4096, 1000])
+    boundary = gradient_traffic_B(convolutions, 8) + sent.boundary
+    assert gradient_traffic_B(whole, 8) / 1e6 == pytest.approx(427.7, abs=0.05)
     assert boundary / 1e6 == pytest.approx(83.3, abs=0.05)
     assert (boundary + sent.hidden) / 1e6 == pytest.approx(142.1, abs=0.05)
-    assert averaged_B(whole, 8) / (boundary + sent.hidden) == pytest.approx(3.0, abs=0.05)
+    assert gradient_traffic_B(whole, 8) / (boundary + sent.hidden) == pytest.approx(3.0, abs=0.05)
     assert sent.outputs / 1e6 == pytest.approx(0.9, abs=0.05)
 
 
@@ -236,8 +236,8 @@ def test_the_dense_layers_at_the_end_are_found():
     model = nn.Sequential(
         nn.Linear(4, 4), nn.LayerNorm(4), nn.Linear(4, 6), nn.Dropout(0.5), nn.Linear(6, 5), nn.LogSoftmax(1)
     )
-    assert [path for path, _ in dense_layers(model, "", 2)] == ["2", "4"]
-    assert [path for path, _ in dense_layers(model, "4", 2)] == ["4"]
+    assert [path for path, _ in find_dense_layers(model, "", 2)] == ["2", "4"]
+    assert [path for path, _ in find_dense_layers(model, "4", 2)] == ["4"]
 
 
 class Named(nn.Module):
@@ -294,7 +294,7 @@ def test_unsupported_model_or_option_is_rejected(model, option, error, message):
 # -- evaluation --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("samples", [1, 7, 2 * CHUNK + 1])
+@pytest.mark.parametrize("samples", [1, 7, 2 * MAX_CHUNK_SIZE + 1])
 def test_evaluation_with_unequal_shares_matches_one_worker(samples):
     """With one sample the second worker has none, with 2 · 500 + 1 the first has a chunk more."""
     x, y = batch(0, samples)
@@ -357,7 +357,7 @@ def test_outline_matches_measured_traffic():
     how = {"tensor": TRICK, "strategy": "synchronous(update=replicated)"}
     counted = run("data=2", how=how).summary.sent_B_per_step
     task = mh.Task(model="cnn", data="digits", steps=8, batch_size=20)
-    parts = outlined(task, mh.Plan(mesh="data=2", transport="threads", **how)).parts
+    parts = outline_plan(task, mh.Plan(mesh="data=2", transport="threads", **how)).parts
     assert parts[0].sent_B + parts[0].cut_B == counted
     assert [part.parameters for part in parts] == [416 + 12_832 + 5 * (32 * 4 + 1)] * 2
 

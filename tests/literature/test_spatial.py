@@ -8,17 +8,17 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from torch import nn
 
-from manyhands.communication.counting import reference_B
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.literature.spatial import Window, halo_B, tiles, window_of
+from manyhands.literature.spatial import RowWindow, compute_tile_bounds, get_row_window, halo_traffic_B
 from manyhands.models.architectures.cnn import cnn
-from manyhands.parallelism.tensor.dry_run import rehearsed
+from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
 from tests.matrices import halved
-from tests.parallelism.schemes import agree, samples, sent, trains_alike
+from tests.parallelism.schemes import assert_matches_whole, assert_trains_like_one_worker, make_samples, measure_traffic
 
 windows = st.builds(
-    lambda reach, stride, padding: Window(reach, stride, min(padding, reach - 1)),
+    lambda reach, stride, padding: RowWindow(reach, stride, min(padding, reach - 1)),
     st.integers(1, 5),
     st.integers(1, 3),
     st.integers(0, 2),
@@ -28,29 +28,29 @@ windows = st.builds(
 @given(height=st.integers(4, 60), chain=st.lists(windows, min_size=1, max_size=4), size=st.integers(1, 4))
 def test_tile_with_halo_covers_the_inputs_of_its_outputs(height, chain, size):
     try:
-        bounds = tiles(height, chain, size)
+        bounds = compute_tile_bounds(height, chain, size)
     except ValueError:
         assume(False)
     for window, inputs, outputs in zip(chain, bounds, bounds[1:], strict=False):
         assert [lo for lo, _ in inputs] == [0, *(hi for _, hi in inputs[:-1])], "tiles lie side by side"
         h = inputs[-1][1]
-        assert outputs[-1][1] == window.outputs(h)
+        assert outputs[-1][1] == window.output_height(h)
         for rank, ((lo, hi), (first, last)) in enumerate(zip(inputs, outputs, strict=True)):
             top, bottom = rank == 0, rank == size - 1
             start = lo - (window.padding if top else window.above)
             stop = hi + (window.padding if bottom else window.below)
             assert start == first * window.stride - window.padding
-            assert (stop - start - window.reach) // window.stride + 1 == last - first
-            assert (last - 1) * window.stride - window.padding + window.reach <= stop
+            assert (stop - start - window.size) // window.stride + 1 == last - first
+            assert (last - 1) * window.stride - window.padding + window.size <= stop
             if not bottom:
                 assert inputs[rank + 1][1] - inputs[rank + 1][0] >= window.below
 
 
 @given(halo=st.integers(0, 3), row=st.integers(1, 50), size=st.integers(1, 6))
 def test_halo_traffic_is_equal_forward_and_backward(halo, row, size):
-    window = Window(2 * halo + 1, 1, halo)
+    window = RowWindow(2 * halo + 1, 1, halo)
     forward, backward = (
-        sum(part) for part in zip(*(halo_B(window, row, r, size, 8) for r in range(size)), strict=True)
+        sum(part) for part in zip(*(halo_traffic_B(window, row, r, size, 8) for r in range(size)), strict=True)
     )
     assert forward == backward == (size - 1) * 2 * halo * row * 8
 
@@ -89,8 +89,8 @@ CHAINS = {
 @pytest.mark.parametrize(("size", "name"), halved([2, 3, 4], CHAINS))
 def test_tiles_equal_the_whole_images(name, size):
     build, shape = CHAINS[name]
-    whole, x = build(), samples(3, *shape)
-    results = agree(whole, x, "spatial", size)
+    whole, x = build(), make_samples(3, *shape)
+    results = assert_matches_whole(whole, x, "spatial", size)
     assert not any(blocks for blocks, _ in results), "weights are whole"
     for _, local in results[1:]:
         for (key, a), b in zip(results[0][1].named_parameters(), local.parameters(), strict=True):
@@ -100,7 +100,7 @@ def test_tiles_equal_the_whole_images(name, size):
 
 
 def test_built_in_cnn_is_tiled_with_its_memory_layout():
-    results = agree(cnn((1, 28, 28), 10).double(), samples(2, 1, 28, 28), "spatial", 2)
+    results = assert_matches_whole(cnn((1, 28, 28), 10).double(), make_samples(2, 1, 28, 28), "spatial", 2)
     assert type(results[0][1].conv2).__name__ == "TiledConvolution"
 
 
@@ -108,12 +108,12 @@ def test_built_in_cnn_is_tiled_with_its_memory_layout():
 def test_traffic_matches_the_closed_form(size):
     whole, n = build_chain(nn.Conv2d(2, 3, 3, padding=1), nn.Tanh(), nn.Conv2d(3, 4, 5, padding=2), nn.Flatten()), 2
     weights = sum(p.numel() for p in whole.parameters())
-    for rank, (forward, backward) in enumerate(sent(whole, samples(n, 2, 12, 9), "spatial", size)):
-        up, down = halo_B(Window(5, 1, 2), 9 * 3 * n, rank, size, 8)
-        assert forward == {"send": up, "all_gather": reference_B("all_gather", n * 4 * 12 * 9 * 8, size)}
+    for rank, (forward, backward) in enumerate(measure_traffic(whole, make_samples(n, 2, 12, 9), "spatial", size)):
+        up, down = halo_traffic_B(RowWindow(5, 1, 2), 9 * 3 * n, rank, size, 8)
+        assert forward == {"send": up, "all_gather": compute_reference_bytes("all_gather", n * 4 * 12 * 9 * 8, size)}
         assert backward["send"] == down
         # one all-reduce a tensor, each rounded down
-        assert 0 <= reference_B("all_reduce", weights * 8, size) - backward["all_reduce"] < 4
+        assert 0 <= compute_reference_bytes("all_reduce", weights * 8, size) - backward["all_reduce"] < 4
         assert backward["all_gather"] == 0
 
 
@@ -124,14 +124,16 @@ def test_training_matches_one_worker(data, tensor, clip):
         nn.Conv2d(1, 3, 3, padding=1), nn.Tanh(), nn.MaxPool2d(2), nn.Conv2d(3, 2, 3, padding=1), nn.Flatten(),
         nn.Linear(2 * 6 * 3, 3),
     )  # fmt: skip
-    trains_alike("spatial", whole, samples(6, 1, 12, 6), samples(6, 3), data=data, tensor=tensor, clip=clip)
+    assert_trains_like_one_worker(
+        "spatial", whole, make_samples(6, 1, 12, 6), make_samples(6, 3), data=data, tensor=tensor, clip=clip
+    )
 
 
 def test_dropout_is_sharded_and_channel_dropout_ends_the_chain():
     model = build_chain(
         nn.Conv2d(1, 2, 3, padding=1), nn.Dropout(0.5), nn.Conv2d(2, 2, 3, padding=1), nn.Dropout2d(0.5)
     )
-    assert rehearsed(model, "spatial", 2, samples(1, 1, 8, 8)).parts == ["1"]
+    assert plan_tensor_partition(model, "spatial", 2, make_samples(1, 1, 8, 8)).sharded_dropouts == ["1"]
 
 
 @pytest.mark.parametrize(
@@ -149,34 +151,34 @@ def test_dropout_is_sharded_and_channel_dropout_ends_the_chain():
 )
 def test_untileable_model_is_rejected_with_module_and_reason(modules, message):
     with pytest.raises(BadInput, match=message):
-        rehearsed(build_chain(*modules), "spatial", 2, samples(1, 1, 15, 15))
+        plan_tensor_partition(build_chain(*modules), "spatial", 2, make_samples(1, 1, 15, 15))
 
 
 def test_non_image_samples_are_rejected():
     with pytest.raises(BadInput, match="samples must be images"):
-        rehearsed(build_chain(nn.Conv2d(1, 2, 3, padding=1)), "spatial", 2, samples(1, 8, 8))
+        plan_tensor_partition(build_chain(nn.Conv2d(1, 2, 3, padding=1)), "spatial", 2, make_samples(1, 8, 8))
 
 
 def test_image_of_another_height_is_rejected():
     model = build_chain(nn.Conv2d(1, 2, 3, padding=1), nn.Conv2d(2, 2, 3, padding=1))
-    partition = rehearsed(model, "spatial", 2, samples(1, 1, 8, 8))
+    partition = plan_tensor_partition(model, "spatial", 2, make_samples(1, 1, 8, 8))
 
     def run(comm):
         local = copy.deepcopy(model)
-        partition.cut(local, comm)
-        local(samples(1, 1, 10, 8))
+        partition.apply(local, comm)
+        local(make_samples(1, 1, 10, 8))
 
     with pytest.raises(WorkerFailed, match="an image has 10 rows, but the model was split for images of 8"):
         SimulatedWorld(2).run(run)
 
 
 def test_string_padding_is_converted_to_rows():
-    assert window_of(nn.Conv2d(1, 2, 5, padding="same", dilation=2)) == Window(9, 1, 4)
-    assert window_of(nn.Conv2d(1, 2, 5, padding="valid", stride=2)) == Window(5, 2, 0)
+    assert get_row_window(nn.Conv2d(1, 2, 5, padding="same", dilation=2)) == RowWindow(9, 1, 4)
+    assert get_row_window(nn.Conv2d(1, 2, 5, padding="valid", stride=2)) == RowWindow(5, 2, 0)
     with pytest.raises(ValueError, match="more on one side"):
-        window_of(nn.Conv2d(1, 2, 2, padding="same"))
+        get_row_window(nn.Conv2d(1, 2, 2, padding="same"))
 
 
 def test_tile_thinner_than_its_neighbors_halo_is_rejected():
     with pytest.raises(ValueError, match="a tile has 5 of 15 rows, and a neighbor needs 6 of them"):
-        tiles(15, [Window(12, 1, 5)], 3)
+        compute_tile_bounds(15, [RowWindow(12, 1, 5)], 3)

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.errors import BadInput
-from manyhands.models.losses import CrossEntropy, SquaredError, build, l2, reduction
+from manyhands.models.losses import CrossEntropy, SquaredError, build, get_l2_coefficient, get_reduction
 
 HERE = "tests.models.test_losses"
 
@@ -96,13 +96,23 @@ def test_l2_is_stored_but_not_added_to_the_loss():
     outputs, target = a_batch(4)
     with_l2 = build("squared_error(l2=5)")
     assert torch.equal(with_l2(outputs, target)[0], SquaredError()(outputs, target)[0])
-    assert (l2(with_l2), l2(CrossEntropy()), l2(own_loss), l2(None)) == (5.0, 0.0, 0.0, 0.0)
+    assert (
+        get_l2_coefficient(with_l2),
+        get_l2_coefficient(CrossEntropy()),
+        get_l2_coefficient(own_loss),
+        get_l2_coefficient(None),
+    ) == (5.0, 0.0, 0.0, 0.0)
 
 
 def test_every_loss_reports_its_reduction():
-    assert [reduction(x) for x in (CrossEntropy(), SquaredError(), own_loss, None)] == ["mean", "sum", "mean", "mean"]
-    assert reduction(build(nn.MSELoss(reduction="sum"))) == "sum"
-    assert reduction(build("torch.nn:MSELoss(reduction='sum')")) == "sum"
+    assert [get_reduction(x) for x in (CrossEntropy(), SquaredError(), own_loss, None)] == [
+        "mean",
+        "sum",
+        "mean",
+        "mean",
+    ]
+    assert get_reduction(build(nn.MSELoss(reduction="sum"))) == "sum"
+    assert get_reduction(build("torch.nn:MSELoss(reduction='sum')")) == "sum"
 
 
 def test_user_loss_may_be_a_function_factory_or_module():

@@ -13,9 +13,9 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data.dataset import Arrays
 from manyhands.errors import BadInput
 from manyhands.models import metric_functions
-from manyhands.models.metrics import build, higher_is_better, makes
+from manyhands.models.metrics import build, finalize_with, higher_is_better
 from manyhands.training.evaluation.evaluator import evaluate
-from manyhands.training.evaluation.metric_sums import Figures
+from manyhands.training.evaluation.metric_sums import MetricAccumulator
 
 N, CLASSES = 41, 7
 G = torch.Generator().manual_seed(3)
@@ -29,9 +29,9 @@ def evaluate_metrics(metrics, outputs, target, loss, *, workers=1, chunk=500):
     """Of a model that says ``outputs``; all workers find the same."""
 
     def run(comm):
-        figures = Figures(build(metrics))
+        figures = MetricAccumulator(build(metrics))
         evaluate(nn.Identity(), loss, Arrays(outputs, target), comm, chunk=chunk, figures=figures)
-        return figures.found
+        return figures.results
 
     first, *others = [run(SingleCommunicator())] if workers == 1 else SimulatedWorld(workers).run(run)
     assert all(other == first for other in others)
@@ -110,7 +110,7 @@ def of_class_one(outputs, targets):
     return outputs[targets == 1].sum(), (targets == 1).sum() * outputs.shape[1]
 
 
-@makes(lambda total, squares, count: squares / count - (total / count) ** 2)
+@finalize_with(lambda total, squares, count: squares / count - (total / count) ** 2)
 def variance(outputs, targets):
     return outputs.sum(), outputs.square().sum(), outputs.numel()
 

@@ -165,5 +165,5 @@ def test_every_loss_has_its_name_and_paper():
 def test_complex_parameters_are_rejected_by_name():
     model = nn.Linear(2, 2, dtype=torch.complex64)
     with pytest.raises(BadInput, match=r"weight, complex64.*view_as_complex"):
-        factory.settle(model, lambda: (None, None), name="mine")
-    factory.settle(model.requires_grad_(False), lambda: (None, None), name="mine")
+        factory.materialize_and_check(model, lambda: (None, None), name="mine")
+    factory.materialize_and_check(model.requires_grad_(False), lambda: (None, None), name="mine")

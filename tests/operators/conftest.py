@@ -3,21 +3,21 @@
 import pytest
 
 from manyhands.operators.tuning import benchmark, deadline
-from manyhands.operators.tuning.knapsack import Cost
+from manyhands.operators.tuning.knapsack import AlgorithmCost
 
 
 @pytest.fixture
 def cache(tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     monkeypatch.setattr(benchmark, "MAX_ROUNDS", 1)
-    monkeypatch.setattr(deadline, "CONFIRMING_RUNS", 50)
+    monkeypatch.setattr(deadline, "MAX_CONFIRMATION_RUNS", 50)
     return tmp_path / "operators"
 
 
 @pytest.fixture
 def costs(cache, monkeypatch):
     """What measuring finds for every linear layer."""
-    table = {"torch": Cost(4.0, 10), "blocked": Cost(2.0, 1000), "int8": Cost(1.0, 100)}
+    table = {"torch": AlgorithmCost(4.0, 10), "blocked": AlgorithmCost(2.0, 1000), "int8": AlgorithmCost(1.0, 100)}
 
     def measure(call):
         return {name: table[name] for name in ("torch", *call.workspaces())}

@@ -12,12 +12,12 @@ from manyhands.operators.bindings import library
 from manyhands.operators.convolution import native
 from manyhands.operators.convolution.module import Conv2d
 
-needs_library = pytest.mark.skipif(library.load() is None, reason=library.missing())
+needs_library = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 #: Of the largest result. Winograd's transforms with six points round the most, by a few millionths.
 TOLERANCE = 2e-5
 
 
-def layer_for(name, inputs=20, outputs=24, **settings):
+def make_layer(name, inputs=20, outputs=24, **settings):
     """A usual layer that the algorithm takes."""
     torch.manual_seed(0)
     if name == "depthwise":
@@ -36,14 +36,14 @@ def threads(count):
     """Even the smallest problem is divided among this many."""
     before = torch.get_num_threads()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(native, "PRODUCTS_A_THREAD", 1)
-        native._plan.cache_clear()
+        patch.setattr(native, "MIN_PRODUCTS_PER_THREAD", 1)
+        native._build_kernel_plan.cache_clear()
         torch.set_num_threads(count)
         try:
             yield
         finally:
             torch.set_num_threads(before)
-            native._plan.cache_clear()
+            native._build_kernel_plan.cache_clear()
 
 
 def results(layer, x):
@@ -60,8 +60,8 @@ def assert_close(ours, exact):
         assert (a - b).abs().max() <= TOLERANCE * max(1.0, b.abs().max()), place
 
 
-def assert_as_torch(layer, x):
-    assert layer.algorithm_for(x) == layer.algorithm
+def assert_matches_torch(layer, x):
+    assert layer.choose_algorithm(x) == layer.algorithm
     ours = results(layer, x)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Using padding='same'")

@@ -1,4 +1,4 @@
-"""Compiles Triton's kernels for a device that is not there, with the arguments that `recurrent.layer` gives them."""
+"""Compiles Triton's kernels for a device that is not there, with the arguments that `recurrent.run_layer` gives them."""
 
 import contextlib
 import re
@@ -45,7 +45,7 @@ def compiling_for(capability: int):
     with (
         mock.patch("triton.runtime.jit.driver", driver),
         mock.patch.object(triton.JITFunction, "run", compile_only),
-        mock.patch.object(recurrent, "_runs_on", return_value=True),
+        mock.patch.object(recurrent, "_can_run_on", return_value=True),
         mock.patch.object(torch.cuda, "device", contextlib.nullcontext),
     ):
         yield compiled

@@ -23,7 +23,7 @@ def present(tensors):
     return [t for t in tensors if t is not None]
 
 
-def by_torch(mode, *inputs):
+def compute_with_torch(mode, *inputs):
     """By torch's module, in float64 on the CPU."""
     x, h0, c0, *parameters = (None if t is None else t.cpu().double() for t in inputs)
     options = {"nonlinearity": mode[4:].lower()} if mode.startswith("RNN") else {}

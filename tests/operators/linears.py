@@ -9,7 +9,7 @@ from manyhands.operators import linear
 from manyhands.operators.bindings import kernels, library
 from tests.operators.test_chain import OTHER_BUILDS, SLOW
 
-needs_library = pytest.mark.skipif(library.load() is None, reason=library.missing())
+needs_library = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 BUILDS = ["own", *(pytest.param(name, marks=SLOW) for name in OTHER_BUILDS)]
 
 
@@ -25,7 +25,7 @@ def on_threads(count):
     torch.set_num_threads(count)
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(linear, "_WORK_OF_A_THREAD", 1)
+            patch.setattr(linear, "_MIN_WORK_PER_THREAD", 1)
             yield
     finally:
         torch.set_num_threads(before)
@@ -39,7 +39,7 @@ def built(name, source, folder):
         return
     from manyhands.operators.native import build
 
-    if library.name() == "neon" or build.compiler() is None:
+    if library.get_instruction_set() == "neon" or build.compiler() is None:
         pytest.skip("needs a compiler for x86-64")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(build, "sources", lambda: [build.HERE / "abi.cpp", build.HERE / source])
@@ -53,5 +53,5 @@ def built(name, source, folder):
 
 
 def _forget_library():
-    for cached in (library._search, kernels._library, kernels.kernel):
+    for cached in (library._search, kernels._load_library, kernels.load_kernel):
         cached.cache_clear()

@@ -9,7 +9,7 @@ import torch
 from hypothesis import strategies as st
 from torch.nn.utils.rnn import PackedSequence, pack_padded_sequence
 
-from manyhands._internal.timing import threads as threads
+from manyhands._internal.timing import use_torch_threads as use_torch_threads
 from manyhands.operators.bindings import library
 from manyhands.operators.recurrence import fused
 from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
@@ -81,7 +81,7 @@ def flat(value):
     return [] if value is None else [value]
 
 
-def torchs(module):
+def make_torch_module(module):
     twin = copy.deepcopy(module)
     twin.__class__ = module.replaces
     return twin
@@ -102,7 +102,7 @@ def results(module, arguments):
 
 def exact(case):
     module, arguments = case.make(dtype=torch.float64)
-    return results(torchs(module), arguments)
+    return results(make_torch_module(module), arguments)
 
 
 def assert_close(actual, expected, tolerance=3e-5):
@@ -114,4 +114,4 @@ def assert_close(actual, expected, tolerance=3e-5):
 
 def divided(*division):
     """Forces a division on sizes that are too small to get it."""
-    return mock.patch.object(fused, "divide", return_value=fused.Division(*division))
+    return mock.patch.object(fused, "split_among_threads", return_value=fused.ThreadSplit(*division))

@@ -9,8 +9,8 @@ from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
 from manyhands.errors import BadInput
-from manyhands.models import RETURN_LOSS, build, models, returns_loss
-from manyhands.operators.boltzmann import RBM, VISIBLE, noise, reference
+from manyhands.models import MODELS_RETURNING_LOSS, build, models, returns_loss
+from manyhands.operators.boltzmann import RBM, VISIBLE_MODES, generate_row_noise, reference_cd_loss
 from manyhands.task import Task
 
 #: In float64 only the order of sums differs.
@@ -51,10 +51,10 @@ def mean_gradient(machine, draws):
 
 
 @pytest.mark.parametrize("k", [1, 3])
-@pytest.mark.parametrize("visible", VISIBLE)
+@pytest.mark.parametrize("visible", VISIBLE_MODES)
 def test_gradients_are_those_of_autograd_on_free_energies(k, visible):
     machine, x = small(k=k, visible=visible), torch.rand(7, 6, dtype=torch.float64)
-    expected = gradient(machine, 3 * reference(machine, x, machine.next_noise(x)))
+    expected = gradient(machine, 3 * reference_cd_loss(machine, x, machine.next_noise(x)))
     assert_same(gradient(machine, machine(x).mul_(3)), expected)
 
 
@@ -98,7 +98,7 @@ def test_shares_of_a_batch_in_any_order_give_its_gradient():
 
 
 def test_noise_is_uniform_and_uncorrelated_between_draws_samples_and_units():
-    u = torch.stack([noise(states(5), torch.tensor(draw), 64) for draw in range(64)])
+    u = torch.stack([generate_row_noise(states(5), torch.tensor(draw), 64) for draw in range(64)])
     assert 0 <= u.min() <= u.max() < 1
     assert (u.histc(8, 0, 1) / u.numel() - 1 / 8).abs().max() < 0.005  # five standard errors, here and below
     for dim in range(3):
@@ -139,7 +139,7 @@ def test_bad_input_is_rejected(options, message):
 
 
 def test_a_task_knows_that_it_returns_its_own_loss():
-    assert tuple(name for name in models if returns_loss(models.load(name))) == RETURN_LOSS
+    assert tuple(name for name in models if returns_loss(models.load(name))) == MODELS_RETURNING_LOSS
     for model in ("rbm", "rbm(k=2)", models["rbm"], RBM, functools.partial(RBM, k=2), small()):
         assert Task(model=model).loss is None
     with pytest.raises(BadInput, match="returns its own loss"):

@@ -21,7 +21,7 @@ NEEDS_COMPILER = pytest.mark.skipif(
     build.compiler() is None or not build.targets(), reason="nothing to compile with or for"
 )
 
-#: GCC 12 drops the call of `fill` where `build.FLAGS` do not prevent it.
+#: GCC 12 drops the call of `fill_slots` where `build.FLAGS` do not prevent it.
 DROPPED_CALL = """
 typedef float vector __attribute__((vector_size(32), aligned(4), may_alias));
 struct Image { float x[36 * 36], y[18 * 18 * 16]; };

@@ -17,9 +17,15 @@ from torch import nn
 from torch.nn import functional as F
 from torch.nn.modules.utils import _pair
 
-from manyhands.engines.chain.lowering import lower
+from manyhands.engines.chain.lowering import lower_model
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.chain import CROSS_ENTROPY, SQUARED_ERROR, Chain, _functions, addresses
+from manyhands.operators.bindings.chain import (
+    CROSS_ENTROPY,
+    SQUARED_ERROR,
+    NativeChain,
+    _load_functions,
+    make_pointer_array,
+)
 
 #: The source's other ways, as any processor with AVX2 can run them: vectors of 16 numbers as for AVX-512, and what is
 #: compiled where there are no intrinsics. Each takes a minute to compile.
@@ -31,11 +37,11 @@ SLOW = (pytest.mark.slow, pytest.mark.timeout(600))
 def build(request, tmp_path_factory):
     """The library that is loaded by itself; among the slow tests, those of `OTHER_BUILDS` in its place."""
     if library.load() is None:
-        pytest.skip(library.missing())
+        pytest.skip(library.explain_missing())
     if request.param == "own":
         yield
         return
-    if library.name() == "neon":
+    if library.get_instruction_set() == "neon":
         pytest.skip("there is one form for this processor")
     from manyhands.operators.native import build as compiling  # which is in a clone alone
 
@@ -47,11 +53,11 @@ def build(request, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(library, "FOLDER", folder)
         library._search.cache_clear()
-        _functions.cache_clear()
-        assert library.load() is not None, library.missing()
+        _load_functions.cache_clear()
+        assert library.load() is not None, library.explain_missing()
         yield
     library._search.cache_clear()
-    _functions.cache_clear()
+    _load_functions.cache_clear()
 
 
 # -- the same chain by torch in float64 --------------------------------------------------------------------------------
@@ -129,15 +135,15 @@ class Problem:
         loss.backward()
         return loss.item(), [p.grad for p in model.parameters()], inputs.grad
 
-    def chain(self) -> Chain:
+    def chain(self) -> NativeChain:
         """The native one, with room for gradients."""
         for p in self.model.parameters():
             p.grad = torch.full_like(p, torch.nan) if p.requires_grad else None
-        lowered = lower(self.model.train(), self.inputs[:1].repeat(2, *(1,) * (self.inputs.dim() - 1)))
-        return Chain(lowered.layers, lowered.shape)
+        lowered = lower_model(self.model.train(), self.inputs[:1].repeat(2, *(1,) * (self.inputs.dim() - 1)))
+        return NativeChain(lowered.layers, lowered.shape)
 
-    def step(self, chain: Chain, scale: float = 1.0, *, add: bool = False) -> float:
-        """What `Chain.step` returns for the whole batch."""
+    def step(self, chain: NativeChain, scale: float = 1.0, *, add: bool = False) -> float:
+        """What `NativeChain.step` returns for the whole batch."""
         return chain.step(
             self.inputs.data_ptr(),
             self.target.data_ptr(),
@@ -146,13 +152,13 @@ class Problem:
             by_class=self.target.dtype == torch.int64,
             scale=scale,
             add=add,
-            drawn=addresses(self.drawn),
+            drawn=make_pointer_array(self.drawn),
         )
 
-    def both_ways(self, chain: Chain) -> torch.Tensor:
+    def both_ways(self, chain: NativeChain) -> torch.Tensor:
         """The same with a loss of torch's; returns the gradient of the inputs."""
         outputs = torch.empty(len(self.inputs), self.model[-1].out_features)
-        chain.forward(self.inputs, outputs, addresses(self.drawn))
+        chain.forward(self.inputs, outputs, make_pointer_array(self.drawn))
         leaf = outputs.double().requires_grad_()
         self.total(leaf).backward()
         of_inputs = torch.full_like(self.inputs, torch.nan)

@@ -13,9 +13,9 @@ from manyhands.operators.bindings import kernels, library
 from manyhands.operators.convolution import algorithms, direct, implicit_gemm, tiled, winograd
 from manyhands.operators.convolution.module import Conv2d
 from tests.operators.convolutions import (
-    assert_as_torch,
     assert_close,
-    layer_for,
+    assert_matches_torch,
+    make_layer,
     needs_library,
     plain,
     results,
@@ -53,7 +53,7 @@ def check_odd_sizes(name, examples):
     def check(random):
         layer, x = random_call(name, random)
         with threads(random.choice([1, 1, 2])):
-            assert_as_torch(layer, x)
+            assert_matches_torch(layer, x)
 
     check()
 
@@ -61,7 +61,7 @@ def check_odd_sizes(name, examples):
 @pytest.mark.parametrize("examples", [5, pytest.param(60, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", algorithms)
 def test_odd_sizes_give_torchs_results(name, examples, monkeypatch):
-    monkeypatch.setattr(tiled, "NUMBERS", 1)
+    monkeypatch.setattr(tiled, "MAX_TILE_FLOATS", 1)
     check_odd_sizes(name, examples)
 
 
@@ -71,19 +71,19 @@ def test_odd_sizes_give_torchs_results(name, examples, monkeypatch):
 @pytest.mark.parametrize("name", algorithms)
 def test_images_and_channels_of_many_blocks_give_torchs_results(name, shape, layout):
     with threads(1):
-        assert_as_torch(layer_for(name, shape[1]), torch.randn(shape).to(memory_format=layout))
+        assert_matches_torch(make_layer(name, shape[1]), torch.randn(shape).to(memory_format=layout))
 
 
 @pytest.mark.parametrize("name", algorithms)
 def test_results_repeat_bit_for_bit(name):
-    layer, x = layer_for(name), torch.randn(3, 20, 9, 9)
+    layer, x = make_layer(name), torch.randn(3, 20, 9, 9)
     with threads(2):
         assert all(map(torch.equal, results(layer, x), results(layer, x)))
 
 
 @pytest.mark.parametrize("name", algorithms)
 def test_nan_reaches_its_outputs_and_no_other_image(name):
-    layer, x = layer_for(name), torch.randn(3, 20, 9, 9)
+    layer, x = make_layer(name), torch.randn(3, 20, 9, 9)
     x[1, 19, 8, 8] = x[1, 0, 0, 0] = torch.nan
     assert layer(x)[plain(layer)(x).isnan()].isnan().all()
     assert layer(x)[::2].isfinite().all()
@@ -101,7 +101,7 @@ def test_nan_reaches_its_outputs_and_no_other_image(name):
 )
 def test_the_formulas_in_plain_torch_are_convolutions(reference, window):
     layer, x = Conv2d(4, 6, *window, groups=2, bias=False), torch.randn(2, 4, 9, 10)
-    ours = reference(layer.problem(x), x.double(), layer.weight.double())
+    ours = reference(layer.get_problem(x), x.double(), layer.weight.double())
     torch.testing.assert_close(ours, plain(layer).double()(x.double()))
 
 
@@ -116,10 +116,10 @@ def test_each_algorithm_has_its_name_paper_and_description(name):
 @pytest.mark.parametrize("layout", FORMATS, ids=str)
 @pytest.mark.parametrize("stride", [1, 2])
 def test_depthwise_strips_of_every_length_give_torchs_results(stride, layout):
-    layer = layer_for("depthwise", 24, stride=stride)
+    layer = make_layer("depthwise", 24, stride=stride)
     for place, size in enumerate([(1, 1), (2, 3), (3, 2), (7, 7), (4, 8), (5, 9), (6, 16), (1, 17), (9, 34)]):
         with threads(1 + place % 2):
-            assert_as_torch(layer, torch.randn(1 + place % 3, 24, *size).to(memory_format=layout))
+            assert_matches_torch(layer, torch.randn(1 + place % 3, 24, *size).to(memory_format=layout))
 
 
 @pytest.mark.slow
@@ -134,7 +134,7 @@ def test_inputs_may_have_more_than_two_to_the_31_numbers(name):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(library.name() == "neon", reason="there is one form for this processor")
+@pytest.mark.skipif(library.get_instruction_set() == "neon", reason="there is one form for this processor")
 @pytest.mark.parametrize("flags", [("-DW=16",), ("-mno-avx", "-mno-avx2", "-mno-fma")], ids=["16 wide", "portable"])
 def test_the_source_for_other_processors_gives_torchs_results(flags, tmp_path, monkeypatch):
     from manyhands.operators.native import build  # which is in a clone alone

@@ -16,7 +16,7 @@ from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution import algorithms
 from manyhands.operators.convolution.module import Conv2d
-from tests.operators.convolutions import assert_as_torch, assert_close, layer_for, needs_library, plain, results
+from tests.operators.convolutions import assert_close, assert_matches_torch, make_layer, needs_library, plain, results
 
 pytestmark = [needs_library, pytest.mark.usefixtures("one_thread")]
 VIEWS = {
@@ -39,7 +39,7 @@ def one_thread():
 
 @pytest.fixture
 def layer():
-    return layer_for("winograd4", 4, 6)
+    return make_layer("winograd4", 4, 6)
 
 
 @pytest.fixture
@@ -52,8 +52,8 @@ def x():
 def test_any_strides_and_padding_give_torchs_results_in_torchs_layout(view, mode, x):
     for padding in ("same", "valid", (1, 2)):
         layer = Conv2d(4, 6, (2, 3), padding=padding, dilation=(1, 2), padding_mode=mode, algorithm="implicit_gemm")
-        assert_as_torch(layer, VIEWS[view](x))
-        assert_as_torch(layer, VIEWS[view](x.to(memory_format=torch.channels_last)))
+        assert_matches_torch(layer, VIEWS[view](x))
+        assert_matches_torch(layer, VIEWS[view](x.to(memory_format=torch.channels_last)))
 
 
 def test_class_swapped_module_works_and_survives_copying(x):
@@ -65,15 +65,15 @@ def test_class_swapped_module_works_and_survives_copying(x):
     torch.save(layer, file := io.BytesIO())
     for twin in (copy.deepcopy(layer), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
         twin.load_state_dict(nn.Conv2d(4, 6, 3).state_dict())
-        assert_as_torch(twin.double().float(), x)
+        assert_matches_torch(twin.double().float(), x)
 
 
 def test_parameters_are_read_anew_and_may_be_any_view(layer, x):
     layer(x)
     layer.weight.detach().numpy()[:] += 1
-    assert_as_torch(layer, x)
+    assert_matches_torch(layer, x)
     layer.weight.data, layer.bias.data = torch.randn(217)[1:].view(6, 4, 3, 3).mT, torch.randn(12)[::2]
-    assert_as_torch(layer, x)
+    assert_matches_torch(layer, x)
 
 
 @pytest.mark.parametrize("learning", range(3))
@@ -91,7 +91,7 @@ def test_only_what_requires_a_gradient_gets_one(layer, x, learning):
 
 @pytest.mark.parametrize("name", algorithms)
 def test_evaluation_gives_the_bits_of_training(name, x):
-    layer = layer_for(name, 4)
+    layer = make_layer(name, 4)
     expected = layer(x)
     for mode in (torch.no_grad, torch.inference_mode):
         with mode():
@@ -131,7 +131,7 @@ def test_python_threads_share_a_layer(layer):
 
 def test_unsupported_calls_fall_back_to_torch(layer, x, monkeypatch):
     def check(layer, x):
-        assert layer.algorithm_for(x) == "torch"
+        assert layer.choose_algorithm(x) == "torch"
         assert torch.equal(layer(x), plain(layer)(x))
 
     check(layer, x[:0])
@@ -143,7 +143,7 @@ def test_unsupported_calls_fall_back_to_torch(layer, x, monkeypatch):
         check(twin, x)
     with torch.autocast("cpu"):
         check(layer, x)
-    monkeypatch.setattr(kernels, "_library", lambda: None)
+    monkeypatch.setattr(kernels, "_load_library", lambda: None)
     check(layer, x)
 
 
@@ -185,9 +185,9 @@ def test_invalid_queries_suggest_a_fix(layer, x):
 )
 def test_auto_follows_the_heuristic(sizes, side, expected):
     layer, x = Conv2d(*sizes), torch.randn(2, sizes[0], side, side)
-    assert layer.by_rule(x) == expected
+    assert layer.suggest_algorithm(x) == expected
     by_rule = layer(x)
-    layer.use(expected)
+    layer.set_algorithm(expected)
     assert torch.equal(by_rule, layer(x))
 
 

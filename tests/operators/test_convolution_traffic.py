@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from manyhands.operators.convolution import algorithms, fft, tiled
-from manyhands.operators.convolution.algorithm import named
+from manyhands.operators.convolution.algorithm import get_conv_algorithm
 from manyhands.operators.convolution.module import Conv2d
-from manyhands.operators.convolution.native import lanes
-from manyhands.operators.convolution.problem import Pass, ceil_div
+from manyhands.operators.convolution.native import get_panel_width
+from manyhands.operators.convolution.problem import ConvPass, ceil_div
 from tests.operators.convolutions import needs_library
 
 pytestmark = needs_library
@@ -53,12 +53,12 @@ def boxes(problem, box):
 
 
 def panels(problem):
-    return lanes(), range(problem.inputs // lanes()), range(problem.outputs // lanes())
+    return get_panel_width(), range(problem.inputs // get_panel_width()), range(problem.outputs // get_panel_width())
 
 
 def replay_direct(algorithm, problem, touch):
     (box, depth), (L, sources, targets) = (
-        algorithm.blocks(problem, Pass.FORWARD, problem.output_pixels),
+        algorithm.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels),
         panels(problem),
     )
     for pixels, _ in boxes(problem, box):
@@ -74,7 +74,7 @@ def replay_direct(algorithm, problem, touch):
 
 def replay_implicit_gemm(algorithm, problem, touch):
     (box, depth), (L, sources, targets) = (
-        algorithm.blocks(problem, Pass.FORWARD, problem.output_pixels),
+        algorithm.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels),
         panels(problem),
     )
     patch = list(product(sources, TAPS))
@@ -93,8 +93,10 @@ def replay_implicit_gemm(algorithm, problem, touch):
 
 
 def replay_depthwise(algorithm, problem, touch):
-    L = lanes()
-    for pixels, window in boxes(problem, algorithm.blocks(problem, Pass.FORWARD, problem.output_pixels).box):
+    L = get_panel_width()
+    for pixels, window in boxes(
+        problem, algorithm.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels).box
+    ):
         for c in range(problem.groups // L):
             for pixel, i in window.items():
                 touch(L, ("x", c, pixel), ("staged", i))
@@ -107,11 +109,11 @@ def replay_depthwise(algorithm, problem, touch):
 
 def replay_winograd(algorithm, problem, touch):
     (box, depth), (L, sources, targets) = (
-        algorithm.blocks(problem, Pass.FORWARD, problem.output_pixels),
+        algorithm.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels),
         panels(problem),
     )
     m = algorithm.tile
-    points, an_image = list(product(range(m + 2), repeat=2)), problem.window(box).size // box.images
+    points, an_image = list(product(range(m + 2), repeat=2)), problem.input_window(box).size // box.images
     for pixels, window in boxes(problem, box):
         tiles = list(enumerate((n, y, x) for n, y, x in pixels if y % m == x % m == 0))
         for c in sources:
@@ -161,7 +163,7 @@ def replay_fft(algorithm, problem, touch):
         sweep(((name, "canvas"), size), ((name, "by plane"), size))
         sweep(((name, "by plane"), size), (name, size))
 
-    (x, w, y), rounds = fft._sizes(problem), problem.outputs // fft.CHANNELS
+    (x, w, y), rounds = fft._count_spectrum_floats(problem), problem.outputs // fft.CHANNELS_PER_CHUNK
     transform(("x", problem.input_size), x, "X")
     for k in range(rounds):
         transform((("w", k), problem.weight_size / rounds), w, "W")
@@ -189,12 +191,12 @@ REPLAYS = {
 @pytest.mark.parametrize(("batch", "channels", "side"), [(2, 64, 34), (4, 128, 10)])
 @pytest.mark.parametrize("name", REPLAYS)
 def test_the_stated_traffic_is_near_the_simulated(name, batch, channels, side, cache_B, monkeypatch):
-    if lanes() != 16:
+    if get_panel_width() != 16:
         pytest.skip("the sizes are chosen for panels of 16 lanes")
-    monkeypatch.setattr(tiled, "NUMBERS", 1)
+    monkeypatch.setattr(tiled, "MAX_TILE_FLOATS", 1)
     layer = Conv2d(channels, channels, 3, groups=channels if name == "depthwise" else 1)
     x, cache = torch.empty(batch, channels, side, side), Cache(cache_B // 4)
-    REPLAYS[name](named(name), layer.problem(x), cache.touch)
+    REPLAYS[name](get_conv_algorithm(name), layer.get_problem(x), cache.touch)
     bound_B, stated_B = layer.traffic_B(name, cache_B, x)
     assert bound_B <= min(stated_B, 4 * cache.missed)
     # The model takes a loop to fit the cache or not; in fact a part of it may.
@@ -221,7 +223,7 @@ def test_bound_counts_only_the_inputs_that_a_stride_reads():
 @pytest.mark.parametrize("sizes", [(64, 64, 3, 1, 1), (3, 8, 7, 2, 3), (256, 512, 1, 2), (32, 32, 3, 1, 1, 1, 32)])
 def test_traffic_is_above_the_bound_and_falls_as_the_cache_grows(sizes):
     layer, x = Conv2d(*sizes), torch.empty(8, sizes[0], 28, 28)
-    for name in (name for name in algorithms if layer.takes(name, x)):
+    for name in (name for name in algorithms if layer.supports(name, x)):
         bounds, stated = zip(*(layer.traffic_B(name, 2**power, x) for power in range(15, 28)), strict=True)
         assert all(a <= b for a, b in zip(bounds, stated, strict=True))
         assert list(stated) == sorted(stated, reverse=True)

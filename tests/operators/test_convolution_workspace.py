@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from manyhands.operators.convolution import algorithms
-from manyhands.operators.convolution.algorithm import Tensors, named
-from manyhands.operators.convolution.problem import Pass
-from tests.operators.convolutions import layer_for, needs_library, threads
+from manyhands.operators.convolution.algorithm import ConvOperands, get_conv_algorithm
+from manyhands.operators.convolution.problem import ConvPass
+from tests.operators.convolutions import make_layer, needs_library, threads
 
 pytestmark = needs_library
 #: Torch wraps some numbers in tensors.
@@ -30,19 +30,19 @@ def peak_B(function, *arguments):
 @pytest.mark.parametrize(("layout", "count"), [(torch.contiguous_format, 1), (torch.channels_last, 2)], ids=str)
 @pytest.mark.parametrize("name", algorithms)
 def test_each_pass_allocates_what_it_states(name, layout, count):
-    layer, x = layer_for(name, 12, 40).to(memory_format=layout), torch.randn(4, 12, 13, 15).to(memory_format=layout)
+    layer, x = make_layer(name, 12, 40).to(memory_format=layout), torch.randn(4, 12, 13, 15).to(memory_format=layout)
     with threads(count), torch.no_grad():
-        problem, tensors = layer.problem(x), Tensors(x, layer.weight, layer(x))
-        for which in Pass:
-            stated_B = named(name).workspace_B(problem, which)
+        problem, tensors = layer.problem(x), ConvOperands(x, layer.weight, layer(x))
+        for which in ConvPass:
+            stated_B = get_conv_algorithm(name).workspace_B(problem, which)
             least_B = 0.7 * stated_B if name == "fft" else stated_B  # its copies depend on torch's library of FFTs
-            assert least_B <= peak_B(named(name).compute_, problem, which, tensors) <= stated_B + SCALARS_B
+            assert least_B <= peak_B(get_conv_algorithm(name).compute_, problem, which, tensors) <= stated_B + SCALARS_B
 
 
 @pytest.mark.parametrize("mode", ["zeros", "reflect", "circular"])
 @pytest.mark.parametrize("name", ["direct", "winograd4"])
 def test_call_with_input_copies_stays_within_its_workspace(name, mode):
-    layer, x = layer_for(name, padding_mode=mode), torch.randn(4, 20, 13, 13).mT.requires_grad_()
+    layer, x = make_layer(name, padding_mode=mode), torch.randn(4, 20, 13, 13).mT.requires_grad_()
     leaves, gradient = [x, *layer.parameters()], layer(x).detach()
     results_B = sum(tensor.nbytes for tensor in (*leaves, gradient))
     used_B = peak_B(lambda: torch.autograd.grad(layer(x), leaves, gradient))
@@ -53,6 +53,6 @@ def test_call_with_input_copies_stays_within_its_workspace(name, mode):
 
 def test_workspace_is_zero_for_direct_and_grows_only_for_im2col_and_fft():
     with threads(2):
-        small, large = (layer_for("direct").workspaces(torch.empty(n, 20, 56, 56)) for n in (32, 64))
+        small, large = (make_layer("direct").workspaces(torch.empty(n, 20, 56, 56)) for n in (32, 64))
     assert large["direct"] == 0
     assert {name for name in small if large[name] > small[name]} == {"im2col", "fft"}

@@ -14,7 +14,7 @@ from torch.testing import assert_close
 
 from manyhands import data, models
 from manyhands.errors import BadInput
-from manyhands.operators.fixed_point import MOST_INPUTS, error_bound, reference
+from manyhands.operators.fixed_point import MAX_IN_FEATURES, error_bound, reference
 from manyhands.operators.linear import Linear
 from tests.operators.linears import BUILDS, built, layer, needs_library, on_threads
 
@@ -59,11 +59,11 @@ def test_any_magnitude_is_within_the_bound(of_inputs, of_weights):
 
 
 def test_longest_sums_are_exact_and_longer_ones_fall_back_to_torch():
-    module, signs = int8(MOST_INPUTS, 2, bias=False), torch.tensor([[1.0], [-1.0]])
+    module, signs = int8(MAX_IN_FEATURES, 2, bias=False), torch.tensor([[1.0], [-1.0]])
     module.weight.copy_(signs)
     assert module.algorithm_for(module.weight) == "int8"
-    assert torch.equal(module(module.weight), MOST_INPUTS * signs * signs.T)
-    assert int8(MOST_INPUTS + 1, 1).algorithm_for(torch.ones(MOST_INPUTS + 1)) == "torch"
+    assert torch.equal(module(module.weight), MAX_IN_FEATURES * signs * signs.T)
+    assert int8(MAX_IN_FEATURES + 1, 1).choose_algorithm(torch.ones(MAX_IN_FEATURES + 1)) == "torch"
 
 
 def test_a_sample_whose_ends_both_round_up_is_within_the_bound():
@@ -108,7 +108,7 @@ def test_nonfinite_values_affect_only_their_own_outputs(number, place):
 
 def test_it_is_only_for_evaluation_without_gradients():
     module, x = int8(8, 4), torch.randn(2, 8)
-    assert module.algorithm_for(x.clone().requires_grad_()) == module.train().algorithm_for(x) == "torch"
+    assert module.algorithm_for(x.clone().requires_grad_()) == module.train().choose_algorithm(x) == "torch"
     module.eval()(x)
     module.bias.requires_grad_()
     assert module(x).requires_grad

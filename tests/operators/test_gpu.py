@@ -13,7 +13,7 @@ import torch
 
 from manyhands.errors import BadInput
 from manyhands.operators.gpu import recurrent
-from tests.operators.gpu_layers import assert_close, by_torch, operands, results
+from tests.operators.gpu_layers import assert_close, compute_with_torch, operands, results
 
 needs_triton = pytest.mark.skipif(importlib.util.find_spec("triton") is None, reason="needs the extra triton")
 
@@ -30,17 +30,17 @@ def python(*arguments, **variables):
 def test_unsupported_calls_fall_back_to_the_reference(mode, monkeypatch):
     monkeypatch.delenv("TRITON_INTERPRET", raising=False)
     inputs = operands(mode)
-    assert not recurrent.takes(*inputs)
-    assert_close(results(recurrent.layer, mode, inputs), results(by_torch, mode, inputs))
-    assert recurrent.layer(mode, *operands(mode, batch=0))[0].shape == (3, 0, 5)
+    assert not recurrent.supports_tensors(*inputs)
+    assert_close(results(recurrent.run_layer, mode, inputs), results(compute_with_torch, mode, inputs))
+    assert recurrent.run_layer(mode, *operands(mode, batch=0))[0].shape == (3, 0, 5)
 
 
 @pytest.mark.parametrize("triton", [None, SimpleNamespace(__version__="3.6.0+git1")])
 def test_old_or_missing_triton_disables_the_kernels(triton, monkeypatch):
     monkeypatch.setenv("TRITON_INTERPRET", "1")
     monkeypatch.setitem(sys.modules, "triton", triton)
-    monkeypatch.setattr(recurrent, "_kernels", recurrent._kernels.__wrapped__)
-    assert not recurrent.takes(torch.ones(1))
+    monkeypatch.setattr(recurrent, "_load_kernels", recurrent._load_kernels.__wrapped__)
+    assert not recurrent.supports_tensors(torch.ones(1))
 
 
 @pytest.mark.parametrize(("place", "name"), list(enumerate(["x", "h0", "c0", "w_ih", "w_hh", "b_ih", "b_hh"])))
@@ -48,22 +48,24 @@ def test_a_wrong_shape_is_named(place, name):
     inputs = operands("LSTM")
     inputs[place] = inputs[place][:0]
     with pytest.raises(BadInput, match=f"got {name} as"):
-        recurrent.layer("LSTM", *inputs)
+        recurrent.run_layer("LSTM", *inputs)
 
 
 @pytest.mark.parametrize(("mode", "message"), [("gru", "GRU"), ("LSTM", "c0 as None")])
 def test_a_wrong_mode_is_rejected(mode, message):
     with pytest.raises(BadInput, match=message):
-        recurrent.layer(mode, *operands("GRU"))
+        recurrent.run_layer(mode, *operands("GRU"))
 
 
 @pytest.mark.parametrize(
     ("mode", "resident", "streamed"), [("LSTM", 64, 256), ("GRU", 128, 295), ("RNN_TANH", 128, 512)]
 )
 def test_launch_form_depends_on_the_sizes(mode, resident, streamed):
-    forms = [recurrent.choose(mode, 8, hidden).form for hidden in (resident, resident + 1, streamed, streamed + 1)]
+    forms = [
+        recurrent.choose_launch(mode, 8, hidden).form for hidden in (resident, resident + 1, streamed, streamed + 1)
+    ]
     assert forms == ["resident", "streamed", "streamed", "stepwise"]
-    assert recurrent.choose(mode, 128, streamed).form == "stepwise"
+    assert recurrent.choose_launch(mode, 128, streamed).form == "stepwise"
 
 
 @needs_triton
@@ -92,10 +94,10 @@ def test_the_kernels_compile_and_fit_on_a_device(mode, hidden, capability, tmp_p
     with compiling_for(capability) as kernels:
         for steps, batch in ((1, 1), (3, 16)):
             inputs = operands(mode, steps, batch, hidden)
-            results(recurrent.layer, mode, inputs)
+            results(recurrent.run_layer, mode, inputs)
         assert len(kernels) == 2  # other lengths and batches compile nothing new
         with torch.no_grad():
-            recurrent.layer(mode, *inputs)
+            recurrent.run_layer(mode, *inputs)
     for kernel in kernels:
         used, ptx = usage(kernel), kernel.asm["ptx"]
         assert f".target sm_{capability}" in ptx
@@ -103,7 +105,7 @@ def test_the_kernels_compile_and_fit_on_a_device(mode, hidden, capability, tmp_p
         assert used.registers * used.threads <= 65_536
         assert used.shared_B <= 48 * 1024  # what every device gives a block
         assert not re.search(r"ld\.global\S*\.nc|cp\.async", ptx)  # loads that a barrier does not order
-        if recurrent.choose(mode, batch, hidden).form == "streamed":
+        if recurrent.choose_launch(mode, batch, hidden).form == "streamed":
             assert re.search(r"(ttg|gpu)\.barrier", kernel.asm["ttgir"])
 
 

@@ -17,7 +17,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from manyhands.operators.gpu import recurrent
 from tests import guards
 from tests.operators import gpu_layers
-from tests.operators.gpu_layers import assert_close, by_torch, loss, present, results
+from tests.operators.gpu_layers import assert_close, compute_with_torch, loss, present, results
 
 INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
 DEVICE = "cpu" if INTERPRETED else "cuda"
@@ -28,19 +28,19 @@ every_mode = pytest.mark.parametrize("mode", recurrent.GATES)
 
 
 def layer(mode, *inputs):
-    assert recurrent.takes(*inputs)  # or torch would be compared with torch
-    return recurrent.layer(mode, *inputs)
+    assert recurrent.supports_tensors(*inputs)  # or torch would be compared with torch
+    return recurrent.run_layer(mode, *inputs)
 
 
 def compare(mode, inputs):
-    assert_close(results(layer, mode, inputs), results(by_torch, mode, inputs))
+    assert_close(results(layer, mode, inputs), results(compute_with_torch, mode, inputs))
 
 
 @pytest.fixture(scope="module", autouse=True)
 def started():
     """CUDA's first use opens sockets and sets variables, which are no test's leak."""
     pytest.importorskip("triton")
-    with guards.standing():
+    with guards.session_scope():
         for index in range(torch.cuda.device_count()):
             results(layer, "GRU", operands("GRU", device=f"cuda:{index}"))
         import torch._dynamo as _  # noqa: F401  checkpoints import it, and it sets a variable, too
@@ -50,10 +50,10 @@ def started():
 def form(request, monkeypatch):
     """Small layers take this form."""
     if request.param != "resident":
-        monkeypatch.setattr(recurrent, "RESIDENT_WEIGHTS", 0)
+        monkeypatch.setattr(recurrent, "MAX_RESIDENT_WEIGHTS", 0)
     if request.param == "stepwise":
-        monkeypatch.setattr(recurrent, "STREAMED_B", 0)
-    assert recurrent.choose("LSTM", 2, 5).form == request.param
+        monkeypatch.setattr(recurrent, "MAX_STREAMED_B", 0)
+    assert recurrent.choose_launch("LSTM", 2, 5).form == request.param
     return request.param
 
 
@@ -81,7 +81,7 @@ def test_operands_and_gradients_may_have_any_strides_and_addresses(form):
 
     for move in (strided, shifted):
         inputs = [move(t) for t in operands("LSTM", 2)]
-        ours, expected = layer("LSTM", *inputs), by_torch("LSTM", *inputs)
+        ours, expected = layer("LSTM", *inputs), compute_with_torch("LSTM", *inputs)
         assert all(t.is_contiguous() for t in ours)
         gradients = [move(t.detach()) for t in expected]
         assert_close(*(torch.autograd.grad(outputs, inputs, gradients) for outputs in (ours, expected)))
@@ -91,7 +91,10 @@ def test_operands_and_gradients_may_have_any_strides_and_addresses(form):
 def test_one_operand_is_trained_and_one_output_is_used(trained):
     inputs = [t.requires_grad_(i == trained) for i, t in enumerate(operands("LSTM", 2, 1))]
     assert_close(
-        *(torch.autograd.grad(f("LSTM", *inputs)[trained % 3].sum(), inputs[trained]) for f in (layer, by_torch))
+        *(
+            torch.autograd.grad(f("LSTM", *inputs)[trained % 3].sum(), inputs[trained])
+            for f in (layer, compute_with_torch)
+        )
     )
 
 
@@ -99,7 +102,7 @@ def test_one_operand_is_trained_and_one_output_is_used(trained):
 def test_inference(mode, context, form):
     inputs = operands(mode)
     with context():
-        assert_close(layer(mode, *inputs), by_torch(mode, *inputs))
+        assert_close(layer(mode, *inputs), compute_with_torch(mode, *inputs))
 
 
 @pytest.mark.parametrize("mode", ["LSTM", "RNN_TANH"])
@@ -108,7 +111,9 @@ def test_outputs_may_change_in_place_and_backward_repeats_bit_for_bit(mode, form
     ours = loss([t.mul_(2) for t in present(layer(mode, *inputs))])
     first, second = (torch.autograd.grad(ours, present(inputs), retain_graph=True) for _ in range(2))
     assert all(map(torch.equal, first, second))
-    assert_close(first, torch.autograd.grad(loss([2 * t for t in present(by_torch(mode, *inputs))]), present(inputs)))
+    assert_close(
+        first, torch.autograd.grad(loss([2 * t for t in present(compute_with_torch(mode, *inputs))]), present(inputs))
+    )
 
 
 @every_mode
@@ -120,21 +125,21 @@ def test_second_derivatives_of_two_calls_that_share_weights(mode):
         first = torch.autograd.grad(loss(f(mode, inputs[0], h, c, *inputs[3:])), present(inputs), create_graph=True)
         return *first, *torch.autograd.grad(loss(first), present(inputs))
 
-    assert_close(derivatives(layer), derivatives(by_torch))
+    assert_close(derivatives(layer), derivatives(compute_with_torch))
 
 
 def test_batched_gradients():
     x, *others = operands("GRU")
     jacobian = torch.autograd.functional.jacobian
     ours = jacobian(lambda x: layer("GRU", x, *others)[1], x, vectorize=True)
-    assert_close([ours], [jacobian(lambda x: by_torch("GRU", x, *others)[1], x)])
+    assert_close([ours], [jacobian(lambda x: compute_with_torch("GRU", x, *others)[1], x)])
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_activation_checkpoints(reentrant):
     inputs = operands("LSTM", 2, 1)
     loss(checkpoint(layer, "LSTM", *inputs, use_reentrant=reentrant)).backward()
-    assert_close([t.grad for t in inputs], results(by_torch, "LSTM", inputs)[3:])
+    assert_close([t.grad for t in inputs], results(compute_with_torch, "LSTM", inputs)[3:])
 
 
 @every_mode
@@ -152,7 +157,7 @@ def test_padding_does_not_turn_an_infinite_state_into_nan(form):
 
 def test_gates_saturate():
     x, *others = operands("LSTM")
-    assert_close(layer("LSTM", 1e30 * x, *others), by_torch("LSTM", 1e30 * x, *others))
+    assert_close(layer("LSTM", 1e30 * x, *others), compute_with_torch("LSTM", 1e30 * x, *others))
 
 
 def test_tanh_has_a_small_relative_error_everywhere():
@@ -173,17 +178,17 @@ def test_several_threads():
     inputs = operands("GRU")
     with ThreadPoolExecutor(2) as pool:
         for ours in pool.map(lambda _: results(layer, "GRU", inputs), range(2)):
-            assert_close(ours, results(by_torch, "GRU", inputs))
+            assert_close(ours, results(compute_with_torch, "GRU", inputs))
 
 
 def test_only_plain_untraced_float32_is_supported():
     x = torch.ones(2, device=DEVICE)
-    assert recurrent.takes(x, None)
+    assert recurrent.supports_tensors(x, None)
     for other in (x.double(), x.half(), x[:0], x.to("meta"), x.to_sparse()):
-        assert not recurrent.takes(x, other)
+        assert not recurrent.supports_tensors(x, other)
     for context in (torch.autocast(DEVICE), FlopCounterMode(display=False)):
         with context:
-            assert not recurrent.takes(x)
+            assert not recurrent.supports_tensors(x)
 
 
 if INTERPRETED:
@@ -210,7 +215,7 @@ else:
     def test_a_full_device_repeats_bit_for_bit(mode, batch, hidden):
         inputs = operands(mode, 50, batch, hidden)
         first = results(layer, mode, inputs)
-        assert_close(first, results(by_torch, mode, inputs))
+        assert_close(first, results(compute_with_torch, mode, inputs))
         for _ in range(20):
             assert all(map(torch.equal, first, results(layer, mode, inputs)))
 

@@ -16,7 +16,7 @@ from manyhands.operators.native import build
 def folder(tmp_path, monkeypatch):
     """An empty folder in place of the package's own, on a processor that can run the AVX2 build."""
     monkeypatch.setattr(library, "FOLDER", tmp_path)
-    monkeypatch.setattr(library, "_able", lambda: ["avx2"])
+    monkeypatch.setattr(library, "_list_runnable_builds", lambda: ["avx2"])
     monkeypatch.setattr(library, "_search", library._search.__wrapped__)
     return tmp_path
 
@@ -29,7 +29,7 @@ def test_the_library_is_loaded_once_by_all_threads():
     for thread in threads:
         thread.join()
     assert all(one is loaded[0] for one in loaded)
-    assert (loaded[0] is None) == bool(library.missing()) == (library.name() == "")
+    assert (loaded[0] is None) == bool(library.explain_missing()) == (library.get_instruction_set() == "")
 
 
 @pytest.mark.slow
@@ -51,33 +51,33 @@ assert [function.value for function in kernels.find_openmp()] == preloaded
 
 def test_the_library_is_as_new_as_its_source():
     if library.load() is None:
-        pytest.skip(library.missing())
-    path = library.FOLDER / f"manyhands-{library.name()}.so"
+        pytest.skip(library.explain_missing())
+    path = library.FOLDER / f"manyhands-{library.get_instruction_set()}.so"
     assert build.is_current(path), "run `make native`"
 
 
 def test_missing_compiler_message_suggests_installing_one(folder):
     assert library.load() is None
-    assert "not compiled" in library.missing()
-    assert "install a C++ compiler" in library.missing()
+    assert "not compiled" in library.explain_missing()
+    assert "install a C++ compiler" in library.explain_missing()
 
 
 def test_unsupported_processor_message_lists_the_requirements(folder, monkeypatch):
-    monkeypatch.setattr(library, "_able", list)
+    monkeypatch.setattr(library, "_list_runnable_builds", list)
     assert library.load() is None
-    assert "AVX2" in library.missing()
+    assert "AVX2" in library.explain_missing()
 
 
 def test_a_damaged_file_is_named(folder):
     (folder / "manyhands-avx2.so").write_bytes(b"half a download")
     assert library.load() is None
-    assert f"{folder}/manyhands-avx2.so is damaged" in library.missing()
+    assert f"{folder}/manyhands-avx2.so is damaged" in library.explain_missing()
 
 
 def test_a_library_of_another_version_is_not_called(monkeypatch):
     if library.load() is None:
-        pytest.skip(library.missing())
+        pytest.skip(library.explain_missing())
     monkeypatch.setattr(library, "_search", library._search.__wrapped__)
     monkeypatch.setattr(library, "ABI", library.ABI + 1)
     assert library.load() is None
-    assert "another version of manyhands" in library.missing()
+    assert "another version of manyhands" in library.explain_missing()

@@ -85,7 +85,7 @@ def test_it_may_be_recomputed_traced_and_compiled():
     module, x = layer(2048, 1024, "auto"), torch.randn(3, 2048, requires_grad=True)
     for other in (torch.fx.symbolic_trace(module), torch.compile(module, backend="eager", fullgraph=True)):
         assert_close(other(x), module(x))
-    module.eval().use("int8")
+    module.eval().set_algorithm("int8")
     with torch.no_grad():
         assert_close(module(x), torch.compile(module, backend="eager", fullgraph=True)(x), rtol=0, atol=0.05)
     module.use("blocked")
@@ -128,7 +128,7 @@ def test_unsupported_and_invalid_calls_go_to_torch(algorithm, monkeypatch):
     module, x = layer(6, 6, algorithm).eval(), torch.randn(3, 6)
     assert module(x[:0]).shape == (0, 6)
     assert copy.deepcopy(module).double()(x.double()).dtype == torch.float64
-    assert parametrizations.weight_norm(copy.deepcopy(module)).algorithm_for(x) == "torch"
+    assert parametrizations.weight_norm(copy.deepcopy(module)).choose_algorithm(x) == "torch"
     with torch.autocast("cpu"):
         assert module(x).dtype == torch.bfloat16
     for wrong in (x.T, x[0, 0], x.long(), None, [1.0]):
@@ -138,14 +138,14 @@ def test_unsupported_and_invalid_calls_go_to_torch(algorithm, monkeypatch):
     transposed = copy.deepcopy(module)
     transposed.weight.t_()
     assert_close(transposed(x), x @ module.weight + module.bias)
-    monkeypatch.setattr(kernels, "_library", lambda: None)
+    monkeypatch.setattr(kernels, "_load_library", lambda: None)
     assert torch.equal(module(x), F.linear(x, module.weight, module.bias))
 
 
-@pytest.mark.skipif(library.name() == "neon", reason="the rule is for x86-64")
+@pytest.mark.skipif(library.get_instruction_set() == "neon", reason="the rule is for x86-64")
 def test_heuristic_picks_blocked_for_few_samples_and_large_weights():
     def rule(samples, inputs, outputs):
-        return Linear(inputs, outputs, device="meta").by_rule(torch.empty(samples, inputs))
+        return Linear(inputs, outputs, device="meta").suggest_algorithm(torch.empty(samples, inputs))
 
     with on_threads(1):
         assert [rule(n, 2048, 2048) for n in (1, 2, 8, 256)] == ["torch", "blocked", "blocked", "torch"]

@@ -7,7 +7,7 @@ from torch.testing import assert_close
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.models import build
-from manyhands.prediction.analytic.operations import count
+from manyhands.prediction.analytic.operations import trace_step
 from manyhands.strategies import strategies
 
 MODELS = ("rbm", "backpropagation")
@@ -61,7 +61,7 @@ def test_step_time_can_be_predicted(model):
 def test_rbm_step_counts_as_2k_plus_3_products(k):
     machine = build(f"rbm(hidden=500, k={k})", inputs=(784,))
     draw = int(machine.draw)
-    step = count(machine, torch.rand(10, 784), None, None)
+    step = trace_step(machine, torch.rand(10, 784), None, None)
     assert not step.untraced
     assert step.flops() == pytest.approx((2 * k + 3) * 2 * 10 * 784 * 500, rel=0.03)  # and work on single elements
     assert machine.draw == draw

@@ -16,14 +16,24 @@ from torch.utils.checkpoint import checkpoint
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from manyhands.operators.recurrence.modules import GRU, LSTM, recurrent
-from tests.operators.recurrences import Case, assert_close, cases, exact, flat, leaves, native, results, threads
+from tests.operators.recurrences import (
+    Case,
+    assert_close,
+    cases,
+    exact,
+    flat,
+    leaves,
+    native,
+    results,
+    use_torch_threads,
+)
 
 ALGORITHMS = [pytest.param("fused", marks=native), "torch"]
 
 
 @pytest.fixture(autouse=True)
 def one_thread():
-    with threads(1):
+    with use_torch_threads(1):
         yield
 
 
@@ -92,7 +102,7 @@ def test_allocations_stay_within_the_plan_and_end_after_backward(case, algorithm
 @pytest.mark.parametrize(("share", "used"), [(0, 1), (0.6, 2)])
 def test_threads_are_used_as_far_as_their_memory_fits(algorithm, share, used):
     case = Case(hidden=24, steps=40, batch=16)
-    with threads(2):
+    with use_torch_threads(2):
         module, arguments = apply_budget(*case.make(algorithm), share)
         plan, ours = module.plan(*arguments), results(module, arguments)
     assert_close(ours, exact(case))
@@ -132,7 +142,7 @@ def test_checkpointing_and_compiling_change_nothing(algorithm, share):
 
 
 def test_budget_holds_without_the_library_and_under_autocast(monkeypatch):
-    monkeypatch.setattr(kernels, "_library", lambda: None)
+    monkeypatch.setattr(kernels, "_load_library", lambda: None)
     module, arguments = apply_budget(*Case().make("auto"))
     with torch.autocast("cpu"):
         ours = results(module, arguments)

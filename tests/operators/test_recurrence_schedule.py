@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from manyhands.operators.recurrence.schedule import Action, best, least_for_two_passes
+from manyhands.operators.recurrence.schedule import TapeAction, compute_two_pass_memory, find_best_schedule
 
 
 @functools.cache
@@ -21,20 +21,20 @@ def play(schedule):
     """How often each step is computed, with a check of every action."""
     slots, at, tape, left, counts = {-1: 0}, None, None, schedule.steps, [0] * schedule.steps
     for action, number in schedule.actions():
-        if action is Action.LOAD:
+        if action is TapeAction.LOAD:
             at = slots[number]
-        elif action is Action.STORE:
+        elif action is TapeAction.STORE:
             assert 0 <= number < schedule.slots
             slots[number] = at
-        elif action is Action.REVERSE:
-            assert tape == schedule.block(number)
+        elif action is TapeAction.REVERSE:
+            assert tape == schedule.get_block_steps(number)
             assert tape.stop == left
             left = tape.start
         else:
-            block = schedule.block(number)
+            block = schedule.get_block_steps(number)
             assert block.start == at
             assert 0 < len(block) <= schedule.tape_steps
-            at, tape = block.stop, block if action is Action.RECORD else None
+            at, tape = block.stop, block if action is TapeAction.RECORD else None
             for step in block:
                 counts[step] += 1
     assert left == 0
@@ -45,7 +45,7 @@ def play(schedule):
 def test_schedule_matches_the_brute_force_optimum(step, state):
     for steps in range(1, 36):
         for memory in range(step, 22):
-            schedule = best(steps, memory, step_size=step, state_size=state)
+            schedule = find_best_schedule(steps, memory, step_size=step, state_size=state)
             fewest = min(brute_force(steps, k, (memory - k * step) // state) for k in range(1, memory // step + 1))
             assert schedule.tape_steps * step + schedule.slots * state <= memory
             assert sum(play(schedule)) == schedule.forward_steps == fewest
@@ -53,17 +53,17 @@ def test_schedule_matches_the_brute_force_optimum(step, state):
 
 @pytest.mark.parametrize(("steps", "memory"), [(2000, 12), (2000, 600), (100_000, 400), (100_000, 30_000)])
 def test_long_sequences_take_the_predicted_forward_steps(steps, memory):
-    schedule = best(steps, memory, step_size=3, state_size=1)
+    schedule = find_best_schedule(steps, memory, step_size=3, state_size=1)
     assert sum(play(schedule)) == schedule.forward_steps
 
 
 def test_five_percent_of_memory_costs_a_third_more_time():
-    passes = best(1000, 150, step_size=3, state_size=1).forward_steps / 1000
+    passes = find_best_schedule(1000, 150, step_size=3, state_size=1).forward_steps / 1000
     assert (passes + 2) / 3 < 4 / 3
 
 
 @pytest.mark.parametrize("steps", [10, 77, 2000])
 def test_memory_for_two_passes_is_minimal(steps):
-    memory = least_for_two_passes(steps, step_size=3, state_size=1)
-    assert best(steps, memory, step_size=3, state_size=1).forward_steps < 2 * steps
-    assert max(play(best(steps, memory - 1, step_size=3, state_size=1))) > 2
+    memory = compute_two_pass_memory(steps, step_size=3, state_size=1)
+    assert find_best_schedule(steps, memory, step_size=3, state_size=1).forward_steps < 2 * steps
+    assert max(play(find_best_schedule(steps, memory - 1, step_size=3, state_size=1))) > 2

@@ -26,10 +26,10 @@ from tests.operators.recurrences import (
     exact,
     flat,
     leaves,
+    make_torch_module,
     native,
     results,
-    threads,
-    torchs,
+    use_torch_threads,
 )
 
 pytestmark = native
@@ -38,7 +38,7 @@ divisions = st.tuples(st.integers(1, 3), st.integers(1, 3), st.booleans(), st.in
 
 @pytest.fixture(autouse=True)
 def one_thread():
-    with threads(1):
+    with use_torch_threads(1):
         yield
 
 
@@ -76,9 +76,9 @@ def test_results_equal_torchs_in_float64_and_repeat_exactly(examples):
 def test_kernels_for_other_processors_are_correct(flags, tmp_path):
     from manyhands.operators.native import build
 
-    if library.name() == "neon" or build.compiler() is None:
+    if library.get_instruction_set() == "neon" or build.compiler() is None:
         pytest.skip("needs x86-64 and a compiler")
-    caches = (library._search, kernels._library, kernels.kernel)
+    caches = (library._search, kernels._load_library, kernels.load_kernel)
     try:
         with pytest.MonkeyPatch.context() as patch:
             sources = [build.HERE / name for name in ("abi.cpp", "program.cpp", "recurrent.cpp")]
@@ -96,7 +96,7 @@ def test_kernels_for_other_processors_are_correct(flags, tmp_path):
 @pytest.mark.parametrize("algorithm", ["fused", "wavefront"])
 @pytest.mark.parametrize("case", [Case("gru", hidden=270, batch=2, steps=4), Case(hidden=24, batch=271, steps=3)])
 def test_sizes_beyond_one_block_of_the_product_on_two_threads(case, algorithm):
-    with threads(2):
+    with use_torch_threads(2):
         ours = results(*case.make(algorithm))
     assert_close(ours, exact(case))
 
@@ -137,7 +137,7 @@ assert module.algorithm_for(*arguments) == "torch"
 def test_strides_and_masks_are_torchs_and_outputs_may_be_changed_in_place(kind, form):
     module, arguments = Case(kind, layers=3, form=form, dropout=0.5).make()
     torch.manual_seed(0)
-    theirs, generator = flat(torchs(module)(*arguments)), torch.get_rng_state()
+    theirs, generator = flat(make_torch_module(module)(*arguments)), torch.get_rng_state()
     torch.manual_seed(0)
     ours = flat(module(*arguments))
     assert torch.equal(torch.get_rng_state(), generator)
@@ -159,12 +159,14 @@ def test_second_derivatives_are_torchs_also_with_a_carried_state(case):
         return torch.autograd.grad(sum(g.square().sum() for g in gradients), leaves(module, arguments))
 
     module, arguments = case.make(dtype=torch.float64)
-    assert_close(penalty(*case.make()), penalty(torchs(module), arguments))
+    assert_close(penalty(*case.make()), penalty(make_torch_module(module), arguments))
 
 
 def test_batched_gradients_are_torchs():
     module, (x, _) = Case("gru", steps=2, hidden=2).make()
-    ours, theirs = (torch.autograd.functional.jacobian(m, x, vectorize=True) for m in (module, torchs(module)))
+    ours, theirs = (
+        torch.autograd.functional.jacobian(m, x, vectorize=True) for m in (module, make_torch_module(module))
+    )
     assert_close(ours, theirs)
 
 
@@ -173,7 +175,7 @@ def test_frozen_parameters_leave_the_other_gradients_right(frozen):
     module, (x, hx) = Case("gru").make()
     for name, parameter in module.named_parameters():
         parameter.requires_grad_(frozen not in name)
-    assert_close(results(module, (x.detach(), hx)), results(torchs(module), (x.detach(), hx)))
+    assert_close(results(module, (x.detach(), hx)), results(make_torch_module(module), (x.detach(), hx)))
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e30])
@@ -181,7 +183,7 @@ def test_frozen_parameters_leave_the_other_gradients_right(frozen):
 def test_extreme_numbers_spread_as_in_torch(kind, value):
     module, (x, _) = Case(kind).make()
     x.data[4, 1, 2] = value
-    expected = torchs(module).double()(x.double())[0].float()
+    expected = make_torch_module(module).double()(x.double())[0].float()
     torch.testing.assert_close(module(x)[0], expected, equal_nan=True, rtol=1e-3, atol=1e-5)
 
 
@@ -198,7 +200,7 @@ def test_a_live_module_becomes_an_operator_and_reads_its_parameters_anew():
         copy.deepcopy(module).double().float(),
         torch.load(io.BytesIO(file.getvalue()), weights_only=False),
     ):
-        assert_close(same(x), torchs(module)(x))
+        assert_close(same(x), make_torch_module(module)(x))
 
 
 def test_python_threads_share_a_module():
@@ -227,18 +229,18 @@ def test_python_threads_share_a_module():
 @pytest.mark.parametrize("memory", [None, "1MB"])
 def test_torch_reports_wrong_arguments(arguments, memory):
     module = GRU(5, 4, algorithm="fused", memory=memory)
-    assert module.workspaces(*arguments) == {}
+    assert module.get_workspaces(*arguments) == {}
     with pytest.raises((RuntimeError, ValueError)):
         module(*arguments)
 
 
 def test_torch_computes_projections_empty_batches_and_autocast():
     x = torch.ones(3, 2, 5)
-    assert LSTM(5, 4, proj_size=2, algorithm="fused").algorithm_for(x) == "torch"
+    assert LSTM(5, 4, proj_size=2, algorithm="fused").choose_algorithm(x) == "torch"
     for memory in (None, "1MB"):
         assert GRU(5, 4, algorithm="fused", memory=memory)(x[:, :0])[0].shape == (3, 0, 4)
     with torch.autocast("cpu"):
-        assert GRU(5, 4, algorithm="fused").algorithm_for(x) == "torch"
+        assert GRU(5, 4, algorithm="fused").choose_algorithm(x) == "torch"
 
 
 def test_offsets_beyond_two_to_the_31_are_reached(tmp_path):
@@ -256,8 +258,8 @@ def test_offsets_beyond_two_to_the_31_are_reached(tmp_path):
 )
 def test_heuristic_depends_on_length_and_threads(count, steps, expected):
     module, x = GRU(64, 64, 2), torch.empty(steps, 8, 64)
-    with threads(count):
-        assert module.by_rule(x) == expected
+    with use_torch_threads(count):
+        assert module.suggest_algorithm(x) == expected
         training_B = module.workspace_B("fused", x)
         with torch.no_grad():
             assert 0 < module.workspace_B("fused", x) < training_B

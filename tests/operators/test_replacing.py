@@ -11,8 +11,8 @@ from torch.nn.utils import prune
 import manyhands as mh
 from manyhands._internal import timing
 from manyhands._internal.torch_compat import call_override
-from manyhands.engines.chain.lowering import lower
-from manyhands.engines.patches.operators import _OperatorCall, native_operators
+from manyhands.engines.chain.lowering import lower_model
+from manyhands.engines.patches.operators import _OperatorCall, use_native_operators
 from manyhands.engines.tape import support
 from manyhands.errors import BadInput
 from manyhands.operators import linear
@@ -35,11 +35,11 @@ def used(monkeypatch):
 
     def call(operator, *args, **kwargs):
         outputs = nn.Module.__call__(operator, *args, **kwargs)
-        names.append(operator.algorithm_for(*args))
+        names.append(operator.choose_algorithm(*args))
         return outputs
 
     monkeypatch.setattr(Operator, "__call__", call)
-    with timing.threads(1):  # the rules ask for more work the more threads there are
+    with timing.use_torch_threads(1):  # the rules ask for more work the more threads there are
         yield names
 
 
@@ -108,8 +108,8 @@ def train_model(model, **plan):
 def taken(monkeypatch):
     """For each call of a layer outside a recorded step, whether the native engine gave it to an operator."""
     torch.manual_seed(0)
-    answers, takes = [], _OperatorCall._takes
-    monkeypatch.setattr(_OperatorCall, "_takes", lambda *args: answers.append(takes(*args)) or answers[-1])
+    answers, takes = [], _OperatorCall._supports_inputs
+    monkeypatch.setattr(_OperatorCall, "_supports_inputs", lambda *args: answers.append(takes(*args)) or answers[-1])
     return answers
 
 
@@ -180,15 +180,17 @@ def test_a_model_that_returns_its_loss_gets_operators(taken, monkeypatch):
 
 
 def test_right_outputs_with_wrong_gradients_do_not_agree(monkeypatch):
-    call, backward = LayerCall(nn.Linear(8, 8), [images()]), linear._Blocked.backward
-    assert call.agrees("blocked")
-    monkeypatch.setattr(linear._Blocked, "backward", staticmethod(lambda ctx, dy: backward(ctx, 1.05 * dy)))
-    assert not call.agrees("blocked")
+    call, backward = LayerCall(nn.Linear(8, 8), [images()]), linear._BlockedLinearFunction.backward
+    assert call.matches_torch("blocked")
+    monkeypatch.setattr(
+        linear._BlockedLinearFunction, "backward", staticmethod(lambda ctx, dy: backward(ctx, 1.05 * dy))
+    )
+    assert not call.matches_torch("blocked")
 
 
 def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
-    monkeypatch.setattr(LayerCall, "agrees", lambda call, algorithm: False)
-    with native_operators(model := RowReader()):
+    monkeypatch.setattr(LayerCall, "matches_torch", lambda call, algorithm: False)
+    with use_native_operators(model := RowReader()):
         assert count_native_nodes(model(images())) == 0
 
 
@@ -210,7 +212,9 @@ def chain():
 
 
 def test_a_replaced_chain_is_still_one_native_program():
-    assert len(lower(mh.operators.replace(chain()), images()).layers) == len(lower(chain(), images()).layers)
+    assert len(lower_model(mh.operators.replace(chain()), images()).layers) == len(
+        lower_model(chain(), images()).layers
+    )
 
 
 @pytest.mark.parametrize(

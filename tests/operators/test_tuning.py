@@ -13,18 +13,20 @@ from torch import nn
 import manyhands as mh
 from manyhands._internal import timing
 from manyhands.cli import main
-from manyhands.cluster.quantity import quantity
+from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.operators.common.layer_calls import LayerCall
 from manyhands.operators.tuning import benchmark, deadline, knapsack
 from manyhands.operators.tuning import cache as stored
-from manyhands.operators.tuning.knapsack import Cost
+from manyhands.operators.tuning.knapsack import AlgorithmCost
 from tests.operators.models import Residual, images
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 
-COSTS = st.dictionaries(st.sampled_from("abc"), st.builds(Cost, st.integers(1, 20), st.integers(0, 20)), min_size=1)
+COSTS = st.dictionaries(
+    st.sampled_from("abc"), st.builds(AlgorithmCost, st.integers(1, 20), st.integers(0, 20)), min_size=1
+)
 
 
 def three():
@@ -35,10 +37,10 @@ def three():
 @given(st.lists(COSTS, min_size=1, max_size=5), st.integers(0, 25))
 def test_the_choice_is_the_best_of_all_that_fit(layers, spare):
     def total(names):
-        return Cost(*map(sum, zip(*(layer[n] for layer, n in zip(layers, names, strict=True)), strict=True)))
+        return AlgorithmCost(*map(sum, zip(*(layer[n] for layer, n in zip(layers, names, strict=True)), strict=True)))
 
-    limit = knapsack.least_workspace_B(layers) + spare
-    chosen = total(knapsack.choose(layers, limit))
+    limit = knapsack.compute_min_workspace_B(layers) + spare
+    chosen = total(knapsack.solve(layers, limit))
     assert chosen.workspace_B <= limit
     assert chosen.seconds == min(c.seconds for c in map(total, itertools.product(*layers)) if c.workspace_B <= limit)
 
@@ -65,7 +67,7 @@ def test_a_layer_counts_as_often_as_it_is_called(costs):
 
 def test_a_choice_is_kept_until_it_is_measured_afresh(costs):
     first = mh.operators.tune(*three())
-    costs["blocked"] = Cost(9.0, 0)
+    costs["blocked"] = AlgorithmCost(9.0, 0)
     second = mh.operators.tune(*three())
     assert (first.from_cache, second.from_cache, second.algorithms) == (False, True, first.algorithms)
     assert set(mh.operators.tune(*three(), fresh=True).algorithms.values()) == {"torch"}
@@ -73,10 +75,10 @@ def test_a_choice_is_kept_until_it_is_measured_afresh(costs):
 
 @pytest.mark.parametrize(("seconds", "notes"), [(2.1, 0), (9.0, 1)])
 def test_a_new_version_measures_again_and_reports_a_worse_choice(costs, monkeypatch, seconds, notes):
-    monkeypatch.setattr(stored, "versions", lambda: "torch 1")
+    monkeypatch.setattr(stored, "format_versions", lambda: "torch 1")
     mh.operators.tune(*three())
-    monkeypatch.setattr(stored, "versions", lambda: "torch 2")
-    costs["blocked"] = Cost(seconds, 0)
+    monkeypatch.setattr(stored, "format_versions", lambda: "torch 2")
+    costs["blocked"] = AlgorithmCost(seconds, 0)
     tuning = mh.operators.tune(*three())
     assert (tuning.from_cache, len(tuning.notes)) == (False, notes)
     assert all("2.00 times as long as with torch 1" in note for note in tuning.notes)
@@ -86,7 +88,7 @@ def test_a_new_version_measures_again_and_reports_a_worse_choice(costs, monkeypa
 def test_a_damaged_measurement_is_taken_again(costs, cache, text):
     mh.operators.tune(*three())
     for file in cache.iterdir():
-        file.write_text(text.replace("V", stored.versions()))
+        file.write_text(text.replace("V", stored.format_versions()))
     assert not mh.operators.tune(*three()).from_cache
 
 
@@ -152,7 +154,7 @@ def test_an_algorithm_with_wrong_results_is_left_out(cache, monkeypatch):
 
 
 def test_torchs_workspace_is_what_it_holds_beside_its_results():
-    assert benchmark.temporary_B(lambda: torch.ones(1000).exp()) == 4000
+    assert benchmark.measure_temporary_B(lambda: torch.ones(1000).exp()) == 4000
 
 
 @pytest.mark.parametrize(
@@ -160,7 +162,7 @@ def test_torchs_workspace_is_what_it_holds_beside_its_results():
     [("64mb", "1MB", 64e6), (" 2 GiB", "1MB", 2**31), ("0", "1MB", 0), ("5µs", "1s", 5e-6), (0.5, "1s", 0.5)],
 )
 def test_sizes_and_times_are_parsed_with_units(text, example, si):
-    assert quantity("x", text, example) == pytest.approx(si)
+    assert parse_quantity("x", text, example) == pytest.approx(si)
 
 
 @given(st.integers(0, 300), st.integers(1, 256))
@@ -205,7 +207,7 @@ def test_missed_deadline_is_explained(timed_model, seconds, fix):
 
 def test_setting_that_fails_confirmation_is_discarded(timed_model, monkeypatch):
     calls, (model, x) = itertools.count(), timed_model
-    monkeypatch.setattr(timing, "time_call", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
+    monkeypatch.setattr(timing, "time_call", lambda work: work() * (1 if next(calls) < 3 * deadline.NUM_RUNS else 1.5))
     assert mh.operators.meet_deadline(model, x[:4], deadline=25).best.batch_size == 2
 
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.operators.bindings import library, updates
-from manyhands.optim.update_rules import adam_, nadam_, vector_rule_of
+from manyhands.optim.update_rules import adam_, find_local_rule, nadam_
 
 RECIPES = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.1),
@@ -31,11 +31,11 @@ LENGTHS = [1, 7, 8, 9, 31, 33, 64, 1023, 1024, 1025, 5000]
 
 def native(optimizer, vectors):
     """The rule of ``optimizer`` and its native form."""
-    rule = vector_rule_of(optimizer)
-    form = updates.quickest(rule.apply, vectors)
+    rule = find_local_rule(optimizer)
+    form = updates.choose_fastest_update(rule.apply, vectors)
     if form is rule.apply:
         assert library.load() is None, "on this processor torch rounds otherwise than the library"
-        pytest.skip(library.missing())
+        pytest.skip(library.explain_missing())
     return rule, form
 
 
@@ -101,10 +101,10 @@ def test_a_view_into_memory_of_several_processes_is_updated_in_place():
 
 
 def test_unsupported_updates_fall_back_to_torch(monkeypatch):
-    assert updates.quickest(adam_, [torch.zeros(4, dtype=torch.float64)] * 4) is adam_
-    assert updates.quickest(adam_, [torch.zeros(8)[::2]] * 4) is adam_
-    assert updates.quickest(adam_, [torch.zeros(4, device="meta")] * 4) is adam_
-    assert updates.quickest(nadam_, [torch.zeros(4)] * 4) is nadam_
+    assert updates.choose_fastest_update(adam_, [torch.zeros(4, dtype=torch.float64)] * 4) is adam_
+    assert updates.choose_fastest_update(adam_, [torch.zeros(8)[::2]] * 4) is adam_
+    assert updates.choose_fastest_update(adam_, [torch.zeros(4, device="meta")] * 4) is adam_
+    assert updates.choose_fastest_update(nadam_, [torch.zeros(4)] * 4) is nadam_
     monkeypatch.setattr(library, "load", lambda: None)
     assert not updates.is_exact.__wrapped__(adam_)
 
@@ -116,5 +116,5 @@ def test_any_bit_difference_falls_back_to_torch(monkeypatch):
         form(theta, g, state, t, group)
         theta.view(torch.int32)[-1] += 1
 
-    monkeypatch.setattr(updates, "NATIVE", {adam_: (rounds_otherwise, *updates.NATIVE[adam_][1:])})
+    monkeypatch.setattr(updates, "NATIVE_UPDATES", {adam_: (rounds_otherwise, *updates.NATIVE_UPDATES[adam_][1:])})
     assert not updates.is_exact.__wrapped__(adam_)

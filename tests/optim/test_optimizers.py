@@ -16,12 +16,12 @@ from manyhands.errors import BadInput
 from manyhands.optim import optimizer_classes
 from manyhands.optim.optimizers import (
     ELEMENTWISE,
-    SLICE,
+    FUSED_SLICE_ALIGNMENT,
     build,
-    gradients_problem,
+    build_probe,
+    find_gradient_problem,
     is_elementwise,
     is_stateless,
-    trial,
     with_lr,
 )
 
@@ -83,12 +83,16 @@ def test_a_listed_optimizer_updates_in_slices_to_the_same_bits(
 
 @pytest.mark.parametrize("cls", FUSED, ids=lambda c: c.__name__)
 @settings(max_examples=8)
-@given(st.data(), st.integers(2, 12), st.integers(0, SLICE - 1), st.integers(0, 2**30))
+@given(st.data(), st.integers(2, 12), st.integers(0, FUSED_SLICE_ALIGNMENT - 1), st.integers(0, 2**30))
 def test_fused_optimizer_is_exact_on_aligned_slices(
     cls: type[Optimizer], data: st.DataObject, whole: int, rest: int, seed: int
 ):
-    n = whole * SLICE + rest
-    cuts = [0, *(SLICE * i for i in sorted(data.draw(st.sets(st.integers(1, whole - 1), min_size=1)))), n]
+    n = whole * FUSED_SLICE_ALIGNMENT + rest
+    cuts = [
+        0,
+        *(FUSED_SLICE_ALIGNMENT * i for i in sorted(data.draw(st.sets(st.integers(1, whole - 1), min_size=1)))),
+        n,
+    ]
     make = functools.partial(cls, fused=True, **({"momentum": 0.9, "lr": 0.1} if cls is torch.optim.SGD else {}))
     start, gradients = numbers(n, seed, torch.float32)
     assert torch.equal(updated(make, start, gradients, cuts), updated(make, start, gradients, [0, n]))
@@ -102,7 +106,7 @@ def test_adafactor_is_caught_by_that_test_and_is_not_listed():
     start, gradients = numbers(200, 0, torch.float32)
     make = torch.optim.Adafactor
     assert not torch.equal(updated(make, start, gradients, [0, 70, 200]), updated(make, start, gradients, [0, 200]))
-    assert not is_elementwise(trial("adafactor"))
+    assert not is_elementwise(build_probe("adafactor"))
 
 
 class Subclass(torch.optim.SGD):
@@ -128,32 +132,32 @@ def no_lr(params: Any) -> Optimizer:
 
 
 def test_only_exact_types_count_unless_somebody_vouches():
-    assert is_elementwise(trial("sgd"))
-    assert not is_elementwise(trial(Subclass))
-    assert not is_elementwise(trial(whole_tensor))
-    assert is_elementwise(trial(Vouched))
+    assert is_elementwise(build_probe("sgd"))
+    assert not is_elementwise(build_probe(Subclass))
+    assert not is_elementwise(build_probe(whole_tensor))
+    assert is_elementwise(build_probe(Vouched))
     vouching = functools.partial(whole_tensor, lr=0.5)
     vouching.elementwise = True  # type: ignore[attr-defined]
-    assert is_elementwise(trial(vouching))
-    assert is_elementwise(trial(functools.partial(vouching, lr=0.6)))
-    assert not any(is_elementwise(trial(name)) for name in ("lbfgs", "muon", "adafactor", "sparse_adam"))
+    assert is_elementwise(build_probe(vouching))
+    assert is_elementwise(build_probe(functools.partial(vouching, lr=0.6)))
+    assert not any(is_elementwise(build_probe(name)) for name in ("lbfgs", "muon", "adafactor", "sparse_adam"))
 
 
 def test_only_sgd_without_momentum_is_stateless():
-    assert is_stateless(trial("sgd(lr=0.1, weight_decay=0.1)"))
-    assert not any(is_stateless(trial(spec)) for spec in ("sgd(momentum=0.9)", "adam", Subclass))
+    assert is_stateless(build_probe("sgd(lr=0.1, weight_decay=0.1)"))
+    assert not any(is_stateless(build_probe(spec)) for spec in ("sgd(momentum=0.9)", "adam", Subclass))
 
 
 @pytest.mark.parametrize("name", optimizer_classes)
 def test_every_listed_name_builds(name: str):
-    assert isinstance(trial(name), optimizer_classes.load(name))
+    assert isinstance(build_probe(name), optimizer_classes.load(name))
 
 
 def test_lr_given_apart_overrides_the_text():
     for spec in ("sgd(lr=0.1, momentum=0.9)", "sgd(0.1, 0.9)"):
         group = build(spec, [nn.Parameter(torch.zeros(1))], lr=0.5).param_groups[0]
         assert (group["lr"], group["momentum"]) == (0.5, 0.9)
-    assert trial(with_lr(functools.partial(torch.optim.Adam, lr=0.1), 0.5)).param_groups[0]["lr"] == 0.5
+    assert build_probe(with_lr(functools.partial(torch.optim.Adam, lr=0.1), 0.5)).param_groups[0]["lr"] == 0.5
     assert with_lr("adam", None) == "adam"
     with pytest.raises(BadInput, match="has no parameter lr"):
         with_lr(no_lr, 0.5)
@@ -180,19 +184,19 @@ def test_optimizer_instance_is_rejected_with_the_factory_to_use():
 )
 def test_invalid_optimizer_is_rejected_with_a_reason(spec: object, message: str):
     with pytest.raises(BadInput) as e:
-        trial(spec)  # type: ignore[arg-type]
+        build_probe(spec)  # type: ignore[arg-type]
     assert message in str(e.value)
 
 
 @pytest.mark.parametrize("spec", ["lbfgs", "lbfgs(max_iter=1, line_search_fn='strong_wolfe')"])
 def test_an_optimizer_of_several_gradients_a_step_is_a_problem(spec: str):
-    problem = gradients_problem(trial(spec))
+    problem = find_gradient_problem(build_probe(spec))
     assert problem is not None
     assert "lbfgs(max_iter=1)" in problem.cure
 
 
 def test_an_optimizer_of_sparse_gradients_alone_is_a_problem():
-    problem = gradients_problem(trial("sparse_adam"))
+    problem = find_gradient_problem(build_probe("sparse_adam"))
     assert problem is not None
     assert "adam works" in problem.cure
 
@@ -212,5 +216,5 @@ def test_what_the_problem_offers_as_cure_computes_one_gradient_a_step():
     for step in range(1, 4):
         optimizer.step(closure)
         assert len(evaluated) == step
-    assert gradients_problem(optimizer) is None
-    assert gradients_problem(trial("adam")) is None
+    assert find_gradient_problem(optimizer) is None
+    assert find_gradient_problem(build_probe("adam")) is None

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.optim.optimizers import ELEMENTWISE
-from manyhands.optim.update_rules import rule_of, served, vector_rule_of
+from manyhands.optim.update_rules import find_local_rule, find_server_rule, is_supported_by_server
 from tests.matrices import halved
 
 RECIPES = {
@@ -48,8 +48,8 @@ def test_parameters_and_state_are_torchs_bit_for_bit(name, dtype, seed, numel):
     theirs = torch.nn.Parameter(torch.randn(numel, generator=generator).to(dtype))
     mine = theirs.detach().clone()
     optimizer = (RECIPES | OTHERS)[name]([theirs])
-    group, rule = optimizer.param_groups[0], vector_rule_of(optimizer)
-    state = [torch.zeros_like(mine) for _ in rule.vectors] + [torch.zeros(()) for _ in rule.numbers]
+    group, rule = optimizer.param_groups[0], find_local_rule(optimizer)
+    state = [torch.zeros_like(mine) for _ in rule.vectors] + [torch.zeros(()) for _ in rule.scalars]
     for t in range(1, 9):  # radam changes its rule at the sixth
         group["lr"] *= 0.9
         g = torch.randn(numel, generator=generator).to(dtype)
@@ -57,7 +57,7 @@ def test_parameters_and_state_are_torchs_bit_for_bit(name, dtype, seed, numel):
         optimizer.step()
         rule.apply(mine, g, state, t, group)
         assert torch.equal(mine, theirs.detach())
-        assert rule.vectors + rule.numbers == tuple(state_of(optimizer, theirs))
+        assert rule.vectors + rule.scalars == tuple(state_of(optimizer, theirs))
         for x, wanted in zip(state, state_of(optimizer, theirs).values(), strict=True):
             assert torch.equal(x, wanted)
 
@@ -78,7 +78,7 @@ def test_there_is_a_rule_for_every_optimizer_that_works_element_by_element():
     [{"foreach": True}, {"fused": True}, {"differentiable": True}, {"capturable": True}, {"lr": torch.tensor(0.1)}],
 )
 def test_forms_that_round_otherwise_have_no_rule(form):
-    assert vector_rule_of(torch.optim.Adam([torch.nn.Parameter(torch.zeros(1))], **form)) is None
+    assert find_local_rule(torch.optim.Adam([torch.nn.Parameter(torch.zeros(1))], **form)) is None
 
 
 @pytest.mark.parametrize(("name", "dtype"), halved(RECIPES, [torch.float32, torch.float64]))
@@ -88,7 +88,7 @@ def test_a_rule_is_torchs_optimizer_bit_for_bit(name, dtype, seed, numel, steps)
     start = torch.randn(numel, generator=generator, dtype=dtype)
     theirs = torch.nn.Parameter(start.clone())
     optimizer = RECIPES[name]([theirs])
-    rule = rule_of(optimizer)
+    rule = find_server_rule(optimizer)
     mine, state = start.clone(), [torch.zeros_like(start) for _ in range(rule.slots)]
     for t in range(1, steps + 1):
         g = torch.randn(numel, generator=generator, dtype=dtype)
@@ -104,7 +104,7 @@ def test_a_rule_is_torchs_optimizer_bit_for_bit(name, dtype, seed, numel, steps)
 def test_vector_may_be_split_at_any_multiple_of_64(name):
     start, g = torch.randn(1000), torch.randn(3, 1000)
     optimizer = RECIPES[name]([torch.nn.Parameter(start.clone())])
-    rule, group = rule_of(optimizer), optimizer.param_groups[0]
+    rule, group = find_server_rule(optimizer), optimizer.param_groups[0]
 
     def updated(cuts):
         theta, state = start.clone(), [torch.zeros(1000) for _ in range(rule.slots)]
@@ -118,18 +118,18 @@ def test_vector_may_be_split_at_any_multiple_of_64(name):
 
 def test_what_a_server_cannot_do_is_known_beforehand():
     parameter = [torch.nn.Parameter(torch.zeros(2, 2))]
-    assert all(served(recipe(parameter)) for recipe in RECIPES.values())
-    assert not served(torch.optim.RMSprop(parameter))
-    assert not served(torch.optim.SGD(parameter, lr=0.1, maximize=True))
-    assert not served(torch.optim.Adam(parameter, amsgrad=True))
-    assert not served(torch.optim.SGD(parameter, lr=torch.tensor(0.1)))
+    assert all(is_supported_by_server(recipe(parameter)) for recipe in RECIPES.values())
+    assert not is_supported_by_server(torch.optim.RMSprop(parameter))
+    assert not is_supported_by_server(torch.optim.SGD(parameter, lr=0.1, maximize=True))
+    assert not is_supported_by_server(torch.optim.Adam(parameter, amsgrad=True))
+    assert not is_supported_by_server(torch.optim.SGD(parameter, lr=torch.tensor(0.1)))
     hooked = torch.optim.SGD(parameter, lr=0.1)
     hooked.register_step_pre_hook(lambda *_: None)
-    assert not served(hooked)
+    assert not is_supported_by_server(hooked)
 
     class Own(torch.optim.SGD):
         pass
 
-    assert not served(Own(parameter, lr=0.1))
+    assert not is_supported_by_server(Own(parameter, lr=0.1))
     groups = torch.optim.SGD([{"params": parameter}, {"params": [copy.deepcopy(parameter[0])], "maximize": True}], lr=1)
-    assert not served(groups)
+    assert not is_supported_by_server(groups)

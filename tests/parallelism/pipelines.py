@@ -15,12 +15,12 @@ from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
 from manyhands.parallelism.pipeline.asynchronous.weight_stashing import StashingReplica
 from manyhands.parallelism.pipeline.replica import keep_stages
 from manyhands.parallelism.pipeline.runtime import Pipeline
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, parse
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule, parse_schedule_text
 
 WIDTH = 6
 
 
-class Pair(nn.Module):
+class TupleStage(nn.Module):
     """A stage that returns a tuple: activations, integers without a gradient, and a skip connection."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Pair(nn.Module):
         return torch.tanh(self.a(first)) + passed.gather(1, order), order.flip(1), self.b(passed) + first
 
 
-class Single(nn.Module):
+class TupleHead(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.c = nn.Linear(WIDTH, WIDTH)
@@ -42,38 +42,38 @@ class Single(nn.Module):
         return self.c(first) * passed + order
 
 
-def tied() -> nn.Module:
+def build_tied() -> nn.Module:
     """Build a stage that uses one weight twice."""
     stage = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh())
     stage[2].weight = stage[0].weight
     return stage
 
 
-def plain() -> nn.Module:
+def build_plain() -> nn.Module:
     return nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, WIDTH))
 
 
-def overwriting() -> nn.Module:
+def build_inplace() -> nn.Module:
     return nn.Sequential(nn.ReLU(inplace=True), nn.Linear(WIDTH, WIDTH))
 
 
-def frozen() -> nn.Module:
-    return plain().requires_grad_(False)
+def build_frozen() -> nn.Module:
+    return build_plain().requires_grad_(False)
 
 
 #: By model name, a function that builds stage i of n.
 MODELS = {
-    "plain": lambda i, n: plain(),
-    "pairs": lambda i, n: Single() if i == n - 1 else Pair(),
-    "tied": lambda i, n: tied(),
-    "overwriting": lambda i, n: overwriting(),
-    "frozen first": lambda i, n: frozen() if i == 0 else plain(),
+    "plain": lambda i, n: build_plain(),
+    "pairs": lambda i, n: TupleHead() if i == n - 1 else TupleStage(),
+    "tied": lambda i, n: build_tied(),
+    "overwriting": lambda i, n: build_inplace(),
+    "frozen first": lambda i, n: build_frozen() if i == 0 else build_plain(),
     "batchnorm": lambda i, n: nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH)),
     "dropout": lambda i, n: nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(0.5), nn.Tanh()),
 }
 
 
-def build(model: str, stages: int) -> list[nn.Module]:
+def build_stages(model: str, stages: int) -> list[nn.Module]:
     """Build identical stages on every rank, with a local generator since threads share the global one."""
     generator = torch.Generator().manual_seed(stages)
     modules = [MODELS[model](i, stages).double() for i in range(stages)]
@@ -83,44 +83,44 @@ def build(model: str, stages: int) -> list[nn.Module]:
     return modules
 
 
-def batch(n: int, seed: int = 0) -> tuple[Tensor, Tensor]:
+def make_batch(n: int, seed: int = 0) -> tuple[Tensor, Tensor]:
     generator = torch.Generator().manual_seed(100 * n + seed)
     x, y = torch.randn(2, n, WIDTH, generator=generator, dtype=torch.float64)
     return x, y
 
 
-def mean(outputs: Tensor, target: Tensor) -> Tensor:
+def mean_loss(outputs: Tensor, target: Tensor) -> Tensor:
     return nn.functional.mse_loss(outputs, target)
 
 
-def counted(outputs: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+def counting_loss(outputs: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
     """Return the total loss and count of the kept rows, whose number differs between micro-batches."""
     kept = target[:, 0] > -0.7
     return (outputs - target)[kept].square().sum(), kept.sum()
 
 
-def summed(outputs: Tensor, target: Tensor) -> tuple[Tensor, None]:
+def sum_loss(outputs: Tensor, target: Tensor) -> tuple[Tensor, None]:
     return nn.functional.mse_loss(outputs, target, reduction="sum"), None
 
 
-vars(summed)["reduction"] = "sum"
+vars(sum_loss)["reduction"] = "sum"
 
 
-def unsure(outputs: Tensor, target: Tensor) -> Tensor:
+def unknown_count_loss(outputs: Tensor, target: Tensor) -> Tensor:
     """Return a mean whose count is unknown, so that it is weighted by the number of samples."""
-    return mean(outputs, target)
+    return mean_loss(outputs, target)
 
 
-vars(unsure)["counted"] = lambda target: -1.0
-LOSSES = {"mean": mean, "counted": counted, "summed": summed, "unsure": unsure}
+vars(unknown_count_loss)["counted"] = lambda target: -1.0
+LOSSES = {"mean": mean_loss, "counted": counting_loss, "summed": sum_loss, "unsure": unknown_count_loss}
 
 
-def reference(
+def run_reference(
     model: str, stages: int, loss: str, n: int, seed: int, shares: int
 ) -> tuple[list[nn.Module], float, float]:
     """Run the whole model on the whole batch in one process; return the stages with gradients, loss and count."""
-    modules = build(model, stages)
-    x, y = batch(n, seed)
+    modules = build_stages(model, stages)
+    x, y = make_batch(n, seed)
     for m in modules:
         x = m(x)
     result = LOSSES[loss](x, y)
@@ -130,14 +130,14 @@ def reference(
     return modules, objective.item(), 1.0 if count is None else float(count)
 
 
-def written_order(comm: Communicator, rows: str, samples: list[int]) -> list[int]:
-    """Run `gradients_are_the_single_process` with a custom schedule."""
-    return gradients_are_the_single_process(comm, parse(rows), 0, samples, {})
+def check_custom_schedule(comm: Communicator, rows: str, samples: list[int]) -> list[int]:
+    """Run `check_gradients` with a custom schedule."""
+    return check_gradients(comm, parse_schedule_text(rows), 0, samples, {})
 
 
-def gradients_are_the_single_process(
+def check_gradients(
     comm: Communicator,
-    schedule: str | Schedule,
+    schedule: str | PipelineSchedule,
     micro_batches: int,
     samples: list[int],
     options: dict,
@@ -145,7 +145,7 @@ def gradients_are_the_single_process(
     """Compare gradients with one process on batches of these sizes; return peak in flight and the last payload."""
     model, loss = options.get("model", "plain"), options.get("loss", "mean")
     order = schedules.load(schedule)(comm.size, micro_batches) if isinstance(schedule, str) else schedule
-    stages = {s: m for s, m in enumerate(build(model, order.stages)) if s in order.stages_of(comm.rank)}
+    stages = {s: m for s, m in enumerate(build_stages(model, order.stages)) if s in order.get_rank_stages(comm.rank)}
     shares = options.get("shares", 1)
     is_last = order.stages - 1 in stages
     pipeline = Pipeline(
@@ -157,14 +157,14 @@ def gradients_are_the_single_process(
             for p in m.parameters():
                 p.grad = torch.zeros_like(p) if p.requires_grad and options.get("views", True) else None
         views = {p: p.grad for m in stages.values() for p in m.parameters()}
-        x, y = batch(n, seed)
+        x, y = make_batch(n, seed)
         before = comm.counters.sent_B()
         outcome = pipeline.run(x if comm.rank == 0 else None, y if is_last else None, n)
         sent = comm.counters.sent_B() - before
         if n == 0:
             assert outcome is None or (outcome.loss.item(), outcome.count, outcome.divisor) == (0.0, 0.0, 1.0)
             continue
-        whole, value, count = reference(model, order.stages, loss, n, seed, shares)
+        whole, value, count = run_reference(model, order.stages, loss, n, seed, shares)
         # Only the last stage knows the divisor; a replica would broadcast it.
         divisor = count if loss == "counted" else 1.0
         for s, m in stages.items():
@@ -187,17 +187,19 @@ def gradients_are_the_single_process(
     return [pipeline.peak_in_flight, sent]
 
 
-def two_ways(comm: Communicator, schedule: str, micro_batches: int, model: str) -> bool:
+def compare_recomputation(comm: Communicator, schedule: str, micro_batches: int, model: str) -> bool:
     """Return whether gradients, loss and buffers are bit-identical with and without recomputation."""
     runs = []
     for recompute in (False, True):
         order = schedules.load(schedule)(comm.size, micro_batches)
-        stages = {s: m for s, m in enumerate(build(model, order.stages)) if s in order.stages_of(comm.rank)}
-        pipeline = Pipeline(stages, order, comm, mean, recompute=recompute)
+        stages = {
+            s: m for s, m in enumerate(build_stages(model, order.stages)) if s in order.get_rank_stages(comm.rank)
+        }
+        pipeline = Pipeline(stages, order, comm, mean_loss, recompute=recompute)
         torch.manual_seed(comm.rank)
         results = []
         for seed in range(3):
-            x, y = batch(7, seed)
+            x, y = make_batch(7, seed)
             outcome = pipeline.run(x, y, 7)
             results += [] if outcome is None else [outcome.loss]
         results += [p.grad for m in stages.values() for p in m.parameters()]
@@ -206,17 +208,19 @@ def two_ways(comm: Communicator, schedule: str, micro_batches: int, model: str) 
     return len(runs[0]) == len(runs[1]) and all(torch.equal(a, b) for a, b in zip(*runs, strict=True))
 
 
-def batchnorm_once(comm: Communicator, schedule: str) -> None:
+def check_batch_norm_statistics(comm: Communicator, schedule: str) -> None:
     """Check that running statistics see each micro-batch once, and that gradients match sequential micro-batches."""
     order = schedules.load(schedule)(comm.size, 2)
-    stages = {s: m for s, m in enumerate(build("batchnorm", order.stages)) if s in order.stages_of(comm.rank)}
-    Pipeline(stages, order, comm, mean, recompute=True).run(*batch(8), 8)
-    whole = build("batchnorm", order.stages)
-    x, y = batch(8)
+    stages = {
+        s: m for s, m in enumerate(build_stages("batchnorm", order.stages)) if s in order.get_rank_stages(comm.rank)
+    }
+    Pipeline(stages, order, comm, mean_loss, recompute=True).run(*make_batch(8), 8)
+    whole = build_stages("batchnorm", order.stages)
+    x, y = make_batch(8)
     for part, target in zip(x.chunk(2), y.chunk(2), strict=True):
         for m in whole:
             part = m(part)
-        (mean(part, target) / 2).backward()
+        (mean_loss(part, target) / 2).backward()
     for s, m in stages.items():
         for actual, theirs in zip(m.state_dict().values(), whole[s].state_dict().values(), strict=True):
             torch.testing.assert_close(actual, theirs, rtol=1e-12, atol=1e-12)
@@ -224,7 +228,7 @@ def batchnorm_once(comm: Communicator, schedule: str) -> None:
             torch.testing.assert_close(actual.grad, theirs.grad, rtol=1e-12, atol=1e-12)
 
 
-class Elapsing(nn.Module):
+class VirtualTimeStage(nn.Module):
     """Takes a second of virtual time forward and two backward."""
 
     def __init__(self, comm) -> None:
@@ -239,12 +243,12 @@ class Elapsing(nn.Module):
         return y
 
 
-def virtual_bubble(comm, schedule: str, micro_batches: int) -> list[float]:
+def measure_virtual_bubble(comm, schedule: str, micro_batches: int) -> list[float]:
     """Return the virtual duration of a batch, and how much of it this rank waited."""
     order = schedules.load(schedule)(comm.size, micro_batches)
-    stages = {s: Elapsing(comm) for s in order.stages_of(comm.rank)}
-    pipeline = Pipeline(stages, order, comm, mean)
-    x, y = batch(4 * micro_batches)
+    stages = {s: VirtualTimeStage(comm) for s in order.get_rank_stages(comm.rank)}
+    pipeline = Pipeline(stages, order, comm, mean_loss)
+    x, y = make_batch(4 * micro_batches)
     for _ in range(2):
         comm.barrier()
         start, waited = comm.now, comm.counters.wait_s
@@ -254,18 +258,18 @@ def virtual_bubble(comm, schedule: str, micro_batches: int) -> list[float]:
     return [took, waited]
 
 
-def refused(comm: Communicator, case: str, batches: int = 2) -> str:
+def get_error_message(comm: Communicator, case: str, batches: int = 2) -> str:
     """Return the error message for an invalid ``case``; with no batches, a rank without an error does not block."""
     order = schedules.load("gpipe")(comm.size, 2)
-    stages: dict[int, nn.Module] = {comm.rank: plain().double()}
-    loss = mean
-    x, y = batch(4)
+    stages: dict[int, nn.Module] = {comm.rank: build_plain().double()}
+    loss = mean_loss
+    x, y = make_batch(4)
     if case == "schedule":
-        order = parse("F0 B0 F1 B1 \n F1 F0 B0 B1")
+        order = parse_schedule_text("F0 B0 F1 B1 \n F1 F0 B0 B1")
     elif case == "ranks":
         order = schedules.load("gpipe")(comm.size + 1, 2)
     elif case == "stages":
-        stages = {1 - comm.rank: plain()}
+        stages = {1 - comm.rank: build_plain()}
     elif case == "loss" and comm.rank == 1:
         loss = None
     elif case == "sum":
@@ -286,28 +290,28 @@ def refused(comm: Communicator, case: str, batches: int = 2) -> str:
     return ""
 
 
-class Failing(nn.Module):
+class FailingStage(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         raise RuntimeError("this stage breaks")
 
 
-def a_stage_breaks(comm: Communicator) -> None:
+def run_with_failing_stage(comm: Communicator) -> None:
     order = schedules.load("one_f_one_b")(comm.size, 4)
-    stage = Failing() if comm.rank == 1 else plain().double()
-    Pipeline({comm.rank: stage}, order, comm, mean).run(*batch(8), 8)
+    stage = FailingStage() if comm.rank == 1 else build_plain().double()
+    Pipeline({comm.rank: stage}, order, comm, mean_loss).run(*make_batch(8), 8)
 
 
-def a_stage_does_not_come(comm: Communicator) -> str:
+def run_with_absent_stage(comm: Communicator) -> str:
     order = schedules.load("one_f_one_b")(comm.size, 4)
-    pipeline = Pipeline({comm.rank: plain().double()}, order, comm, mean)
-    pipeline.run(*batch(8), 8)
+    pipeline = Pipeline({comm.rank: build_plain().double()}, order, comm, mean_loss)
+    pipeline.run(*make_batch(8), 8)
     if comm.rank == 1:
         return ""
     comm.timeout_s = 0.3
-    if hasattr(pipeline.handover._board, "_timeout_s"):
-        pipeline.handover._board._timeout_s = 0.3
+    if hasattr(pipeline.channel._board, "_timeout_s"):
+        pipeline.channel._board._timeout_s = 0.3
     try:
-        pipeline.run(*batch(8), 8)
+        pipeline.run(*make_batch(8), 8)
     except Exception as e:
         return f"{type(e).__name__}: {e}"
     return "nothing"
@@ -322,12 +326,12 @@ OPTIMIZERS = {
 }
 
 
-def pipedream(
+def start_pipedream(
     comm: Communicator, micro_batches: int, strategy: PipeDream, *, model="plain", opt="sgd", loss="mean", **options
 ) -> tuple[nn.Sequential, SelfUpdatingWorker]:
     """Build this rank's stage and PipeDream worker, with one stage per rank of the pipeline axis."""
-    group = comm.over(frozenset({"pipeline"}))
-    whole = nn.Sequential(*build(model, group.size))
+    group = comm.get_axis_group(frozenset({"pipeline"}))
+    whole = nn.Sequential(*build_stages(model, group.size))
     stages = {group.rank: whole[group.rank]}
     keep_stages(whole, stages)
     order = schedules.load("pipedream")(group.size, micro_batches, in_flight=strategy.in_flight)
@@ -343,7 +347,9 @@ def pipedream(
     return whole, strategy.start(replica, comm)
 
 
-def one_micro_batch(stages: list[nn.Module], weights: list[dict[str, Tensor]], batches: list, loss: str) -> list:
+def compute_micro_batch_gradients(
+    stages: list[nn.Module], weights: list[dict[str, Tensor]], batches: list, loss: str
+) -> list:
     """Return all stages' gradients at these weights, and the loss, for the joined micro-batch of all replicas."""
     total, counts = 0.0, 0.0
     for x, y in batches:
@@ -359,15 +365,15 @@ def one_micro_batch(stages: list[nn.Module], weights: list[dict[str, Tensor]], b
     return list(torch.autograd.grad(objective, flat)), objective.item()
 
 
-def delayed_rule(
+def run_delayed_rule(
     model: str, p: int, m: int, delays: list[int], steps: list[int], replicas: int, opt: str, loss: str
 ) -> tuple[list[dict[str, Tensor]], list[float]]:
     """Apply PipeDream's update rule in one process, keeping every version of every stage."""
-    stages = build(model, p)
+    stages = build_stages(model, p)
     optimizers = [OPTIMIZERS[opt](s.parameters()) for s in stages]
     losses = []
     for seed, n in enumerate(steps):
-        x, y = batch(n, seed)
+        x, y = make_batch(n, seed)
         shares = [(r * n // replicas, (r + 1) * n // replicas) for r in range(replicas)]
         divided = [
             [(lo + i * (hi - lo) // m, lo + (i + 1) * (hi - lo) // m) for lo, hi in shares] for i in range(m)
@@ -380,7 +386,9 @@ def delayed_rule(
                 {k: v.clone().requires_grad_() for k, v in versions[max(0, i - d)].items()}
                 for versions, d in zip(history, delays, strict=True)
             ]
-            gradients, value = one_micro_batch(stages, used, [(x[lo:hi], y[lo:hi]) for lo, hi in parts], loss)
+            gradients, value = compute_micro_batch_gradients(
+                stages, used, [(x[lo:hi], y[lo:hi]) for lo, hi in parts], loss
+            )
             step_losses.append(value)
             for stage, optimizer, versions in zip(stages, optimizers, history, strict=True):
                 for parameter in stage.parameters():
@@ -391,19 +399,19 @@ def delayed_rule(
     return [dict(s.named_parameters()) for s in stages], losses
 
 
-def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], options: dict) -> list:
+def check_pipedream_against_rule(comm: Communicator, m: int, steps: list[int], options: dict) -> list:
     """Compare parameters with the reference; return the version log and the peak number of stashed versions."""
     replicas = options.get("replicas", 1)
     p = comm.size // replicas
     comm.mesh = Mesh(data=replicas, pipeline=p)
     strategy_options = {k: options[k] for k in ("in_flight", "vertical_sync") if k in options}
     model_options = {k: options[k] for k in ("model", "opt", "loss", "recompute") if k in options}
-    whole, worker = pipedream(comm, m, PipeDream(**strategy_options), **model_options)
+    whole, worker = start_pipedream(comm, m, PipeDream(**strategy_options), **model_options)
     at = comm.mesh.coordinates(comm.rank)
     stage, share = at.get("pipeline", 0), at.get("data", 0)
     d = options.get("in_flight") or p
     delays = [min(p - 1 if options.get("vertical_sync") else p - 1 - k, d - 1) for k in range(p)]
-    expected, losses = delayed_rule(
+    expected, losses = run_delayed_rule(
         options.get("model", "plain"),
         p,
         m,
@@ -415,17 +423,17 @@ def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], 
     )
     log, peak_stashed = [], 0
     kept = worker.replica._stash.copies
-    keep = worker.replica._stash.keep
+    keep = worker.replica._stash.stash_newest
 
     def counting() -> None:
         nonlocal peak_stashed
         keep()
         peak_stashed = max(peak_stashed, len(kept))
 
-    worker.replica._stash.keep = counting
+    worker.replica._stash.stash_newest = counting
     for seed, n in enumerate(steps):
         lo, hi = share * n // replicas, (share + 1) * n // replicas
-        x, y = (t[lo:hi] for t in batch(n, seed))
+        x, y = (t[lo:hi] for t in make_batch(n, seed))
         loss = worker.step(Batch(x, y, hi - lo, n))
         log.append([list(visit) for visit in worker.replica.log])
         if replicas == 1 and options.get("loss", "mean") == "mean" and n % m == 0:
@@ -438,11 +446,11 @@ def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], 
     return [log, peak_stashed]
 
 
-def pipedream_not_finite(comm: Communicator, replicas: int) -> list[bool]:
+def run_pipedream_with_infinite_input(comm: Communicator, replicas: int) -> list[bool]:
     """Put an infinite input into one micro-batch; return whether this rank stopped and its parameters are finite."""
     comm.mesh = Mesh(data=replicas, pipeline=comm.size // replicas)
-    whole, worker = pipedream(comm, 4, PipeDream(), opt="momentum")
-    x, y = batch(8)
+    whole, worker = start_pipedream(comm, 4, PipeDream(), opt="momentum")
+    x, y = make_batch(8)
     if comm.rank < comm.size // replicas:
         x[3] = torch.inf
     try:
@@ -452,17 +460,17 @@ def pipedream_not_finite(comm: Communicator, replicas: int) -> list[bool]:
     return [False, False]
 
 
-def pipedream_resumed(comm: Communicator) -> float:
+def measure_pipedream_resume_error(comm: Communicator) -> float:
     """Return the largest parameter difference between two steps and the same steps with a resume between them."""
     comm.mesh = Mesh(pipeline=comm.size)
-    whole, worker = pipedream(comm, 4, PipeDream(), opt="adam")
-    worker.step(Batch(*batch(8, 0), 8))
-    other, resumed = pipedream(comm, 4, PipeDream(), opt="adam")
+    whole, worker = start_pipedream(comm, 4, PipeDream(), opt="adam")
+    worker.step(Batch(*make_batch(8, 0), 8))
+    other, resumed = start_pipedream(comm, 4, PipeDream(), opt="adam")
     resumed.load_state_dict(worker.state_dict())
     resumed.replica.load_optimizer_state(worker.replica.optimizer_state())
     for resumed_piece, theirs in zip(resumed.replica.pieces, worker.replica.pieces, strict=True):
         resumed_piece.flat.copy_(theirs.flat)
     for each in (resumed, worker):  # the resumed worker first: it reads the loaded state before its source changes it
-        each.step(Batch(*batch(8, 1), 8))
+        each.step(Batch(*make_batch(8, 1), 8))
     assert worker.replica.log == resumed.replica.log
     return max(float((a - b).detach().abs().max()) for a, b in zip(whole.parameters(), other.parameters(), strict=True))

@@ -7,17 +7,17 @@ from itertools import pairwise
 import torch
 from torch import nn
 
-from manyhands.communication.topology import Mesh, shares
+from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.interfaces import Batch
-from manyhands.parallelism.tensor.dry_run import rehearsed
-from manyhands.plan import strategy_from
+from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
 
 
-def perceptron(*sizes, activation=nn.Tanh):
+def build_perceptron(*sizes, activation=nn.Tanh):
     """Build a float64 perceptron with these layer sizes."""
     torch.manual_seed(3)
     modules = [nn.Flatten()]
@@ -26,11 +26,11 @@ def perceptron(*sizes, activation=nn.Tanh):
     return nn.Sequential(*modules[:-1]).double()
 
 
-def samples(rows, *shape):
+def make_samples(rows, *shape):
     return torch.randn(rows, *shape, dtype=torch.float64, generator=torch.Generator().manual_seed(rows))
 
 
-def answered(model, x, input_requires_grad=True):
+def run_forward_backward(model, x, input_requires_grad=True):
     """Return the output, the gradients of the input and of each parameter, and the buffers."""
     x = x.clone().requires_grad_(input_requires_grad)
     y = model(x)
@@ -38,15 +38,15 @@ def answered(model, x, input_requires_grad=True):
     return y.detach(), x.grad, {n: p.grad for n, p in model.named_parameters()}, dict(model.named_buffers())
 
 
-def agree(whole, x, text, size):
+def assert_matches_whole(whole, x, text, size):
     """Check outputs and gradients on ``size`` ranks against the whole model; return each rank's blocks and model."""
-    partition = rehearsed(whole, text, size, x[:1])
-    y, grad_x, grads, buffers = answered(copy.deepcopy(whole), x)
+    partition = plan_tensor_partition(whole, text, size, x[:1])
+    y, grad_x, grads, buffers = run_forward_backward(copy.deepcopy(whole), x)
 
     def run(comm):
         local = copy.deepcopy(whole)
-        result = partition.cut(local, comm)
-        return *answered(local, x), result.blocks, local
+        result = partition.apply(local, comm)
+        return *run_forward_backward(local, x), result.blocks, local
 
     results = SimulatedWorld(size).run(run)
     for own_y, own_grad_x, own_grads, own_buffers, blocks, _ in results:
@@ -60,16 +60,16 @@ def agree(whole, x, text, size):
     return [(blocks, local) for *_, blocks, local in results]
 
 
-def sent(whole, x, text, size):
+def measure_traffic(whole, x, text, size):
     """Return each rank's forward and backward bytes by operation; the inputs need no gradient."""
-    partition = rehearsed(whole, text, size, x[:1])
+    partition = plan_tensor_partition(whole, text, size, x[:1])
 
     def tally(comm):
         return {name: t.sent_B for name, t in comm.counters.tallies["cut"].items()}
 
     def run(comm):
         local = copy.deepcopy(whole)
-        partition.cut(local, comm)
+        partition.apply(local, comm)
         y = local(x)
         forward = tally(comm)
         y.sum().backward()
@@ -80,12 +80,12 @@ def sent(whole, x, text, size):
     return SimulatedWorld(size).run(run)
 
 
-def trained(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(update='sharded')", steps=4):
+def train_rank(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(update='sharded')", steps=4):
     """Return this rank's parameters and blocks after some steps on the batch ``x``, ``y``."""
     comm.mesh = mesh
-    model, built_strategy = copy.deepcopy(whole), strategy_from(strategy)
-    group = comm.over(frozenset({"tensor"}))
-    blocks = {} if group.size == 1 else rehearsed(model, text, group.size, x[:1]).cut(model, group).blocks
+    model, built_strategy = copy.deepcopy(whole), parse_strategy(strategy)
+    group = comm.get_axis_group(frozenset({"tensor"}))
+    blocks = {} if group.size == 1 else plan_tensor_partition(model, text, group.size, x[:1]).apply(model, group).blocks
     # Adam forgets the scale of a gradient, so it would not notice a wrong norm.
     optimizer = (
         torch.optim.Adam(model.parameters(), lr=0.02)
@@ -102,8 +102,8 @@ def trained(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(u
         blocks=blocks,
     )
     worker = built_strategy.start(replica, comm)
-    data = comm.over(frozenset({"data"}))
-    lo, hi = shares(len(x), data.size)[data.rank]
+    data = comm.get_axis_group(frozenset({"data"}))
+    lo, hi = split_evenly(len(x), data.size)[data.rank]
     for step in range(steps):
         comm.step = step
         worker.step(Batch(x[lo:hi], y[lo:hi], hi - lo, len(x)))
@@ -111,11 +111,11 @@ def trained(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(u
     return {n: p.detach().clone() for n, p in model.named_parameters()}, blocks
 
 
-def trains_alike(text, whole, x, y, *, data=1, tensor=2, **options):
+def assert_trains_like_one_worker(text, whole, x, y, *, data=1, tensor=2, **options):
     """Check that training on a mesh matches one worker; return each rank's parameters and blocks."""
-    ((expected, _),) = SimulatedWorld(1).run(functools.partial(trained, **options), Mesh(data=1), text, whole, x, y)
+    ((expected, _),) = SimulatedWorld(1).run(functools.partial(train_rank, **options), Mesh(data=1), text, whole, x, y)
     mesh = Mesh(data=data, tensor=tensor)
-    results = SimulatedWorld(mesh.size).run(functools.partial(trained, **options), mesh, text, whole, x, y)
+    results = SimulatedWorld(mesh.size).run(functools.partial(train_rank, **options), mesh, text, whole, x, y)
     for parameters, blocks in results:
         assert parameters.keys() == expected.keys()
         for name, value in parameters.items():

@@ -12,9 +12,9 @@ import torch
 import manyhands as mh
 from manyhands import api
 from manyhands.api.common import trial_run
-from manyhands.parallelism.cut import Cut, Division
-from manyhands.parallelism.tensor.modules import cut_modules
-from manyhands.parallelism.tensor.rules import Rule
+from manyhands.parallelism.cut import Cut, LocalPartition
+from manyhands.parallelism.tensor.modules import partition_modules
+from manyhands.parallelism.tensor.rules import TensorRule
 from manyhands.replica.data_replica import DataReplica
 from tests.prediction.clusters import make_cluster
 
@@ -28,12 +28,12 @@ class OneLayer(Cut):
     layer: str = "hidden1"
 
     def divide(self, model, workload, comm):
-        blocks = one_layer(model, comm.over(frozenset({"tensor"})), None, self.layer).blocks
-        return Division(functools.partial(DataReplica, blocks=blocks), blocks)
+        blocks = one_layer(model, comm.get_axis_group(frozenset({"tensor"})), None, self.layer).blocks
+        return LocalPartition(functools.partial(DataReplica, blocks=blocks), blocks)
 
 
 def one_layer(model, group, inputs, layer="output"):
-    return cut_modules(model, {layer: Rule("column", gathered=True)}, group)
+    return partition_modules(model, {layer: TensorRule("column", gathered=True)}, group)
 
 
 def plan(mesh="tensor=2", transport="threads", cut="OneLayer(layer=output)"):
@@ -49,7 +49,7 @@ def test_custom_cut_trains_like_one_worker(cut):
 
 
 def test_outline_matches_parameters_and_traffic():
-    first, second = api.outlined(TASK, plan()).parts
+    first, second = api.outline_plan(TASK, plan()).parts
     assert first.holds["output.weight"].numel + second.holds["output.weight"].numel == 10 * 12
     assert first.holds["hidden1.weight"] is None
     run = mh.train(TASK, plan(), progress=False, evaluate="never")
@@ -57,8 +57,8 @@ def test_outline_matches_parameters_and_traffic():
 
 
 def test_custom_cut_step_can_be_predicted(monkeypatch):
-    monkeypatch.setattr(trial_run, "MOST_STEPS", 8)  # the last batch of an epoch is smaller and sends less
-    first, _ = api.outlined(TASK, plan()).parts
+    monkeypatch.setattr(trial_run, "MAX_STEPS", 8)  # the last batch of an epoch is smaller and sends less
+    first, _ = api.outline_plan(TASK, plan()).parts
     prediction = mh.predict(TASK, plan(transport="shared"))
     assert prediction.sources == {"run": 1.0}
     assert (prediction.summary.steps, prediction.summary.sent_B_per_step) == (4, first.sent_B + first.cut_B)
@@ -66,7 +66,7 @@ def test_custom_cut_step_can_be_predicted(monkeypatch):
 
 def test_modeled_step_includes_exchanges_on_each_cluster():
     task = replace(TASK, data=(torch.randn(48, 64), torch.arange(48) % 10))  # all batches are full
-    first, _ = api.outlined(task, plan()).parts
+    first, _ = api.outline_plan(task, plan()).parts
     slow, fast = (
         mh.predict(task, plan(transport="auto"), make_cluster(latency_s=latency_s), memory=False).summary
         for latency_s in (2.0, 1.0)
@@ -80,4 +80,4 @@ def test_modeled_step_includes_exchanges_on_each_cluster():
 
 def test_unknown_option_error_lists_the_valid_ones():
     with pytest.raises(mh.errors.UnknownName, match="layer"):
-        api.outlined(TASK, plan(cut="OneLayer(layr=output)"))
+        api.outline_plan(TASK, plan(cut="OneLayer(layr=output)"))

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline import options, schedules
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.testing import run_ranks
 from tests.parallelism import pipelines
 
@@ -30,22 +30,22 @@ def train(pipeline, **plan_options):
 )
 def test_printed_schedule_parses_back(ranks, micro_batches, name):
     schedule = schedules.load(name)(ranks, micro_batches)
-    spec = options.Pipelining("written", (("rows", str(schedule)),))
-    reparsed = options.parse(str(spec))
+    spec = options.PipelineOptions("written", (("rows", str(schedule)),))
+    reparsed = options.parse_pipeline_options(str(spec))
     assert reparsed.micro_batches == micro_batches
-    assert reparsed.schedule_for(ranks, micro_batches) == schedule
-    assert options.parse(str(reparsed)) == reparsed
+    assert reparsed.build_schedule(ranks, micro_batches) == schedule
+    assert options.parse_pipeline_options(str(reparsed)) == reparsed
 
 
 def test_rows_file_and_function_give_the_same_schedule(tmp_path):
     (tmp_path / "mine.txt").write_text(GRID)
-    spec = options.parse(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
+    spec = options.parse_pipeline_options(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
     assert str(spec) == "written(rows='rank 0 F0 F1 · B0 F2 B1 · B2 / rank 1 · F0 B0 F1 B1 F2 B2 ·', cut='hidden2')"
-    assert spec.schedule_for(2, 3) == options.parse(f"written(rows={ROWS!r})").schedule_for(2, 3)
-    assert spec.schedule_for(2, 3) == options.parse(f"{__name__}:user_schedule").schedule_for(2, 3)
+    assert spec.build_schedule(2, 3) == options.parse_pipeline_options(f"written(rows={ROWS!r})").build_schedule(2, 3)
+    assert spec.build_schedule(2, 3) == options.parse_pipeline_options(f"{__name__}:user_schedule").build_schedule(2, 3)
 
 
-def user_schedule(ranks: int, micro_batches: int) -> Schedule:
+def user_schedule(ranks: int, micro_batches: int) -> PipelineSchedule:
     """Return a valid schedule, as a user's function would."""
     return schedules.load("one_f_one_b")(ranks, micro_batches)
 
@@ -55,7 +55,7 @@ def not_a_schedule(ranks: int, micro_batches: int) -> list[int]:
     return []
 
 
-def oversized_schedule(ranks: int, micro_batches: int) -> Schedule:
+def oversized_schedule(ranks: int, micro_batches: int) -> PipelineSchedule:
     """Return a schedule with one micro-batch too many."""
     return schedules.load("gpipe")(ranks, micro_batches + 1)
 
@@ -71,7 +71,9 @@ def test_custom_schedule_trains_like_the_equivalent_built_in(tmp_path):
 
 @pytest.mark.parametrize("on", ["threads", "shared", pytest.param("gloo", marks=pytest.mark.slow)])
 def test_stages_may_process_micro_batches_in_different_orders(on):
-    run_ranks(pipelines.written_order, 2, on=on, args=("0F0 0F1 0F2 0B0 0B2 0B1\n1F2 1F0 1B0 1B2 1F1 1B1", [7, 8, 3]))
+    run_ranks(
+        pipelines.check_custom_schedule, 2, on=on, args=("0F0 0F1 0F2 0B0 0B2 0B1\n1F2 1F0 1B0 1B2 1F1 1B1", [7, 8, 3])
+    )
 
 
 @pytest.mark.parametrize(

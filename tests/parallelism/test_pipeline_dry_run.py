@@ -11,8 +11,8 @@ from torch.nn import functional as F
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline import schedules
-from manyhands.parallelism.pipeline.dry_run import rehearse
-from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages, cut_points
+from manyhands.parallelism.pipeline.dry_run import verify_stages
+from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
 
 
 class FourLayers(nn.Module):
@@ -101,7 +101,7 @@ class NoGradInModule(FourLayers):
 
 
 def verify_two_stages(model: nn.Module, at: str) -> None:
-    rehearse(model, cut_into_stages(model, at), schedules.load("gpipe")(2, 4), torch.randn(4, 8))
+    verify_stages(model, split_into_stages(model, at), schedules.load("gpipe")(2, 4), torch.randn(4, 8))
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_split_that_changes_training_is_rejected_with_the_cause(build, cause):
     with pytest.raises(
         BadInput, match=rf"cut before b would not train like the whole model.*{cause}.*a module that is not cut"
     ):
-        rehearse(model, cut_into_stages(model, "b"), schedules.load("gpipe")(2, 4), torch.ones(4, 8))
+        verify_stages(model, split_into_stages(model, "b"), schedules.load("gpipe")(2, 4), torch.ones(4, 8))
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
     assert (model.times, model.training, random.getstate()) == (times, True, python_rng)
     assert torch.equal(torch_rng, torch.get_rng_state())
@@ -143,9 +143,9 @@ def test_faithful_stages_pass(at):
 
 def test_only_forwards_around_a_boundary_are_traced():
     model = nn.Sequential(nn.Linear(8, 8), Frozen(), nn.Linear(8, 8), nn.Linear(8, 3))
-    assert [type(stage) for stage in cut_into_stages(model, "2").stages] == [nn.Sequential] * 2
-    assert "1.inner" not in cut_points(model, 2, torch.ones(2, 8))
-    assert isinstance(cut_into_stages(NoGradInModule(), "b").stages[0].get_submodule("c"), Frozen)
+    assert [type(stage) for stage in split_into_stages(model, "2").stages] == [nn.Sequential] * 2
+    assert "1.inner" not in find_split_points(model, 2, torch.ones(2, 8))
+    assert isinstance(split_into_stages(NoGradInModule(), "b").stages[0].get_submodule("c"), Frozen)
     with pytest.raises(BadInput, match=r"0\.weight would be trained"):
         verify_two_stages(model, "1.inner")
 
@@ -154,9 +154,9 @@ def test_untrainable_stage_is_never_chosen_and_is_rejected():
     model = nn.Sequential(
         nn.Flatten(), nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 3)
     )
-    assert cut_points(model, 2, torch.ones(2, 8)) in (["2"], ["3"], ["4"])
+    assert find_split_points(model, 2, torch.ones(2, 8)) in (["2"], ["3"], ["4"])
     with pytest.raises(BadInput, match=r"into 5 parts .* 2 of them with trainable.* Use 2 stages or fewer"):
-        cut_points(model, 3, torch.ones(2, 8))
+        find_split_points(model, 3, torch.ones(2, 8))
     with pytest.raises(BadInput, match="stage 0 has no trainable parameters"):
         verify_two_stages(model, "1")
 
@@ -171,7 +171,7 @@ class UsesLen(FourLayers):
 
 def test_len_is_traced_as_an_operation():
     model = UsesLen()
-    first, second = cut_into_stages(model, "head").stages
+    first, second = split_into_stages(model, "head").stages
     for n in (2, 5):
         x = torch.randn(n, 8)
         assert torch.equal(second(first(x)), model(x))
@@ -221,11 +221,11 @@ def test_stage_may_overwrite_its_inputs(recompute):
 
 
 def test_too_few_micro_batches_and_one_stage_pipedream_are_noted():
-    few = mh.api.outlined(
+    few = mh.api.outline_plan(
         mh.Task(model="perceptron", data="digits"), mh.Plan(mesh="pipeline=2", micro_batches=1, transport="threads")
     )
     assert any("micro_batches=1 on 2 workers never keeps all of them busy" in note for note in few.notes)
-    alone = mh.api.outlined(
+    alone = mh.api.outline_plan(
         mh.Task(model="perceptron", data="digits"), mh.Plan(strategy="pipedream", workers=1, transport="threads")
     )
     assert any("plain synchronous training" in note for note in alone.notes)

@@ -10,14 +10,14 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_compat import call_override
-from manyhands.engines.chain.function import _Program
-from manyhands.engines.chain.partial import Parts
+from manyhands.engines.chain.function import _ChainInstance
+from manyhands.engines.chain.partial import PartlyNativeSequential
 from manyhands.engines.chain.pipeline_stage import NativeStage
-from manyhands.engines.native import end_native
+from manyhands.engines.native import stop_native_engine
 from manyhands.errors import InvalidPlan
 from manyhands.models.architectures.cnn import cnn
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.chain import Chain
+from manyhands.operators.bindings.chain import NativeChain
 from manyhands.operators.operator import Operator
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.splitting import stages
@@ -103,13 +103,13 @@ def native_calls(monkeypatch):
     calls = []
 
     def count_calls(name):
-        method = getattr(Chain, name)
+        method = getattr(NativeChain, name)
 
         def counted(self, inputs, *args):
             calls.append((name, len(inputs)))
             return method(self, inputs, *args)
 
-        monkeypatch.setattr(Chain, name, counted)
+        monkeypatch.setattr(NativeChain, name, counted)
 
     count_calls("forward")
     count_calls("backward")
@@ -190,8 +190,8 @@ def test_dropout_draws_the_masks_of_the_eager_pipeline(recompute):
 @slow
 def test_recomputation_reuses_chains(monkeypatch):
     built, built_before_batch = [], []
-    build, run = _Program.__init__, Pipeline.run
-    monkeypatch.setattr(_Program, "__init__", lambda *args: built.append(build(*args)))
+    build, run = _ChainInstance.__init__, Pipeline.run
+    monkeypatch.setattr(_ChainInstance, "__init__", lambda *args: built.append(build(*args)))
     monkeypatch.setattr(Pipeline, "run", lambda *args: built_before_batch.append(len(built)) or run(*args))
     train(pipeline="gpipe", recompute=True)
     assert len(built) == built_before_batch[-1] == 2
@@ -208,13 +208,13 @@ def test_resume_is_exact(tmp_path, transport):
 def test_stages_do_not_split_fused_layers(monkeypatch):
     monkeypatch.setattr(stages, "_time_parts", lambda parts, sample: [0, 5, 1, 2, 1, 1, 0, 0, 0])
     model = cnn((1, 8, 8), 10)
-    assert stages.cut_points(model, 2, None) == ["relu1"]
-    assert stages.cut_points(model, 2, None, fused=True) == ["conv2"]
+    assert stages.find_split_points(model, 2, None) == ["relu1"]
+    assert stages.find_split_points(model, 2, None, fused=True) == ["conv2"]
 
 
 def test_torch_computes_samples_of_another_shape():
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU())
-    parts = Parts(model)
+    parts = PartlyNativeSequential(model)
     assert parts.prepare(torch.rand(2, 1, 8, 8)) == 2
     larger = torch.rand(2, 1, 10, 10)
     assert torch.equal(parts(larger), model(larger))
@@ -245,5 +245,5 @@ def test_a_layer_outside_any_chain_uses_its_operator_until_the_engine_ends():
     stage = NativeStage(model, images, splits_backward=False)
     stage.prepare()
     assert count_native_nodes(stage(images)) == 1
-    end_native(model)
+    stop_native_engine(model)
     assert count_native_nodes(stage(images)) == 0

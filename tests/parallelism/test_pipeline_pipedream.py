@@ -27,7 +27,7 @@ TRANSPORTS = [
 @pytest.mark.parametrize("vertical_sync", [False, True])
 def test_parameters_match_the_delayed_rule(vertical_sync, on, size):
     options = {"vertical_sync": vertical_sync, "opt": "momentum"}
-    results = run_ranks(pipelines.pipedream_is_the_delayed_rule, size, on=on, args=(6, SAMPLES, options))
+    results = run_ranks(pipelines.check_pipedream_against_rule, size, on=on, args=(6, SAMPLES, options))
     for stage, (steps, peak_stashed) in enumerate(results):
         delay = size - 1 if vertical_sync else size - 1 - stage
         for step in steps:
@@ -50,7 +50,7 @@ def test_parameters_match_the_delayed_rule(vertical_sync, on, size):
     {"loss": "counted"},
 ], ids=str)  # fmt: skip
 def test_delayed_rule_holds_for_options_models_and_losses(options):
-    run_ranks(pipelines.pipedream_is_the_delayed_rule, 3, on="simulated", args=(5, [10, 7], options))
+    run_ranks(pipelines.check_pipedream_against_rule, 3, on="simulated", args=(5, [10, 7], options))
 
 
 @pytest.mark.parametrize("on", ["simulated", pytest.param("shared", marks=slow), pytest.param("gloo", marks=slow)])
@@ -58,19 +58,19 @@ def test_delayed_rule_holds_for_options_models_and_losses(options):
 def test_replicas_split_each_micro_batch(loss, on):
     """Shares of unequal size, too, and micro-batches of which only some replicas have samples."""
     options = {"replicas": 2, "opt": "momentum", "loss": loss}
-    run_ranks(pipelines.pipedream_is_the_delayed_rule, 4, on=on, args=(4, [16, 13, 5], options))
+    run_ranks(pipelines.check_pipedream_against_rule, 4, on=on, args=(4, [16, 13, 5], options))
 
 
 @pytest.mark.parametrize("on", ["threads", pytest.param("gloo", marks=slow)])
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_nonfinite_loss_stops_all_ranks_with_finite_parameters(replicas, on):
-    assert run_ranks(pipelines.pipedream_not_finite, 2 * replicas, on=on, args=(replicas,)) == [[True, True]] * (
-        2 * replicas
-    )
+    assert run_ranks(pipelines.run_pipedream_with_infinite_input, 2 * replicas, on=on, args=(replicas,)) == [
+        [True, True]
+    ] * (2 * replicas)
 
 
 def test_resume_between_steps_is_exact():
-    assert run_ranks(pipelines.pipedream_resumed, 2, on="threads") == [0.0, 0.0]
+    assert run_ranks(pipelines.measure_pipedream_resume_error, 2, on="threads") == [0.0, 0.0]
 
 
 # -- as users train it -------------------------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ def test_outline_matches_measured_traffic():
     plan_options = {"micro_batches": 4, "pipeline": "pipedream(cut='hidden2')"}
     task = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=2, batch_size=24)
     plan = mh.Plan(strategy="pipedream", mesh="data=2,pipeline=2", transport="threads", **plan_options)
-    outline = mh.api.outlined(task, plan).parts[0]
+    outline = mh.api.outline_plan(task, plan).parts[0]
     assert outline.sent_B == 0
     assert outline.cut_B == mh.train(task, plan, progress=False, evaluate="never").summary.sent_B_per_step
 

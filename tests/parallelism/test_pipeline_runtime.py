@@ -6,11 +6,11 @@ from torch import nn
 
 from manyhands.errors import BadInput, CommunicationError, WorkerFailed
 from manyhands.parallelism.pipeline import schedules
-from manyhands.parallelism.pipeline.runtime import Times, measured_bubble
+from manyhands.parallelism.pipeline.runtime import PipelineTimes, compute_measured_bubble
 from manyhands.parallelism.pipeline.scheduling import gpipe
-from manyhands.parallelism.pipeline.scheduling.schedule import PRODUCTS, in_flight, makespan
-from manyhands.parallelism.pipeline.split_backward import inputs_first
-from manyhands.parallelism.pipeline.stage_p2p import Described, Form
+from manyhands.parallelism.pipeline.scheduling.schedule import MATMUL_COSTS, compute_makespan, count_peak_in_flight
+from manyhands.parallelism.pipeline.split_backward import backward_inputs_first
+from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec, StageTensorSpec
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.parallelism import pipelines
@@ -35,11 +35,9 @@ def iter_cases():
 @pytest.mark.parametrize(("schedule", "recompute", "on", "size"), halved(BUILT_IN, list(iter_cases())))
 def test_gradients_match_one_process(schedule, recompute, on, size):
     options = {"recompute": recompute}
-    results = run_ranks(
-        pipelines.gradients_are_the_single_process, size, on=on, args=(schedule, 4, SAMPLES, options), timeout_s=30
-    )
+    results = run_ranks(pipelines.check_gradients, size, on=on, args=(schedule, 4, SAMPLES, options), timeout_s=30)
     order = schedules.load(schedule)(size, 4)
-    assert [held for held, _ in results] == in_flight(order)  # never more, and as much as it needs
+    assert [held for held, _ in results] == count_peak_in_flight(order)  # never more, and as much as it needs
 
 
 @pytest.mark.parametrize(
@@ -65,25 +63,25 @@ def test_gradients_match_one_process(schedule, recompute, on, size):
     ids=str,
 )
 def test_gradients_match_for_all_models_and_losses(options, schedule, on):
-    run_ranks(pipelines.gradients_are_the_single_process, 2, on=on, args=(schedule, 3, [7, 7, 5], options))
+    run_ranks(pipelines.check_gradients, 2, on=on, args=(schedule, 3, [7, 7, 5], options))
 
 
 @pytest.mark.parametrize(("model", "schedule"), halved(["dropout", "plain", "batchnorm"], BUILT_IN))
 def test_recomputation_is_bit_identical(schedule, model):
     """Uses transports whose ranks have their own generators; threads would share one."""
-    assert run_ranks(pipelines.two_ways, 2, on="shared", args=(schedule, 3, model)) == [True, True]
-    assert run_ranks(pipelines.two_ways, 2, on="simulated", args=(schedule, 3, model)) == [True, True]
+    assert run_ranks(pipelines.compare_recomputation, 2, on="shared", args=(schedule, 3, model)) == [True, True]
+    assert run_ranks(pipelines.compare_recomputation, 2, on="simulated", args=(schedule, 3, model)) == [True, True]
 
 
 @pytest.mark.parametrize("schedule", BUILT_IN)
 def test_running_statistics_see_each_micro_batch_once(schedule):
-    run_ranks(pipelines.batchnorm_once, 2, on="simulated", args=(schedule,))
+    run_ranks(pipelines.check_batch_norm_statistics, 2, on="simulated", args=(schedule,))
 
 
 @pytest.mark.parametrize("on", ["threads", "simulated", "shared", pytest.param("gloo", marks=slow)])
 @pytest.mark.parametrize("schedule", BUILT_IN)
 def test_payload_is_activations_and_their_gradients(schedule, on):
-    results = run_ranks(pipelines.gradients_are_the_single_process, 2, on=on, args=(schedule, 4, [8, 8], {}))
+    results = run_ranks(pipelines.check_gradients, 2, on=on, args=(schedule, 4, [8, 8], {}))
     stages = schedules.load(schedule)(2, 4).stages
     each_way = 8 * pipelines.WIDTH * 8
     boundaries = [(s % 2, (s + 1) % 2) for s in range(stages - 1)]
@@ -95,19 +93,19 @@ def test_payload_is_activations_and_their_gradients(schedule, on):
 @pytest.mark.parametrize(("size", "micro_batches"), [(2, 4), (2, 16), (4, 8)])
 def test_batch_duration_matches_the_schedule(schedule, size, micro_batches):
     """In virtual time, exactly: for two ranks and four micro-batches a fifth is bubble."""
-    results = run_ranks(pipelines.virtual_bubble, size, on="simulated", args=(schedule, micro_batches))
+    results = run_ranks(pipelines.measure_virtual_bubble, size, on="simulated", args=(schedule, micro_batches))
     order = schedules.load(schedule)(size, micro_batches)
-    duration = makespan(order, {**PRODUCTS, "B": 2})
+    duration = compute_makespan(order, {**MATMUL_COSTS, "B": 2})
     assert [r[0] for r in results] == [pytest.approx(duration, rel=1e-12)] * size
     if schedule in ("gpipe", "one_f_one_b"):
         waited = sum(w for _, w in results) / (size * duration)
-        assert waited == pytest.approx(gpipe.bubble(size, micro_batches), rel=1e-12)
+        assert waited == pytest.approx(gpipe.bubble_fraction(size, micro_batches), rel=1e-12)
 
 
 def test_measured_bubble_is_the_idle_fraction():
-    times = [Times(batch_s=10, compute_s=8), Times(batch_s=9, compute_s=8)]
-    assert measured_bubble(times) == pytest.approx(0.2)
-    assert measured_bubble([Times()]) == 0.0
+    times = [PipelineTimes(batch_s=10, compute_s=8), PipelineTimes(batch_s=9, compute_s=8)]
+    assert compute_measured_bubble(times) == pytest.approx(0.2)
+    assert compute_measured_bubble([PipelineTimes()]) == 0.0
 
 
 # -- backward in two parts ---------------------------------------------------------------------------------------------
@@ -138,7 +136,7 @@ def run_forward(model: nn.Module, n: int = 5) -> tuple[torch.Tensor, torch.Tenso
     lambda: nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6, bias=False), nn.LayerNorm(6)),
     lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 3), nn.BatchNorm1d(3), nn.Flatten()),
     lambda: nn.TransformerEncoderLayer(6, 2, 12, dropout=0.0, batch_first=True),
-    pipelines.tied,
+    pipelines.build_tied,
     lambda: nn.Sequential(nn.Linear(6, 6), nn.Softmax(1)),
 ])  # fmt: skip
 def test_split_backward_matches_plain_backward(make):
@@ -150,7 +148,7 @@ def test_split_backward_matches_plain_backward(make):
     expected, expected_input_grad = [p.grad for p in weights], x.grad
     model.zero_grad()
     x, y, _ = run_forward(model)
-    (input_grad,), deferred = inputs_first([y], [g], [x])
+    (input_grad,), deferred = backward_inputs_first([y], [g], [x])
     torch.testing.assert_close(input_grad, expected_input_grad, rtol=1e-12, atol=1e-12)
     assert x.grad is None
     deferred.accumulate()
@@ -164,7 +162,7 @@ def test_weight_gradients_are_deferred_and_added_in_place():
     for p in weights:
         p.grad = torch.ones_like(p)
     views = [p.grad for p in weights]
-    _, deferred = inputs_first([y], [torch.ones_like(y)], [x])
+    _, deferred = backward_inputs_first([y], [torch.ones_like(y)], [x])
     assert all(bool((v == 1).all()) for v in views)
     seen = []
     hooks = [p.register_post_accumulate_grad_hook(seen.append) for p in weights]
@@ -186,7 +184,7 @@ def test_each_node_runs_once_for_inputs_and_once_for_weights():
     y = x
     for w in weights:
         y = Counting.apply(y, w, done)
-    _, deferred = inputs_first([y], [torch.ones_like(y)], [x])
+    _, deferred = backward_inputs_first([y], [torch.ones_like(y)], [x])
     assert len(done) == 3
     deferred.accumulate()
     assert len(done) == 6
@@ -196,7 +194,7 @@ def test_output_independent_of_inputs_gets_weight_gradients():
     weight = torch.ones(3, dtype=torch.float64, requires_grad=True)
     x = torch.ones(3, dtype=torch.float64, requires_grad=True)
     outputs = [x * 2, weight * 3]
-    (input_grad,), deferred = inputs_first(outputs, [torch.ones(3).double(), torch.ones(3).double()], [x])
+    (input_grad,), deferred = backward_inputs_first(outputs, [torch.ones(3).double(), torch.ones(3).double()], [x])
     assert input_grad.tolist() == [2.0] * 3
     deferred.accumulate()
     assert weight.grad.tolist() == [3.0] * 3
@@ -215,7 +213,7 @@ def test_output_independent_of_inputs_gets_weight_gradients():
     ],
 )
 def test_invalid_pipeline_is_rejected_at_construction(case, ranks, why):
-    messages = run_ranks(pipelines.refused, 2, on="threads", args=(case, 0))
+    messages = run_ranks(pipelines.get_error_message, 2, on="threads", args=(case, 0))
     for rank in ranks:
         assert why in messages[rank]
 
@@ -235,7 +233,7 @@ def test_invalid_stage_output_or_loss_is_reported(case, why):
 
 
 def raise_error_message(comm, case: str) -> None:
-    message = pipelines.refused(comm, case)
+    message = pipelines.get_error_message(comm, case)
     if message:
         raise BadInput(message)
 
@@ -243,19 +241,23 @@ def raise_error_message(comm, case: str) -> None:
 @pytest.mark.parametrize("on", ["threads", "simulated", "shared"])
 def test_failing_stage_stops_the_others(on):
     with pytest.raises(WorkerFailed, match="this stage breaks") as caught:
-        run_ranks(pipelines.a_stage_breaks, 3, on=on)
+        run_ranks(pipelines.run_with_failing_stage, 3, on=on)
     assert "pipeline: in the forward of stage 1, micro-batch " in caught.value.traceback
 
 
 def test_different_output_specs_print_differently():
-    one = Described(torch.float32, (2, 3), True)
-    forms = [Form(True, (one,)), Form(False, (one,)), Form(True, (Described(torch.float32, (2, 3), False),))]
+    one = StageTensorSpec(torch.float32, (2, 3), True)
+    forms = [
+        StageOutputSpec(True, (one,)),
+        StageOutputSpec(False, (one,)),
+        StageOutputSpec(True, (StageTensorSpec(torch.float32, (2, 3), False),)),
+    ]
     assert [str(f) for f in forms] == ["float32[2, 3]", "(float32[2, 3])", "float32[2, 3] without a gradient"]
 
 
 @pytest.mark.parametrize("on", ["threads", "shared"])
 def test_timeout_names_the_absent_rank_and_pending_action(on):
-    message = run_ranks(pipelines.a_stage_does_not_come, 2, on=on)[0]
+    message = run_ranks(pipelines.run_with_absent_stage, 2, on=on)[0]
     assert message.startswith("DeadlineExceeded")
     assert "rank 1" in message
     assert "(pipeline: in the backward of stage 0, micro-batch 0)" in message
@@ -268,6 +270,6 @@ def test_deadlock_names_the_waiting_rank():
 
 def run_only_rank_0(comm) -> None:
     order = schedules.load("gpipe")(2, 2)
-    pipeline = pipelines.Pipeline({comm.rank: pipelines.plain().double()}, order, comm, pipelines.mean)
+    pipeline = pipelines.Pipeline({comm.rank: pipelines.build_plain().double()}, order, comm, pipelines.mean_loss)
     if comm.rank == 0:
-        pipeline.run(*pipelines.batch(4), 4)
+        pipeline.run(*pipelines.make_batch(4), 4)

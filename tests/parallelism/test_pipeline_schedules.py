@@ -8,17 +8,17 @@ from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline import schedules
 from manyhands.parallelism.pipeline.scheduling import gpipe, interleaved, one_f_one_b, pipedream, zero_bubble
 from manyhands.parallelism.pipeline.scheduling.schedule import (
-    PRODUCTS,
-    UNIT,
-    Action,
-    Schedule,
-    bubble,
-    in_flight,
-    in_flight_of_stage,
-    makespan,
-    parse,
-    schedule,
-    simulate,
+    MATMUL_COSTS,
+    UNIT_COSTS,
+    PipelineAction,
+    PipelineSchedule,
+    compute_bubble_fraction,
+    compute_makespan,
+    count_peak_in_flight,
+    count_stage_peak_in_flight,
+    make_schedule,
+    parse_schedule_text,
+    simulate_schedule,
 )
 
 RANKS, MICRO_BATCHES = st.integers(1, 8), st.integers(1, 20)
@@ -33,16 +33,16 @@ BUILT_IN = [name for name in schedules if name != "written"]
 def test_every_schedule_is_valid_and_parses_back(name, ranks, micro_batches):
     order = schedules.load(name)(ranks, micro_batches).validate()
     assert (order.ranks, order.micro_batches) == (ranks, micro_batches)
-    assert parse(str(order)) == order
-    assert all(order.stage_rank(s) == r for r in range(ranks) for s in order.stages_of(r))
+    assert parse_schedule_text(str(order)) == order
+    assert all(order.stage_rank(s) == r for r in range(ranks) for s in order.get_rank_stages(r))
 
 
 @pytest.mark.parametrize("name", BUILT_IN)
 @FEW_EXAMPLES
 @given(ranks=RANKS, micro_batches=MICRO_BATCHES, left_out=st.sets(st.integers(0, 19)))
 def test_dropping_micro_batches_causes_no_deadlock(name, ranks, micro_batches, left_out):
-    rest = schedules.load(name)(ranks, micro_batches).without(left_out)
-    assert simulate(rest, UNIT)[1] == {}
+    rest = schedules.load(name)(ranks, micro_batches).drop_micro_batches(left_out)
+    assert simulate_schedule(rest, UNIT_COSTS)[1] == {}
 
 
 @pytest.mark.parametrize("name", BUILT_IN)
@@ -50,26 +50,30 @@ def test_dropping_micro_batches_causes_no_deadlock(name, ranks, micro_batches, l
 @given(ranks=RANKS, micro_batches=MICRO_BATCHES)
 def test_bubble_is_one_minus_the_busy_fraction(name, ranks, micro_batches):
     order = schedules.load(name)(ranks, micro_batches)
-    busy = sum(PRODUCTS[a.kind] for row in order.rows for a in row)
-    assert bubble(order, PRODUCTS) == pytest.approx(1 - busy / (ranks * makespan(order, PRODUCTS)), abs=EXACT)
+    busy = sum(MATMUL_COSTS[a.kind] for row in order.rows for a in row)
+    assert compute_bubble_fraction(order, MATMUL_COSTS) == pytest.approx(
+        1 - busy / (ranks * compute_makespan(order, MATMUL_COSTS)), abs=EXACT
+    )
 
 
 @pytest.mark.parametrize("build", [gpipe.gpipe, one_f_one_b.one_f_one_b])
 @FEW_EXAMPLES
 @given(ranks=RANKS, micro_batches=MICRO_BATCHES, f=st.integers(1, 5), b=st.integers(1, 5))
 def test_gpipe_and_1f1b_bubbles_match_the_closed_form(build, ranks, micro_batches, f, b):
-    order, closed = build(ranks, micro_batches), gpipe.bubble(ranks, micro_batches)
-    assert bubble(order) == pytest.approx(closed, abs=EXACT)
+    order, closed = build(ranks, micro_batches), gpipe.bubble_fraction(ranks, micro_batches)
+    assert compute_bubble_fraction(order) == pytest.approx(closed, abs=EXACT)
     if build is gpipe.gpipe or micro_batches >= ranks:  # whatever either direction costs
-        assert bubble(order, {"F": f, "B": b}) == pytest.approx(closed, abs=EXACT)
+        assert compute_bubble_fraction(order, {"F": f, "B": b}) == pytest.approx(closed, abs=EXACT)
 
 
 @FEW_EXAMPLES
 @given(ranks=RANKS, groups=st.integers(1, 4), chunks=st.integers(1, 3))
 def test_interleaving_divides_the_bubble(ranks, groups, chunks):
     order = interleaved.interleaved(ranks, groups * ranks, chunks=chunks)
-    assert bubble(order) == pytest.approx(interleaved.bubble(ranks, groups * ranks, chunks), abs=EXACT)
-    assert in_flight(order) == interleaved.in_flight(ranks, groups * ranks, chunks)
+    assert compute_bubble_fraction(order) == pytest.approx(
+        interleaved.bubble_fraction(ranks, groups * ranks, chunks), abs=EXACT
+    )
+    assert count_peak_in_flight(order) == interleaved.max_in_flight(ranks, groups * ranks, chunks)
 
 
 @FEW_EXAMPLES
@@ -78,12 +82,12 @@ def test_interleaving_bounds_hold_for_any_micro_batch_count(ranks, micro_batches
     order = interleaved.interleaved(ranks, micro_batches, chunks=chunks).validate()
     assert order.stages == ranks * chunks
     full = -(-micro_batches // ranks) * ranks
-    bounds = interleaved.in_flight(ranks, full, chunks)
-    assert all(held <= bound for held, bound in zip(in_flight(order), bounds, strict=True))
+    bounds = interleaved.max_in_flight(ranks, full, chunks)
+    assert all(held <= bound for held, bound in zip(count_peak_in_flight(order), bounds, strict=True))
 
 
 def test_one_chunk_is_as_fast_as_1f1b():
-    assert makespan(interleaved.interleaved(4, 8, chunks=1)) == makespan(one_f_one_b.one_f_one_b(4, 8))
+    assert compute_makespan(interleaved.interleaved(4, 8, chunks=1)) == compute_makespan(one_f_one_b.one_f_one_b(4, 8))
 
 
 @FEW_EXAMPLES
@@ -91,26 +95,26 @@ def test_one_chunk_is_as_fast_as_1f1b():
 def test_zero_bubble_has_a_third_of_1f1b_idle_time(ranks, more):
     micro_batches = ranks + more
     order = zero_bubble.zero_bubble(ranks, micro_batches)
-    assert bubble(order) == pytest.approx(zero_bubble.bubble(ranks, micro_batches), abs=EXACT)
+    assert compute_bubble_fraction(order) == pytest.approx(zero_bubble.bubble_fraction(ranks, micro_batches), abs=EXACT)
     plain = one_f_one_b.one_f_one_b(ranks, micro_batches)
-    idle = [makespan(s, PRODUCTS) - 3 * micro_batches for s in (order, plain)]
+    idle = [compute_makespan(s, MATMUL_COSTS) - 3 * micro_batches for s in (order, plain)]
     assert 3 * idle[0] == pytest.approx(idle[1], abs=EXACT)
 
 
 @FEW_EXAMPLES
 @given(ranks=RANKS, micro_batches=MICRO_BATCHES)
 def test_in_flight_bounds(ranks, micro_batches):
-    assert in_flight(gpipe.gpipe(ranks, micro_batches)) == [micro_batches] * ranks
+    assert count_peak_in_flight(gpipe.gpipe(ranks, micro_batches)) == [micro_batches] * ranks
     plain = one_f_one_b.one_f_one_b(ranks, micro_batches)
-    assert in_flight(plain) == one_f_one_b.in_flight(ranks, micro_batches)
-    assert [in_flight_of_stage(plain, s) for s in range(ranks)] == in_flight(plain)
-    bounds = zero_bubble.in_flight(ranks, micro_batches)
+    assert count_peak_in_flight(plain) == one_f_one_b.max_in_flight(ranks, micro_batches)
+    assert [count_stage_peak_in_flight(plain, s) for s in range(ranks)] == count_peak_in_flight(plain)
+    bounds = zero_bubble.max_in_flight(ranks, micro_batches)
     zero_bubble.zero_bubble(ranks, micro_batches).validate(bounds)
 
 
 def test_1f1b_holds_4_3_2_1_where_gpipe_holds_8():
-    assert in_flight(one_f_one_b.one_f_one_b(4, 8)) == [4, 3, 2, 1]
-    assert in_flight(gpipe.gpipe(4, 8)) == [8, 8, 8, 8]
+    assert count_peak_in_flight(one_f_one_b.one_f_one_b(4, 8)) == [4, 3, 2, 1]
+    assert count_peak_in_flight(gpipe.gpipe(4, 8)) == [8, 8, 8, 8]
 
 
 def test_schedule_prints_as_a_grid():
@@ -125,9 +129,9 @@ def test_schedule_prints_as_a_grid():
 @FEW_EXAMPLES
 @given(ranks=RANKS, micro_batches=MICRO_BATCHES)
 def test_pipedream_staleness_is_the_number_of_later_stages(ranks, micro_batches):
-    versions = pipedream.versions(pipedream.pipedream(ranks, micro_batches))
+    versions = pipedream.compute_weight_versions(pipedream.pipedream(ranks, micro_batches))
     for (stage, i), version in versions.items():
-        assert i - version == min(i, pipedream.staleness(ranks, stage))
+        assert i - version == min(i, pipedream.steady_state_staleness(ranks, stage))
 
 
 @FEW_EXAMPLES
@@ -135,10 +139,12 @@ def test_pipedream_staleness_is_the_number_of_later_stages(ranks, micro_batches)
 def test_pipedream_versions_with_in_flight_and_vertical_sync(ranks, micro_batches, vertical, data):
     d = data.draw(st.integers(1, ranks))
     order = pipedream.pipedream(ranks, micro_batches, in_flight=d).validate(d)
-    for (stage, i), version in pipedream.versions(order, vertical_sync=vertical).items():
-        assert i - version == min(i, pipedream.staleness(ranks, stage, in_flight=d, vertical_sync=vertical))
+    for (stage, i), version in pipedream.compute_weight_versions(order, vertical_sync=vertical).items():
+        assert i - version == min(
+            i, pipedream.steady_state_staleness(ranks, stage, in_flight=d, vertical_sync=vertical)
+        )
     for stage in range(ranks):
-        by, outlived = pipedream.versions_of_stage(order, stage, vertical_sync=vertical)
+        by, outlived = pipedream.compute_stage_versions(order, stage, vertical_sync=vertical)
         for i, version in by.items():
             assert (version in outlived) == any(v == version and k > v for k, v in by.items())
             assert outlived.get(version, i) >= i or version == i
@@ -151,11 +157,11 @@ def test_pipedream_versions_with_in_flight_and_vertical_sync(ranks, micro_batche
 @given(ranks=RANKS, micro_batches=st.integers(2, 12), left=st.sets(st.integers(0, 11), min_size=1))
 def test_selected_micro_batches_follow_the_shorter_schedule(name, ranks, micro_batches, left):
     order, selected = schedules.load(name)(ranks, micro_batches), sorted(i for i in left if i < micro_batches) or [0]
-    selected_order = order.of(selected)
-    assert simulate(selected_order, UNIT)[1] == {}
+    selected_order = order.select_micro_batches(selected)
+    assert simulate_schedule(selected_order, UNIT_COSTS)[1] == {}
     position = {a: n for n, a in enumerate(selected)}
     assert [[a._replace(micro_batch=position[a.micro_batch]) for a in row] for row in selected_order.rows] == [
-        list(row) for row in order.without(range(len(selected), micro_batches)).rows
+        list(row) for row in order.drop_micro_batches(range(len(selected), micro_batches)).rows
     ]
 
 
@@ -179,7 +185,7 @@ BAD = {
 @pytest.mark.parametrize(("text", "why", "arrow"), BAD.values(), ids=list(BAD))
 def test_invalid_schedule_is_listed_with_an_arrow_at_the_error(text, why, arrow):
     with pytest.raises(BadInput, match="cannot be run") as caught:
-        parse(text).validate()
+        parse_schedule_text(text).validate()
     assert why in str(caught.value)
     assert arrow in str(caught.value)
     assert "⇒" in str(caught.value)
@@ -199,16 +205,16 @@ def test_schedule_with_a_missing_action_is_rejected(ranks, micro_batches, name, 
     at = data.draw(st.integers(0, len(order.rows[rank]) - 1))
     rows = [[a for k, a in enumerate(row) if (r, k) != (rank, at)] for r, row in enumerate(order.rows)]
     with pytest.raises(BadInput, match="⇒"):
-        schedule(rows).validate()
+        make_schedule(rows).validate()
 
 
 @FEW_EXAMPLES
-@given(rows=st.permutations([Action(k, 0, i) for k in "FB" for i in range(3)]))
+@given(rows=st.permutations([PipelineAction(k, 0, i) for k in "FB" for i in range(3)]))
 def test_one_rank_may_take_any_order_with_forwards_before_backwards(rows):
-    order = Schedule((tuple(rows),))
-    is_valid = all(rows.index(Action("F", 0, i)) < rows.index(Action("B", 0, i)) for i in range(3))
+    order = PipelineSchedule((tuple(rows),))
+    is_valid = all(rows.index(PipelineAction("F", 0, i)) < rows.index(PipelineAction("B", 0, i)) for i in range(3))
     if is_valid:
-        assert bubble(order.validate()) == 0
+        assert compute_bubble_fraction(order.validate()) == 0
     else:
         with pytest.raises(BadInput, match="waits forever"):
             order.validate()
@@ -216,7 +222,7 @@ def test_one_rank_may_take_any_order_with_forwards_before_backwards(rows):
 
 def test_unparsable_action_is_rejected():
     with pytest.raises(BadInput, match="'X3' is not an action"):
-        parse("F0 X3")
+        parse_schedule_text("F0 X3")
 
 
 @pytest.mark.parametrize("name", BUILT_IN)

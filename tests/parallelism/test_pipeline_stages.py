@@ -10,9 +10,9 @@ from torch import nn
 
 from manyhands import models
 from manyhands.errors import BadInput, UnknownName
-from manyhands.parallelism.pipeline.splitting.balance import balance
-from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages, cut_points
-from manyhands.parallelism.pipeline.splitting.traceable_transformers import decoder
+from manyhands.parallelism.pipeline.splitting.balance import balance_stages
+from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
+from manyhands.parallelism.pipeline.splitting.traceable_transformers import decoder_forward
 
 
 class Block(nn.Module):
@@ -171,8 +171,8 @@ def test_stages_in_sequence_equal_the_model(case, training):
     torch.manual_seed(0)
     model = make().double().train(training)
     x = sample() if sample is tokens else sample().double()
-    for at in cuts if cuts is not None else [cut_points(model, 3, x)]:
-        split = cut_into_stages(model, at)
+    for at in cuts if cuts is not None else [find_split_points(model, 3, x)]:
+        split = split_into_stages(model, at)
         activations = x
         for stage in split.stages:
             assert all(m.training == training for m in stage.modules())
@@ -180,17 +180,17 @@ def test_stages_in_sequence_equal_the_model(case, training):
         assert torch.equal(activations, model(x))
         own = [id(p) for stage in split.stages for p in stage.parameters()]
         assert sorted(own) == sorted(id(p) for p in model.parameters())  # the same objects, each once
-        assert len(str(split).splitlines()) == len(split.stages) == len(split.at)
+        assert len(str(split).splitlines()) == len(split.stages) == len(split.first_modules)
 
 
 def test_stage_outputs_only_what_later_stages_need():
-    first, second = cut_into_stages(Transformerish(), "blocks.1").stages
+    first, second = split_into_stages(Transformerish(), "blocks.1").stages
     activations = first(tokens())
     assert isinstance(activations, tuple)
     assert sorted(t.dtype for t in activations if not t.is_floating_point()) == [torch.int64]  # asked for its shape
     assert [tuple(t.shape) for t in activations if t.is_floating_point()] == [(3, 5, 8)] * 2  # the skip and the stream
     assert second(activations).shape == (3, 5, 11)
-    assert isinstance(cut_into_stages(chain(), "1.1").stages[0](torch.ones(2, 4)), torch.Tensor)
+    assert isinstance(split_into_stages(chain(), "1.1").stages[0](torch.ones(2, 4)), torch.Tensor)
 
 
 def test_finding_split_points_leaves_model_and_rng_unchanged():
@@ -198,8 +198,8 @@ def test_finding_split_points_leaves_model_and_rng_unchanged():
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.ReLU(inplace=True), nn.Linear(8, 3))
     before = {k: v.clone() for k, v in model.state_dict().items()}
     rng_state = torch.get_rng_state()
-    points = cut_points(model, 3, torch.randn(6, 4, generator=torch.Generator().manual_seed(1)))
-    assert len(cut_into_stages(model, points).stages) == 3
+    points = find_split_points(model, 3, torch.randn(6, 4, generator=torch.Generator().manual_seed(1)))
+    assert len(split_into_stages(model, points).stages) == 3
     assert torch.equal(rng_state, torch.get_rng_state())
     assert all(torch.equal(v, before[k]) for k, v in model.state_dict().items())
     assert all(p.grad is None for p in model.parameters())
@@ -209,7 +209,7 @@ def test_expensive_layer_gets_its_own_stage():
     wide = 512
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, wide), nn.Linear(wide, 8 * wide), nn.Linear(8 * wide, 4))
     model.insert(3, nn.Sequential(nn.Linear(8 * wide, 8 * wide)))
-    assert cut_points(model, 3, torch.ones(64, 4))[0] in ("2", "3.0")
+    assert find_split_points(model, 3, torch.ones(64, 4))[0] in ("2", "3.0")
 
 
 def test_traceable_decoder_accepts_positional_arguments():
@@ -217,7 +217,7 @@ def test_traceable_decoder_accepts_positional_arguments():
     model, x = nn.TransformerDecoder(layer, 2), torch.randn(2, 5, 8)
     mask = nn.Transformer.generate_square_subsequent_mask(5)
     args = (x, x.flip(1), mask, mask, None, None, True, True)
-    assert torch.equal(decoder(model, *args), model(*args))
+    assert torch.equal(decoder_forward(model, *args), model(*args))
 
 
 # -- balance -----------------------------------------------------------------------------------------------------------
@@ -242,7 +242,7 @@ def test_balance_matches_exhaustive_search(costs, data):
     def largest(weights, starts):
         return max(sum(weights[a:b]) for a, b in itertools.pairwise([*starts, n]))
 
-    chosen = balance(costs, parameters, stages, forbidden, trains)
+    chosen = balance_stages(costs, parameters, stages, forbidden, trains)
     candidates = [s for inner in itertools.combinations(free, stages - 1) if all_stages_train(s := (0, *inner))]
     assert tuple(chosen) in candidates
     best = min((largest(costs, s), largest(parameters, s)) for s in candidates)
@@ -255,15 +255,15 @@ def test_balance_matches_exhaustive_search(costs, data):
 def test_tied_weights_stay_in_one_stage():
     model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(4)))
     model[2].weight = model[1].weight
-    assert len(cut_into_stages(model, "1, 3").stages) == 3
+    assert len(split_into_stages(model, "1, 3").stages) == 3
     with pytest.raises(BadInput, match=r"share parameters \(1\.weight = 2\.weight\)"):
-        cut_into_stages(model, "2")
+        split_into_stages(model, "2")
     for stages in (2, 3):
-        assert "2" not in cut_points(model, stages, torch.ones(2, 4))
+        assert "2" not in find_split_points(model, stages, torch.ones(2, 4))
     with pytest.raises(BadInput, match="share parameters"):
-        cut_points(model, 4, torch.ones(2, 4))
+        find_split_points(model, 4, torch.ones(2, 4))
     with pytest.raises(BadInput, match=r"embedding\.weight = head\.weight"):
-        cut_into_stages(Transformerish(tied=True), "blocks.1")
+        split_into_stages(Transformerish(tied=True), "blocks.1")
 
 
 @pytest.mark.parametrize(
@@ -278,13 +278,13 @@ def test_tied_weights_stay_in_one_stage():
 )
 def test_unsplittable_model_is_rejected_with_the_reason(model, why):
     with pytest.raises(BadInput, match=why):
-        cut_into_stages(model(), "b")
+        split_into_stages(model(), "b")
 
 
 def test_rejected_model_keeps_its_training_mode():
     model = Branching().eval()
     with pytest.raises(BadInput):
-        cut_into_stages(model, "b")
+        split_into_stages(model, "b")
     assert not model.training
 
 
@@ -294,7 +294,7 @@ def test_rejected_model_keeps_its_training_mode():
 )
 def test_invalid_split_points_are_rejected(at, why):
     with pytest.raises(BadInput, match=why) as caught:
-        cut_into_stages(chain(), at)
+        split_into_stages(chain(), at)
     if at == "9":
         assert isinstance(caught.value, UnknownName)
 
@@ -304,26 +304,26 @@ def test_split_inside_a_part_names_module_reason_and_fix():
     with pytest.raises(
         BadInput, match=r"before 1\.layers\.1, which is inside 1\. 1 \(Stacked\) cannot be divided"
     ) as caught:
-        cut_into_stages(model, "1.layers.1")
+        split_into_stages(model, "1.layers.1")
     assert "control flow" in str(caught.value)
     assert "move the code that cannot be traced into a module of its own" in str(caught.value)
     with pytest.raises(
         BadInput, match=r"into 3 parts .* 1 \(Stacked\) cannot be divided, because torch\.fx cannot trace"
     ):
-        cut_points(model, 4, torch.ones(2, 4))
+        find_split_points(model, 4, torch.ones(2, 4))
     with pytest.raises(
         BadInput, match=r"encoder\.layers\.1 \(TransformerEncoderLayer\) cannot be divided\. Cut before it"
     ):
-        cut_into_stages(Masked(), "encoder.layers.1.linear1")
+        split_into_stages(Masked(), "encoder.layers.1.linear1")
 
 
 def test_more_stages_than_parts_are_rejected():
     with pytest.raises(BadInput, match="can be divided into 6 parts"):
-        cut_points(chain(), 7, torch.ones(2, 4))
+        find_split_points(chain(), 7, torch.ones(2, 4))
     with pytest.raises(BadInput, match="stages=0"):
-        cut_points(chain(), 0, torch.ones(2, 4))
+        find_split_points(chain(), 0, torch.ones(2, 4))
 
 
 def test_sample_of_wrong_shape_names_the_module():
     with pytest.raises(BadInput, match="timing 0 on the sample"):
-        cut_points(chain(), 2, torch.ones(2, 5))
+        find_split_points(chain(), 2, torch.ones(2, 5))

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional as F
 
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, NonFiniteLoss
 from manyhands.interfaces import Batch, Block
 from manyhands.parallelism.sharded.replica import ShardedReplica
-from manyhands.parallelism.sharded.units import exchanged_B, units_of
-from manyhands.parallelism.sharded.vector import Vector
+from manyhands.parallelism.sharded.units import compute_step_traffic_B, find_shard_units
+from manyhands.parallelism.sharded.vector import FlatParameter
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.testing import run_ranks
@@ -180,7 +180,7 @@ def build_deep_model(layers=6):
 def test_only_one_unit_is_gathered_at_a_time(monkeypatch):
     """Also while autograd has a graph that was made with all of them."""
     gathered, peak = [], [0]
-    make = Vector._empty
+    make = FlatParameter._empty
 
     def record_allocation(self, numel):
         buffer = make(self, numel)
@@ -190,7 +190,7 @@ def test_only_one_unit_is_gathered_at_a_time(monkeypatch):
             peak[0] = max(peak[0], sum(storage() is not None for storage in gathered))
         return buffer
 
-    monkeypatch.setattr(Vector, "_empty", record_allocation)
+    monkeypatch.setattr(FlatParameter, "_empty", record_allocation)
 
     def run(comm):
         comm.shares_memory = False
@@ -217,22 +217,22 @@ def test_shards_tile_a_tensor_in_any_memory_order(numel, size):
     columns = max(1, numel // 7)
     for whole in (torch.arange(7.0 * columns).view(7, columns), torch.arange(7.0 * columns).view(columns, 7).t()):
         rebuilt, places = torch.full((7, columns), -1.0), []
-        for lo, hi in slices(whole.numel(), size):
-            block = Block.run(whole, lo, hi, axis="data")
+        for lo, hi in compute_slice_bounds(whole.numel(), size):
+            block = Block.from_flat_range(whole, lo, hi, axis="data")
             part = block.take(whole)
             assert part.shape == (hi - lo,)
-            assert block.numel == block.own == hi - lo
-            assert block.places().tolist() == list(range(lo, hi)), "one run in memory"
+            assert block.numel == block.owned_numel == hi - lo
+            assert block.compute_flat_indices().tolist() == list(range(lo, hi)), "one run in memory"
             block.put(part, rebuilt)
-            places += block.places().tolist()
+            places += block.compute_flat_indices().tolist()
         assert torch.equal(rebuilt, whole)
         assert len(places) == whole.numel()
 
 
 def test_scalar_keeps_its_shape_on_its_owner():
     number = torch.tensor(3.0)
-    assert Block.run(number, 0, 1, axis="data").take(number).shape == ()
-    assert Block.run(number, 0, 0, axis="data").take(number).shape == (0,)
+    assert Block.from_flat_range(number, 0, 1, axis="data").take(number).shape == ()
+    assert Block.from_flat_range(number, 0, 0, axis="data").take(number).shape == (0,)
 
 
 # -- bytes -------------------------------------------------------------------------------------------------------------
@@ -242,17 +242,17 @@ def test_scalar_keeps_its_shape_on_its_owner():
 def test_stage_2_sends_as_data_parallelism_and_stage_3_half_more(size, units, passes):
     units_B = [n * size for n in units]
     once = sum(units_B) * (size - 1) // size
-    assert exchanged_B(2, units_B, [], size) == exchanged_B(2, [], units_B, size) == 2 * once
-    assert exchanged_B(3, units_B, [], size) == 3 * once
-    assert exchanged_B(3, units_B, [], size, passes) == passes * 3 * once
-    assert exchanged_B(2, units_B, [], size, passes) == (1 + passes) * once
+    assert compute_step_traffic_B(2, units_B, [], size) == compute_step_traffic_B(2, [], units_B, size) == 2 * once
+    assert compute_step_traffic_B(3, units_B, [], size) == 3 * once
+    assert compute_step_traffic_B(3, units_B, [], size, passes) == passes * 3 * once
+    assert compute_step_traffic_B(2, units_B, [], size, passes) == (1 + passes) * once
 
 
 # -- units -------------------------------------------------------------------------------------------------------------
 
 
 def find_units(model, *args, unit_B=SMALL_B, **options):
-    division = units_of(model, args, unit_B=unit_B, **options)
+    division = find_shard_units(model, args, unit_B=unit_B, **options)
     named = [name for unit in division.units for name in unit.parameters] + list(division.kept)
     assert sorted(named) == sorted(n for n, p in model.named_parameters() if p.requires_grad), "each exactly once"
     return [unit.modules for unit in division.units], set(division.kept)

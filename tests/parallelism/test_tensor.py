@@ -20,11 +20,11 @@ from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, UnknownName, WorkerFailed
 from manyhands.interfaces import Block
-from manyhands.parallelism.common.single_rank import LoneRank
-from manyhands.parallelism.tensor.dry_run import rehearsed
-from manyhands.parallelism.tensor.modules import cut_modules, own_randomness
-from manyhands.parallelism.tensor.rules import Rule, found, match_patterns, parse
-from manyhands.parallelism.tensor.sequence import sequence
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from manyhands.parallelism.tensor.modules import partition_modules, use_rank_local_rng
+from manyhands.parallelism.tensor.rules import TensorRule, detect_rules, match_patterns, parse_rules
+from manyhands.parallelism.tensor.sequence import flatten_sequential
 from manyhands.replica.data_replica import DataReplica
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
@@ -43,21 +43,21 @@ def test_blocks_reassemble_the_tensor(rows, columns, cuts, dim):
     whole = torch.arange(rows * columns).view(rows, columns)
     n = whole.shape[dim]
     ends = sorted({0, n, *(min(c, n) for c in cuts)})
-    blocks = [Block.of(whole, dim, [(lo, hi)]) for lo, hi in pairwise(ends)]
+    blocks = [Block.from_ranges(whole, dim, [(lo, hi)]) for lo, hi in pairwise(ends)]
     again = torch.full_like(whole, -1)
     for block in blocks:
         part = block.take(whole)
         assert part.numel() == block.numel
-        assert torch.equal(whole.reshape(-1)[block.places()], part.reshape(-1))
+        assert torch.equal(whole.reshape(-1)[block.compute_flat_indices()], part.reshape(-1))
         block.put(part, again)
     assert torch.equal(again, whole)
 
 
 def test_block_indices_follow_the_memory_order():
     whole = torch.arange(24).view(1, 2, 3, 4).permute(0, 3, 1, 2)  # channels last in memory
-    block = Block.of(whole, 1, [(1, 3)])
+    block = Block.from_ranges(whole, 1, [(1, 3)])
     in_memory = whole.permute(0, 2, 3, 1).reshape(-1)
-    assert torch.equal(in_memory[block.places()], block.take(whole).reshape(-1))
+    assert torch.equal(in_memory[block.compute_flat_indices()], block.take(whole).reshape(-1))
     again = torch.zeros(whole.shape, dtype=whole.dtype)
     block.put(block.take(whole), again)
     assert torch.equal(again[:, 1:3], whole[:, 1:3])
@@ -65,7 +65,7 @@ def test_block_indices_follow_the_memory_order():
 
 def test_block_may_span_several_stacked_matrices():
     whole = torch.arange(12.0).view(6, 2)
-    assert Block.of(whole, 0, [(1, 2), (4, 5)]).take(whole).tolist() == [[2.0, 3.0], [8.0, 9.0]]
+    assert Block.from_ranges(whole, 0, [(1, 2), (4, 5)]).take(whole).tolist() == [[2.0, 3.0], [8.0, 9.0]]
 
 
 # -- conjugate pairs ---------------------------------------------------------------------------------------------------
@@ -212,13 +212,13 @@ def run_forward_backward(model, x):
 @pytest.mark.parametrize("size", [2, 3])
 def test_partitioned_model_equals_the_whole_one(name, size):
     whole, x = build_case(name)
-    rules = rehearsed(whole, None, size, x[:1]).rules
+    rules = plan_tensor_partition(whole, None, size, x[:1]).rules
     assert rules, "something is recognized"
     y, grad_x, grads, buffers = run_forward_backward(copy.deepcopy(whole), x)
 
     def run(comm):
         local = copy.deepcopy(whole)
-        result = cut_modules(local, rules, comm)
+        result = partition_modules(local, rules, comm)
         outputs = run_forward_backward(local, x)
         local.eval()
         with torch.no_grad():
@@ -259,7 +259,7 @@ def test_embedding_is_split_by_width_or_vocabulary(kind, options):
 
     def run(comm):
         local = copy.deepcopy(whole)
-        result = cut_modules(local, {"0": Rule(kind)}, comm)
+        result = partition_modules(local, {"0": TensorRule(kind)}, comm)
         own_y, own_grad = run_forward_backward(local)
         return own_y, own_grad, result.blocks["0.weight"].take(grad)
 
@@ -276,7 +276,7 @@ def test_gathered_column_layer_returns_all_outputs():
 
     def run(comm):
         local = copy.deepcopy(whole)
-        result = cut_modules(local, match_patterns(local, parse("0=column(gathered=True)")), comm)
+        result = partition_modules(local, match_patterns(local, parse_rules("0=column(gathered=True)")), comm)
         return *run_forward_backward(local, x)[:3], result.blocks
 
     for own_y, own_grad_x, own_grads, blocks in SimulatedWorld(3).run(run):
@@ -288,11 +288,11 @@ def test_gathered_column_layer_returns_all_outputs():
 
 def test_a_column_and_a_row_layer_exchange_one_sum_each_way():
     whole, x = build_case("pair")
-    rules = found(whole, 2)
+    rules = detect_rules(whole, 2)
 
     def run(comm):
         local = copy.deepcopy(whole)
-        cut_modules(local, rules, comm)
+        partition_modules(local, rules, comm)
         run_forward_backward(local, x)
         tally = comm.counters.tallies["cut"]["all_reduce"]
         return tally.calls, tally.sent_B
@@ -307,7 +307,7 @@ def test_frozen_parameters_and_training_mode_are_kept():
 
     def run(comm):
         local = copy.deepcopy(whole)
-        cut_modules(local, found(local, 2), comm)
+        partition_modules(local, detect_rules(local, 2), comm)
         return [p.requires_grad for p in local.parameters()], local[0].training
 
     assert SimulatedWorld(2).run(run) == [([False, True, True, True], False)] * 2
@@ -318,16 +318,16 @@ def test_frozen_parameters_and_training_mode_are_kept():
 
 def test_sharded_dropout_uses_its_own_random_stream():
     whole = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4), nn.Dropout(0.5))
-    partition = rehearsed(whole, None, 2, torch.ones(1, 4))
-    rules, parts = partition.rules, partition.parts
+    partition = plan_tensor_partition(whole, None, 2, torch.ones(1, 4))
+    rules, parts = partition.rules, partition.sharded_dropouts
     assert parts == ["1"]
 
     def run(comm):
         torch.manual_seed(7)
         local = copy.deepcopy(whole)
-        cut_modules(local, rules, comm)
+        partition_modules(local, rules, comm)
         for path in parts:
-            own_randomness(local.get_submodule(path), comm.rank)
+            use_rank_local_rng(local.get_submodule(path), comm.rank)
         seen = []
         local[1].register_forward_hook(lambda m, i, o: seen.append(o == 0))
         first = local(torch.ones(16, 4)).detach()
@@ -355,14 +355,14 @@ class DropoutAttention(CustomAttention):
 
 def test_functional_dropout_in_attention_uses_its_own_stream():
     whole = nn.Sequential(DropoutAttention(False), nn.Dropout(0.5))
-    partition = rehearsed(whole, None, 2, torch.ones(1, 3, 8))
-    assert partition.parts == ["0"]
+    partition = plan_tensor_partition(whole, None, 2, torch.ones(1, 3, 8))
+    assert partition.sharded_dropouts == ["0"]
 
     def run(comm):
         torch.manual_seed(5)
         local = copy.deepcopy(whole)
-        cut_modules(local, partition.rules, comm)
-        own_randomness(local[0], comm.rank)
+        partition_modules(local, partition.rules, comm)
+        use_rank_local_rng(local[0], comm.rank)
         return local(torch.ones(4, 3, 8)).detach(), local[0].seen, torch.rand(2)
 
     (y, seen, after), (y_1, seen_1, after_1) = SimulatedWorld(2).run(run)
@@ -376,10 +376,14 @@ def test_functional_dropout_in_attention_uses_its_own_stream():
 
 
 def test_rules_are_parsed_and_the_last_match_wins():
-    rules = parse("mlp.up=column, *.qkv=column(groups=3, unit=2), mlp.*=whole,")
-    assert rules == {"mlp.up": Rule("column"), "*.qkv": Rule("column", groups=3, unit=2), "mlp.*": Rule("whole")}
+    rules = parse_rules("mlp.up=column, *.qkv=column(groups=3, unit=2), mlp.*=whole,")
+    assert rules == {
+        "mlp.up": TensorRule("column"),
+        "*.qkv": TensorRule("column", groups=3, unit=2),
+        "mlp.*": TensorRule("whole"),
+    }
     model = nn.ModuleDict({"a": nn.ModuleDict({"mlp": nn.ModuleDict({"up": nn.Linear(2, 2)}), "qkv": nn.Linear(2, 6)})})
-    assert match_patterns(model, rules) == {"a.qkv": Rule("column", groups=3, unit=2)}
+    assert match_patterns(model, rules) == {"a.qkv": TensorRule("column", groups=3, unit=2)}
 
 
 @pytest.mark.parametrize(
@@ -402,7 +406,7 @@ def test_rules_are_parsed_and_the_last_match_wins():
 def test_invalid_rule_is_rejected_with_module_and_reason(text, error, message):
     model, x = build_case("pair")
     with pytest.raises(error, match=None) as caught:
-        rehearsed(model, text, 2, x[:1])
+        plan_tensor_partition(model, text, 2, x[:1])
     assert message in str(caught.value)
     assert not any(isinstance(m, nn.Linear) and m.out_features in (4, 5) and m is model[0] for m in model.modules())
 
@@ -410,7 +414,7 @@ def test_invalid_rule_is_rejected_with_module_and_reason(text, error, message):
 def test_error_suggests_the_channels_rule_for_batch_norm():
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 2, 3))
     with pytest.raises(BadInput, match=r"split its channels in the same way: 1=channels"):
-        rehearsed(model, "0=column, 3=row", 2, torch.ones(1, 1, 8, 8))
+        plan_tensor_partition(model, "0=column, 3=row", 2, torch.ones(1, 1, 8, 8))
 
 
 def test_model_without_recognized_layers_is_rejected():
@@ -423,7 +427,7 @@ def test_model_without_recognized_layers_is_rejected():
             return self.first(x)
 
     with pytest.raises(BadInput, match="found no layer of Opaque to split"):
-        rehearsed(Opaque(), None, 2, torch.ones(1, 4))
+        plan_tensor_partition(Opaque(), None, 2, torch.ones(1, 4))
 
 
 def test_auto_leaves_a_module_that_fails_whole():
@@ -441,14 +445,14 @@ def test_auto_leaves_a_module_that_fails_whole():
         def forward(self, x):
             return self.fc2(F.gelu(self.fc1(self.norm(self.attention(x)))))
 
-    assert rehearsed(Both(), None, 2, torch.ones(1, 3, 8)).rules.keys() == {"fc1", "fc2"}
+    assert plan_tensor_partition(Both(), None, 2, torch.ones(1, 3, 8)).rules.keys() == {"fc1", "fc2"}
 
 
 def test_tied_parameters_are_rejected():
     model = nn.Sequential(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4))
     model[2].weight = model[0].weight
     with pytest.raises(WorkerFailed, match=r"its weight is shared with 2.weight"):
-        SimulatedWorld(2).run(lambda comm: cut_modules(copy.deepcopy(model), found(model, 2), comm))
+        SimulatedWorld(2).run(lambda comm: partition_modules(copy.deepcopy(model), detect_rules(model, 2), comm))
 
 
 def test_uneven_random_draws_across_ranks_are_rejected():
@@ -458,7 +462,7 @@ def test_uneven_random_draws_across_ranks_are_rejected():
             return self.out_proj(F.dropout(q * k * v, 0.5, self.training))
 
     with pytest.raises(BadInput, match="random numbers"):
-        rehearsed(
+        plan_tensor_partition(
             Dropping(False),
             "q_proj=column(unit=2), k_proj=column(unit=2), v_proj=column(unit=2), out_proj=row(unit=2)",
             3,
@@ -473,8 +477,8 @@ def test_collectives_follow_the_mesh_axes():
     def run(comm):
         comm.mesh = Mesh(data=2, tensor=3)
         x = torch.full((1,), float(comm.rank))
-        return float(sum_over_ranks(x, comm.over(frozenset({"tensor"})))), float(
-            sum_over_ranks(x, comm.over(frozenset({"data"})))
+        return float(sum_over_ranks(x, comm.get_axis_group(frozenset({"tensor"})))), float(
+            sum_over_ranks(x, comm.get_axis_group(frozenset({"data"})))
         )
 
     assert SimulatedWorld(6).run(run) == [(3.0, 3.0), (3.0, 5.0), (3.0, 7.0), (12.0, 3.0), (12.0, 5.0), (12.0, 7.0)]
@@ -509,13 +513,13 @@ NON_ELEMENTWISE = {
 def test_non_elementwise_function_is_rejected_or_left_whole(name):
     model = Between(NON_ELEMENTWISE[name])
     with pytest.raises(BadInput, match="its outputs differ"):
-        rehearsed(model, "fc1=column, fc2=row", 2, torch.ones(1, 6), checked=True)
+        plan_tensor_partition(model, "fc1=column, fc2=row", 2, torch.ones(1, 6), check_outputs=True)
     both = nn.Sequential(nn.Linear(6, 6), model, nn.ReLU(), nn.Linear(4, 5), nn.ReLU(), nn.Linear(5, 3))
-    partition = rehearsed(both, None, 2, torch.ones(1, 6), checked=True)
+    partition = plan_tensor_partition(both, None, 2, torch.ones(1, 6), check_outputs=True)
     assert partition.rules.keys() == {"3", "5"}
-    assert list(partition.left) == ["1"]
+    assert list(partition.left_whole) == ["1"]
     assert "left whole: 1" in str(partition)
-    assert rehearsed(both, partition.text, 2, torch.ones(1, 6)).rules == partition.rules, (
+    assert plan_tensor_partition(both, partition.text, 2, torch.ones(1, 6)).rules == partition.rules, (
         "the text reproduces the partition"
     )
 
@@ -523,7 +527,7 @@ def test_non_elementwise_function_is_rejected_or_left_whole(name):
 @pytest.mark.parametrize("name", MODELS)
 def test_detected_rules_pass_the_output_check(name):
     whole, x = build_case(name)
-    assert not rehearsed(whole.float(), None, 2, x[:1].float(), checked=True).left
+    assert not plan_tensor_partition(whole.float(), None, 2, x[:1].float(), check_outputs=True).left_whole
 
 
 def test_heads_rule_without_split_projections_is_rejected():
@@ -532,17 +536,17 @@ def test_heads_rule_without_split_projections_is_rejected():
         (nn.ModuleDict({"a": CustomAttention(False)}), "a=heads"),
     ):
         with pytest.raises(BadInput, match="none of the layers in it is split"):
-            cut_modules(model, match_patterns(model, parse(rule)), LoneRank(0, 2))
+            partition_modules(model, match_patterns(model, parse_rules(rule)), DryRunCommunicator(0, 2))
 
 
 def test_replica_start_keeps_rank_local_dropout_streams():
     whole = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
-    partition = rehearsed(whole, None, 2, torch.ones(1, 4))
+    partition = plan_tensor_partition(whole, None, 2, torch.ones(1, 4))
 
     def run(comm):
         comm.mesh = Mesh(tensor=2)
         local = copy.deepcopy(whole)
-        blocks = partition.cut(local, comm.over(frozenset({"tensor"}))).blocks
+        blocks = partition.apply(local, comm.get_axis_group(frozenset({"tensor"}))).blocks
         DataReplica(local, torch.optim.SGD(local.parameters(), lr=0.1), None, comm, common=False, blocks=blocks)
         seen = []
         local[1].register_forward_hook(lambda m, i, o: seen.append(o == 0))
@@ -556,5 +560,5 @@ def test_replica_start_keeps_rank_local_dropout_streams():
 def test_repeated_module_in_a_sequential_is_listed_twice():
     again = nn.Softmax(-1)
     model = nn.Sequential(nn.Linear(8, 8), again, nn.Linear(8, 8), again, nn.Linear(8, 4))
-    assert [path for path, _ in sequence(model, "rotate")] == ["0", "1", "2", "3", "4"]
-    assert found(model, 2) == {}, "a softmax lies between any two layers, and wants all of its inputs"
+    assert [path for path, _ in flatten_sequential(model, "rotate")] == ["0", "1", "2", "3", "4"]
+    assert detect_rules(model, 2) == {}, "a softmax lies between any two layers, and wants all of its inputs"

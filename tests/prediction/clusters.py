@@ -2,14 +2,16 @@
 
 import dataclasses
 
-from manyhands.cluster import Figure, load
+from manyhands.cluster import Quantity, load
 
 
 def make_cluster(*, latency_s=1e-2, bandwidth_Bps=1e6):
     """Make a cluster whose nodes have one core, so that every exchange crosses the given link."""
     base = load("ethernet_1g")
     link = dataclasses.replace(
-        base.link("between"), latency=Figure(latency_s, "s", "test"), bandwidth=Figure(bandwidth_Bps, "B/s", "test")
+        base.get_link("between"),
+        latency=Quantity(latency_s, "s", "test"),
+        bandwidth=Quantity(bandwidth_Bps, "B/s", "test"),
     )
-    node = dataclasses.replace(base.node, devices=Figure(1, "count", "test"))
+    node = dataclasses.replace(base.node, devices=Quantity(1, "count", "test"))
     return dataclasses.replace(base, node=node, links={**base.links, "between": link})

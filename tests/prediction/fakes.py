@@ -12,7 +12,7 @@ class Alike(Engine):
 
     name: ClassVar[str] = "alike"
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Accept every model that has layers."""
         return "" if list(model.children()) else "it has no layers."
 
@@ -24,7 +24,7 @@ class Alike(Engine):
 class Refusing(Alike):
     """An engine that rejects every model."""
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Reject the model."""
         return "it computes nothing."
 
@@ -32,7 +32,7 @@ class Refusing(Alike):
 class Calling(Alike):
     """An engine that calls the model to check whether it is supported."""
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Call the model, then accept it."""
         model(inputs)
         return ""

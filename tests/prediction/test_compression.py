@@ -8,16 +8,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.api.common.resolve_plan import chosen_before
+from manyhands.api.common.resolve_plan import read_stored_choice
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.compressor import compressor_from
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.compressor import parse_compressor
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.prediction.auto import compressor_choice
-from manyhands.prediction.auto.compressor_choice import CANDIDATES, choose, spiky
-from manyhands.simulation.costs.compression import SAMPLE, exchange_s, part_of
+from manyhands.prediction.auto.compressor_choice import CANDIDATES, choose_compressor, delays_most_of_gradient
+from manyhands.simulation.costs.compression import MAX_SAMPLE_NUMEL, measure_exchange_s, sample_layout
 from manyhands.testing import run_ranks
 
 SHAPES = [(256, 784), (256,), (10, 256)]
@@ -29,7 +29,7 @@ def link(Bps: float):
 
 
 def test_shared_memory_gets_no_compressor_and_the_note_says_why():
-    choice = choose(SHAPES, 2, link(50e9), "on shared")
+    choice = choose_compressor(SHAPES, 2, link(50e9), "on shared")
     assert choice.compress == "none"
     assert choice.note.startswith("compress=auto takes none: on shared an exchange takes ")
     ratio = choice.options[0].seconds / choice.dense.seconds
@@ -39,8 +39,8 @@ def test_shared_memory_gets_no_compressor_and_the_note_says_why():
 
 
 def test_slow_link_gets_the_fastest_compressor():
-    choice = choose(SHAPES, 2, link(1e5), "on a modem")
-    cost = compressor_from(choice.compress).cost(Layout(SHAPES), 2)
+    choice = choose_compressor(SHAPES, 2, link(1e5), "on a modem")
+    cost = parse_compressor(choice.compress).cost(VectorLayout(SHAPES), 2)
     assert choice.compress != "none"
     assert choice.options[0].compress == choice.compress
     assert [o.seconds for o in choice.options] == sorted(o.seconds for o in choice.options)
@@ -49,15 +49,15 @@ def test_slow_link_gets_the_fastest_compressor():
 
 def test_link_cost_sums_the_operations_of_an_exchange():
     asked = []
-    choose(
+    choose_compressor(
         [(64, 64)], 4, lambda x: asked.append((x.name, x.payload_B)) or 1.0, "here", ["top_k", "one_bit", "powersgd"]
     )
     assert asked[0] == ("all_reduce", 4 * 64 * 64)
     rounds = [
         r
         for text in ("top_k", "one_bit", "powersgd")
-        for r in compressor_from(text).rounds(
-            Layout(((64, 64),)), 4, compressor_from(text).payload_B(Layout(((64, 64),)))
+        for r in parse_compressor(text).rounds(
+            VectorLayout(((64, 64),)), 4, parse_compressor(text).payload_B(VectorLayout(((64, 64),)))
         )
     ]
     assert asked[1:] == rounds
@@ -65,27 +65,27 @@ def test_link_cost_sums_the_operations_of_an_exchange():
 
 
 def test_single_worker_or_no_candidates_gets_no_compressor():
-    assert "a single worker sends nothing" in choose(SHAPES, 1, link(1e3), "").note
-    assert "no compressor works with this plan" in choose(SHAPES, 2, link(1e3), "", among=()).note
+    assert "a single worker sends nothing" in choose_compressor(SHAPES, 1, link(1e3), "").note
+    assert "no compressor works with this plan" in choose_compressor(SHAPES, 2, link(1e3), "", among=()).note
 
 
 @pytest.mark.parametrize("text", CANDIDATES)
 @pytest.mark.parametrize("size", [2, 3])
 def test_coding_time_is_measured_for_every_candidate(text, size):
-    assert 0 < exchange_s(compressor_from(text), Layout(((50, 40), (50,))), size, 0.0) < 10
+    assert 0 < measure_exchange_s(parse_compressor(text), VectorLayout(((50, 40), (50,))), size, 0.0) < 10
 
 
 @given(st.lists(st.lists(st.integers(0, 2000), max_size=3).map(tuple), min_size=1, max_size=5))
 def test_model_subset_is_bounded_by_the_request_and_the_model(shapes):
-    part, whole = part_of(Layout(shapes)), Layout(shapes)
-    assert part.numel <= min(SAMPLE, whole.numel)
+    part, whole = sample_layout(VectorLayout(shapes)), VectorLayout(shapes)
+    assert part.numel <= min(MAX_SAMPLE_NUMEL, whole.numel)
     assert (part.numel == 0) == (whole.numel == 0)
-    assert whole.numel > SAMPLE or part.numel == whole.numel
+    assert whole.numel > MAX_SAMPLE_NUMEL or part.numel == whole.numel
 
 
 @pytest.mark.parametrize(("shapes", "largest_B"), [([(10,)], 1 << 10), (SHAPES, 1 << 22), ([(5000, 5000)], 1 << 22)])
 def test_collectives_are_measured_up_to_the_models_size_or_four_megabytes(shapes, largest_B):
-    asked = compressor_choice.operations(strategy_from("synchronous"), shapes, 2, CANDIDATES)
+    asked = compressor_choice.list_operations_to_measure(parse_strategy("synchronous"), shapes, 2, CANDIDATES)
     assert {x.name for x in asked} == {"all_reduce", "all_gather", "all_to_all"}
     assert (min(x.payload_B for x in asked), max(x.payload_B for x in asked)) == (1 << 10, largest_B)
 
@@ -99,7 +99,7 @@ def test_collectives_are_measured_up_to_the_models_size_or_four_megabytes(shapes
 def test_payload_cost_follows_the_strategys_messages(text, pushed, pulled):
     asked = []
     price = lambda x: asked.append(x) or x.payload_B / 1e9  # noqa: E731
-    choice = choose(SHAPES, 4, price, "here", ["bfloat16"], strategy=strategy_from(text))
+    choice = choose_compressor(SHAPES, 4, price, "here", ["bfloat16"], strategy=parse_strategy(text))
     assert {x.name for x in asked} == ({"send"} if pulled == 0 else {"push", "pull"})
     (option,) = choice.options
     if pulled is None:  # the number of pulls depends on which worker is late
@@ -113,20 +113,24 @@ def test_payload_cost_follows_the_strategys_messages(text, pushed, pulled):
 
 def test_a_dense_pull_leaves_less_to_save_than_a_mean():
     slow = link(1e5)
-    mean = choose(SHAPES, 4, slow, "far", ["top_k"])
-    served = choose(SHAPES, 4, slow, "far", ["top_k"], strategy=strategy_from("asynchronous(servers=1)"))
+    mean = choose_compressor(SHAPES, 4, slow, "far", ["top_k"])
+    served = choose_compressor(SHAPES, 4, slow, "far", ["top_k"], strategy=parse_strategy("asynchronous(servers=1)"))
     assert mean.options[0].seconds < 0.1 * mean.dense.seconds
     assert 0.5 < served.options[0].seconds / served.dense.seconds < 0.6
     assert served.note.endswith("(payloads: server)")
 
 
 def test_adam_excludes_compressors_that_delay_most_of_a_gradient():
-    assert {text for text in CANDIDATES if spiky(compressor_from(text), N)} == {"one_bit", "top_k", "powersgd"}
-    choice = choose(SHAPES, 2, link(1e5), "on a modem", adaptive="AdamW")
+    assert {text for text in CANDIDATES if delays_most_of_gradient(parse_compressor(text), N)} == {
+        "one_bit",
+        "top_k",
+        "powersgd",
+    }
+    choice = choose_compressor(SHAPES, 2, link(1e5), "on a modem", adaptive="AdamW")
     assert {option.compress for option in choice.options} == {"bfloat16", "int8", "qsgd"}
     assert "Not tried with AdamW: one_bit, top_k, powersgd." in choice.note
-    assert "Not tried" not in choose(SHAPES, 2, link(1e5), "on a modem").note
-    alone = choose(SHAPES, 2, link(1e5), "", ["top_k"], adaptive="Adam")
+    assert "Not tried" not in choose_compressor(SHAPES, 2, link(1e5), "on a modem").note
+    alone = choose_compressor(SHAPES, 2, link(1e5), "", ["top_k"], adaptive="Adam")
     assert alone.compress == "none"
     assert "Not tried with Adam: top_k." in alone.note
 
@@ -145,12 +149,14 @@ def test_adam_excludes_compressors_that_delay_most_of_a_gradient():
 )
 def test_adaptive_optimizer_of_compressed_gradients_is_named(optimizer, strategy, named):
     task = mh.Task(model="logistic", data="digits", optimizer=optimizer)
-    assert compressor_choice.adaptive(task, strategy_from(strategy)) == named
+    assert compressor_choice.find_adaptive_optimizer(task, parse_strategy(strategy)) == named
 
 
 def trying(comm: Communicator) -> list:
-    price = compressor_choice.tried(comm, [Operation("push", 4096, 2, (0,)), Operation("send", 4096, 2, (0, 1), 0, 1)])
-    return [price(Operation(name, 4096, 2, (0, 1), 0, 1)) for name in ("push", "send")]
+    price = compressor_choice.measure_link_costs_in_worker(
+        comm, [CommOperation("push", 4096, 2, (0,)), CommOperation("send", 4096, 2, (0, 1), 0, 1)]
+    )
+    return [price(CommOperation(name, 4096, 2, (0, 1), 0, 1)) for name in ("push", "send")]
 
 
 @pytest.mark.slow
@@ -170,7 +176,7 @@ def test_run_reports_its_compressor_and_resume_keeps_it(tmp_path):
     first = mh.train(TASK, plan, progress=False, evaluate="never", out=tmp_path)
     (note,) = [n for n in first.notes if n.startswith("compress=auto takes ")]
     assert note.startswith(f"compress=auto takes {first.plan.compress}: on threads ")
-    assert chosen_before(tmp_path, "compress", str, "none") == first.plan.compress
+    assert read_stored_choice(tmp_path, "compress", str, "none") == first.plan.compress
     longer = mh.Task(model="perceptron(hidden=12)", data="digits", steps=6, batch_size=32)
     again = mh.train(longer, plan, progress=False, evaluate="never", out=tmp_path, resume=True)
     assert again.plan.strategy == first.plan.strategy
@@ -178,14 +184,14 @@ def test_run_reports_its_compressor_and_resume_keeps_it(tmp_path):
 
 
 def test_choice_uses_the_links_of_a_given_cluster(monkeypatch):
-    mean_option = compressor_choice._mean_option
+    mean_option = compressor_choice._estimate_mean_cost
 
     def with_fixed_coding(*arguments):
         """Fix the coding time, since a measured one would let a fast processor decide the close case."""
         option = mean_option(*arguments)
         return dataclasses.replace(option, coding_s=0.0 if option.compress == "none" else 1e-3)
 
-    monkeypatch.setattr(compressor_choice, "_mean_option", with_fixed_coding)
+    monkeypatch.setattr(compressor_choice, "_estimate_mean_cost", with_fixed_coding)
     task = mh.Task(model="perceptron(hidden=5000)", data="digits", steps=2, batch_size=160)
     near = mh.simulate(task, mh.Plan(workers=2, compress="auto"), "wan", compute_s=0.01, sizes=True)
     far = mh.simulate(task, mh.Plan(workers=16, compress="auto"), "wan", compute_s=0.01, sizes=True)
@@ -199,6 +205,6 @@ def test_options_that_contradict_auto_are_rejected():
 
 
 def test_missing_run_has_no_earlier_choice(tmp_path):
-    assert chosen_before(tmp_path, "compress", str, "none") is None
+    assert read_stored_choice(tmp_path, "compress", str, "none") is None
     (tmp_path / "plan.toml").write_text("[plan]\nworkers = 2\n")
-    assert chosen_before(tmp_path, "compress", str, "none") == "none"
+    assert read_stored_choice(tmp_path, "compress", str, "none") == "none"

@@ -11,19 +11,19 @@ import torch
 from torch import nn
 
 from manyhands import api, cluster
-from manyhands.api.common.resolve_plan import resolved, with_engine
-from manyhands.api.common.user_objects import built
+from manyhands.api.common.resolve_plan import resolve_engine, resolve_for_machine
+from manyhands.api.common.user_objects import build_model_and_data
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.plan import Plan
 from manyhands.prediction.auto import engine_choice
-from manyhands.prediction.auto.engine_choice import NO_LIBRARY, Choice
-from manyhands.prediction.context import Given
+from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE, EngineChoice
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.step_time import compute_time
 from manyhands.task import Task
 from manyhands.testing import run_ranks
 from manyhands.user_loop import step_times
-from manyhands.user_loop.advise.stopwatch import Stopwatch
+from manyhands.user_loop.advise.stopwatch import ScriptStopwatch
 
 ALIKE, REFUSING = "tests.prediction.fakes:Alike", "tests.prediction.fakes:Refusing"
 SMALL = Task(model="perceptron(hidden=8)", data="digits", epochs=20)
@@ -34,8 +34,8 @@ needs_library = pytest.mark.skipif(library.load() is None, reason="needs the nat
 
 
 def decided(task: Task, plan: Plan, **options):
-    model, splits = built(task, None)
-    return with_engine(task, resolved(task, plan), model, splits, **options)
+    model, splits = build_model_and_data(task, None)
+    return resolve_engine(task, resolve_for_machine(task, plan), model, splits, **options)
 
 
 class Residual(nn.Module):
@@ -91,15 +91,17 @@ def test_auto_is_native_for_any_float32_model(model):
 @needs_library
 @pytest.mark.filterwarnings("ignore:.*deprecated")
 def test_auto_is_eager_for_other_dtypes_and_compiled_modules():
-    assert engine_choice.choose(build_perceptron(4).double()) == Choice("eager")
-    assert engine_choice.choose(nn.Sequential(torch.jit.script(build_perceptron(4)))) == Choice("eager")
+    assert engine_choice.choose_engine(build_perceptron(4).double()) == EngineChoice("eager")
+    assert engine_choice.choose_engine(nn.Sequential(torch.jit.script(build_perceptron(4)))) == EngineChoice("eager")
 
 
 @needs_library
 def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
     def find_gain(model, **plan):
         task = Task(model=model, data="digits", batch_size=1024)
-        return engine_choice.find_chain_gain(task, resolved(task, Plan(threads=1, **plan)).plan, *built(task, None))
+        return engine_choice.find_chain_gain(
+            task, resolve_for_machine(task, Plan(threads=1, **plan)).plan, *build_model_and_data(task, None)
+        )
 
     assert 1 < find_gain(build_perceptron(64), workers=1) < find_gain(build_perceptron(64), workers=2, micro_batches=4)
     assert find_gain(MODELS["residual"](), workers=1) == 1
@@ -109,13 +111,13 @@ def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
 @pytest.mark.parametrize(("model", "is_chain"), [("residual", False), ("perceptron", True)])
 def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
     priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25)
-    monkeypatch.setattr(compute_time, "_nearest_rows", lambda *_: ((), 1, 1))
-    monkeypatch.setattr(compute_time.operator_tables, "price", lambda *_, **__: priced)
+    monkeypatch.setattr(compute_time, "_find_nearest_rows", lambda *_: ((), 1, 1))
+    monkeypatch.setattr(compute_time.operator_tables, "estimate_step", lambda *_, **__: priced)
     task = Task(model=MODELS[model](), data="digits")
-    given = Given(task, cluster.load("dgx_a100"), *built(task, None), False, None)
+    given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), False, None)
     eager, native = (
-        compute_time.computing(
-            given, resolved(task, Plan(workers=1, engine=name)).plan, compute="operators", fresh=False
+        compute_time.get_step_profile(
+            given, resolve_for_machine(task, Plan(workers=1, engine=name)).plan, compute="operators", fresh=False
         )
         for name in ("eager", "native")
     )
@@ -128,7 +130,7 @@ def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, m
 def test_advise_excludes_steps_verified_against_torch(monkeypatch):
     now_s = 0.0
     monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: now_s))
-    watch = Stopwatch(lambda: None)
+    watch = ScriptStopwatch(lambda: None)
     watch._input_hook = SimpleNamespace(remove=lambda: None)
     watch._optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
     while not watch.has_enough_steps:
@@ -137,7 +139,7 @@ def test_advise_excludes_steps_verified_against_torch(monkeypatch):
         now_s += 5.0 if is_checked else 1.0
         watch.end_step()
     assert watch.steps == 9
-    assert list(map(sum, watch.timing().stretches_s)) == [1.0] * 4
+    assert list(map(sum, watch.compute_timing().stretches_s)) == [1.0] * 4
 
 
 @pytest.mark.parametrize("length", [{"steps": 1}, {}, {"epochs": 1000}])
@@ -146,11 +148,11 @@ def test_auto_does_not_depend_on_the_length_of_the_run(length):
 
 
 def test_auto_is_eager_with_one_note_if_the_library_is_missing(monkeypatch, caplog):
-    monkeypatch.setattr(library, "search", lambda: library.Search(reason="it was not compiled"))
+    monkeypatch.setattr(library, "search", lambda: library.LibrarySearchResult(reason="it was not compiled"))
     with caplog.at_level(logging.WARNING):
         result = api.train(Task(model=SMALL.model, data="digits", steps=2), Plan(workers=1), progress=False)
     assert result.plan.engine == result.summary.engine == "eager"
-    assert result.notes == (f"{NO_LIBRARY}: it was not compiled",)
+    assert result.notes == (f"{NO_LIBRARY_NOTE}: it was not compiled",)
     assert not caplog.records
 
 
@@ -178,12 +180,12 @@ class Drawing(torch.nn.Module):
 def test_choice_preserves_the_model_and_random_state():
     model = Drawing()
     task = Task(model=model, data="digits", epochs=20)
-    plan = resolved(task, Plan(workers=1)).plan
-    _, splits = built(task, None)
+    plan = resolve_for_machine(task, Plan(workers=1)).plan
+    _, splits = build_model_and_data(task, None)
     before = {name: x.clone() for name, x in model.state_dict().items()}
     calls, threads = model.calls, torch.get_num_threads()
     states = torch.get_rng_state(), random.getstate(), np.random.get_state()[1].copy()
-    engine_choice.choose(model)
+    engine_choice.choose_engine(model)
     engine_choice.find_chain_gain(task, plan, model, splits)
     assert torch.equal(states[0], torch.get_rng_state())
     assert states[1] == random.getstate()
@@ -197,9 +199,9 @@ def test_choice_preserves_the_model_and_random_state():
 def test_choice_and_check_preserve_weights_that_forward_edits(engine):
     model = build_perceptron(16, Decaying(16, 16))
     task = Task(model=model, data="digits")
-    _, splits = built(task, None)
+    _, splits = build_model_and_data(task, None)
     before = model[3].weight.clone()
-    with_engine(task, resolved(task, Plan(workers=1, engine=engine)), model, splits)
+    resolve_engine(task, resolve_for_machine(task, Plan(workers=1, engine=engine)), model, splits)
     assert torch.equal(model[3].weight, before)
 
 
@@ -231,17 +233,19 @@ class Failing(torch.nn.Linear):
 def test_failing_model_is_left_for_a_worker_to_report():
     model = Failing(64, 10)
     task = Task(model=model, data="digits", epochs=20)
-    _, splits = built(task, None)
-    assert engine_choice.choose(model).engine == FASTEST
-    assert "ValueError: not today" in engine_choice.refusal("tests.prediction.fakes:Calling", task, model, splits)
+    _, splits = build_model_and_data(task, None)
+    assert engine_choice.choose_engine(model).engine == FASTEST
+    assert "ValueError: not today" in engine_choice.find_engine_problem(
+        "tests.prediction.fakes:Calling", task, model, splits
+    )
 
 
 def test_engine_check_that_calls_the_model_leaves_it_unchanged():
     model = Drawing()
     task = Task(model=model, data="digits", epochs=20)
-    _, splits = built(task, None)
+    _, splits = build_model_and_data(task, None)
     calls = model.calls
-    assert engine_choice.refusal("tests.prediction.fakes:Calling", task, model, splits) == ""
+    assert engine_choice.find_engine_problem("tests.prediction.fakes:Calling", task, model, splits) == ""
     assert model.calls == calls
 
 
@@ -249,9 +253,9 @@ def test_hooks_are_not_called_by_the_choice():
     model, called = Drawing(), []
     model.layers[2].register_forward_hook(lambda *_: called.append(1))
     task = Task(model=model, data="digits", epochs=20)
-    _, splits = built(task, None)
+    _, splits = build_model_and_data(task, None)
     called.clear()
-    assert with_engine(task, resolved(task, Plan(workers=1)), model, splits).plan.engine == FASTEST
+    assert resolve_engine(task, resolve_for_machine(task, Plan(workers=1)), model, splits).plan.engine == FASTEST
     assert not called
 
 

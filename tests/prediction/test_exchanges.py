@@ -7,25 +7,25 @@ import dataclasses
 import pytest
 
 from manyhands.cluster import load
-from manyhands.cluster.measured import COMMON_GATHER, REREAD, Curve, Measured
-from manyhands.communication.transports.common.events import Operation
-from manyhands.launch.worker_group import team
-from manyhands.prediction.profiles.exchange_timing import MOST_SIZES, curves_here, patterns_for
-from manyhands.simulation.costs.exchange import Prices
+from manyhands.cluster.measured import COMMON_GATHER, REREAD, Measurements, OperationCurve
+from manyhands.communication.transports.common.events import CommOperation
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.prediction.profiles.exchange_timing import MAX_SIZES, measure_curves, select_patterns_and_sizes
+from manyhands.simulation.costs.exchange import ExchangeCosts
 
 MEMORY = {"shares_memory": True, "one_sided": False}
 MESSAGES = {"shares_memory": False, "one_sided": False}
 
 
 def asked(name, n=400, *, size=2, common=False, purpose="step"):
-    return Operation(name, n, size, tuple(range(size)), None, None, common, purpose)
+    return CommOperation(name, n, size, tuple(range(size)), None, None, common, purpose)
 
 
 def test_pattern_of_a_sharded_step_depends_on_shared_memory():
     step = [asked("reduce_scatter"), asked("all_gather", common=True)]
-    assert patterns_for(step, 2, **MEMORY) == {"sharded": [400]}
+    assert select_patterns_and_sizes(step, 2, **MEMORY) == {"sharded": [400]}
     step = [asked("reduce_scatter"), asked("all_gather")]
-    assert patterns_for(step, 2, **MESSAGES) == {"scattered": [400]}
+    assert select_patterns_and_sizes(step, 2, **MESSAGES) == {"scattered": [400]}
 
 
 @pytest.mark.parametrize(
@@ -46,24 +46,24 @@ def test_pattern_of_a_sharded_step_depends_on_shared_memory():
     ids=str,
 )
 def test_each_operation_has_its_pattern(operation, kind, pattern):
-    assert patterns_for([operation], 2, **kind) == pattern
+    assert select_patterns_and_sizes([operation], 2, **kind) == pattern
 
 
 def test_lock_handover_is_measured_even_if_server_visits_are_known():
-    assert patterns_for([asked("push")], 2, **MEMORY, visited=True) == {"handed": [0]}
+    assert select_patterns_and_sizes([asked("push")], 2, **MEMORY, visited=True) == {"handed": [0]}
 
 
 def test_subsampled_sizes_include_both_ends():
-    (sizes,) = patterns_for([asked("all_reduce", 4 * n) for n in range(1, 100)], 2, **MEMORY).values()
-    assert len(sizes) == MOST_SIZES
+    (sizes,) = select_patterns_and_sizes([asked("all_reduce", 4 * n) for n in range(1, 100)], 2, **MEMORY).values()
+    assert len(sizes) == MAX_SIZES
     assert (sizes[0], sizes[-1]) == (4, 396)
 
 
 def test_knots_lie_at_the_requested_sizes():
     step = [asked("reduce_scatter"), asked("all_gather", common=True), asked("send", 64)]
-    with team("threads", 2, threads=1) as workers:
-        result = {curve.operation: curve for curve in curves_here(workers, "threads", step, 1e-4)}
-        assert curves_here(workers, "threads", [asked("recv")], 1e-4) == ()
+    with start_worker_group("threads", 2, threads=1) as workers:
+        result = {curve.operation: curve for curve in measure_curves(workers, "threads", step, 1e-4)}
+        assert measure_curves(workers, "threads", [asked("recv")], 1e-4) == ()
     assert result.keys() == {"reduce_scatter", COMMON_GATHER, REREAD, "send"}
     assert {name: curve.sizes_B for name, curve in result.items()} == {
         **dict.fromkeys(("reduce_scatter", COMMON_GATHER, REREAD), (400,)),
@@ -74,13 +74,15 @@ def test_knots_lie_at_the_requested_sizes():
 
 
 def curve(operation, seconds):
-    return Curve(transport="gloo", operation=operation, ranks=2, sizes_B=(400,), seconds=(seconds,), spread=(0.01,))
+    return OperationCurve(
+        transport="gloo", operation=operation, ranks=2, sizes_B=(400,), seconds=(seconds,), spread=(0.01,)
+    )
 
 
 def test_fresh_curves_take_precedence_over_calibrated_ones():
-    calibrated = Measured(when="2026-01-01", curves=(curve("all_reduce", 0.5), curve("broadcast", 0.125)))
+    calibrated = Measurements(when="2026-01-01", curves=(curve("all_reduce", 0.5), curve("broadcast", 0.125)))
     cluster = dataclasses.replace(load("laptop"), measured=calibrated)
-    prices = Prices(cluster, 2, "gloo", [curve("all_reduce", 0.25)])
+    prices = ExchangeCosts(cluster, 2, "gloo", [curve("all_reduce", 0.25)])
     prices.begin()
     assert prices(asked("all_reduce")) == 0.25
     assert prices(asked("broadcast")) == 0.125

@@ -14,28 +14,28 @@ from manyhands import api
 from manyhands.cluster import load
 from manyhands.parallelism.pipeline.scheduling.gpipe import gpipe
 from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
-from manyhands.plan.description import strategy_from
-from manyhands.prediction.memory.capacity import fits, would_fit
-from manyhands.prediction.memory.copies import copies, update
-from manyhands.prediction.memory.footprint import footprint
-from manyhands.prediction.memory.heap import Heap
-from manyhands.prediction.memory.liveness import Pass, left_B, passes, peak_B
-from manyhands.prediction.memory.parts import Memory
-from manyhands.prediction.memory.process import Loaded, Process
-from manyhands.prediction.memory.timeline import Held, replay_run
-from manyhands.training.partitioning import rehearsed
+from manyhands.plan.description import parse_strategy
+from manyhands.prediction.memory.capacity import diagnose_memory, find_memory_problem
+from manyhands.prediction.memory.copies import measure_optimizer_memory, measure_strategy_copies
+from manyhands.prediction.memory.footprint import predict_memory
+from manyhands.prediction.memory.heap import SimulatedHeap
+from manyhands.prediction.memory.liveness import PassMemory, compute_peak_B, compute_remaining_B, trace_passes
+from manyhands.prediction.memory.parts import PlanMemory
+from manyhands.prediction.memory.process import DatasetMemory, ProcessMemory
+from manyhands.prediction.memory.timeline import WorkerAllocations, replay_run
+from manyhands.training.partitioning import fit_partitioning
 
-NO_PROCESS, NO_DATA = Process(0, {}), Loaded(0, 0)
+NO_PROCESS, NO_DATA = ProcessMemory(0, {}), DatasetMemory(0, 0)
 #: 64 inputs, 50 hidden neurons, 10 classes.
 PARAMETERS_B = 4 * (64 * 50 + 50 + 50 * 10 + 10)
 
 
-def of(optimizer: str = "sgd(lr=0.1)", batch_size: int = 32, **plan: object) -> Memory:
+def of(optimizer: str = "sgd(lr=0.1)", batch_size: int = 32, **plan: object) -> PlanMemory:
     task = mh.Task(model="perceptron", data="digits", optimizer=optimizer, batch_size=batch_size)
-    decided = api.resolved(task, mh.Plan(**plan))
-    model, splits = api.built(task, None)
-    decided = rehearsed(decided, model, task, splits.train)
-    return footprint(task, decided.plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never")
+    decided = api.resolve_for_machine(task, mh.Plan(**plan))
+    model, splits = api.build_model_and_data(task, None)
+    decided = fit_partitioning(decided, model, task, splits.train)
+    return predict_memory(task, decided.plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never")
 
 
 def test_perceptron_memory_matches_a_hand_calculation() -> None:
@@ -50,10 +50,10 @@ def test_the_native_engine_adds_checked_gradients_and_a_small_arena(batch_size: 
     """An arena beyond 16 MB is released while torch computes."""
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4096), nn.LayerNorm(4096), nn.Linear(4096, 10))
     task = mh.Task(model=model, data="digits", batch_size=batch_size)
-    model, splits = api.built(task, None)
-    plans = (api.resolved(task, mh.Plan(workers=1, engine=engine)).plan for engine in ("eager", "native"))
+    model, splits = api.build_model_and_data(task, None)
+    plans = (api.resolve_for_machine(task, mh.Plan(workers=1, engine=engine)).plan for engine in ("eager", "native"))
     eager, native = (
-        footprint(task, plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never").largest
+        predict_memory(task, plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never").largest
         for plan in plans
     )
     assert native.temporaries_B == eager.temporaries_B + eager.gradients_B
@@ -64,12 +64,12 @@ def test_activations_are_the_tensors_saved_for_backward() -> None:
     n = 32
     model = nn.Sequential(nn.Linear(100, 50), nn.ReLU(), nn.Linear(50, 10))
     loss = nn.functional.cross_entropy
-    (result,) = passes([model], torch.zeros(n, 100), torch.zeros(n, dtype=torch.int64), loss)
+    (result,) = trace_passes([model], torch.zeros(n, 100), torch.zeros(n, dtype=torch.int64), loss)
     # The hidden layer after its ReLU (its sum before is gone), log-softmax, the loss and what it divides by.
     assert result.kept_B == 4 * (n * 50 + n * 10 + 1 + 1)
-    assert left_B((*result.forward, *result.backward)) == 0
+    assert compute_remaining_B((*result.forward, *result.backward)) == 0
     # At the most the gradient of the first weight is made, while the hidden layer's gradient is there.
-    assert peak_B((*result.forward, *result.backward)) >= 4 * (100 * 50 + n * 50)
+    assert compute_peak_B((*result.forward, *result.backward)) >= 4 * (100 * 50 + n * 50)
     assert {name for name, size in result.backward if size == 0} == {name for name, _ in model.named_parameters()}
 
 
@@ -79,8 +79,8 @@ def test_views_and_in_place_operators_allocate_nothing() -> None:
             y = x * 2.0
             return y.view(-1).relu_().unflatten(0, (4, 6)).transpose(0, 1)[1:]
 
-    (result,) = passes([Views()], torch.zeros(4, 6), None, lambda y, _: y.sum(), learning=False)
-    assert peak_B(result.forward) == 4 * 24 + 4
+    (result,) = trace_passes([Views()], torch.zeros(4, 6), None, lambda y, _: y.sum(), learning=False)
+    assert compute_peak_B(result.forward) == 4 * 24 + 4
 
 
 def test_untraceable_model_is_tracked_in_a_real_run() -> None:
@@ -92,8 +92,8 @@ def test_untraceable_model_is_tracked_in_a_real_run() -> None:
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return self.layer(x) if float(x.sum()) < 1 else x
 
-    (result,) = passes([Depends()], torch.zeros(4, 8), torch.zeros(4, 8), nn.functional.mse_loss)
-    assert left_B((*result.forward, *result.backward)) == 0
+    (result,) = trace_passes([Depends()], torch.zeros(4, 8), torch.zeros(4, 8), nn.functional.mse_loss)
+    assert compute_remaining_B((*result.forward, *result.backward)) == 0
     assert result.kept_B >= 4 * 32
 
 
@@ -111,10 +111,10 @@ def test_zero_stage_shards_add_up_to_the_whole() -> None:
 @pytest.mark.parametrize(("schedule", "most"), [(one_f_one_b, (3, 2, 1)), (gpipe, (6, 6, 6))])
 def test_stage_holds_activations_for_each_micro_batch_in_flight(schedule, most) -> None:  # type: ignore[no-untyped-def]
     kept = 1 << 20
-    each = Pass(forward=(("a", kept),), backward=(("a", -kept),))
+    each = PassMemory(forward=(("a", kept),), backward=(("a", -kept),))
     made = schedule(3, 6)
     for rank, in_flight in enumerate(most):
-        held = Held(0, list(made.rows[rank]), {rank: each}, {}, update("sgd(lr=0.1)"))
+        held = WorkerAllocations(0, list(made.rows[rank]), {rank: each}, {}, measure_optimizer_memory("sgd(lr=0.1)"))
         assert replay_run(held).live_B == in_flight * kept
         again = dataclasses.replace(held, recompute=True)
         assert replay_run(again).live_B == kept
@@ -128,44 +128,44 @@ def test_larger_batch_needs_more_memory() -> None:
 
 @pytest.mark.slow
 def test_optimizer_state_and_strategy_copies_are_measured() -> None:
-    assert update("sgd(lr=0.1)") == update("sgd(lr=0.2)")
-    assert update("sgd(lr=0.1,momentum=0.9)").kept == 1
-    assert update("adam(lr=0.1)").kept == 2
-    assert update("muon(lr=0.1)").one_by_one
-    assert copies(strategy_from("diloco(inner=2)"), 2).kept == 2  # the centre and its velocity
-    assert copies(strategy_from("replica_average"), 4).kept == 4  # a row of each worker
-    assert copies(strategy_from("hogwild"), 2).kept == 0
+    assert measure_optimizer_memory("sgd(lr=0.1)") == measure_optimizer_memory("sgd(lr=0.2)")
+    assert measure_optimizer_memory("sgd(lr=0.1,momentum=0.9)").kept == 1
+    assert measure_optimizer_memory("adam(lr=0.1)").kept == 2
+    assert measure_optimizer_memory("muon(lr=0.1)").one_by_one
+    assert measure_strategy_copies(parse_strategy("diloco(inner=2)"), 2).kept == 2  # the centre and its velocity
+    assert measure_strategy_copies(parse_strategy("replica_average"), 4).kept == 4  # a row of each worker
+    assert measure_strategy_copies(parse_strategy("hogwild"), 2).kept == 0
 
 
 def test_shortfall_is_reported_with_changes_that_would_fit() -> None:
     cluster = load("dgx_a100")
     task = mh.Task(model="perceptron", data="digits", optimizer="adam(lr=0.1)", batch_size=1024)
-    decided = api.resolved(task, mh.Plan(workers=2, transport="gloo")).plan
-    model, splits = api.built(task, None)
+    decided = api.resolve_for_machine(task, mh.Plan(workers=2, transport="gloo")).plan
+    model, splits = api.build_model_and_data(task, None)
     known = {"measured": NO_PROCESS, "data": NO_DATA}
-    memory = footprint(task, decided, model, splits, **known)  # type: ignore[arg-type]
-    assert fits(memory, cluster, 2) is None
+    memory = predict_memory(task, decided, model, splits, **known)  # type: ignore[arg-type]
+    assert find_memory_problem(memory, cluster, 2) is None
     room = dataclasses.replace(cluster.device.memory, value=memory.tensors_B / 1e9, unit="GB")
     small = dataclasses.replace(cluster, device=dataclasses.replace(cluster.device, memory=room))
-    assert fits(memory, small, 2, margin=0.0) is None
-    problem = fits(memory, small, 2)
+    assert find_memory_problem(memory, small, 2, margin=0.0) is None
+    problem = find_memory_problem(memory, small, 2)
     assert problem is not None
     assert "too much" in problem.rule
-    cured = would_fit(task, decided, model, splits, small, **known)  # type: ignore[arg-type]
+    cured = diagnose_memory(task, decided, model, splits, small, **known)  # type: ignore[arg-type]
     assert cured is not None
     assert "batch_size=512" in cured.cure
-    assert would_fit(task, decided, model, splits, small, 0.0, **known) is None  # type: ignore[arg-type]
+    assert diagnose_memory(task, decided, model, splits, small, 0.0, **known) is None  # type: ignore[arg-type]
 
 
 def test_hole_is_not_reused_for_equal_size_until_tcache_is_full() -> None:
-    size, heap, reached = 1 << 20, Heap(), list[int]()
+    size, heap, reached = 1 << 20, SimulatedHeap(), list[int]()
     for k in range(60):  # a step: three blocks, of which the third could lie where the first was
-        heap.take((k, 1), size)
-        heap.take((k, 2), size)
-        heap.give((k, 1))
-        heap.take((k, 3), size)
-        heap.give((k, 2))
-        heap.give((k, 3))
+        heap.allocate((k, 1), size)
+        heap.allocate((k, 2), size)
+        heap.free((k, 1))
+        heap.allocate((k, 3), size)
+        heap.free((k, 2))
+        heap.free((k, 3))
         reached.append(heap.reached)
     assert reached[0] >= 3 * size
     assert reached[20] == reached[-1]
@@ -173,18 +173,20 @@ def test_hole_is_not_reused_for_equal_size_until_tcache_is_full() -> None:
 
 def test_evaluation_counts_gathered_and_consensus_parameters() -> None:
     chunk = (("a", 1 << 10), ("a", -(1 << 10)))
-    held = Held(0, [], {}, {}, update("sgd(lr=0.1)"), answers=[chunk], chunk_B=1)
+    held = WorkerAllocations(
+        0, [], {}, {}, measure_optimizer_memory("sgd(lr=0.1)"), evaluation_events=[chunk], chunk_B=1
+    )
     assert replay_run(held).live_B == (1 << 10) + 1
     assert replay_run(dataclasses.replace(held, whole_B=1 << 20)).live_B == (1 << 20) + (1 << 10) + 1
-    assert replay_run(dataclasses.replace(held, agreed_B=1 << 20, carried_B=1 << 20)).live_B == 2 << 20
+    assert replay_run(dataclasses.replace(held, consensus_B=1 << 20, consensus_transport_B=1 << 20)).live_B == 2 << 20
 
 
 def test_data_loading_peak_precedes_loading_most_code() -> None:
-    started = Process(idle_B=100 << 20, kernels_B={}, started_B=80 << 20)
+    started = ProcessMemory(idle_B=100 << 20, kernels_B={}, started_B=80 << 20)
     task = mh.Task(model="perceptron", data="digits", batch_size=8)
-    decided = api.resolved(task, mh.Plan(workers=1, transport="shared")).plan
-    model, splits = api.built(task, None)
-    loading = footprint(task, decided, model, splits, measured=started, data=Loaded(0, 90 << 20)).largest
+    decided = api.resolve_for_machine(task, mh.Plan(workers=1, transport="shared")).plan
+    model, splits = api.build_model_and_data(task, None)
+    loading = predict_memory(task, decided, model, splits, measured=started, data=DatasetMemory(0, 90 << 20)).largest
     assert (loading.phase, loading.resident_B) == ("loading", 170 << 20)
 
 
@@ -211,23 +213,23 @@ def _events(order: list[tuple[int, int]]) -> list[tuple[object, int]]:
 @settings(deadline=None)
 def test_peak_bounds_the_live_bytes_at_every_moment(order: list[tuple[int, int]]) -> None:
     events = _events(order)
-    moments = [left_B(events[: i + 1]) for i in range(len(events))]
-    assert peak_B(events) == max(moments, default=0)
+    moments = [compute_remaining_B(events[: i + 1]) for i in range(len(events))]
+    assert compute_peak_B(events) == max(moments, default=0)
 
 
 @given(orders, st.sets(st.integers(0, 59), max_size=3))
 @settings(deadline=None)
 def test_heap_blocks_never_overlap_and_heap_covers_live_bytes(order: list[tuple[int, int]], ends: set[int]) -> None:
-    heap, live = Heap(), dict[object, int]()
+    heap, live = SimulatedHeap(), dict[object, int]()
     for i, (block, size) in enumerate(_events(order)):
         if size > 0:
-            heap.take(block, size)
+            heap.allocate(block, size)
             live[block] = size
         else:
-            heap.give(block)
+            heap.free(block)
             del live[block]
         if i in ends:
-            heap.settle()
+            heap.pin_top()
         placed = sorted((at, at + room) for at, room in heap._blocks.values() if at >= 0)
         assert all(a[1] <= b[0] for a, b in itertools.pairwise(placed))
         assert sum(live.values()) <= heap.reached
@@ -239,6 +241,6 @@ def test_activations_of_a_batch_grow_in_proportion(width: int, times: int) -> No
     model = nn.Sequential(nn.Linear(16, width), nn.Tanh(), nn.Linear(width, 4))
     kept = []
     for n in (8, 8 * times):
-        (result,) = passes([model], torch.zeros(n, 16), torch.zeros(n, 4), lambda y, t: (y - t).abs().sum())
+        (result,) = trace_passes([model], torch.zeros(n, 16), torch.zeros(n, 4), lambda y, t: (y - t).abs().sum())
         kept.append(result.kept_B - 4)  # but for the loss
     assert kept[1] == times * kept[0]

@@ -14,35 +14,35 @@ import manyhands as mh
 from manyhands import api
 from manyhands.cluster import load
 from manyhands.cluster.hardware import Node
-from manyhands.cluster.measured import Curve, Measured
-from manyhands.cluster.quantity import Figure
-from manyhands.communication.counting import reference_B
+from manyhands.cluster.measured import Measurements, OperationCurve
+from manyhands.cluster.quantity import Quantity
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.topology import Mesh
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch
-from manyhands.parallelism.pipeline.options import parse
+from manyhands.parallelism.pipeline.options import parse_pipeline_options
 from manyhands.parallelism.pipeline.replica import PipelineReplica
 from manyhands.parallelism.pipeline.scheduling.pipedream import pipedream
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, makespan
-from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages
-from manyhands.parallelism.pipeline.stage_p2p import Form
-from manyhands.plan import strategy_from
-from manyhands.prediction.context import Given
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, compute_makespan
+from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
+from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec
+from manyhands.plan import parse_strategy
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles import cache
 from manyhands.prediction.profiles import pipeline_stage as alone
 from manyhands.prediction.profiles import step_profile as profiles
-from manyhands.prediction.profiles.pipeline_stage import END, LoneHandover, feed
+from manyhands.prediction.profiles.pipeline_stage import END_ACTION, MockHandover, mock_neighbors
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.step_time import compute_time
 from manyhands.replica.data_replica import DataReplica
-from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.faults.stragglers import Recorded
-from manyhands.simulation.mirror import MirrorCommunicator, Spent
-from manyhands.simulation.sized.folded import NotAlike
+from manyhands.simulation.costs.compute import ComputeCost
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.faults.stragglers import RecordedDelays
+from manyhands.simulation.mirror import MirrorCommunicator, MirrorOverhead
+from manyhands.simulation.sized.folded import AsymmetricRanksError
 
-HERE = dataclasses.replace(load("laptop"), measured=Measured(when="2026-01-01"))
+HERE = dataclasses.replace(load("laptop"), measured=Measurements(when="2026-01-01"))
 
 
 def profile(rows=((1e-3, 1e-4, 5e-5),) * 4, ranks=1, **more):
@@ -58,7 +58,7 @@ def steps_on_mirror(strategy, size=4, steps=3, **how):
     torch.manual_seed(0)
     model = torch.nn.Linear(6, 5)
     mirror = MirrorCommunicator(0, size, transport="shared", shares_memory=True, **how)
-    made = strategy_from(strategy)
+    made = parse_strategy(strategy)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     common = made.parameters == "common"
     replica = DataReplica(model, optimizer, torch.nn.functional.mse_loss, mirror, common=common)
@@ -78,14 +78,14 @@ def test_mirrored_step_requests_the_declared_exchanges(strategy):
     mirror, model = steps_on_mirror(strategy)
     numel = sum(p.numel() for p in model.parameters())
     asked = [(op, n) for op, n in mirror.exchanges.items() if op.purpose == "step"]
-    sent = sum(reference_B(op.name, op.payload_B, op.size) * n for op, n in asked)
-    assert sent == 3 * strategy_from(strategy).traffic(numel, 4).sent_B
+    sent = sum(compute_reference_bytes(op.name, op.payload_B, op.size) * n for op, n in asked)
+    assert sent == 3 * parse_strategy(strategy).traffic(numel, 4).sent_B
 
 
 def test_strategy_that_needs_more_than_collectives_is_not_mirrored():
-    with pytest.raises(NotAlike):
+    with pytest.raises(AsymmetricRanksError):
         steps_on_mirror("gossip")
-    with pytest.raises(NotAlike):
+    with pytest.raises(AsymmetricRanksError):
         steps_on_mirror("hogwild(lock='one')")
 
 
@@ -93,7 +93,7 @@ def test_ranks_with_symmetric_messages_are_mirrored():
     mirror, model = steps_on_mirror("gossip", size=2, messages=True)
     numel = sum(p.numel() for p in model.parameters())
     sent = sum(op.payload_B * n for op, n in mirror.exchanges.items() if op.name == "send")
-    assert sent >= 3 * strategy_from("gossip").traffic(numel, 2).sent_B
+    assert sent >= 3 * parse_strategy("gossip").traffic(numel, 2).sent_B
 
 
 def test_adding_server_is_mirrored_without_the_time_under_its_lock():
@@ -105,7 +105,7 @@ def test_adding_server_is_mirrored_without_the_time_under_its_lock():
         sum(n for op, n in mirror.exchanges.items() if op.name == "pull") == 2
     )  # the first step has what all began with
     assert mirror.spent.here_s > 0
-    with pytest.raises(NotAlike):
+    with pytest.raises(AsymmetricRanksError):
         steps_on_mirror("ssp", size=2)
 
 
@@ -131,17 +131,17 @@ def test_updating_server_is_mirrored_and_visit_kinds_are_recorded():
     ids=str,
 )
 def test_which_server_strategies_can_be_profiled_on_one_rank(plan, served, monkeypatch):
-    monkeypatch.setattr(profiles, "exchanges_here", lambda plan: True)
+    monkeypatch.setattr(profiles, "can_measure_exchanges", lambda plan: True)
     size = {} if "mesh" in plan else {"workers": 2}
     task = mh.Task(model="perceptron(hidden=8)", data="digits", optimizer="sgd(lr=0.1)")
-    decided = api.resolved(task, mh.Plan(**{"transport": "shared", "threads": 1} | size | plan)).plan
-    assert profiles._is_served(decided) == served
+    decided = api.resolve_for_machine(task, mh.Plan(**{"transport": "shared", "threads": 1} | size | plan)).plan
+    assert profiles._can_mirror_servers(decided) == served
 
 
 def test_exchanges_inside_a_model_are_recorded_apart_from_others():
     mirror = MirrorCommunicator(1, 4, transport="gloo", shares_memory=False)
     mirror.all_reduce(torch.zeros(10)).wait()
-    with mirror.counting("cut"):
+    with mirror.count_as("cut"):
         mirror.all_reduce(torch.zeros(10)).wait()
     assert [op.payload_B for op in mirror.exchanges] == [40, 40]
     assert [(op.purpose, n) for op, n in mirror.exchanges.items()] == [("step", 1), ("cut", 1)]
@@ -150,13 +150,13 @@ def test_exchanges_inside_a_model_are_recorded_apart_from_others():
 def test_groups_of_a_mesh_are_those_of_a_real_rank():
     mirror = MirrorCommunicator(5, 8, transport="gloo", shares_memory=False)
     mirror.mesh = Mesh(data=2, tensor=2, pipeline=2)
-    group = mirror.over(frozenset({"tensor"}))
+    group = mirror.get_axis_group(frozenset({"tensor"}))
     at = mirror.mesh.coordinates(5)
     assert (group.size, group.rank) == (2, at["tensor"])
-    both = mirror.over(frozenset({"data", "tensor"}))
+    both = mirror.get_axis_group(frozenset({"data", "tensor"}))
     assert both.size == 4
-    assert both.over(frozenset({"tensor"})).size == 2
-    assert mirror.over(frozenset()).size == 1
+    assert both.get_axis_group(frozenset({"tensor"})).size == 2
+    assert mirror.get_axis_group(frozenset()).size == 1
 
 
 def test_mirrored_all_gather_repeats_this_ranks_shard():
@@ -183,8 +183,8 @@ def test_rank_records_are_joined_step_by_step():
 
 def test_profile_is_cached_and_reloaded(tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
-    given = Given(TASK, HERE, *api.built(TASK, None), here=True)
-    plan = api.resolved(TASK, mh.Plan(workers=2)).plan
+    given = PredictionContext(TASK, HERE, *api.build_model_and_data(TASK, None), here=True)
+    plan = api.resolve_for_machine(TASK, mh.Plan(workers=2)).plan
     exchanges = [["all_reduce", 40, 2, [0, 1], None, None, False, purpose, 1.0] for purpose in ("step", "cut")]
     result = profile(exchanges=exchanges, actions=[["F", 0, 1e-3]], hops=[[0, 64]])
     cache.store(given, plan, result)
@@ -194,9 +194,9 @@ def test_profile_is_cached_and_reloaded(tmp_path, monkeypatch):
     assert np.array_equal(again.factors, result.factors)
     assert dataclasses.replace(again, factors=0) == dataclasses.replace(result, factors=0)
     assert again.exchanges[0][0].ranks == (0, 1)
-    assert cache.load(given, api.resolved(TASK, mh.Plan(workers=3)).plan) is None
+    assert cache.load(given, api.resolve_for_machine(TASK, mh.Plan(workers=3)).plan) is None
     with monkeypatch.context() as m:
-        m.setattr(cache, "FRESH_S", -1.0)
+        m.setattr(cache, "MAX_AGE_S", -1.0)
         assert cache.load(given, plan) is None
     (file,) = (tmp_path / "profiles").iterdir()
     file.write_text('{"half": ')
@@ -204,16 +204,16 @@ def test_profile_is_cached_and_reloaded(tmp_path, monkeypatch):
 
 
 def test_profile_of_a_user_factory_is_not_cached_on_disk():
-    assert cache._lasting(mh.Task(model="cnn"), mh.Plan())
-    assert not cache._lasting(mh.Task(model="cnn"), mh.Plan(tensor="my_pkg:scheme"))
-    assert not cache._lasting(mh.Task(model="my_pkg:model"), mh.Plan())
-    assert not cache._lasting(mh.Task(model=torch.nn.Linear(2, 2)), mh.Plan())
+    assert cache._is_persistable(mh.Task(model="cnn"), mh.Plan())
+    assert not cache._is_persistable(mh.Task(model="cnn"), mh.Plan(tensor="my_pkg:scheme"))
+    assert not cache._is_persistable(mh.Task(model="my_pkg:model"), mh.Plan())
+    assert not cache._is_persistable(mh.Task(model=torch.nn.Linear(2, 2)), mh.Plan())
 
 
 @given(st.integers(1, 9), st.integers(1, 4), st.integers(2, 12))
 def test_recorded_factors_are_the_same_by_worker_and_by_step(workers, width, steps):
     factors = np.random.default_rng(0).random((steps, width))
-    delays = Recorded(factors, workers)
+    delays = RecordedDelays(factors, workers)
     rows = delays.rows()
     by_step = np.array([next(rows) for _ in range(steps + 3)])
     for rank in range(workers):
@@ -224,7 +224,7 @@ def test_recorded_factors_are_the_same_by_worker_and_by_step(workers, width, ste
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=6, unique=True), st.integers(0, 2000))
 def test_step_between_measured_shares_is_linearly_interpolated(shares, at):
     points = tuple((float(n), 1e-3 + 1e-5 * n + 1e-8 * n * n) for n in sorted(shares))
-    cost = StepCost(points[-1][1], 0.0, points[-1][0], 1, points=points)
+    cost = ComputeCost(points[-1][1], 0.0, points[-1][0], 1, points=points)
     for n, seconds in points:
         assert cost.compute(n) == pytest.approx(seconds, rel=1e-12)
     result = cost.compute(at)
@@ -241,18 +241,18 @@ def test_step_between_measured_shares_is_linearly_interpolated(shares, at):
 
 def test_the_longest_path_of_equal_stages_is_the_closed_form():
     for name in ("gpipe", "one_f_one_b"):
-        order = parse(name).schedule_for(4, 8)
-        assert makespan(order, lambda a: 2.0 if a.kind == "B" else 1.0) == 3.0 * (8 + 4 - 1)
+        order = parse_pipeline_options(name).build_schedule(4, 8)
+        assert compute_makespan(order, lambda a: 2.0 if a.kind == "B" else 1.0) == 3.0 * (8 + 4 - 1)
 
 
 def test_send_between_stages_delays_dependent_actions():
-    order = parse("gpipe").schedule_for(2, 1)
-    assert makespan(order, lambda _: 1.0, lambda _, __: 0.5) == 4.0 + 2 * 0.5
+    order = parse_pipeline_options("gpipe").build_schedule(2, 1)
+    assert compute_makespan(order, lambda _: 1.0, lambda _, __: 0.5) == 4.0 + 2 * 0.5
 
 
 def test_a_slow_stage_bounds_the_pipeline():
-    order = parse("one_f_one_b").schedule_for(2, 50)
-    slow = makespan(order, lambda a: 3.0 if a.stage == 1 else 1.0)
+    order = parse_pipeline_options("one_f_one_b").build_schedule(2, 50)
+    slow = compute_makespan(order, lambda a: 3.0 if a.stage == 1 else 1.0)
     assert 50 * 6.0 <= slow <= 50 * 6.0 + 2 * 1.0 + 1e-9
 
 
@@ -260,18 +260,18 @@ def test_a_slow_stage_bounds_the_pipeline():
 def test_pipeline_rank_runs_without_its_neighbor(rank):
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 3))
-    every = cut_into_stages(model, ["2"]).stages
+    every = split_into_stages(model, ["2"]).stages
     mirror = MirrorCommunicator(rank, 2, transport="shared", shares_memory=True)
     mirror.mesh = Mesh(pipeline=2)
     mine = torch.nn.ModuleList([every[rank]])
     optimizer = torch.optim.SGD(mine.parameters(), lr=0.1)
-    order = parse("zero_bubble").schedule_for(2, 4)
+    order = parse_pipeline_options("zero_bubble").build_schedule(2, 4)
     loss = torch.nn.functional.mse_loss
     replica = PipelineReplica(mine, optimizer, loss, mirror, common=False, stages={rank: every[rank]}, schedule=order)
     inputs = torch.randn(8, 4)
-    actions = feed(replica.pipeline, every, inputs, 8, mirrored=mirror.spent_cut)
+    actions = mock_neighbors(replica.pipeline, every, inputs, 8, mirrored=mirror.spent_cut)
     replica.gradients(Batch(inputs, torch.randn(8, 3), 8, 8))
-    assert {(kind, stage) for kind, stage, _ in actions.medians()} == {(END, rank)} | {
+    assert {(kind, stage) for kind, stage, _ in actions.compute_medians()} == {(END_ACTION, rank)} | {
         (a.kind, a.stage) for a in order.rows[rank]
     }
     assert actions.sent_B == ({0: 2 * 6 * 4} if rank == 0 else {})
@@ -284,17 +284,17 @@ def test_discarded_steps_still_count_for_exchange_frequency():
     rows = SimpleNamespace(rows=lambda _: (None, None))
     run = SimpleNamespace(
         comm=mirror,
-        plan=SimpleNamespace(device="cpu", strategy=strategy_from("synchronous")),
+        plan=SimpleNamespace(device="cpu", strategy=parse_strategy("synchronous")),
         schedule=None,
         splits=SimpleNamespace(train=rows),
         setup=SimpleNamespace(fetchers=0),
         sampler=SimpleNamespace(batches=lambda **_: itertools.repeat(share)),
         replica=SimpleNamespace(compute_s=0.0, update_s=0.0, updated=0, checked_passes=0),
     )
-    steps = profiles.Steps(run, mirror, None, lambda *_: mirror.all_reduce(torch.zeros(10)).wait())
+    steps = profiles.ProfiledSteps(run, mirror, None, lambda *_: mirror.all_reduce(torch.zeros(10)).wait())
     steps.take(0.0, skipped=2)
     record = steps.record()
-    assert len(record["rows"]) == profiles.FEWEST_STEPS - 2
+    assert len(record["rows"]) == profiles.MIN_STEPS - 2
     assert [times for *_, times in record["exchanges"]] == [1.0]
 
     def step(*_):
@@ -303,7 +303,7 @@ def test_discarded_steps_still_count_for_exchange_frequency():
         run.replica.compute_s += 5.0 if is_checked else 1.0
 
     numbers = itertools.count(1)
-    steps = profiles.Steps(run, mirror, None, step)
+    steps = profiles.ProfiledSteps(run, mirror, None, step)
     steps.take(0.0)
     assert steps.record()["rows"][:, 0].tolist() == [1.0] * 4, "nor are those of the native engine's checks"
 
@@ -316,7 +316,7 @@ def given_profile(monkeypatch):
     """Fix the profile at 1 ms of compute, 0.1 ms of update and 0.05 ms of everything else, for any task."""
     monkeypatch.setattr(
         compute_time,
-        "profile",
+        "measure_profile",
         lambda given, plan, **_: profile(
             ranks=plan.workers, elements=NUMEL / plan.workers, samples=given.task.batch_size // plan.workers
         ),
@@ -345,7 +345,7 @@ def test_two_workers_pay_for_their_exchanges(given_profile):
     assert parts.communicate > 0
     assert sum(result.sources.values()) == pytest.approx(1.0)
     numel = result.summary.parameters
-    assert result.summary.sent_B_per_step == strategy_from("synchronous").traffic(numel, 2).sent_B
+    assert result.summary.sent_B_per_step == parse_strategy("synchronous").traffic(numel, 2).sent_B
     assert result.link_B == {"within": result.summary.sent_B_per_step}
 
 
@@ -370,7 +370,7 @@ def test_unpredictable_plans_are_rejected():
 
 def test_a_real_step_is_predicted(tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
-    monkeypatch.setattr(profiles, "SECONDS", 0.02)
+    monkeypatch.setattr(profiles, "MEASUREMENT_S", 0.02)
     plan = mh.Plan(workers=2, transport="shared", threads=1)
     result = api.predict(TASK, plan, HERE, fresh=True)
     assert result.summary.workers == 2
@@ -409,14 +409,14 @@ def test_every_kind_of_plan_is_predicted(plan, tmp_path, monkeypatch):
 
 
 def test_each_action_has_its_own_cost():
-    order = parse("one_f_one_b").schedule_for(2, 3)
+    order = parse_pipeline_options("one_f_one_b").build_schedule(2, 3)
     seen = set()
 
-    def cost(action: Action) -> float:
+    def cost(action: PipelineAction) -> float:
         seen.add(action)
         return 1.0
 
-    assert makespan(order, cost) == 8.0
+    assert compute_makespan(order, cost) == 8.0
     assert seen == {a for row in order.rows for a in row}
 
 
@@ -424,17 +424,17 @@ def fed(**options):
     """Build the second of two pipeline stages, with a mock of the first."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 3))
-    every = cut_into_stages(model, ["2"]).stages
+    every = split_into_stages(model, ["2"]).stages
     mirror = MirrorCommunicator(1, 2, transport="shared", shares_memory=True)
     mirror.mesh = Mesh(pipeline=2)
     mine = torch.nn.ModuleList([every[1]])
     optimizer = torch.optim.SGD(mine.parameters(), lr=0.1)
-    order = parse("gpipe").schedule_for(2, 2)
+    order = parse_pipeline_options("gpipe").build_schedule(2, 2)
     loss = torch.nn.functional.mse_loss
     replica = PipelineReplica(
         mine, optimizer, loss, mirror, common=False, stages={1: every[1]}, schedule=order, **options
     )
-    return replica, feed(replica.pipeline, every, torch.randn(8, 4), 8, mirrored=mirror.spent_cut)
+    return replica, mock_neighbors(replica.pipeline, every, torch.randn(8, 4), 8, mirrored=mirror.spent_cut)
 
 
 def test_a_replica_counts_the_elements_that_it_updates():
@@ -452,9 +452,9 @@ def test_short_batch_gets_the_first_rows_of_a_longer_example():
 
 
 def test_sent_bytes_are_those_of_a_full_batch_after_a_short_one():
-    handover = LoneHandover(parse("gpipe").schedule_for(2, 2), {}, Spent())
+    handover = MockHandover(parse_pipeline_options("gpipe").build_schedule(2, 2), {}, MirrorOverhead())
     for samples in (4, 2):
-        handover.send(0, 0, samples, [torch.zeros(samples, 6)], Form(True, ()))
+        handover.send(0, 0, samples, [torch.zeros(samples, 6)], StageOutputSpec(True, ()))
     assert handover.sent_B == {0: 4 * 6 * 4}
 
 
@@ -466,7 +466,7 @@ def test_action_times_are_contiguous_and_cover_the_batch(monkeypatch, recompute)
     replica.gradients(Batch(None, torch.randn(8, 3), 8, 8))
     # The clock ticks once at the batch's beginning, once at each of its four actions' ends and once at its own; a
     # forward that is done again is no action of its own.
-    assert actions.medians() == [["F", 1, 1.0], ["B", 1, 1.0], [END, 1, 1.0]]
+    assert actions.compute_medians() == [["F", 1, 1.0], ["B", 1, 1.0], [END_ACTION, 1, 1.0]]
     assert actions.spent_s == 5.0
     assert actions.sent_B == {}  # what goes back was counted going forward
 
@@ -474,13 +474,13 @@ def test_action_times_are_contiguous_and_cover_the_batch(monkeypatch, recompute)
 def test_action_time_excludes_the_mirror_communicator(monkeypatch):
     ticks = itertools.count(step=10)
     monkeypatch.setattr(alone, "time", SimpleNamespace(perf_counter=lambda: float(next(ticks))))
-    mirrored = Spent()
-    actions = LoneHandover(parse("gpipe").schedule_for(2, 2), {}, mirrored)
-    actions.begin(parse("gpipe").schedule_for(2, 2))
+    mirrored = MirrorOverhead()
+    actions = MockHandover(parse_pipeline_options("gpipe").build_schedule(2, 2), {}, mirrored)
+    actions.begin(parse_pipeline_options("gpipe").build_schedule(2, 2))
     for _ in range(2):
         mirrored.here_s += 3.0
         actions.did(1)
-    assert actions.medians() == [["F", 0, 7.0]]
+    assert actions.compute_medians() == [["F", 0, 7.0]]
     assert actions.spent_s == 14.0
 
 
@@ -491,13 +491,15 @@ def test_pipedream_update_is_counted_once(strategy, tmp_path, monkeypatch):
     plan = mh.Plan(mesh="pipeline=2", strategy=strategy, micro_batches=4, transport="shared", threads=1)
     result = []
     monkeypatch.setattr(
-        compute_time, "profile", lambda *given, **how: result.append(profiles.profile(*given, **how)) or result[0]
+        compute_time,
+        "measure_profile",
+        lambda *given, **how: result.append(profiles.measure_profile(*given, **how)) or result[0],
     )
     mh.predict(task, plan, HERE, memory=False)
     (result,) = result
     assert (result.update_s == 0) == (strategy == "pipedream")
     each = {(kind, stage): seconds for kind, stage, seconds in result.actions}
-    assert {stage for kind, stage in each if kind == END} == {0, 1}
+    assert {stage for kind, stage in each if kind == END_ACTION} == {0, 1}
     assert 0 < result.rest_s < result.compute_s
 
 
@@ -517,10 +519,10 @@ def made(factors, *, exchanges=(), **more):
 
 def test_lockstep_ranks_wait_for_the_slowest_in_every_step(monkeypatch):
     factors = [[1, 3], [2, 1], [1, 1]]
-    exchange = Operation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
-    monkeypatch.setattr(compute_time, "profile", lambda *_, **__: made(factors, exchanges=[(exchange, 1.0)]))
+    exchange = CommOperation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
+    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: made(factors, exchanges=[(exchange, 1.0)]))
     result = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
-    prices = Prices(HERE, 2, "shared")
+    prices = ExchangeCosts(HERE, 2, "shared")
     prices.begin()
     each_s = sum(max(row) for row in factors) * 1e-3 / 3 + 1e-4 + prices(exchange)
     assert result.summary.wall_s / result.summary.steps == pytest.approx(each_s, rel=1e-9)
@@ -530,12 +532,12 @@ def test_lockstep_ranks_wait_for_the_slowest_in_every_step(monkeypatch):
 
 def test_ranks_wait_only_in_steps_that_synchronize(monkeypatch):
     factors = [[1, 3], [3, 1], [1, 2], [1, 2]]
-    exchange = Operation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
+    exchange = CommOperation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
     monkeypatch.setattr(
-        compute_time, "profile", lambda *_, **__: made(factors, exchanges=[(exchange, 0.5)], update_s=0)
+        compute_time, "measure_profile", lambda *_, **__: made(factors, exchanges=[(exchange, 0.5)], update_s=0)
     )
     result = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
-    prices = Prices(HERE, 2, "shared")
+    prices = ExchangeCosts(HERE, 2, "shared")
     prices.begin()
     assert result.summary.wall_s / result.summary.steps == pytest.approx((8e-3 + 2 * prices(exchange)) / 4, rel=1e-9)
 
@@ -545,7 +547,7 @@ def test_step_counts_one_update_on_worker_or_server(monkeypatch, strategy):
     steps = []
     for update_s in (0.0, 1e-3):
         given = made([[1, 1]] * 4, plain=True, update_s=update_s, elements=NUMEL)
-        monkeypatch.setattr(compute_time, "profile", lambda *_, given=given, **__: given)
+        monkeypatch.setattr(compute_time, "measure_profile", lambda *_, given=given, **__: given)
         plan = mh.Plan(workers=2, strategy=strategy, transport="shared", threads=1)
         steps.append(mh.predict(TASK, plan, HERE, memory=False).step_s)
     assert steps[1] - steps[0] == pytest.approx(1e-3, rel=0.01)
@@ -553,7 +555,7 @@ def test_step_counts_one_update_on_worker_or_server(monkeypatch, strategy):
 
 def test_a_pipelines_step_is_its_longest_path(monkeypatch):
     actions = (("F", 0, 1e-3), ("B", 0, 2e-3), ("F", 1, 1e-3), ("B", 1, 2e-3))
-    monkeypatch.setattr(compute_time, "profile", lambda *_, **__: made([[1, 1]], actions=actions, update_s=0.0))
+    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: made([[1, 1]], actions=actions, update_s=0.0))
     plan = mh.Plan(mesh="pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
     result = mh.predict(TASK, plan, HERE, memory=False)
     free = 3e-3 * (4 + 2 - 1)
@@ -567,49 +569,60 @@ def test_slower_stage_counts_once_in_the_critical_path(monkeypatch):
     steps = []
     for factors in ([[1, 1]] * 4, [[1.5, 0.5]] * 4):
         given = made(factors, actions=actions, update_s=0.0)
-        monkeypatch.setattr(compute_time, "profile", lambda *_, given=given, **__: given)
+        monkeypatch.setattr(compute_time, "measure_profile", lambda *_, given=given, **__: given)
         steps.append(mh.predict(TASK, plan, HERE, memory=False).step_s)
     assert steps[0] == steps[1]
 
 
 def test_a_stage_of_pipedream_updates_after_each_backward(monkeypatch):
     # Half a millisecond each, in the forward that comes after it; the last one comes before nothing.
-    actions = (("F", 0, 1.5e-3), ("B", 0, 2e-3), ("F", 1, 1.5e-3), ("B", 1, 2e-3), (END, 0, 5e-4), (END, 1, 5e-4))
+    actions = (
+        ("F", 0, 1.5e-3),
+        ("B", 0, 2e-3),
+        ("F", 1, 1.5e-3),
+        ("B", 1, 2e-3),
+        (END_ACTION, 0, 5e-4),
+        (END_ACTION, 1, 5e-4),
+    )
     given = made([[1, 1]], compute_s=4 * 3.5e-3, actions=actions, update_s=0.0)
-    monkeypatch.setattr(compute_time, "profile", lambda *_, **__: given)
+    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: given)
     plan = mh.Plan(mesh="pipeline=2", strategy="pipedream", micro_batches=4, transport="shared", threads=1)
-    free = makespan(pipedream(2, 4), {"F": 1.5e-3, "B": 2e-3}) + 5e-4
+    free = compute_makespan(pipedream(2, 4), {"F": 1.5e-3, "B": 2e-3}) + 5e-4
     assert free < mh.predict(TASK, plan, HERE, memory=False).step_s < free * 1.05
 
 
 def test_partitioned_stages_exchange_within_their_actions(monkeypatch):
     actions = tuple((kind, stage, s) for stage in (0, 1) for kind, s in (("F", 1e-3), ("B", 2e-3)))
     plan = mh.Plan(mesh="tensor=2,pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
-    of_four = dataclasses.replace(HERE, node=Node(devices=Figure(4, "count", "made up")))
+    of_four = dataclasses.replace(HERE, node=Node(devices=Quantity(4, "count", "made up")))
     steps = []
-    exchange = Operation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
-    curve = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(1e-3,), spread=(0.0,))
+    exchange = CommOperation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
+    curve = OperationCurve(
+        transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(1e-3,), spread=(0.0,)
+    )
     for times in (0.0, 3.0):  # beside 12 ms: a quarter more
         exchanged = {"cut_exchanges": ((exchange, times),), "curves": (curve,)}
         given = made([[1] * 4], actions=actions, compute_s=12e-3, update_s=0.0, **exchanged)
-        monkeypatch.setattr(compute_time, "profile", lambda *_, given=given, **__: given)
+        monkeypatch.setattr(compute_time, "measure_profile", lambda *_, given=given, **__: given)
         steps.append(mh.predict(TASK, plan, of_four, memory=False).step_s)
     assert steps[1] - steps[0] == pytest.approx(0.25 * 3e-3 * (4 + 2 - 1))
 
 
 def test_exchanges_inside_a_model_use_freshly_measured_curves(monkeypatch):
-    exchange = Operation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
-    here = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,))
+    exchange = CommOperation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
+    here = OperationCurve(
+        transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,)
+    )
     given = made([[1, 1]], cut_exchanges=((exchange, 3.0),), curves=(here,), update_s=0.0)
-    monkeypatch.setattr(compute_time, "profile", lambda *_, **__: given)
+    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: given)
     result = mh.predict(TASK, mh.Plan(mesh="tensor=2", transport="shared", threads=1), HERE, memory=False)
     assert result.summary.step_parts_s.communicate == pytest.approx(6e-4)
     assert result.step_s == pytest.approx(1.6e-3)
 
 
 def test_server_optimizer_time_is_added_to_each_push():
-    push = Operation("push", 1000, 2, (1,), 1, 0, True, "step")
-    prices, slower = Prices(load("laptop"), 2), Prices(load("laptop"), 2)
+    push = CommOperation("push", 1000, 2, (1,), 1, 0, True, "step")
+    prices, slower = ExchangeCosts(load("laptop"), 2), ExchangeCosts(load("laptop"), 2)
     slower.serving_s_per_B = 1e-6
     for each in (prices, slower):
         each.begin()

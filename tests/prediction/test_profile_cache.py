@@ -10,16 +10,16 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import api
-from manyhands.cluster import Figure, load, write
-from manyhands.cluster.measured import Measured
+from manyhands.cluster import Quantity, load, write
+from manyhands.cluster.measured import Measurements
 from manyhands.data import load as load_data
 from manyhands.errors import BadInput
-from manyhands.prediction.context import Given
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.memory import process
-from manyhands.prediction.memory.footprint import footprint
+from manyhands.prediction.memory.footprint import predict_memory
 from manyhands.prediction.profiles import cache, step_profile
 from manyhands.prediction.profiles.fingerprints import fingerprint_data
-from manyhands.studies.runner.simulated_cells import cluster_of
+from manyhands.studies.runner.simulated_cells import load_cluster
 
 TASK = mh.Task(model="perceptron(hidden=64)", data="digits", batch_size=64, steps=20)
 
@@ -28,9 +28,11 @@ def make_cluster(speed):
     """Nodes of one core, with a link of 10 ms and 1 MB/s made ``speed`` times as fast."""
     base = load("ethernet_1g")
     link = dataclasses.replace(
-        base.link("between"), latency=Figure(1e-2 / speed, "s", "test"), bandwidth=Figure(1e6 * speed, "B/s", "test")
+        base.get_link("between"),
+        latency=Quantity(1e-2 / speed, "s", "test"),
+        bandwidth=Quantity(1e6 * speed, "B/s", "test"),
     )
-    node = dataclasses.replace(base.node, devices=Figure(1, "count", "test"))
+    node = dataclasses.replace(base.node, devices=Quantity(1, "count", "test"))
     return dataclasses.replace(base, node=node, links={**base.links, "between": link})
 
 
@@ -40,9 +42,9 @@ def make_record(exchanges=(), **fields):
 
 
 def make_key(task=TASK, plan=None, cluster="wan", data=None):
-    model, splits = api.built(task, None)
-    given = Given(task, load(cluster), model, splits if data is None else load_data(data), here=False)
-    return cache._key(given, api.resolved(task, plan or mh.Plan(workers=2)).plan)
+    model, splits = api.build_model_and_data(task, None)
+    given = PredictionContext(task, load(cluster), model, splits if data is None else load_data(data), here=False)
+    return cache._make_key(given, api.resolve_for_machine(task, plan or mh.Plan(workers=2)).plan)
 
 
 @pytest.fixture(autouse=True)
@@ -63,14 +65,16 @@ def test_cached_equals_fresh_after_another_cluster(monkeypatch):
     assert len(calls) == 1
     assert cached.step_s == mh.predict(TASK, plan, make_cluster(10), memory=False, fresh=True).step_s
     # Two all-reduces between two ranks are two messages; the faster link saves nine tenths of each.
-    assert slow.step_s - cached.step_s == pytest.approx(2 * 0.9 * make_cluster(1).link("between").seconds(4000))
+    assert slow.step_s - cached.step_s == pytest.approx(
+        2 * 0.9 * make_cluster(1).get_link("between").transfer_time_s(4000)
+    )
     assert cached.summary.step_parts_s.compute == pytest.approx(1e-3)
 
 
 def test_exchanges_of_later_pipeline_stages_count():
     exchange = ["all_reduce", 40, 2, [2, 3], None, None, False, "cut", 4.0]
     joined = step_profile.join_records([make_record(), make_record([exchange])])
-    assert joined.cut_exchanges == ((cache.operation(exchange[:-1]), 2.0),)
+    assert joined.cut_exchanges == ((cache.decode_operation(exchange[:-1]), 2.0),)
 
 
 @pytest.mark.slow
@@ -89,12 +93,12 @@ def test_exchanges_of_later_pipeline_stages_count():
     ids=str,
 )
 def test_a_faster_link_is_faster_for_every_partition(model, plan, monkeypatch):
-    monkeypatch.setattr(step_profile, "SECONDS", 0.02)
+    monkeypatch.setattr(step_profile, "MEASUREMENT_S", 0.02)
     monkeypatch.setattr(
-        step_profile, "exchanges_here", lambda _: False
+        step_profile, "can_measure_exchanges", lambda _: False
     )  # the links count, not this machine's transport
     task = dataclasses.replace(TASK, model=model)
-    measured = Measured(when="2026-01-01") if "shard" in plan else None  # sharding needs a calibrated cluster
+    measured = Measurements(when="2026-01-01") if "shard" in plan else None  # sharding needs a calibrated cluster
 
     def predict_s(speed):
         cluster = dataclasses.replace(make_cluster(speed), measured=measured)
@@ -140,7 +144,7 @@ def test_key_depends_on_options_that_change_a_step(change):
 
 def test_key_depends_on_the_machine(monkeypatch):
     before = make_key()
-    monkeypatch.setattr(cache, "machine", lambda: {"processor": "another"})
+    monkeypatch.setattr(cache, "describe_machine", lambda: {"processor": "another"})
     assert make_key() != before
 
 
@@ -165,8 +169,8 @@ def test_the_key_changes_with_a_live_model():
 
 
 def test_an_entry_that_includes_a_clusters_cost_is_not_read(tmp_path):
-    given = Given(TASK, load("wan"), *api.built(TASK, None), here=False)
-    plan = api.resolved(TASK, mh.Plan(workers=2)).plan
+    given = PredictionContext(TASK, load("wan"), *api.build_model_and_data(TASK, None), here=False)
+    plan = api.resolve_for_machine(TASK, mh.Plan(workers=2)).plan
     cache.store(given, plan, step_profile.join_records([make_record()]))
     cache.PROFILES.clear_memory()
     assert cache.load(given, plan) is not None
@@ -181,7 +185,7 @@ def test_the_memory_of_data_is_cached_by_what_was_loaded(monkeypatch):
     names = []
     monkeypatch.setattr(process, "_load_or_measure", lambda _, name, *args, **kwargs: names.append(name))
     for result in ("digits", "synthetic", "digits"):
-        process.loaded("auto", None, fingerprint_data(load_data(result)))
+        process.get_dataset_memory("auto", None, fingerprint_data(load_data(result)))
     assert names[0] == names[2] != names[1]
 
 
@@ -189,8 +193,8 @@ def test_the_memory_of_data_is_cached_by_what_was_loaded(monkeypatch):
 def test_the_memory_of_a_live_model_follows_its_changes():
     def predict_B(model):
         task = dataclasses.replace(TASK, model=model)
-        plan = api.resolved(task, mh.Plan(workers=1, engine="eager")).plan
-        return footprint(task, plan, model=model, splits=load_data("digits")).tensors_B
+        plan = api.resolve_for_machine(task, mh.Plan(workers=1, engine="eager")).plan
+        return predict_memory(task, plan, model=model, splits=load_data("digits")).tensors_B
 
     added = [nn.Linear(10, 2000), nn.Tanh(), nn.Linear(2000, 10)]
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
@@ -202,4 +206,4 @@ def test_the_memory_of_a_live_model_follows_its_changes():
 def test_a_study_reads_a_changed_cluster_file_again(tmp_path):
     for speed in (1, 10):
         write(make_cluster(speed), tmp_path / "c.toml")
-        assert cluster_of(str(tmp_path / "c.toml")).link("between").latency.si == 1e-2 / speed
+        assert load_cluster(str(tmp_path / "c.toml")).get_link("between").latency.si == 1e-2 / speed

@@ -13,16 +13,16 @@ from manyhands.cli.documents.search import build_document
 from manyhands.cluster import load
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.interfaces import Measurement, Spread, StepParts
-from manyhands.plan import Facts, Plan, resolve
+from manyhands.plan import Plan, PlanEnvironment, resolve
 from manyhands.prediction.search import costs, race, ranker, ranking, space
-from manyhands.prediction.search.findings import Findings
-from manyhands.prediction.search.ranking import Point, Ranked, Refused
+from manyhands.prediction.search.findings import SearchState
+from manyhands.prediction.search.ranking import Ranked, RejectedPlan, WorkerCountPoint
 from manyhands.prediction.step_time import Prediction
 from manyhands.reports.terminal import render_text
-from manyhands.simulation.scaling.sweep import KNEE, Sweep, compute_gain
+from manyhands.simulation.scaling.sweep import MIN_DOUBLING_GAIN, Sweep, compute_gain
 
 EPOCH = 1000
-FACTS = Facts(cores=64, batch_size=100)
+FACTS = PlanEnvironment(cores=64, batch_size=100)
 
 
 def prediction(plan, epoch_s, error):
@@ -84,14 +84,16 @@ def decide(plan):
 
 
 def priced(plans, pricer, samples=None):
-    findings = Findings(samples)
+    findings = SearchState(samples)
     findings.decide(plans, decide)
-    list(ranker.price(findings, pricer))
+    list(ranker.estimate_plans(findings, pricer))
     return findings
 
 
 def search(plans, pricer, samples=None, **more):
-    return dataclasses.replace(ranker.with_memory(priced(plans, pricer, samples).ranking("made"), pricer), **more)
+    return dataclasses.replace(
+        ranker.add_memory_estimates(priced(plans, pricer, samples).ranking("made"), pricer), **more
+    )
 
 
 def some(*strategies, workers=(1, 2, 4)):
@@ -102,7 +104,7 @@ def some(*strategies, workers=(1, 2, 4)):
 
 
 def test_default_space_is_a_product_without_duplicates():
-    plans = list(space.Space(workers=(1, 2), cores=2).plans())
+    plans = list(space.SearchSpace(workers=(1, 2), cores=2).plans())
     assert len(plans) == len(set(plans))
     alone = [p for p in plans if p.workers == 1]
     assert {(p.threads, p.micro_batches) for p in alone} == {(t, m) for t in (1, 2) for m in (1, 2, 4)}
@@ -122,7 +124,7 @@ def test_default_space_is_a_product_without_duplicates():
     cores=st.integers(1, 64) | st.none(),
 )
 def test_threads_fit_the_cores_unless_no_choice_does(workers, threads, cores):
-    actual = space.Space(workers=tuple(workers), cores=cores, threads=None if threads is None else tuple(threads))
+    actual = space.SearchSpace(workers=tuple(workers), cores=cores, threads=None if threads is None else tuple(threads))
     plans = list(actual.plans())
     assert {p.workers for p in plans} == set(workers)
     for plan in plans:
@@ -131,14 +133,16 @@ def test_threads_fit_the_cores_unless_no_choice_does(workers, threads, cores):
 
 
 def test_explicit_lists_are_combined_with_all_options():
-    actual = space.check(workers=2, strategies=["local(every=8)"], compressors=["none", "top_k"], micro_batches=[2])
-    plans = list(space.Space(**actual, cores=2).plans())
+    actual = space.parse_search_lists(
+        workers=2, strategies=["local(every=8)"], compressors=["none", "top_k"], micro_batches=[2]
+    )
+    plans = list(space.SearchSpace(**actual, cores=2).plans())
     whole = [p for p in plans if p.mesh is None]
     assert {(str(p.strategy), p.compress, p.micro_batches) for p in whole} == {
         ("local(every=8)", None, 2),
         ("local(every=8)", "top_k", 2),
     }
-    meshes = space.Space(**space.check(workers=[2, 4, 6], meshes=["pipeline=2", "data=1,tensor=4"]))
+    meshes = space.SearchSpace(**space.parse_search_lists(workers=[2, 4, 6], meshes=["pipeline=2", "data=1,tensor=4"]))
     result = [(p.workers, dict(p.mesh.axes)) for p in meshes.plans() if p.strategy.name == "local"]
     assert [w for w, _ in result] == [2, 4, 4, 6]
     assert (6, {"data": 3, "pipeline": 2}) in result
@@ -146,14 +150,16 @@ def test_explicit_lists_are_combined_with_all_options():
 
 def test_all_list_problems_are_reported_at_once():
     with pytest.raises(InvalidPlan) as e:
-        space.check(workers=[0], threads=[], strategies=["sincronous"], compressors=["zip"], meshes=["tensor"])
+        space.parse_search_lists(
+            workers=[0], threads=[], strategies=["sincronous"], compressors=["zip"], meshes=["tensor"]
+        )
     assert len(e.value.problems) == 5
     assert "Did you mean 'synchronous'?" in str(e.value)
 
 
 def test_invalid_search_options_are_rejected():
     with pytest.raises(InvalidPlan) as e:
-        ranker.check(measure=3, limit=0, price=-1.0, here=False, cluster="dgx_h100", study={})
+        ranker.check_search_options(measure=3, limit=0, price=-1.0, here=False, cluster="dgx_h100", study={})
     assert len(e.value.problems) == 4
     assert "measure=3 on cluster dgx_h100" in str(e.value)
 
@@ -163,14 +169,14 @@ def test_oversized_or_empty_space_is_rejected_with_a_hint():
     with pytest.raises(
         BadInput, match=r"this search has \d+ plans for workers .*, and limit=10.*limit=\d+ \(--limit \d+\)"
     ):
-        space.asked({}, load("ethernet_10g"), **asked, limit=10)
+        space.list_plans({}, load("ethernet_10g"), **asked, limit=10)
     with pytest.raises(BadInput, match="no mesh fits any of them"):
-        space.asked({"meshes": ("tensor=3",), "workers": (2, 4)}, load("ethernet_10g"), **asked, limit=10)
+        space.list_plans({"meshes": ("tensor=3",), "workers": (2, 4)}, load("ethernet_10g"), **asked, limit=10)
 
 
 @pytest.mark.parametrize("cluster", ["laptop", "dgx_h100", "ethernet_10g", "wan"])
 def test_default_spaces_are_within_the_default_limit(cluster):
-    plans = space.asked({}, load(cluster), here=False, cores=2, most=4096, base=Plan(), limit=1000)
+    plans = space.list_plans({}, load(cluster), here=False, cores=2, most=4096, base=Plan(), limit=1000)
     assert 10 < len(plans) <= 1000
 
 
@@ -229,7 +235,7 @@ def test_failing_plans_do_not_end_a_search_and_reasons_are_grouped():
         Plan(strategy="ssp", workers=2, mesh="tensor=2"),
     ]
     result = search(plans, Fake(lambda p: None if p.workers == 4 else 1.0))
-    groups = ranking.grouped(result.refused)
+    groups = ranking.group_by_reason(result.refused)
     assert sorted((same[0].why, len(same)) for same in groups) == [
         ("cannot work", 1),
         ("cannot work", 2),
@@ -294,11 +300,11 @@ def test_knee_is_the_last_doubling_that_gains_fifty_percent():
     st.lists(st.tuples(st.integers(1, 10_000), st.floats(1e-6, 1e3)), min_size=1, max_size=9, unique_by=lambda x: x[0])
 )
 def test_every_point_up_to_the_knee_gains_enough(points):
-    sweep = Sweep(tuple(Point(workers, epoch_s, None, Plan()) for workers, epoch_s in sorted(points)))
+    sweep = Sweep(tuple(WorkerCountPoint(workers, epoch_s, None, Plan()) for workers, epoch_s in sorted(points)))
     gains = [compute_gain(fewer, more) for fewer, more in itertools.pairwise(sweep.points)]
     knee = sweep.points.index(sweep.knee)
-    assert all(gain >= KNEE for gain in gains[:knee])
-    assert knee == len(gains) or gains[knee] < KNEE
+    assert all(gain >= MIN_DOUBLING_GAIN for gain in gains[:knee])
+    assert knee == len(gains) or gains[knee] < MIN_DOUBLING_GAIN
 
 
 # -- measured ----------------------------------------------------------------------------------------------------------
@@ -350,28 +356,28 @@ def test_more_workers_are_advised_only_if_they_are_clearly_faster(with_two_s, er
 
 
 def test_race_corrects_for_machine_speed_between_rounds():
-    laps = [race.Lap("slow", 0, 1.2)]  # alone, while the machine was twice as fast
+    laps = [race.PlanRun("slow", 0, 1.2)]  # alone, while the machine was twice as fast
     for number in range(1, 5):
-        laps += [race.Lap("slow", number, 2.4), race.Lap("fast", number, 2.2)]
-    laps += [race.Lap("slow", 5, 1.2), race.Lap("third", 5, 1.5)]
-    standings = race.standings(laps)
+        laps += [race.PlanRun("slow", number, 2.4), race.PlanRun("fast", number, 2.2)]
+    laps += [race.PlanRun("slow", 5, 1.2), race.PlanRun("third", 5, 1.5)]
+    standings = race.fit_step_times(laps)
     assert standings["fast"].step_s < standings["slow"].step_s < standings["third"].step_s
 
 
 def run_race(true_s, noise, seed):
     """Race plans with these step times by workers, on a machine whose speed changes, and return the ranking."""
-    draw, findings, laps = np.random.default_rng(seed), Findings(), []
+    draw, findings, laps = np.random.default_rng(seed), SearchState(), []
     findings.decide(some("synchronous", workers=true_s), decide)
     plans = list(findings.waiting)
     for number in itertools.count():
         if not plans:
             return findings.ranking("made")
         speed = draw.choice([1.0, 1.5])
-        laps += [race.Lap(plan, number, true_s[plan.workers] * speed * draw.lognormal(0, noise)) for plan in plans]
-        for plan, (step_s, bar) in race.standings(laps).items():
+        laps += [race.PlanRun(plan, number, true_s[plan.workers] * speed * draw.lognormal(0, noise)) for plan in plans]
+        for plan, (step_s, bar) in race.fit_step_times(laps).items():
             runs = sum(lap.plan == plan for lap in laps)
             findings.add(dataclasses.replace(prediction(plan, step_s, bar), runs=runs))
-        plans = race.next_round(findings.ranked)
+        plans = race.choose_next_round(findings.ranked)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -379,21 +385,21 @@ def test_a_race_finds_the_fastest_and_spends_its_runs_on_the_close_ones(seed):
     result = run_race({1: 3.0, 2: 1.12, 3: 1.0, 4: 1.3, 5: 1.35, 6: 9.0}, 0.05, seed)
     runs = {entry.plan.workers: entry.timed.runs for entry in result.ranked}
     assert result.choice.plan.workers == 3
-    assert runs[1] == runs[6] == 1 < race.FEWEST_RUNS <= runs[3]
+    assert runs[1] == runs[6] == 1 < race.MIN_RUNS <= runs[3]
 
 
 def test_a_race_of_equals_ends():
     result = run_race({2: 1.0, 3: 1.0}, 0.0, 0)
-    assert [entry.timed.runs for entry in result.ranked] == [race.MOST_RUNS] * 2
+    assert [entry.timed.runs for entry in result.ranked] == [race.MAX_RUNS] * 2
 
 
 def test_plan_with_one_unlucky_run_runs_again():
-    findings = Findings()
+    findings = SearchState()
     findings.decide(some("synchronous", workers=(1, 2)), decide)
     steady, unlucky = findings.waiting
     findings.add(dataclasses.replace(prediction(steady, 1.0, 0.02), runs=10))
-    findings.add(dataclasses.replace(prediction(unlucky, 1.55, race.LEAST[1]), runs=1))
-    assert unlucky in race.next_round(findings.ranked)
+    findings.add(dataclasses.replace(prediction(unlucky, 1.55, race.MIN_ERROR_BY_RUNS[1]), runs=1))
+    assert unlucky in race.choose_next_round(findings.ranked)
 
 
 # -- parts -------------------------------------------------------------------------------------------------------------
@@ -402,20 +408,23 @@ def test_plan_with_one_unlucky_run_runs_again():
 @given(st.lists(st.integers(1, 10**6), min_size=1, max_size=40, unique=True), st.integers(2, 6))
 def test_measured_shares_are_a_subset_with_both_ends(shares, most):
     ordered = sorted(shares)
-    result = costs.spread_out(ordered, most)
+    result = costs.select_log_spaced(ordered, most)
     assert len(result) <= max(most, 2)
     assert set(result) <= set(ordered)
     assert {ordered[0], ordered[-1]} <= set(result)
 
 
 def test_simulation_mode_is_found_by_a_trial_run():
-    how = {name: costs._how(Plan(strategy=name).strategy, 2) for name in ("local", "gossip", "sandblaster")}
+    how = {
+        name: costs._find_simulation_mode(Plan(strategy=name).strategy, 2)
+        for name in ("local", "gossip", "sandblaster")
+    }
     assert how == {"local": "folded", "gossip": "ranks", "sandblaster": "numbers"}
 
 
 @given(st.floats(0, 10), st.floats(0, 10), st.floats(0, 10), st.floats(0, 10))
 def test_bottleneck_is_the_largest_part_of_a_step(compute, communicate, wait, update):
-    name, share = ranking.bound(StepParts(compute, communicate, wait, update))
+    name, share = ranking.find_bottleneck(StepParts(compute, communicate, wait, update))
     assert name in ("computing", "communicating", "waiting")
     assert 1 / 3 - 1e-9 <= share <= 1
 
@@ -426,7 +435,7 @@ def test_ranking_converts_to_json():
     assert table["choice"]["workers"] == 4
     assert table["worth"]["knee"] == 4
     assert [each["learning"] for each in table["apart"]] == ["unknown", "unknown"]
-    assert Refused(Plan(), "memory", "").why == "memory"
+    assert RejectedPlan(Plan(), "memory", "").why == "memory"
     assert isinstance(result.ranked[0], Ranked)
 
 

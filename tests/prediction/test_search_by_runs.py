@@ -15,18 +15,18 @@ import torch
 import manyhands as mh
 from manyhands import cli
 from manyhands._internal.host import cpus
-from manyhands.api import resolved
+from manyhands.api import resolve_for_machine
 from manyhands.api.common import search_stages, trial_run
 from manyhands.cli import options
-from manyhands.cli.arguments.request import requested
-from manyhands.cli.documents.search import options_text
+from manyhands.cli.arguments.request import build_task_and_plan
+from manyhands.cli.documents.search import format_train_options
 from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
 from manyhands.launch.interruption import Terminated
 from manyhands.operators.bindings import library
 from manyhands.prediction.search import costs
-from manyhands.prediction.search.target import Curve
+from manyhands.prediction.search.target import LearningRun
 from manyhands.prediction.step_time.extrapolation import ShortRun
-from manyhands.simulation.scaling.target import Target
+from manyhands.simulation.scaling.target import MetricTarget
 from tests.prediction.test_search import prediction
 
 TASK = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.5)")
@@ -44,8 +44,8 @@ def steps(monkeypatch):
         steps.ran.append(plan)
         return ShortRun(prediction(plan, 10 * step_s, 0.0).summary, step_s)
 
-    monkeypatch.setattr(cpus, "cores", lambda: 2)
-    monkeypatch.setattr(trial_run, "short_run", short_run)
+    monkeypatch.setattr(cpus, "count_usable_cores", lambda: 2)
+    monkeypatch.setattr(trial_run, "run_trial", short_run)
     return steps
 
 
@@ -95,21 +95,21 @@ def test_modeling_failure_keeps_the_measured_plans(steps, monkeypatch):
     def profiles(*_, **__):
         raise WorkerFailed(0, 0, "too many", "")
 
-    monkeypatch.setattr(costs, "profiles", profiles)
+    monkeypatch.setattr(costs, "measure_profiles", profiles)
     result = mh.search(TASK, **FEW, workers=[1, 16], plan=EAGER)
     assert result.choice.plan.workers == 1
     assert {(each.plan.workers, each.why) for each in result.refused} == {(16, "no price")}
 
 
 def test_plan_that_fails_to_train_stays_rejected(steps, monkeypatch):
-    simulate = Curve.simulate
+    simulate = LearningRun.simulate
 
     def diverging(curve, given, entry):
         if entry.plan.strategy.name == "local":
             raise NonFiniteLoss(3)
         return simulate(curve, given, entry)
 
-    monkeypatch.setattr(Curve, "simulate", diverging)
+    monkeypatch.setattr(LearningRun, "simulate", diverging)
     steps.take = lambda plan: 1e-3
     result = mh.search(TASK, **FEW, plan=EAGER, target="loss=2")
     assert ([each.plan.strategy.name for each in result.refused], result.apart) == (["local"], ())
@@ -160,8 +160,8 @@ def test_advised_options_reproduce_the_plan(steps):
     result = mh.search(TASK, workers=[2], compressors=["none", "top_k"], strategies=["synchronous"], plan=EAGER)
     assert len(result.ranked + result.apart) >= 6
     for entry in result.ranked + result.apart:
-        _, asked, _ = requested(options.parse(["train", *shlex.split(options_text(entry.plan))]))
-        decided = resolved(TASK, asked).plan
+        _, asked, _ = build_task_and_plan(options.parse(["train", *shlex.split(format_train_options(entry.plan))]))
+        decided = resolve_for_machine(TASK, asked).plan
         assert decided.strategy == entry.plan.strategy
         assert (decided.mesh, decided.micro_batches) == (entry.plan.mesh, entry.plan.micro_batches)
 
@@ -176,21 +176,23 @@ def test_advised_options_reproduce_the_plan(steps):
     ],
 )
 def test_the_advised_options_keep_what_train_would_decide_otherwise(given):
-    plan = resolved(TASK, mh.Plan(workers=2, engine="eager", **given)).plan
-    _, asked, _ = requested(options.parse(["train", *shlex.split(options_text(plan))]))
-    assert resolved(TASK, asked).plan == plan
+    plan = resolve_for_machine(TASK, mh.Plan(workers=2, engine="eager", **given)).plan
+    _, asked, _ = build_task_and_plan(options.parse(["train", *shlex.split(format_train_options(plan))]))
+    assert resolve_for_machine(TASK, asked).plan == plan
 
 
 @pytest.mark.parametrize(("gpus", "device"), [(0, ""), (1, " --device cpu")])
 def test_the_advised_options_name_the_cpu_only_beside_a_gpu(monkeypatch, gpus, device):
-    plan = resolved(TASK, mh.Plan(workers=1, threads=1, engine="eager", device="cpu")).plan
+    plan = resolve_for_machine(TASK, mh.Plan(workers=1, threads=1, engine="eager", device="cpu")).plan
     monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
-    assert options_text(plan) == f"--workers 1 --threads 1 --engine eager{device}"
+    assert format_train_options(plan) == f"--workers 1 --threads 1 --engine eager{device}"
 
 
 def test_the_samples_to_a_target_lie_between_two_evaluations():
     history = [{"samples": n, "test_loss": loss} for n, loss in ((100, None), (200, 1.0), (300, 0.6), (400, 0.2))]
-    curves = [Curve(Target("test_loss", value, higher=False), deadline=math.inf) for value in (2.0, 0.5, 0.1)]
+    curves = [
+        LearningRun(MetricTarget("test_loss", value, higher=False), deadline=math.inf) for value in (2.0, 0.5, 0.1)
+    ]
     for curve in curves:
         curve.history = history
     assert [curve.samples_to_target for curve in curves] == [200, 325, None]
@@ -286,9 +288,9 @@ def test_a_target_needs_a_test_set():
 
 @pytest.mark.slow
 def test_a_real_search_runs_every_plan_and_leaves_the_model_untrained(monkeypatch):
-    monkeypatch.setattr(trial_run, "MOST_STEPS", 16)
+    monkeypatch.setattr(trial_run, "MAX_STEPS", 16)
     monkeypatch.setattr(search_stages.race, "ENOUGH_RUNS", 3)
-    monkeypatch.setattr(search_stages.race, "MOST_RUNS", 3)
+    monkeypatch.setattr(search_stages.race, "MAX_RUNS", 3)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 4))
     data = torch.eye(4).repeat(20, 1), torch.arange(80) % 4
     before = {name: value.clone() for name, value in model.state_dict().items()}

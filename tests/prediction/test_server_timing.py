@@ -5,14 +5,14 @@ import pytest
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.plan import strategy_from
-from manyhands.prediction.calibration.timestamps import handed_over, median_and_spread
+from manyhands.plan import parse_strategy
+from manyhands.prediction.calibration.timestamps import compute_median_and_spread, time_lock_handover
 from manyhands.prediction.profiles import server_timing
-from manyhands.prediction.profiles.server_timing import Visits
+from manyhands.prediction.profiles.server_timing import ServerVisitTimer
 from manyhands.replica.data_replica import DataReplica
 from manyhands.simulation.sized import run
 from manyhands.testing import run_ranks
-from tests.simulation.runs import COMPUTE_S, Flat, sized
+from tests.simulation.runs import COMPUTE_S, ConstantExchangeCosts, sized
 
 
 def visiting(comm: Communicator, text: str, optimizer: type, kinds: list) -> tuple:
@@ -24,7 +24,7 @@ def visiting(comm: Communicator, text: str, optimizer: type, kinds: list) -> tup
     before = [piece.flat.clone() for piece in replica.pieces]
     for piece in replica.pieces:
         piece.grad.fill_(1.0)
-    result = Visits(strategy_from(text), replica, comm, kinds).take(0.0, 0.0)
+    result = ServerVisitTimer(parse_strategy(text), replica, comm, kinds).measure(0.0, 0.0)
     return result, all(map(torch.equal, before, (piece.flat for piece in replica.pieces)))
 
 
@@ -42,34 +42,35 @@ def test_every_visit_kind_is_timed_and_parameters_are_restored(text, optimizer, 
         counted = {name: sum(name in kind for kind in kinds) for name in ("push", "pull")}
         for name, times in counted.items():
             mine = [(n_B, s) for operation, n_B, s in result if operation == name]
-            assert len(mine) == times * server_timing.FEWEST
+            assert len(mine) == times * server_timing.MIN_VISITS
             assert all(n_B == 4 * 35 and s > 0 for n_B, s in mine)
 
 
 def test_visits_become_curves_with_a_knot_for_each_size():
     first = [("push", 400, 1.0), ("push", 400, 3.0), ("push", 80, 1.0), ("pull", 400, 0.5)]
     push, pull = sorted(
-        server_timing.curves([first, [("push", 400, 2.0)]], "shared", 2), key=lambda curve: curve.at(400)
+        server_timing.build_visit_curves([first, [("push", 400, 2.0)]], "shared", 2),
+        key=lambda curve: curve.interpolate_time_s(400),
     )[::-1]
     assert (push.operation, push.sizes_B, push.seconds) == ("push", (80, 400), (1.0, 2.0))
-    assert (pull.operation, pull.at(400), pull.ranks) == ("pull", 0.5, 2)
-    assert server_timing.curves([[], []], "shared", 2) == ()
+    assert (pull.operation, pull.interpolate_time_s(400), pull.ranks) == ("pull", 0.5, 2)
+    assert server_timing.build_visit_curves([[], []], "shared", 2) == ()
 
 
 def test_lock_handover_is_timed_from_release_to_acquisition():
     left = np.array([[1.0, 5.0, 3.0], [2.0, 4.0, 9.0]])
     got = np.array([[np.nan, 4.25, np.nan], [1.5, np.nan, np.nan]])
-    late = handed_over(left, got)
+    late = time_lock_handover(left, got)
     assert late[:2].tolist() == [0.5, 0.25]
     assert np.isnan(late[2])
-    assert median_and_spread(late)[0] == 0.375
-    assert median_and_spread(late[2:]) == (0.0, 0.0)
+    assert compute_median_and_spread(late)[0] == 0.375
+    assert compute_median_and_spread(late[2:]) == (0.0, 0.0)
 
 
 # -- in virtual time ---------------------------------------------------------------------------------------------------
 
 
-class Served(Flat):
+class Served(ConstantExchangeCosts):
     """Fake costs in which a pull takes half as long as a push."""
 
     def __call__(self, operation):

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional as F
 
-from manyhands.cluster import Figure, load
+from manyhands.cluster import Quantity, load
 from manyhands.literature.formulas import wait_free
 from manyhands.prediction.analytic import data_sheet, operations
-from manyhands.prediction.analytic.data_sheet import operator_s
-from manyhands.prediction.analytic.operations import Operation
+from manyhands.prediction.analytic.data_sheet import estimate_operator_s
+from manyhands.prediction.analytic.operations import TracedOperator
 
 GPU = replace(load("dgx1_p100").device, dispatch=None)
 CORE = replace(load("laptop").device, dispatch=None)
@@ -25,72 +25,76 @@ def convolution(c_in, c_out, size, kernel, *, stride=1, backward=False):
         layer = nn.Sequential(nn.Conv2d(3, c_in, 1), nn.Conv2d(c_in, c_out, kernel, stride, kernel // 2))
         x, target = torch.empty(4, 3, size, size), torch.empty(0)
     name = "convolution_backward" if backward else "convolution"
-    step = operations.count(layer, x, target, lambda y, t: y.sum())
+    step = operations.trace_step(layer, x, target, lambda y, t: y.sum())
     return next(x for x in step if x.name == name and x.module == "1")
 
 
 def roof(op, device):
-    return max(op.flops / device.peak_of("float32"), op.moved_B / device.memory_bandwidth.si)
+    return max(op.flops / device.get_peak_flops("float32"), op.moved_B / device.memory_bandwidth.si)
 
 
 def test_elementwise_operator_is_memory_bound():
-    op = Operation("relu", "forward", "", ((1000, 1000),), ((1000, 1000),), "float32", 10**6, 4 * 10**6, 4 * 10**6)
-    assert operator_s(op, GPU) == 8e6 / 732e9
+    op = TracedOperator("relu", "forward", "", ((1000, 1000),), ((1000, 1000),), "float32", 10**6, 4 * 10**6, 4 * 10**6)
+    assert estimate_operator_s(op, GPU) == 8e6 / 732e9
 
 
 def test_direct_convolution_takes_its_roofline_time():
     op = convolution(64, 128, 32, 1)
-    assert operator_s(op, GPU) == pytest.approx(roof(op, GPU), rel=0.01)  # bias apart
+    assert estimate_operator_s(op, GPU) == pytest.approx(roof(op, GPU), rel=0.01)  # bias apart
     strided = convolution(64, 128, 32, 3, stride=2)
-    assert operator_s(strided, GPU) >= roof(strided, GPU) * 0.99
+    assert estimate_operator_s(strided, GPU) >= roof(strided, GPU) * 0.99
 
 
 @pytest.mark.parametrize("backward", [False, True])
 def test_winograd_is_used_if_faster_and_gains_at_most_four_times(backward):
     op = convolution(512, 512, 32, 3, backward=backward)
-    assert roof(op, GPU) / 4 < operator_s(op, GPU) < roof(op, GPU) / 1.5
+    assert roof(op, GPU) / 4 < estimate_operator_s(op, GPU) < roof(op, GPU) / 1.5
 
 
 def test_narrow_layers_gain_nothing_from_winograd():
     op = convolution(64, 3, 32, 3)
-    assert operator_s(op, CORE) <= roof(op, CORE)
+    assert estimate_operator_s(op, CORE) <= roof(op, CORE)
 
 
 def test_partial_tiles_cost_time_on_gpu_but_not_on_cpu():
     whole, more = convolution(64, 128, 32, 1), convolution(64, 129, 32, 1)
-    fast = replace(GPU, memory_bandwidth=Figure(90, "TB/s", "made up"))
-    assert operator_s(more, fast) / operator_s(whole, fast) == pytest.approx(192 / 128, rel=1e-9)
-    stream = replace(CORE, memory_bandwidth=Figure(90, "TB/s", "made up"))
-    assert operator_s(more, stream) / operator_s(whole, stream) == pytest.approx(129 / 128, rel=1e-9)
+    fast = replace(GPU, memory_bandwidth=Quantity(90, "TB/s", "made up"))
+    assert estimate_operator_s(more, fast) / estimate_operator_s(whole, fast) == pytest.approx(192 / 128, rel=1e-9)
+    stream = replace(CORE, memory_bandwidth=Quantity(90, "TB/s", "made up"))
+    assert estimate_operator_s(more, stream) / estimate_operator_s(whole, stream) == pytest.approx(129 / 128, rel=1e-9)
 
 
 def test_batch_norm_reads_its_operand_twice():
     with torch.device("meta"):
-        step = operations.count(nn.BatchNorm2d(64), torch.empty(8, 64, 32, 32), torch.empty(0), lambda y, t: y.sum())
+        step = operations.trace_step(
+            nn.BatchNorm2d(64), torch.empty(8, 64, 32, 32), torch.empty(0), lambda y, t: y.sum()
+        )
     forward = next(x for x in step if x.phase == "forward" and "batch_norm" in x.name)
     image_B = 4 * 8 * 64 * 32 * 32
-    assert operator_s(forward, GPU) == pytest.approx(3 * image_B / 732e9, rel=0.01)
+    assert estimate_operator_s(forward, GPU) == pytest.approx(3 * image_B / 732e9, rel=0.01)
 
 
 def test_operator_takes_at_least_the_dispatch_time():
-    op = Operation("relu", "forward", "", ((10,),), ((10,),), "float32", 10, 40, 40)
-    assert operator_s(op, load("dgx1_p100").device) == pytest.approx(5e-6, rel=1e-12)
+    op = TracedOperator("relu", "forward", "", ((10,),), ((10,),), "float32", 10, 40, 40)
+    assert estimate_operator_s(op, load("dgx1_p100").device) == pytest.approx(5e-6, rel=1e-12)
 
 
 @given(st.floats(0.05, 1.0), st.floats(0.05, 1.0))
 def test_each_efficiency_scales_its_own_roofline_term(compute, memory):
     device = replace(
-        GPU, efficiency=Figure(compute, "ratio", "made up"), memory_efficiency=Figure(memory, "ratio", "made up")
+        GPU, efficiency=Quantity(compute, "ratio", "made up"), memory_efficiency=Quantity(memory, "ratio", "made up")
     )
-    moving = Operation("relu", "forward", "", ((1000, 1000),), ((1000, 1000),), "float32", 0, 4 * 10**6, 4 * 10**6)
-    product = Operation("mm", "forward", "", ((64, 64),) * 2, ((64, 64),), "float32", 10**12, 1, 1)
-    assert operator_s(moving, device) == pytest.approx(operator_s(moving, GPU) / memory, rel=1e-12)
-    assert operator_s(product, device) == pytest.approx(operator_s(product, GPU) / compute, rel=1e-12)
+    moving = TracedOperator("relu", "forward", "", ((1000, 1000),), ((1000, 1000),), "float32", 0, 4 * 10**6, 4 * 10**6)
+    product = TracedOperator("mm", "forward", "", ((64, 64),) * 2, ((64, 64),), "float32", 10**12, 1, 1)
+    assert estimate_operator_s(moving, device) == pytest.approx(estimate_operator_s(moving, GPU) / memory, rel=1e-12)
+    assert estimate_operator_s(product, device) == pytest.approx(estimate_operator_s(product, GPU) / compute, rel=1e-12)
 
 
 def test_a_step_is_the_sum_of_its_operators():
-    step = operations.count(nn.Linear(30, 20), torch.zeros(7, 30), torch.zeros(7, dtype=torch.long), F.cross_entropy)
-    assert data_sheet.step_s(step, GPU) == math.fsum(operator_s(x, GPU) for x in step)
+    step = operations.trace_step(
+        nn.Linear(30, 20), torch.zeros(7, 30), torch.zeros(7, dtype=torch.long), F.cross_entropy
+    )
+    assert data_sheet.estimate_step_s(step, GPU) == math.fsum(estimate_operator_s(x, GPU) for x in step)
 
 
 # -- wait-free back-propagation ----------------------------------------------------------------------------------------

@@ -8,16 +8,16 @@ import pytest
 
 import manyhands as mh
 from manyhands import api
-from manyhands.communication.transports.common.events import Operation
-from manyhands.prediction.context import Given
+from manyhands.communication.transports.common.events import CommOperation
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles.grid import interpolate_profiles
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.step_time.step_cost import compute_step_cost
 from tests.prediction.clusters import make_cluster
 
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=64, steps=8)
-AVERAGE = Operation("all_reduce", 2440, 2, (0, 1))
-IN_MODEL = Operation("all_reduce", 4000, 2, (0, 1), purpose="cut")
+AVERAGE = CommOperation("all_reduce", 2440, 2, (0, 1))
+IN_MODEL = CommOperation("all_reduce", 4000, 2, (0, 1), purpose="cut")
 PROFILE = StepProfile(compute_s=1e-3, update_s=1e-4, rest_s=5e-5, samples=32, elements=610, factors=np.ones((4, 2)))
 PARTITIONED = dataclasses.replace(PROFILE, exchanges=((IN_MODEL, 3.0),), cut_exchanges=((IN_MODEL, 3.0),))
 PIPELINED = dataclasses.replace(
@@ -26,8 +26,8 @@ PIPELINED = dataclasses.replace(
 
 
 def compute_step_s(options, profile, cluster):
-    plan = api.resolved(TASK, mh.Plan(transport="gloo", threads=1, engine="eager", **options)).plan
-    given = Given(TASK, cluster, *api.built(TASK, None), here=False)
+    plan = api.resolve_for_machine(TASK, mh.Plan(transport="gloo", threads=1, engine="eager", **options)).plan
+    given = PredictionContext(TASK, cluster, *api.build_model_and_data(TASK, None), here=False)
     summary = compute_step_cost(given, plan, profile, steps=8).summary
     return summary.wall_s / summary.steps
 
@@ -62,13 +62,13 @@ def test_one_partitioned_profile_costs_each_cluster_its_own_exchanges():
     slow_s, fast_s, again_s = (compute_step_s({"mesh": "tensor=2"}, PARTITIONED, each) for each in (slow, fast, slow))
     assert again_s == slow_s
     # An all-reduce between two ranks is one message, and a step has three.
-    saved_s = slow.link("between").seconds(4000) - fast.link("between").seconds(4000)
+    saved_s = slow.get_link("between").transfer_time_s(4000) - fast.get_link("between").transfer_time_s(4000)
     assert slow_s - fast_s == pytest.approx(3 * saved_s)
 
 
 def test_a_pipeline_of_one_micro_batch_pays_one_hop_each_way():
     cluster = make_cluster()
-    expected_s = 6e-3 + 2 * cluster.link("between").seconds(800) + PIPELINED.update_s + PIPELINED.rest_s
+    expected_s = 6e-3 + 2 * cluster.get_link("between").transfer_time_s(800) + PIPELINED.update_s + PIPELINED.rest_s
     assert compute_step_s({"mesh": "pipeline=2", "micro_batches": 1}, PIPELINED, cluster) == pytest.approx(expected_s)
 
 

@@ -17,10 +17,10 @@ from manyhands.interfaces import Spread
 from manyhands.launch import environment
 from manyhands.operators.bindings import library
 from manyhands.prediction import calibration
-from manyhands.prediction.step_time.extrapolation import ShortRun, error_of
+from manyhands.prediction.step_time.extrapolation import ShortRun, estimate_error
 from manyhands.reports.terminal import render_text
 from manyhands.training import short_run
-from manyhands.training.logging.step_timer import Cost
+from manyhands.training.logging.step_timer import StepTimer
 from validation import trials, unseen
 
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", steps=1000)
@@ -29,15 +29,15 @@ ALONE = mh.Plan(workers=1, threads=1, engine="eager")
 
 @pytest.fixture(autouse=True)
 def brief(monkeypatch):
-    monkeypatch.setattr(trial_run, "MOST_STEPS", 8)
-    monkeypatch.setattr(trial_run, "RUNS", 2)
-    monkeypatch.setattr(trial_run, "LONGEST_S", math.inf)
+    monkeypatch.setattr(trial_run, "MAX_STEPS", 8)
+    monkeypatch.setattr(trial_run, "TRIAL_RUNS", 2)
+    monkeypatch.setattr(trial_run, "MAX_TRIALS_S", math.inf)
 
 
 def taking(monkeypatch, *steps_s):
     run = mh.train(dataclasses.replace(TASK, steps=1), ALONE, progress=False).summary
     runs = [ShortRun(dataclasses.replace(run, step_s=Spread(s, s, s)), 2 * s) for s in steps_s]
-    monkeypatch.setattr(trial_run, "short_runs", lambda *_: runs)
+    monkeypatch.setattr(trial_run, "run_trials", lambda *_: runs)
 
 
 def test_the_step_is_the_median_and_the_whole_run_follows_the_mean(monkeypatch):
@@ -47,15 +47,15 @@ def test_the_step_is_the_median_and_the_whole_run_follows_the_mean(monkeypatch):
     assert guess.summary.train_loss is guess.summary.test_accuracy is None
 
 
-@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 def test_short_run_excludes_steps_verified_against_torch(monkeypatch):
-    took, costs = Cost.took, []
+    took, costs = StepTimer.add_step, []
 
     def take_fixed_time(cost, run, _):
         costs.append(cost)
         took(cost, run, 0.004 if len(cost.times) + 1 in (1, 2, 4, 8) else 0.001)
 
-    monkeypatch.setattr(Cost, "took", take_fixed_time)
+    monkeypatch.setattr(StepTimer, "add_step", take_fixed_time)
     model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.LayerNorm(64), torch.nn.Linear(64, 10))
     guess = mh.predict(dataclasses.replace(TASK, model=model), mh.Plan(workers=1, threads=1), memory=False)
     assert (guess.plan.engine, costs[-1].checked) == ("native", {7})
@@ -73,14 +73,14 @@ def test_inconsistent_runs_give_a_range_and_a_note(monkeypatch):
 @pytest.mark.parametrize("runs", [2, 3, 5])
 def test_nine_in_ten_further_runs_lie_within_the_bar(runs):
     draws = np.random.default_rng(0).lognormal(sigma=0.2, size=(400, runs + 1)).tolist()
-    within = [abs(np.log(later / np.median(seen))) <= np.log1p(error_of(seen)) for later, *seen in draws]
+    within = [abs(np.log(later / np.median(seen))) <= np.log1p(estimate_error(seen)) for later, *seen in draws]
     assert 0.9 <= np.mean(within) < 0.99
 
 
 def looks(step_s, period=1, warm_up=5):
     """Return the steps at which a run of 0.2 s checks the clock; ``step_s`` maps a step's number to its time."""
-    steps = [short_run.FIRST_LOOK]
-    while look := short_run.next_look([step_s(n) for n in range(steps[-1])], warm_up, 0.2, period):
+    steps = [short_run.FIRST_CHECK_STEP]
+    while look := short_run.choose_next_check([step_s(n) for n in range(steps[-1])], warm_up, 0.2, period):
         steps.append(look)
     return steps
 
@@ -99,8 +99,8 @@ def test_fast_first_steps_do_not_prolong_a_short_run():
 
 def test_run_with_slow_steps_takes_few_steps(monkeypatch):
     assert looks(lambda _: 5.0, warm_up=2) == [2, 3]
-    monkeypatch.setattr(short_run, "SLOW_S", 0.0)
-    monkeypatch.setattr(short_run, "LONG_S", 0.0)
+    monkeypatch.setattr(short_run, "SLOW_STEP_S", 0.0)
+    monkeypatch.setattr(short_run, "MIN_STEPS_BUDGET_S", 0.0)
     monkeypatch.setattr(trial_run, "RUN_S", 1e-9)
     seen = []
 
@@ -120,7 +120,7 @@ def test_short_run_preserves_the_model_and_random_state(by_factory):
     before = {name: value.clone() for name, value in model.state_dict().items()}
     generators = np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
     task = mh.Task(model=(lambda: model) if by_factory else model, data=data, batch_size=10)
-    assert mh.predict(task, ALONE, memory=False).runs == trial_run.RUNS
+    assert mh.predict(task, ALONE, memory=False).runs == trial_run.TRIAL_RUNS
     torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)
     assert (np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == generators
 
@@ -138,7 +138,7 @@ class PartlyUsed(torch.nn.Module):
 def test_short_runs_leave_the_warnings_to_the_real_run(transport, capfd, caplog):
     task = mh.Task(model=PartlyUsed(), data=(torch.randn(20, 4), torch.arange(20) % 3), batch_size=10)
     plan = mh.Plan(workers=2, transport=transport, engine="eager")
-    assert mh.predict(task, plan, memory=False).runs == trial_run.RUNS
+    assert mh.predict(task, plan, memory=False).runs == trial_run.TRIAL_RUNS
     assert "not updated" not in caplog.text + capfd.readouterr().err
     mh.train(task, ALONE, progress=False)
     assert caplog.text.count("not updated") == 1
@@ -161,7 +161,7 @@ def test_short_run_preserves_stream_position_and_loss_buffers():
     rows, loss = Rows(), Counting()
     loss.register_buffer("seen", torch.zeros(()))
     task = mh.Task(model=torch.nn.Linear(4, 3), data=rows, loss=loss, batch_size=10, steps=9)
-    assert mh.predict(task, ALONE, memory=False).runs == trial_run.RUNS
+    assert mh.predict(task, ALONE, memory=False).runs == trial_run.TRIAL_RUNS
     assert (rows.place, loss.seen) == (0, 0)
 
 
@@ -208,26 +208,26 @@ def test_an_epoch_has_the_steps_of_the_users_loader():
 
 @pytest.mark.slow
 def test_a_plan_that_does_not_fit_is_not_started(monkeypatch):
-    monkeypatch.setattr(environment, "memory_B", lambda: 10**8)
-    assert calibration.look().cluster is None
+    monkeypatch.setattr(environment, "get_memory_B", lambda: 10**8)
+    assert calibration.look_up_calibration().cluster is None
     guess = mh.predict(TASK, ALONE)
     assert guess.runs == 0
     assert any("out of memory" in note for note in guess.notes)
 
 
 def test_a_machine_that_is_not_calibrated_has_its_own_cores(monkeypatch):
-    monkeypatch.setattr(cpus, "cores", lambda: 24)
-    assert resolve_plan.assumed_machine().devices_per_node == 24
+    monkeypatch.setattr(cpus, "count_usable_cores", lambda: 24)
+    assert resolve_plan.build_uncalibrated_cluster().devices_per_node == 24
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("network", unseen.NETWORKS)
 def test_the_frozen_networks_are_predicted(network):
-    task = trials.task_of(network, 32)
+    task = trials.build_task(network, 32)
     prediction = mh.predict(task, ALONE)
     summary = prediction.summary
-    model, _ = api.built(task, None)
-    assert (prediction.runs, prediction.sources) == (trial_run.RUNS, {"run": 1.0})
+    model, _ = api.build_model_and_data(task, None)
+    assert (prediction.runs, prediction.sources) == (trial_run.TRIAL_RUNS, {"run": 1.0})
     assert summary.parameters == sum(parameter.numel() for parameter in model.parameters())
     assert (summary.global_batch, summary.sent_B_per_step) == (32, 0)
     assert summary.peak_memory_B > 2 * 4 * summary.parameters  # weights and gradients in float32

@@ -53,14 +53,14 @@ SIZES = {"a": 6e8, "b": 3e8, "c": 1e8}
 
 def test_single_device_exchanges_only_with_the_host():
     for way in ("parameter_server/gpu", "replicated_nccl", "replicated_no_nccl", "dist_device_sync"):
-        alone = exchange.of(way, load("gce_k80"), 1, SIZES, None)
+        alone = exchange.build_exchange(way, load("gce_k80"), 1, SIZES, None)
         assert (alone.pull_s_per_B, alone.push_s_per_B, alone.after_s) == (0, 0, 0)
-    assert exchange.of("parameter_server/cpu", load("gce_k80"), 1, SIZES, None).pull_s_per_B > 0
+    assert exchange.build_exchange("parameter_server/cpu", load("gce_k80"), 1, SIZES, None).pull_s_per_B > 0
 
 
 def test_arrays_are_put_on_the_emptiest_device():
-    assert exchange.largest_load([6, 3, 1, 2], 2) == 6
-    assert exchange.largest_load([1] * 8, 4) == 2
+    assert exchange.compute_largest_load([6, 3, 1, 2], 2) == 6
+    assert exchange.compute_largest_load([1] * 8, 4) == 2
 
 
 def test_host_reduction_follows_last_gradient_and_grows_with_devices():
@@ -70,25 +70,27 @@ def test_host_reduction_follows_last_gradient_and_grows_with_devices():
 
 def test_limits_are_cumulative_and_skip_unknown_devices():
     k80, other = load("gce_k80").device, load("dgx_a100").device
-    result = [limits.limited(k80, limit) for limit in limits.Limit]
-    assert [d.peak_of("float32") / 4.37e12 for d in result] == pytest.approx([1, 0.64, 0.64, 0.64 * 2 / 3], rel=1e-12)
+    result = [limits.derate_device(k80, limit) for limit in limits.Limit]
+    assert [d.get_peak_flops("float32") / 4.37e12 for d in result] == pytest.approx(
+        [1, 0.64, 0.64, 0.64 * 2 / 3], rel=1e-12
+    )
     assert [d.memory_bandwidth.si / 240e9 for d in result] == pytest.approx([1, 1, 0.8, 0.8], rel=1e-12)
-    assert limits.limited(other, limits.Limit.ISSUE) == other
+    assert limits.derate_device(other, limits.Limit.ISSUE) == other
 
 
 def test_intra_node_ring_moves_the_ring_all_reduce_volume():
-    link = load("dgx1_p100").link("within")
-    result = exchange.of("replicated_nccl", load("dgx1_p100"), 8, SIZES, None)
+    link = load("dgx1_p100").get_link("within")
+    result = exchange.build_exchange("replicated_nccl", load("dgx1_p100"), 8, SIZES, None)
     assert result.push_s_per_B == pytest.approx(2 * 7 / 8 / link.bandwidth_Bps(8), rel=1e-12)
 
 
 def test_servers_on_the_nodes_share_their_ports():
     cluster = load("ec2_p2_8xlarge")
-    within = exchange.of("distributed_replicated_ps_sync", cluster, 8, SIZES, None)
-    across = exchange.of("distributed_replicated_ps_sync", cluster, 32, SIZES, None)
-    network = (across.push_s_per_B - within.push_s_per_B) * cluster.link("between").bandwidth_Bps(1)
+    within = exchange.build_exchange("distributed_replicated_ps_sync", cluster, 8, SIZES, None)
+    across = exchange.build_exchange("distributed_replicated_ps_sync", cluster, 32, SIZES, None)
+    network = (across.push_s_per_B - within.push_s_per_B) * cluster.get_link("between").bandwidth_Bps(1)
     assert network == pytest.approx(2 * 3 / 4, rel=1e-12)  # 2(W − 1)/W with a server a node
-    fewer = exchange.of("distributed_replicated_ps_sync", cluster, 32, SIZES, 2)
+    fewer = exchange.build_exchange("distributed_replicated_ps_sync", cluster, 32, SIZES, 2)
     assert fewer.push_s_per_B > across.push_s_per_B
 
 
@@ -148,7 +150,7 @@ def _write(path, columns, rows):
 def test_fit_recovers_the_constant_and_predicts_held_out_rows(tmp_path):
     written(tmp_path)
     rows = tables.images(tmp_path)
-    result = published.constants(rows)
+    result = published.fit_constants(rows)
     assert set(result) == {("K80", "tensorflow"), ("K80", "mxnet")}
     assert list(result.values()) == pytest.approx([TRUE, TRUE], rel=1e-9)
     for r in rows:
@@ -157,7 +159,7 @@ def test_fit_recovers_the_constant_and_predicts_held_out_rows(tmp_path):
 
 def test_held_out_rows_do_not_move_the_constants(tmp_path):
     written(tmp_path, change=lambda r: 1.0 if r.devices == 1 else 3.0)
-    assert list(published.constants(tables.images(tmp_path)).values()) == pytest.approx([TRUE, TRUE], rel=1e-9)
+    assert list(published.fit_constants(tables.images(tmp_path)).values()) == pytest.approx([TRUE, TRUE], rel=1e-9)
 
 
 def test_report_shows_good_and_bad_results(tmp_path, capsys):
@@ -204,14 +206,14 @@ CLAIMS = (
 
 def test_page_has_a_row_for_every_metric_that_a_command_writes():
     lines = page.PAGE.read_text(encoding="utf-8").splitlines()
-    assert len({page.row_of(claim, lines) for claim in CLAIMS}) == len(CLAIMS)
+    assert len({page.find_row(claim, lines) for claim in CLAIMS}) == len(CLAIMS)
 
 
 def test_command_writes_its_metrics_into_the_page(tmp_path, monkeypatch):
     path = tmp_path / "results.md"
     path.write_text("| claim | value | command |\n|---|---|---|\n| a | 1 s | `x` |\n| b | 1 s | `y` |\n")
     monkeypatch.setattr(page, "PAGE", path)
-    page.write(costs.figures([("a", 3.0, "2 s"), ("b", 0.25, "0.5 s")]))
+    page.write(costs.compute_results([("a", 3.0, "2 s"), ("b", 0.25, "0.5 s")]))
     assert path.read_text().splitlines()[2:] == ["| a | 3.00 s | `x` |", "| b | 0.25 s | `y` |"]
     with pytest.raises(ValueError, match="0 rows that begin with 'c'"):
         page.write({"c": ("1", True)})

@@ -12,7 +12,7 @@ from torch.func import functional_call
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 import manyhands as mh
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 
 SGD = functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 #: Where a gradient is zero but for rounding, Adam would make steps of rounding errors with a smaller ``eps``.
@@ -49,7 +49,7 @@ class Project:
         if self.is_fed:
             loader = self.data if isinstance(self.data, DataLoader) else DataLoader(self.data, self.batch_size)
             return iter(loader)
-        return map(self.rows, order(len(self), 0, epoch).split(self.batch_size or len(self)))
+        return map(self.rows, make_permutation(len(self), 0, epoch).split(self.batch_size or len(self)))
 
     def rows(self, indices: torch.Tensor) -> Any:
         """A batch, as a `DataLoader` would make it."""
@@ -60,16 +60,16 @@ class Project:
         return {k: v[indices] for k, v in x.items()} if isinstance(x, dict) else x[indices], y[indices]
 
 
-def made(project: Project) -> nn.Module:
+def build_model(project: Project) -> nn.Module:
     """Build the model in its initial state."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return project.model()
 
 
-def in_a_loop(project: Project, workers: int) -> nn.Module:
+def train_plain_loop(project: Project, workers: int) -> nn.Module:
     """Train with a plain PyTorch loop."""
-    model = made(project)
+    model = build_model(project)
     if "named_parameters" in inspect.signature(project.optimizer).parameters:
         optimizer = project.optimizer(named_parameters=model.named_parameters())
     else:
@@ -85,7 +85,7 @@ def in_a_loop(project: Project, workers: int) -> nn.Module:
                     loss = project.loss(functional_call(model, own, part), target)
                     (loss * len(part) / len(x)).backward()
             else:
-                loss_of(project, model, x, y).backward()
+                compute_loss(project, model, x, y).backward()
             if project.clip:
                 nn.utils.clip_grad_norm_(model.parameters(), project.clip)
             optimizer.step()
@@ -96,7 +96,7 @@ def in_a_loop(project: Project, workers: int) -> nn.Module:
     return model
 
 
-def loss_of(project: Project, model: Callable[..., Any], x: Any, y: Any) -> torch.Tensor:
+def compute_loss(project: Project, model: Callable[..., Any], x: Any, y: Any) -> torch.Tensor:
     """Compute the mean loss of a batch."""
     if project.loss is None:
         loss = model(**x)["loss"] if y is None else model(x, y)
@@ -108,17 +108,17 @@ def loss_of(project: Project, model: Callable[..., Any], x: Any, y: Any) -> torc
     return loss[0] / loss[1] if isinstance(loss, tuple) else loss
 
 
-def loss_at_the_end(project: Project, model: nn.Module) -> float:
+def compute_final_loss(project: Project, model: nn.Module) -> float:
     """Compute the loss over all samples, in evaluation mode."""
     model.eval()
     with torch.no_grad():
-        return float(loss_of(project, model, *project.rows(torch.arange(len(project)))))
+        return float(compute_loss(project, model, *project.rows(torch.arange(len(project)))))
 
 
-def by_workers(project: Project, plan: mh.Plan, *, live: bool = True) -> mh.Result:
+def train_on_workers(project: Project, plan: mh.Plan, *, live: bool = True) -> mh.Result:
     """Train with manyhands, from a ``live`` model or a factory; the training data is also the test data."""
     task = mh.Task(
-        model=made(project) if live else project.model,
+        model=build_model(project) if live else project.model,
         data=project.data if project.is_fed else (project.data, project.data),
         loss=project.loss,
         optimizer=project.optimizer,

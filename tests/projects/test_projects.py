@@ -8,7 +8,7 @@ import torch
 
 import manyhands as mh
 from tests.projects import layers, loaders, pictures, tables, texts, updates
-from tests.projects.project import by_workers, in_a_loop, loss_at_the_end, made
+from tests.projects.project import build_model, compute_final_loss, train_on_workers, train_plain_loop
 
 PROJECTS = {
     "BatchNorm": layers.batch_norm,
@@ -75,13 +75,15 @@ def case(transport, workers, *marks):
 def test_workers_learn_what_a_plain_loop_learns(name, transport, workers, tmp_path):
     make = PROJECTS[name]
     again = functools.partial(make, tmp_path) if inspect.signature(make).parameters else make
-    result = by_workers(again(), mh.Plan(workers=workers, threads=1, transport=transport), live=transport != "gloo")
+    result = train_on_workers(
+        again(), mh.Plan(workers=workers, threads=1, transport=transport), live=transport != "gloo"
+    )
     project = again()  # a sampler draws on where it was left
-    before, plain = made(project).state_dict(), in_a_loop(project, workers)
+    before, plain = build_model(project).state_dict(), train_plain_loop(project, workers)
     ours, theirs = result.model.state_dict(), plain.state_dict()
     assert ours.keys() == theirs.keys()
     for key, value in theirs.items():
         torch.testing.assert_close(ours[key], value, rtol=1e-5, atol=1e-5, msg=lambda m, key=key: f"{key}: {m}")
     assert any(not torch.equal(value, theirs[key]) for key, value in before.items())
-    if project.tested and not project.is_fed:
-        assert result.history[-1]["test_loss"] == pytest.approx(loss_at_the_end(project, plain), rel=1e-4)
+    if project.read_test_set and not project.is_fed:
+        assert result.history[-1]["test_loss"] == pytest.approx(compute_final_loss(project, plain), rel=1e-4)

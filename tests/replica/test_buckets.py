@@ -10,17 +10,17 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.interfaces import BUCKET_B, Batch, Piece
 from manyhands.replica import buckets
 from manyhands.replica.data_replica import DataReplica
-from manyhands.replica.updates.slice_update import Span
+from manyhands.replica.updates.slice_update import ParameterSpan
 
 LOSS = nn.functional.cross_entropy
 
 
-def laid_out(sizes: list[list[int]]) -> tuple[list[Piece], list[list[Span]]]:
+def laid_out(sizes: list[list[int]]) -> tuple[list[Piece], list[list[ParameterSpan]]]:
     pieces, spans = [], []
     for group in sizes:
         at, own = 0, []
         for i, n in enumerate(group):
-            own.append(Span(str(i), nn.Parameter(torch.zeros(n)), at, at + n))
+            own.append(ParameterSpan(str(i), nn.Parameter(torch.zeros(n)), at, at + n))
             at += n
         pieces.append(Piece(torch.zeros(at), torch.zeros(at), frozenset({"data"})))
         spans.append(own)
@@ -33,7 +33,7 @@ def laid_out(sizes: list[list[int]]) -> tuple[list[Piece], list[list[Span]]]:
 )
 def test_buckets_cover_every_element_once_and_end_at_parameters(sizes, bucket_B):
     pieces, spans = laid_out(sizes)
-    cut = buckets.cut_into_buckets(pieces, spans, bucket_B)
+    cut = buckets.split_into_buckets(pieces, spans, bucket_B)
     covered = [[0] * p.flat.numel() for p in pieces]
     for i, lo, hi in cut:
         assert {lo, hi} <= {0} | {s.stop for s in spans[i]}
@@ -84,7 +84,7 @@ def test_what_is_announced_is_final_complete_and_in_order(bucket_B, micro_batche
             calls.append((i, lo, hi, made.pieces[i].grad[lo:hi].clone(), float(loss), count))
 
         loss_now, count_now = made.gradients(batch(n), ready)
-        assert [s[:3] for s in calls] == buckets.cut_into_buckets(made.pieces, made.spans, bucket_B)
+        assert [s[:3] for s in calls] == buckets.split_into_buckets(made.pieces, made.spans, bucket_B)
         assert made.runs == len(calls)
         for i, lo, hi, gradient, loss_then, count_then in calls:
             assert torch.equal(gradient, made.pieces[i].grad[lo:hi])

@@ -22,7 +22,7 @@ def test_autoflex_foresees_the_exponent_from_the_maxima_of_the_last_writes():
     for largest in maxima:
         x = torch.tensor([largest, -largest / 3, 0.01])
         kappa = 2.0**-e
-        assert torch.equal(flex.rounded("x", x), torch.round(x / kappa) * kappa)
+        assert torch.equal(flex.round_tensor("x", x), torch.round(x / kappa) * kappa)
         phi.append(round(largest / kappa) * kappa)
         mean = sum(phi) / len(phi)
         deviation = math.sqrt(sum((p - mean) ** 2 for p in phi) / len(phi))
@@ -32,13 +32,15 @@ def test_autoflex_foresees_the_exponent_from_the_maxima_of_the_last_writes():
 
 def test_overflow_is_clipped_and_counted_and_the_exponent_adapts():
     flex = Flex16(nn.Identity())
-    flex.rounded("x", torch.ones(3))
-    cut = flex.rounded("x", torch.tensor([9.0, -9.0, 0.5]))
+    flex.round_tensor("x", torch.ones(3))
+    cut = flex.round_tensor("x", torch.tensor([9.0, -9.0, 0.5]))
     assert cut.tolist() == [cut[0], -cut[0], 0.5]
     assert 1 < cut[0] < 9
     assert flex.overflows == 1
     rounds = 0
-    while flex.rounded("x", torch.tensor([9.0]))[0] < 8.9:  # the history is gone and its last maximum counts double
+    while (
+        flex.round_tensor("x", torch.tensor([9.0]))[0] < 8.9
+    ):  # the history is gone and its last maximum counts double
         rounds += 1
     assert 1 <= rounds + flex.overflows <= 4
 
@@ -47,15 +49,15 @@ def test_exponents_are_per_tensor_and_nonfinite_values_are_kept():
     flex = Flex16(nn.Identity())
     for scale in (1.0, 1e-3):
         x = torch.rand(50) * scale
-        assert (flex.rounded(str(scale), x) - x).abs().max() <= x.max() * 2**-14
-    assert flex.rounded("1.0", torch.tensor([math.nan]))[0].isnan()
+        assert (flex.round_tensor(str(scale), x) - x).abs().max() <= x.max() * 2**-14
+    assert flex.round_tensor("1.0", torch.tensor([math.nan]))[0].isnan()
 
 
 def test_a_step_rounds_weights_outputs_and_both_kinds_of_gradients():
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1))
     flex, x = Flex16(model), torch.rand(4, 6)
-    with flex.training():
+    with flex.round_during_step():
         model(x).sum().backward()
     tensors = set(flex.state_dict())
     names = [name for name, _ in model.named_parameters()]

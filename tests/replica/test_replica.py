@@ -233,7 +233,7 @@ def test_a_buffer_put_in_another_ones_place_is_seen():
     assert made.buffers[0] is model.mean
     assert torch.equal(made.buffers[0], 0.1 * X.mean(0))
     mine = model.mean
-    with made.using([p.flat for p in made.pieces], [torch.ones(2)]) as other:
+    with made.use_parameters([p.flat for p in made.pieces], [torch.ones(2)]) as other:
         assert torch.equal(other.mean, torch.ones(2))
         other(X)
     assert model.mean is mine
@@ -296,11 +296,11 @@ def lbfgs(model):
 def through_a_checkpoint(state):
     """As `training.checkpoints.run_state` hands it over: whole tensors, and only their dims tell what they are."""
     from manyhands.interfaces import StateSlice
-    from manyhands.training.checkpoints.run_state import assemble
+    from manyhands.training.checkpoints.run_state import assemble_slices
 
     return [
         StateSlice(name, key, *((0, v.numel()) if v.dim() else (-1, -1)), v.clone())
-        for name, key, v in assemble([(s, {}) for s in state])
+        for name, key, v in assemble_slices([(s, {}) for s in state])
     ]
 
 
@@ -474,6 +474,6 @@ def test_collected_gradients_are_those_that_backward_adds_up():
     backward()
     expected = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in parameters]
     grads = [(p, torch.ones_like(p)) for p in parameters]
-    with views.collecting(grads):
+    with views.collect_gradients(grads):
         backward()
     assert all(p.grad is view and torch.equal(view, x) for (p, view), x in zip(grads, expected, strict=True))

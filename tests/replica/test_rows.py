@@ -8,7 +8,7 @@ from torch.nn import functional as F
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.interfaces import Batch
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from manyhands.testing import run_ranks
 from tests.strategies import jobs
@@ -60,21 +60,21 @@ def plain(optimizer: str, steps: int, **how) -> torch.Tensor:
 
 
 def started(comm: Communicator, text: str, optimizer: str, **how):
-    strategy = strategy_from(text)
+    strategy = parse_strategy(text)
     model = Words(**how)
     common = strategy.parameters == "common"
     opt = OPTIMIZERS[optimizer](model.parameters())
-    replica = DataReplica(model, opt, F.cross_entropy, comm, common=common, sparse=strategy.sparse)
+    replica = DataReplica(model, opt, F.cross_entropy, comm, common=common, sparse=strategy.supports_sparse_gradients)
     return strategy.start(replica, comm)
 
 
 def alone(comm: Communicator, text: str, optimizer: str, twice: bool) -> torch.Tensor:
     worker = started(comm, text, optimizer, twice=twice)
     widths = sorted(p.width for p in worker.replica.pieces)
-    assert widths == ([0, WIDTH] if strategy_from(text).sparse else [0])
+    assert widths == ([0, WIDTH] if parse_strategy(text).supports_sparse_gradients else [0])
     for x, target in batches(12):
         worker.step(Batch(x, target, len(target), len(target)))
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     return jobs.vector(worker.replica.model.parameters())
 
@@ -133,7 +133,7 @@ def touched(comm: Communicator, text: str) -> dict:
     before = comm.counters.sent_B()
     worker.step(Batch(x, torch.tensor([0, 1]), 2, 2 * comm.size))
     sent_B = comm.counters.sent_B() - before
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     moved = (worker.replica.model.words.weight.detach() - start).abs().sum(1).nonzero().flatten()
     comm.barrier()
@@ -158,13 +158,13 @@ def apart(comm: Communicator, text: str) -> torch.Tensor:
         table.weight.copy_(torch.arange(24.0 * 8).view(24, 8) / 100)
     opt = torch.optim.SGD(table.parameters(), lr=0.5)
     replica = DataReplica(table, opt, F.mse_loss, comm, common=True, sparse=True)
-    worker = strategy_from(text).start(replica, comm)
+    worker = parse_strategy(text).start(replica, comm)
     comm.barrier()
     per = 24 // comm.size
     for step in range(60):
         row = torch.tensor([[comm.rank * per + step % per]])
         worker.step(Batch(row, torch.full((1, 8), float(step), dtype=torch.float64), 1, comm.size))
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     result = table.weight.detach().clone()
     comm.barrier()

@@ -15,7 +15,7 @@ from manyhands.interfaces import Batch
 from manyhands.optim.optimizers import ELEMENTWISE
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.updates import vector_update
-from manyhands.replica.updates.slice_update import strides_of
+from manyhands.replica.updates.slice_update import get_dense_strides
 
 MAKERS = {
     "sgd": functools.partial(torch.optim.SGD, lr=0.1),
@@ -277,8 +277,8 @@ def test_momentum_that_a_schedule_takes_away_and_gives_back_goes_on(cuts):
 
 @pytest.mark.parametrize("name", ["adamw", "adamax", "nadam", "asgd"])
 def test_a_vector_updated_in_parts_counts_one_step(name, monkeypatch):
-    monkeypatch.setattr(vector_update, "PART", 10)
-    monkeypatch.setattr(vector_update, "quickest", lambda apply, vectors: apply)
+    monkeypatch.setattr(vector_update, "CHUNK_NUMEL", 10)
+    monkeypatch.setattr(vector_update, "choose_fastest_update", lambda apply, vectors: apply)
     model = Model()
     replica = replica_of(model, MAKERS[name])
     for step, expected in enumerate(whole(MAKERS[name])):
@@ -374,7 +374,7 @@ def test_a_whole_tensor_optimizer_sees_whole_tensors_in_their_own_shape():
     ],
 )
 def test_strides_are_kept_where_they_fill_memory_densely(tensor, kept):
-    strides = strides_of(tensor)
+    strides = get_dense_strides(tensor)
     assert (strides == tensor.stride()) == kept
     assert torch.empty(tensor.numel()).as_strided(tensor.shape, strides).numel() == tensor.numel()
     if not kept:

@@ -8,10 +8,16 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from manyhands.reports.charts import NARROW, WIDE, draw, drawable, strategy_colours
+from manyhands.reports.charts import (
+    NARROW_WIDTH_PX,
+    WIDE_WIDTH_PX,
+    assign_strategy_colors,
+    drop_undrawable_points,
+    render_chart_svg,
+)
 from manyhands.reports.document import Chart, Point, Series
-from manyhands.reports.formatting import number
-from manyhands.reports.svg import COLOURS, PAPER
+from manyhands.reports.formatting import format_number
+from manyhands.reports.svg import BACKGROUND_COLOR, SERIES_COLORS
 from manyhands.strategies import strategies
 from tests.matrices import halved
 from tests.studies.reported import CHARTS, EVIL, series
@@ -75,22 +81,24 @@ def parse_and_check_svg(svg, prefix):
 
 
 @settings(max_examples=20, suppress_health_check=list(HealthCheck), deadline=None)
-@given(charts, st.sampled_from([WIDE, NARROW]))
-@example(chart(("a", [(1.0, 1e308), (2.0, -1e308)])), WIDE)
-@example(chart(("a", [(5e-324, 5e-324), (1e308, 1e308)]), log_x=True, log_y=True), WIDE)
-@example(chart(("a", [(1.0, 1e99), (2.0, -1e99), (3.0, 1e-99)])), WIDE)
-@example(chart(("a", [(1e-99, 1e-99), (1.0, 1e99), (1e99, 1.0)]), log_x=True, log_y=True), WIDE)
-@example(chart(("a", [(1.0, 1.0), (math.nextafter(1, 2), math.nextafter(1, 2))])), NARROW)
-@example(chart(("a", [("", 0.0)]), kind="bars"), NARROW)
-@example(chart(("$x^2$", [("$\\frac$", 1.0)]), title="\x00\ud800￿", kind="stack", log_y=True), WIDE)
+@given(charts, st.sampled_from([WIDE_WIDTH_PX, NARROW_WIDTH_PX]))
+@example(chart(("a", [(1.0, 1e308), (2.0, -1e308)])), WIDE_WIDTH_PX)
+@example(chart(("a", [(5e-324, 5e-324), (1e308, 1e308)]), log_x=True, log_y=True), WIDE_WIDTH_PX)
+@example(chart(("a", [(1.0, 1e99), (2.0, -1e99), (3.0, 1e-99)])), WIDE_WIDTH_PX)
+@example(chart(("a", [(1e-99, 1e-99), (1.0, 1e99), (1e99, 1.0)]), log_x=True, log_y=True), WIDE_WIDTH_PX)
+@example(chart(("a", [(1.0, 1.0), (math.nextafter(1, 2), math.nextafter(1, 2))])), NARROW_WIDTH_PX)
+@example(chart(("a", [("", 0.0)]), kind="bars"), NARROW_WIDTH_PX)
+@example(chart(("$x^2$", [("$\\frac$", 1.0)]), title="\x00\ud800￿", kind="stack", log_y=True), WIDE_WIDTH_PX)
 def test_any_finite_chart_can_be_drawn(example_chart, width):
-    parse_and_check_svg(draw(example_chart, width=width, prefix="p"), "p")
+    parse_and_check_svg(render_chart_svg(example_chart, width=width, prefix="p"), "p")
 
 
-@pytest.mark.parametrize(("width", "each"), halved([WIDE, NARROW], CHARTS), ids=lambda x: getattr(x, "name", None))
+@pytest.mark.parametrize(
+    ("width", "each"), halved([WIDE_WIDTH_PX, NARROW_WIDTH_PX], CHARTS), ids=lambda x: getattr(x, "name", None)
+)
 def test_each_kind_of_chart_is_small_and_the_same_every_time(each, width):
-    svg = draw(each, width=width)
-    assert svg == draw(each, width=width)
+    svg = render_chart_svg(each, width=width)
+    assert svg == render_chart_svg(each, width=width)
     parse_and_check_svg(svg, each.name)
     assert len(svg) < 30_000
 
@@ -98,42 +106,42 @@ def test_each_kind_of_chart_is_small_and_the_same_every_time(each, width):
 def test_undrawable_points_are_dropped_and_counted():
     nan, inf = math.nan, math.inf
     example_chart = chart(("a", [(1, nan), (2, inf), (3, None), (4, 1.0), (nan, 1.0), (5, 2.0, nan, 3.0)]))
-    left, count = drawable(example_chart)
+    left, count = drop_undrawable_points(example_chart)
     assert [p.x for p in left.series[0].points] == [4, 5]
     assert left.series[0].points[1].low is None
     assert count == 4
     logarithmic = chart(("a", [(0, 1.0), (1, 0.0), (2, -1.0), (3, 4.0)]), ("b", [(1, 0.0)]), log_x=True, log_y=True)
-    left, count = drawable(logarithmic)
+    left, count = drop_undrawable_points(logarithmic)
     assert [[p.x for p in s.points] for s in left.series] == [[3]]
     assert count == 4
-    assert "4 values cannot be drawn" in draw(logarithmic)
+    assert "4 values cannot be drawn" in render_chart_svg(logarithmic)
 
 
 def test_empty_chart_shows_a_message():
-    assert "There are no values to draw." in draw(chart())
-    assert "There are no values to draw." in draw(chart(("a", [(1, math.nan)])))
+    assert "There are no values to draw." in render_chart_svg(chart())
+    assert "There are no values to draw." in render_chart_svg(chart(("a", [(1, math.nan)])))
 
 
 def test_user_matplotlib_settings_do_not_affect_charts():
     import matplotlib
 
     before = dict(matplotlib.rcParams)
-    expected = draw(CHARTS[0])
+    expected = render_chart_svg(CHARTS[0])
     configured = {"lines.linewidth": 9, "savefig.bbox": "tight", "path.sketch": (1, 1, 1), "savefig.transparent": True}
     with matplotlib.rc_context(configured):
-        assert draw(CHARTS[0]) == expected
+        assert render_chart_svg(CHARTS[0]) == expected
     assert dict(matplotlib.rcParams) == before
 
 
 def test_two_drawings_of_one_chart_share_no_id():
-    a, b = (draw(CHARTS[4], prefix=p) for p in ("a", "b"))
+    a, b = (render_chart_svg(CHARTS[4], prefix=p) for p in ("a", "b"))
     ids = [set(re.findall(r' id="([^"]+)"', svg)) for svg in (a, b)]
     assert all(ids)
     assert not ids[0] & ids[1]
 
 
 def test_names_are_not_parsed_as_markup_or_math():
-    svg = draw(chart((EVIL, [(1, 1.0), (2, 2.0), (3, 2.0)]), ("$x$", [(1, 1.0), (2, 3.0)]), title=EVIL))
+    svg = render_chart_svg(chart((EVIL, [(1, 1.0), (2, 2.0), (3, 2.0)]), ("$x$", [(1, 1.0), (2, 3.0)]), title=EVIL))
     root = parse_and_check_svg(svg, "c")
     assert root.find(f"{SVG}title").text == EVIL
     assert {"$x$", EVIL} <= {node.text for node in root.iter(f"{SVG}text")}
@@ -141,40 +149,44 @@ def test_names_are_not_parsed_as_markup_or_math():
 
 def find_series_colors(svg):
     """Return the series colors that the SVG's strokes and fills use."""
-    return set(re.findall(r'(?:fill|stroke)="(#\w+)"', svg)) & set(COLOURS)
+    return set(re.findall(r'(?:fill|stroke)="(#\w+)"', svg)) & set(SERIES_COLORS)
 
 
 def test_strategy_has_the_same_color_in_every_chart():
-    colors = strategy_colours(["local", "local(every=4)", "gossip"])
+    colors = assign_strategy_colors(["local", "local(every=4)", "gossip"])
     assert len(set(colors.values())) == 3
     lines = [(i, i) for i in range(3)]
     own = {colors["local(every=4)"]}
-    assert find_series_colors(draw(chart(("local(every=4) on gloo", lines)), colours=colors)) == own
+    assert find_series_colors(render_chart_svg(chart(("local(every=4) on gloo", lines)), colors=colors)) == own
     assert (
-        find_series_colors(draw(chart(("time", [("local(every=4) with 2 workers", 1.0)]), kind="bars"), colours=colors))
+        find_series_colors(
+            render_chart_svg(chart(("time", [("local(every=4) with 2 workers", 1.0)]), kind="bars"), colors=colors)
+        )
         == own
     )
     assert (
-        find_series_colors(draw(chart(("local(every=4)", [(2, 1.0)]), ("one process", [(2, 1.0)])), colours=colors))
+        find_series_colors(
+            render_chart_svg(chart(("local(every=4)", [(2, 1.0)]), ("one process", [(2, 1.0)])), colors=colors)
+        )
         == own
     )
 
 
 def test_built_in_strategies_have_distinct_colors():
-    assert len(set(strategy_colours(list(strategies)).values())) == len(list(strategies))
+    assert len(set(assign_strategy_colors(list(strategies)).values())) == len(list(strategies))
 
 
 def test_many_short_lines_become_a_dot_plot_with_the_best_first():
     lines = [(f"plan {i}", [(w, w + i / 10) for w in (1, 2, 4)]) for i in range(7)]
-    texts = [e.text for e in ElementTree.fromstring(draw(chart(*lines, x="workers"))).iter(f"{SVG}text")]
+    texts = [e.text for e in ElementTree.fromstring(render_chart_svg(chart(*lines, x="workers"))).iter(f"{SVG}text")]
     assert [text for text in texts if text.startswith("plan")] == [name for name, _ in reversed(lines)]
     assert {"workers: 4", "4.60"} <= set(texts)
 
 
 def test_fit_has_the_color_of_its_series_and_its_own_line_style():
     lines = [(1, 1.0), (2, 2.0), (3, 3.0)]
-    measured = draw(chart(("one", lines), ("two", lines)))
-    fitted = draw(chart(("one", lines), ("two", lines), ("two, fitted", lines, "fit")))
+    measured = render_chart_svg(chart(("one", lines), ("two", lines)))
+    fitted = render_chart_svg(chart(("one", lines), ("two", lines), ("two, fitted", lines, "fit")))
     assert find_series_colors(fitted) == find_series_colors(measured)
     assert len(find_series_colors(measured)) == 2
     assert "stroke-dasharray" not in measured
@@ -184,20 +196,20 @@ def test_fit_has_the_color_of_its_series_and_its_own_line_style():
 def test_lines_with_two_x_values_become_a_dot_plot():
     names = ("synchronous", "local")
     pairs = [(name, [(1, 1.0), (2, 1.5 + i)]) for i, name in enumerate(names)]
-    labels = [e.text for e in ElementTree.fromstring(draw(chart(*pairs, x="workers"))).iter(f"{SVG}text")]
+    labels = [e.text for e in ElementTree.fromstring(render_chart_svg(chart(*pairs, x="workers"))).iter(f"{SVG}text")]
     assert {*names, "workers: 1", "workers: 2"} <= set(labels)
-    assert "workers: 2" not in draw(chart(*pairs, ("more", [(4, 3.0)], "simulated"), x="workers"))
+    assert "workers: 2" not in render_chart_svg(chart(*pairs, ("more", [(4, 3.0)], "simulated"), x="workers"))
     three = [(name, [*points, (3, 2.0)]) for name, points in pairs]
-    assert "workers: 2" not in draw(chart(*three, x="workers"))
+    assert "workers: 2" not in render_chart_svg(chart(*three, x="workers"))
 
 
 def test_measured_worker_counts_are_axis_ticks():
-    svg = draw(chart(("a", [(w, float(w)) for w in (1, 2, 4, 8)]), x="workers"))
+    svg = render_chart_svg(chart(("a", [(w, float(w)) for w in (1, 2, 4, 8)]), x="workers"))
     assert {"1", "2", "4", "8"} <= {e.text for e in ElementTree.fromstring(svg).iter(f"{SVG}text")}
 
 
 def test_chart_uses_the_themable_background_color():
-    assert f'fill="{PAPER}"' in draw(CHARTS[0])
+    assert f'fill="{BACKGROUND_COLOR}"' in render_chart_svg(CHARTS[0])
 
 
 @pytest.mark.parametrize(
@@ -213,4 +225,4 @@ def test_chart_uses_the_themable_background_color():
     ],
 )
 def test_numbers_are_short(value, text):
-    assert number(value) == text
+    assert format_number(value) == text

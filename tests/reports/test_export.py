@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.reports.csv import as_csv
-from manyhands.studies.export import export, flat
+from manyhands.reports.csv import format_csv
+from manyhands.studies.export import export, flatten_rows
 from tests.studies.made import cell, row
 from tests.studies.reported import rows_of
 
@@ -33,7 +33,7 @@ def test_csv_has_a_column_for_each_metric(tmp_path):
 
 @pytest.mark.parametrize("start", ["=", "+", "-", "@", "\t", "\r"])
 def test_csv_escapes_spreadsheet_formulas(start):
-    text = as_csv(["a", f"{start}b"], [[f"{start}1+1", -1.5]])
+    text = format_csv(["a", f"{start}b"], [[f"{start}1+1", -1.5]])
     head, (formula, value) = csv.reader(io.StringIO(text, newline=""))
     assert head[1] == f"'{start}b"
     assert formula == f"'{start}1+1"
@@ -45,7 +45,7 @@ def test_parquet_has_the_same_columns_and_rows_as_csv(tmp_path):
     mixed = [row(cell(workers=2, transport="shared", threads=1)), row(cell(workers=2, threads="auto"))]
     for rows in (ROWS, mixed, []):
         table = parquet.read_table(export(rows, tmp_path / "rows.parquet"))
-        head, body = flat(rows)
+        head, body = flatten_rows(rows)
         assert table.column_names == head
         assert table.num_rows == len(body)
     export(ROWS, tmp_path / "rows.parquet")

@@ -7,12 +7,13 @@ import pytest
 from rich.console import Console
 
 from manyhands.interfaces import StepParts
-from manyhands.reports.document import Listing
-from manyhands.reports.formatting import in_bytes
+from manyhands.reports.document import AnalysisTable
+from manyhands.reports.formatting import format_bytes
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.analysis.plan_stats import contenders
-from manyhands.studies.analysis.sentences import fastest, surprises
-from manyhands.studies.report.cell_table import listed, table
+from manyhands.studies.analysis.plan_stats import collect_plan_stats
+from manyhands.studies.analysis.sentences import describe_anomalies
+from manyhands.studies.analysis.sentences import describe_fastest as fastest
+from manyhands.studies.report.cell_table import build_cell_table, convert_listing
 from tests.studies.made import cell, measurement, row
 
 ONE, TWO, FOUR = (cell(workers=n) for n in (1, 2, 4))
@@ -28,7 +29,7 @@ def make_lines(two=None, **fields):
 
 
 def test_plain_table_aligns_the_measurements():
-    head, one, two = table(make_lines()).plain().splitlines()[:3]
+    head, one, two = build_cell_table(make_lines()).plain().splitlines()[:3]
     assert head.split("  ")[0] == "strategy"
     for title, first, second in [
         ("workers", "1", "2"),
@@ -47,26 +48,28 @@ def test_plain_table_aligns_the_measurements():
 def test_remarks_name_the_speedup_baseline():
     assert any(
         "one worker (single, 1 thread) of the same strategy at the same batch." in x
-        for x in table(make_lines()).remarks
+        for x in build_cell_table(make_lines()).remarks
     )
     own = cell("slice_update", 2)
     foreign = summarize_pairs((ONE, row(ONE)), (own, row(own)))
-    assert any("slice_update: synchronous's, as its own was not measured" in x for x in table(foreign).remarks)
+    assert any(
+        "slice_update: synchronous's, as its own was not measured" in x for x in build_cell_table(foreign).remarks
+    )
 
 
 def test_a_terminal_gets_a_drawn_table_and_a_pipe_gets_plain_text():
     drawn, piped = io.StringIO(), io.StringIO()
-    table(make_lines()).show(Console(file=drawn, force_terminal=True, width=150))
-    table(make_lines()).show(Console(file=piped, width=20))
+    build_cell_table(make_lines()).show(Console(file=drawn, force_terminal=True, width=150))
+    build_cell_table(make_lines()).show(Console(file=piped, width=20))
     assert "\x1b[" in drawn.getvalue()
     assert "1.67×" in drawn.getvalue()
-    assert piped.getvalue() == table(make_lines()).plain() + "\n"
+    assert piped.getvalue() == build_cell_table(make_lines()).plain() + "\n"
 
 
 @pytest.mark.parametrize("width", [75, 85, 110, 130])
 def test_narrow_terminal_omits_columns_and_names_them(width):
     drawn = io.StringIO()
-    table(make_lines()).show(Console(file=drawn, force_terminal=True, color_system=None, width=width))
+    build_cell_table(make_lines()).show(Console(file=drawn, force_terminal=True, color_system=None, width=width))
     head, *body = drawn.getvalue().splitlines()[:3]
     assert "accuracy" in head
     assert [line.split()[0] for line in body] == ["synchronous", "synchronous"]
@@ -76,18 +79,18 @@ def test_narrow_terminal_omits_columns_and_names_them(width):
 def test_markup_in_a_name_is_printed_literally():
     odd = cell("[red]x[/red]", 1)
     drawn = io.StringIO()
-    table(summarize_pairs((odd, row(odd)))).show(Console(file=drawn, force_terminal=True, width=200))
+    build_cell_table(summarize_pairs((odd, row(odd)))).show(Console(file=drawn, force_terminal=True, width=200))
     assert "[red]x[/red]" in drawn.getvalue()
 
 
 def test_a_factor_that_varies_gets_a_column():
     cells = [cell(task={"batch_size": n}, factors=("task.batch_size", "task.seed")) for n in (50, 100)]
-    assert "batch_size" in table(summarize_pairs(*((c, row(c)) for c in cells))).head
-    assert "seed" not in table(summarize_pairs(*((c, row(c)) for c in cells))).head
+    assert "batch_size" in build_cell_table(summarize_pairs(*((c, row(c)) for c in cells))).head
+    assert "seed" not in build_cell_table(summarize_pairs(*((c, row(c)) for c in cells))).head
 
 
 def test_metrics_that_were_asked_for_get_a_column():
-    result = table(make_lines(measurement(2, metrics={"f1": 0.81234, "top5": None, "accuracy": 0.95})))
+    result = build_cell_table(make_lines(measurement(2, metrics={"f1": 0.81234, "top5": None, "accuracy": 0.95})))
     assert [line[result.head.index("f1")] for line in result.body] == ["–", "0.8123"]
     assert "top5" not in result.head
     assert result.head.count("accuracy") == 1
@@ -96,7 +99,7 @@ def test_metrics_that_were_asked_for_get_a_column():
 def test_engine_column_appears_only_if_engines_differ():
     def shown(first, second):
         rows = [dataclasses.replace(row(of), engine=engine) for of, engine in ((ONE, first), (TWO, second))]
-        return table(summarize([ONE, TWO], rows))
+        return build_cell_table(summarize([ONE, TWO], rows))
 
     assert "engine" not in shown("native", "native").head
     assert "engine" not in shown("native", None).head
@@ -111,16 +114,16 @@ def test_oversubscribed_rejected_and_failed_cells_are_marked():
         (TWO, row(TWO, status="refused", reason="it cannot be.")),
         (FOUR, row(FOUR)),
     )
-    marks = [line[-1] for line in table(lines).body]
+    marks = [line[-1] for line in build_cell_table(lines).body]
     assert marks == ["1 of 2 failed", "refused", "correctness only"]
-    assert "–" in table(lines).body[2]
-    messages = surprises(lines)
+    assert "–" in build_cell_table(lines).body[2]
+    messages = describe_anomalies(lines)
     assert "strategy=synchronous, workers=2 is refused: it cannot be." in messages
     assert "synchronous with 1 worker failed in 1 of 2 runs: it broke" in messages
 
 
 def describe_fastest(*pairs):
-    return fastest(contenders(summarize_pairs(*pairs), [r for _, r in pairs]))
+    return fastest(collect_plan_stats(summarize_pairs(*pairs), [r for _, r in pairs]))
 
 
 def test_the_fastest_plan_is_named_with_the_best_single_process():
@@ -154,30 +157,30 @@ def test_summary_reports_when_no_plan_beats_one_process():
     ],
 )
 def test_unexpected_result_gets_an_explanation(two, expected):
-    assert [x for x in surprises(make_lines(two)) if expected in x]
+    assert [x for x in describe_anomalies(make_lines(two)) if expected in x]
 
 
 def test_slow_whole_batch_strategy_is_explained_by_its_design():
     own = cell("slice_update", 2)
-    messages = surprises(summarize_pairs((ONE, row(ONE)), (own, row(own, measured=measurement(2, 0.02)))))
+    messages = describe_anomalies(summarize_pairs((ONE, row(ONE)), (own, row(own, measured=measurement(2, 0.02)))))
     assert [x for x in messages if "every worker computes the whole batch, by design" in x]
 
 
 def test_expected_results_need_no_explanation():
-    assert surprises(make_lines()) == []
+    assert describe_anomalies(make_lines()) == []
 
 
 def test_noisy_runs_are_marked_in_the_table():
     rows = [(ONE, dataclasses.replace(row(ONE, i), noisy=i > 1)) for i in (1, 2, 3)]
-    result = table(summarize_pairs(*rows, (TWO, row(TWO))))
+    result = build_cell_table(summarize_pairs(*rows, (TWO, row(TWO))))
     assert [line[-1] for line in result.body] == ["2 of 3 disturbed", ""]
     assert any(remark.startswith("Disturbed: ") for remark in result.remarks)
-    assert "disturbed" not in table(make_lines()).plain().lower()
+    assert "disturbed" not in build_cell_table(make_lines()).plain().lower()
 
 
 def test_analysis_table_renders_with_its_title_and_note():
-    result = listed(
-        Listing("Plans", ("plan", "gain", "remark"), (("a", "1.5×", "good"), ("bcd", "10×", "")), "A note.")
+    result = convert_listing(
+        AnalysisTable("Plans", ("plan", "gain", "remark"), (("a", "1.5×", "good"), ("bcd", "10×", "")), "A note.")
     )
     assert result.plain() == "Plans\n\nplan  gain  remark\na     1.5×  good\nbcd    10×\n\nA note."
     drawn = io.StringIO()
@@ -187,11 +190,11 @@ def test_analysis_table_renders_with_its_title_and_note():
 
 
 def test_empty_study_still_gives_a_table():
-    assert table(()).plain().startswith("strategy")
+    assert build_cell_table(()).plain().startswith("strategy")
 
 
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 B"), (999.4, "999 B"), (115752, "116 kB"), (2.5e6, "2.5 MB"), (3e9, "3 GB")]
 )
 def test_bytes_have_three_digits_and_a_unit(count, text):
-    assert in_bytes(count) == text
+    assert format_bytes(count) == text

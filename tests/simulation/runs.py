@@ -3,12 +3,12 @@
 import torch
 
 from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.plan import strategy_from
-from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.faults.stragglers import Delays, stragglers_from
-from manyhands.simulation.replica import Sizes
-from manyhands.simulation.sized.run import Sized
+from manyhands.plan import parse_strategy
+from manyhands.simulation.costs.compute import ComputeCost
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.faults.stragglers import Delays, parse_stragglers
+from manyhands.simulation.replica import FlatBufferSpec
+from manyhands.simulation.sized.run import SizedRun
 
 COMPUTE_S, UPDATE_S = 0.01, 0.001
 
@@ -19,21 +19,21 @@ def sized(
     """Build a size-only run; ``batch`` is the global batch, by default 8 per worker."""
     batch = batch or 8 * workers
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    return Sized(
-        strategy_from(strategy),
+    return SizedRun(
+        parse_strategy(strategy),
         workers,
-        [Sizes("group0.float32", 0, numel, torch.float32, ((0, numel),))],
+        [FlatBufferSpec("group0.float32", 0, numel, torch.float32, ((0, numel),))],
         optimizer,
         samples,
         batch,
         {"epochs": None, "steps": steps},
-        StepCost(COMPUTE_S, update_s, batch / workers, numel),
-        Delays(tuple(stragglers_from(text) for text in late), workers, seed),
+        ComputeCost(COMPUTE_S, update_s, batch / workers, numel),
+        Delays(tuple(parse_stragglers(text) for text in late), workers, seed),
         True,
     )
 
 
-class Flat(Prices):
+class ConstantExchangeCosts(ExchangeCosts):
     """Exchange costs that are the same for every operation; a server handles requests in order."""
 
     def __init__(self, cost_s=0.0):
@@ -46,9 +46,9 @@ class Flat(Prices):
 
 def threads(what, price):
     """Run on `SimulatedWorld`'s threads; return the final clocks, and rank 0's after each step."""
-    from manyhands.communication.topology import shares
+    from manyhands.communication.topology import split_evenly
     from manyhands.interfaces import Batch
-    from manyhands.simulation.costs.compute import Pace
+    from manyhands.simulation.costs.compute import ComputeClock
     from manyhands.simulation.sized import tensors as without
 
     world = SimulatedWorld(what.workers, price, queue=price.queue)
@@ -57,13 +57,13 @@ def threads(what, price):
 
     def rank(comm):
         comm.shares_memory = what.shares_memory
-        replica = what.replica(comm, Pace(what.cost, what.delays.of(comm.rank), comm.elapse))
-        with comm.counting("control"):
+        replica = what.replica(comm, ComputeClock(what.cost, what.delays.of(comm.rank), comm.elapse))
+        with comm.count_as("control"):
             worker = what.strategy.start(replica, comm)
             comm.barrier()
         price.begin()
-        for turn in what.turns():
-            lo, hi = shares(turn.total, what.workers)[comm.rank]
+        for turn in what.iter_steps():
+            lo, hi = split_evenly(turn.total, what.workers)[comm.rank]
             worker.step(Batch(None, None, hi - lo, turn.total))
             if comm.rank == 0:
                 ends.append(comm.now)

@@ -8,9 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cluster import load
-from manyhands.communication.transports.common.events import Operation
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.costs.measured_exchange import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, UNSURE
+from manyhands.communication.transports.common.events import CommOperation
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.costs.measured_exchange import (
+    CURVE,
+    EXTRAPOLATED,
+    EXTRAPOLATED_SPREAD,
+    FORMULA,
+    FORMULA_SPREAD,
+)
 from tests.cluster.measured_tables import calibrated, curve
 
 CORES = load("ethernet_10g").devices_per_node
@@ -18,10 +24,10 @@ N = 4096
 
 
 def priced(cluster, name, workers, n=N, transport="shared", ranks=None, **more):
-    prices = Prices(cluster, workers, transport)
+    prices = ExchangeCosts(cluster, workers, transport)
     prices.begin()
     ranks = tuple(range(workers)) if ranks is None else ranks
-    return prices(Operation(name, n, len(ranks), ranks, **more)), prices
+    return prices(CommOperation(name, n, len(ranks), ranks, **more)), prices
 
 
 def formula(name, workers, n=N):
@@ -40,7 +46,7 @@ def test_unmeasured_operation_uses_the_formula_with_a_wide_spread():
         seconds, prices = priced(cluster, "all_reduce", 2, transport=transport)
         assert seconds == formula("all_reduce", 2)
         assert prices.sources[FORMULA] == seconds
-        assert prices.spread_s == pytest.approx(UNKNOWN * seconds)
+        assert prices.spread_s == pytest.approx(FORMULA_SPREAD * seconds)
     assert priced(calibrated(curve()), "broadcast", 2)[1].sources[FORMULA] > 0
 
 
@@ -48,7 +54,7 @@ def test_unmeasured_rank_count_is_scaled_by_the_closed_form():
     seconds, prices = priced(calibrated(curve(ranks=2)), "all_reduce", 3)
     assert seconds == pytest.approx(2e-5 * formula("all_reduce", 3) / formula("all_reduce", 2))
     assert prices.sources[EXTRAPOLATED] == seconds
-    assert prices.spread_s >= UNSURE * seconds
+    assert prices.spread_s >= EXTRAPOLATED_SPREAD * seconds
 
 
 @given(st.floats(0.1, 10), st.floats(0.1, 10), st.sampled_from(["all_reduce", "all_to_all", "broadcast"]))
@@ -112,8 +118,8 @@ def test_measured_machine_allows_more_workers_than_cores_on_one_node():
 
 
 def test_evaluation_and_setup_are_free():
-    prices = Prices(calibrated(curve()), 2, "shared")
-    operation = Operation("all_reduce", N, 2, (0, 1))
+    prices = ExchangeCosts(calibrated(curve()), 2, "shared")
+    operation = CommOperation("all_reduce", N, 2, (0, 1))
     assert prices(operation) == 0
     prices.begin()
     assert prices(operation._replace(purpose="consensus")) == 0

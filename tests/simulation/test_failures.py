@@ -5,7 +5,7 @@ import pytest
 
 from manyhands.errors import BadInput
 from manyhands.literature.formulas import checkpoint_interval as published
-from manyhands.simulation.faults.failures import Failures, daly_s, failures_from, wall
+from manyhands.simulation.faults.failures import Failures, compute_daly_interval_s, parse_failures, sample_timeline
 
 M, DELTA, R = 1000.0, 20.0, 30.0  # of the whole job
 
@@ -17,12 +17,12 @@ def expected_s(work_s, every_s, checkpoint_s=DELTA):
 def mean_wall(every_s, work_s=20_000.0, runs=300):
     """Average the wall time of four workers over seeds."""
     breaks = Failures(mtbf_s=4 * M, checkpoint_s=DELTA, restart_s=R, every_s=every_s)
-    result = np.array([wall(work_s, breaks, 4, seed).wall_s[-1] for seed in range(runs)])
+    result = np.array([sample_timeline(work_s, breaks, 4, seed).wall_s[-1] for seed in range(runs)])
     return result.mean(), result.std() / runs**0.5
 
 
 def test_the_mean_is_dalys_closed_form():
-    every = daly_s(DELTA, M)
+    every = compute_daly_interval_s(DELTA, M)
     work = 100 * every
     mean, error = mean_wall(every, work)
     last = expected_s(every, every) - expected_s(every, every, 0.0)  # no checkpoint follows the end
@@ -31,20 +31,24 @@ def test_the_mean_is_dalys_closed_form():
 
 def test_dalys_interval_beats_youngs_in_the_closed_form():
     best = min(np.arange(50.0, 600.0, 0.5), key=lambda every: expected_s(1.0, every))
-    assert daly_s(DELTA, M) == published.daly_s(DELTA, M) == pytest.approx(best, rel=0.01)
-    assert abs(daly_s(DELTA, M) - best) < abs(published.young_s(DELTA, M) - best)
-    assert daly_s(3 * M, M) == published.daly_s(3 * M, M)
+    assert (
+        compute_daly_interval_s(DELTA, M)
+        == published.compute_daly_interval_s(DELTA, M)
+        == pytest.approx(best, rel=0.01)
+    )
+    assert abs(compute_daly_interval_s(DELTA, M) - best) < abs(published.young_s(DELTA, M) - best)
+    assert compute_daly_interval_s(3 * M, M) == published.compute_daly_interval_s(3 * M, M)
 
 
 def test_a_third_or_triple_of_the_best_interval_takes_longer():
-    best, error = mean_wall(daly_s(DELTA, M))
+    best, error = mean_wall(compute_daly_interval_s(DELTA, M))
     for factor in (1 / 3, 3):
-        worse, other = mean_wall(factor * daly_s(DELTA, M))
+        worse, other = mean_wall(factor * compute_daly_interval_s(DELTA, M))
         assert worse - best > 4 * (error + other)
 
 
 def test_without_failures_only_checkpoints_cost():
-    result = wall(95.0, Failures(mtbf_s=1e15, checkpoint_s=1.0, restart_s=5.0, every_s=10.0), 8, 0)
+    result = sample_timeline(95.0, Failures(mtbf_s=1e15, checkpoint_s=1.0, restart_s=5.0, every_s=10.0), 8, 0)
     assert (result.wall_s[-1], result.failures, result.lost_s) == (95.0 + 9 * 1.0, 0, 0.0)
     assert result.at(0.0) == 0.0
     assert result.at(25.0) == 27.0
@@ -52,7 +56,7 @@ def test_without_failures_only_checkpoints_cost():
 
 
 def test_wall_time_is_the_sum_of_its_parts():
-    result = wall(50_000.0, Failures(mtbf_s=8 * M, checkpoint_s=DELTA, restart_s=R), 8, 3)
+    result = sample_timeline(50_000.0, Failures(mtbf_s=8 * M, checkpoint_s=DELTA, restart_s=R), 8, 3)
     parts = result.work_s[-1] + result.checkpoints_s + result.restarts_s + result.lost_s
     unsaved = result.wall_s[-1] - parts  # of checkpoints that a failure cut short
     assert result.failures > 10
@@ -63,13 +67,17 @@ def test_wall_time_is_the_sum_of_its_parts():
 
 
 def test_same_seed_gives_the_same_failure_times():
-    breaks = failures_from("failures(mtbf_s=4000, checkpoint_s=20, restart_s=30)")
-    assert wall(20_000.0, breaks, 4, 1) == wall(20_000.0, breaks, 4, 1) != wall(20_000.0, breaks, 4, 2)
+    breaks = parse_failures("failures(mtbf_s=4000, checkpoint_s=20, restart_s=30)")
+    assert (
+        sample_timeline(20_000.0, breaks, 4, 1)
+        == sample_timeline(20_000.0, breaks, 4, 1)
+        != sample_timeline(20_000.0, breaks, 4, 2)
+    )
 
 
 def test_job_that_would_never_end_is_rejected():
     with pytest.raises(BadInput, match="would not end"):
-        wall(1e6, Failures(mtbf_s=100.0, checkpoint_s=1.0, every_s=1e4), 64, 0)
+        sample_timeline(1e6, Failures(mtbf_s=100.0, checkpoint_s=1.0, every_s=1e4), 64, 0)
 
 
 @pytest.mark.parametrize(
@@ -84,4 +92,4 @@ def test_job_that_would_never_end_is_rejected():
 )
 def test_invalid_failure_options_are_rejected(text, says):
     with pytest.raises(BadInput, match=says):
-        failures_from(text)
+        parse_failures(text)

@@ -4,26 +4,26 @@ import dataclasses
 
 import pytest
 
-from manyhands.cluster import Figure, load
-from manyhands.communication.transports.common.events import Operation
+from manyhands.cluster import Quantity, load
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
 from manyhands.literature.formulas import thakur
-from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.costs.exchange import ExchangeCosts
 
 CLUSTER = load("ethernet_10g")
 N = 1_000_000
 
 
 def link(level, users=1):
-    selected = CLUSTER.link(level)
+    selected = CLUSTER.get_link(level)
     return selected.latency.si, 1 / selected.bandwidth_Bps(users)
 
 
 def price(name, workers, n=N, ranks=None, cluster=CLUSTER, **more):
-    prices = Prices(cluster, workers)
+    prices = ExchangeCosts(cluster, workers)
     prices.begin()
     ranks = tuple(range(workers)) if ranks is None else ranks
-    return prices(Operation(name, n, len(ranks), ranks, **more))
+    return prices(CommOperation(name, n, len(ranks), ranks, **more))
 
 
 GAMMA = 3 / CLUSTER.device.memory_bandwidth.si
@@ -32,7 +32,7 @@ GAMMA = 3 / CLUSTER.device.memory_bandwidth.si
 @pytest.mark.parametrize("n", [8, 4096, 1_000_000])
 @pytest.mark.parametrize("workers", [2, 8, 16])
 def test_costs_within_a_node_follow_the_published_formulas(workers, n):
-    hop = thakur.Hop(*link("within"), GAMMA)
+    hop = thakur.HopCost(*link("within"), GAMMA)
     assert price("all_reduce", workers, n) == pytest.approx(thakur.all_reduce_s(n, workers, hop))
     scattered = thakur.recursive_halving_reduce_scatter_s(n, workers, hop)
     assert price("reduce_scatter", workers, n) == pytest.approx(scattered)
@@ -76,8 +76,8 @@ def test_costs_grow_with_bytes_and_ranks(name):
 
 
 def test_evaluation_setup_and_a_single_worker_are_free():
-    prices = Prices(CLUSTER, 8)
-    operation = Operation("all_reduce", N, 8, tuple(range(8)))
+    prices = ExchangeCosts(CLUSTER, 8)
+    operation = CommOperation("all_reduce", N, 8, tuple(range(8)))
     assert prices(operation) == 0
     prices.begin()
     assert prices(operation) > 0
@@ -89,10 +89,10 @@ def test_missing_link_description_is_reported():
     laptop = load("laptop")
     assert price("all_reduce", 2, cluster=laptop) > 0
     with pytest.raises(BadInput, match="no link 'between'"):
-        Prices(laptop, 3)
+        ExchangeCosts(laptop, 3)
 
 
 def test_more_workers_than_the_cluster_has_are_rejected():
-    small = dataclasses.replace(CLUSTER, nodes=Figure(2, "count", "by definition"))
+    small = dataclasses.replace(CLUSTER, nodes=Quantity(2, "count", "by definition"))
     with pytest.raises(BadInput, match="32 workers at most"):
-        Prices(small, 33)
+        ExchangeCosts(small, 33)

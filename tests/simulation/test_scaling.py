@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 
 from manyhands.simulation.scaling.sweep import Sweep, compute_gain
-from manyhands.simulation.scaling.target import Target
+from manyhands.simulation.scaling.target import MetricTarget
 
 
 class Timed(NamedTuple):
@@ -30,7 +30,7 @@ class Timed(NamedTuple):
 )
 def test_the_first_crossing_is_interpolated_between_finite_values(values, expected, sign):
     curve = [(10 * number, sign * value) for number, value in enumerate(values, start=1)]
-    assert Target("f1", sign * 0.5, higher=sign > 0).find_crossing(curve) == expected
+    assert MetricTarget("f1", sign * 0.5, higher=sign > 0).find_crossing(curve) == expected
 
 
 def test_the_gain_is_per_doubling():

@@ -6,18 +6,18 @@ import pytest
 
 from manyhands.cluster import load
 from manyhands.cluster.file import dumps, parse
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
-from manyhands.simulation.costs.exchange import Prices
-from validation.scale import cluster_of
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from validation.scale import build_cluster
 
 SITE, SIZE_B, LINK_BPS = 32_768, 10**9, 50e9 * 0.949
 
 
 def price(cluster, workers, operation=None):
-    prices = Prices(load(cluster) if isinstance(cluster, str) else cluster, workers)
+    prices = ExchangeCosts(load(cluster) if isinstance(cluster, str) else cluster, workers)
     prices.begin()
-    return prices(operation or Operation("all_reduce", SIZE_B, workers, tuple(range(workers))))
+    return prices(operation or CommOperation("all_reduce", SIZE_B, workers, tuple(range(workers))))
 
 
 def test_all_reduce_uses_the_site_link_only_with_several_sites():
@@ -27,15 +27,15 @@ def test_all_reduce_uses_the_site_link_only_with_several_sites():
 
 
 def test_a_last_site_of_one_node_is_as_slow_as_its_port():
-    cluster = cluster_of(256, 2)  # 8 nodes a site, whose ports together are faster than its link
-    port_s = SIZE_B / cluster.link("between").bandwidth_Bps()
+    cluster = build_cluster(256, 2)  # 8 nodes a site, whose ports together are faster than its link
+    port_s = SIZE_B / cluster.get_link("between").bandwidth_Bps()
     assert price(cluster, 129) - price(cluster, 128) == pytest.approx(0.01 + port_s, rel=0.03)  # adding takes 2 %
 
 
 @pytest.mark.parametrize("hop", [1, 100])
 def test_messages_that_cross_at_once_share_the_link(hop):
     ranks = SITE - 1, SITE - 1 + hop
-    send = Operation("send", SIZE_B, 2, ranks, *ranks)
+    send = CommOperation("send", SIZE_B, 2, ranks, *ranks)
     assert price("h100_sites", 2 * SITE, send) == pytest.approx(0.01 + hop * SIZE_B / LINK_BPS)
 
 

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.simulation.sized.tensors import NoNumbers, Sized, zeros
+from manyhands.simulation.sized.tensors import MissingValuesError, SizeOnlyTensor, zeros
 
 
 def sizes(x):
@@ -31,7 +31,7 @@ def test_arithmetic_keeps_the_size_in_and_out_of_place():
     assert x.add_(x, alpha=2) is x
     assert x.addcdiv_(x, x) is x
     for y in (x - x, 2 * x, x.sqrt(), torch.add(x, x), torch.zeros(7).sub(x)):
-        assert isinstance(y, Sized)
+        assert isinstance(y, SizeOnlyTensor)
         assert y is not x
         assert sizes(y) == sizes(x)
     real = torch.ones(7)
@@ -52,5 +52,5 @@ def test_integer_and_float64_tensors_have_values():
 
 @pytest.mark.parametrize("ask", [float, bool, lambda x: x.item(), lambda x: x.tolist(), lambda x: x.norm().item()])
 def test_reading_a_value_raises(ask):
-    with pytest.raises(NoNumbers):
+    with pytest.raises(MissingValuesError):
         ask(zeros(3, torch.float32))

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 import torch
 
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput, PeerLost, WorkerFailed
 from manyhands.simulation.ranks import SizedWorld
 from manyhands.simulation.sized import run
-from manyhands.simulation.sized.run import turns
+from manyhands.simulation.sized.run import iter_global_steps
 from manyhands.strategies import strategies
 from manyhands.training.sampling.sampler import Sampler
-from tests.simulation.runs import COMPUTE_S, UPDATE_S, Flat, sized, threads
+from tests.simulation.runs import COMPUTE_S, UPDATE_S, ConstantExchangeCosts, sized, threads
 
 LATE = ("lognormal(sigma=0.4)", "slow(workers=1, factor=2)")
 #: Some of them compute with what they exchange.
@@ -21,20 +21,20 @@ LOOKS = {"sandblaster"}
 
 
 def test_steps_are_divided_as_in_training():
-    mine = list(turns(10, 4, epochs=2, steps=None))
+    mine = list(iter_global_steps(10, 4, epochs=2, steps=None))
     theirs = Sampler(10, batch_size=4, seed=0).batches(epochs=2)
     assert mine == [(share.before.step, share.global_count) for share in theirs]
 
 
 def test_one_worker_takes_the_sum_of_its_parts():
-    result = run.run(sized("synchronous", 1, late=("lognormal",)), lambda: Flat(99.0)).clocks
+    result = run.run(sized("synchronous", 1, late=("lognormal",)), lambda: ConstantExchangeCosts(99.0)).clocks
     assert result.last == pytest.approx([result.compute_s + result.update_s])
     assert result.communicate_s == 0
     assert result.update_s == pytest.approx(12 * UPDATE_S)
 
 
 def test_without_communication_and_stragglers_nobody_waits():
-    result = run.run(sized("synchronous(update='replicated')", 16), Flat)
+    result = run.run(sized("synchronous(update='replicated')", 16), ConstantExchangeCosts)
     assert result.how == "folded"
     assert result.clocks.last == pytest.approx([12 * (COMPUTE_S + UPDATE_S)] * 16)
     assert result.clocks.wait_s == [0.0] * 16
@@ -44,7 +44,7 @@ def test_lock_step_waits_for_the_largest_of_exponential_times():
     """E[max of P] = H_P · mean."""
     workers, steps = 8, 4000
     what = sized("synchronous(update='replicated')", workers, late=("exponential",), steps=steps, update_s=0.0)
-    times = np.array(run.run(what, Flat).clocks.step_s)
+    times = np.array(run.run(what, ConstantExchangeCosts).clocks.step_s)
     expected = COMPUTE_S * sum(1 / k for k in range(1, workers + 1))
     assert times.mean() == pytest.approx(expected, abs=4 * times.std() / steps**0.5)
 
@@ -53,7 +53,7 @@ def test_lock_step_is_the_max_plus_recurrence():
     what = sized("synchronous(update='replicated')", 5, late=LATE)
     rows = itertools.islice(what.delays.rows(), 12)
     expected = sum(max(COMPUTE_S * row) + 0.002 + UPDATE_S for row in rows)
-    assert run.run(what, lambda: Flat(0.002)).clocks.last == pytest.approx([expected] * 5, rel=1e-12)
+    assert run.run(what, lambda: ConstantExchangeCosts(0.002)).clocks.last == pytest.approx([expected] * 5, rel=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -68,8 +68,8 @@ def test_lock_step_is_the_max_plus_recurrence():
     ],
 )
 def test_folded_run_matches_rank_by_rank_clocks(text):
-    what, price = sized(text, 4, late=LATE, batch=30), lambda: Flat(0.002)
-    folded, each = run.run(what, price), run._by_rank(what, price(), None)
+    what, price = sized(text, 4, late=LATE, batch=30), lambda: ConstantExchangeCosts(0.002)
+    folded, each = run.run(what, price), run._run_rank_by_rank(what, price(), None)
     assert (folded.how, each.how) == ("vectors", "ranks")
     assert folded.clocks.last == pytest.approx(each.clocks.last, rel=1e-12)
     assert folded.clocks.ends == pytest.approx(each.clocks.ends, rel=1e-12)
@@ -82,8 +82,8 @@ def test_folded_run_matches_rank_by_rank_clocks(text):
 )
 def test_greenlets_match_the_times_of_threads(text):
     what = sized(text, 5, late=LATE)
-    last, ends = threads(what, Flat(0.002))
-    result = run.run(what, lambda: Flat(0.002))
+    last, ends = threads(what, ConstantExchangeCosts(0.002))
+    result = run.run(what, lambda: ConstantExchangeCosts(0.002))
     assert result.how == "ranks"
     assert result.clocks.last == last
     assert result.clocks.ends == ends
@@ -91,7 +91,8 @@ def test_greenlets_match_the_times_of_threads(text):
 
 def test_the_same_seed_gives_the_same_times():
     first, same, other = (
-        run.run(sized("ssp", 6, late=LATE, seed=seed), lambda: Flat(0.001)).clocks for seed in (3, 3, 4)
+        run.run(sized("ssp", 6, late=LATE, seed=seed), lambda: ConstantExchangeCosts(0.001)).clocks
+        for seed in (3, 3, 4)
     )
     assert first == same != other
 
@@ -99,21 +100,24 @@ def test_the_same_seed_gives_the_same_times():
 def test_ssp_without_staleness_keeps_lock_step():
     """A step's updates become visible only after all workers have pulled for it, and before the next step."""
     what = sized("ssp(staleness=0, servers=1)", 4, late=LATE)
-    last = run.run(what, Flat).clocks.last
-    synchronous = run.run(sized("synchronous(update='replicated')", 4, late=LATE), Flat).clocks.last
+    last = run.run(what, ConstantExchangeCosts).clocks.last
+    synchronous = run.run(sized("synchronous(update='replicated')", 4, late=LATE), ConstantExchangeCosts).clocks.last
     assert max(last) == pytest.approx(max(synchronous), rel=1e-12)
 
 
 def test_ssp_with_unbounded_staleness_never_waits():
     late = ("lognormal(sigma=1.0)",)
-    result = run.run(sized("ssp(staleness=1000, servers=1)", 4, late=late), Flat).clocks
-    alone = run.run(sized("hogwild", 4, late=late), Flat).clocks
+    result = run.run(sized("ssp(staleness=1000, servers=1)", 4, late=late), ConstantExchangeCosts).clocks
+    alone = run.run(sized("hogwild", 4, late=late), ConstantExchangeCosts).clocks
     assert result.wait_s == pytest.approx([0.0] * 4, abs=1e-12)
     assert sorted(result.last) == pytest.approx(sorted(alone.last))
 
 
 def test_staleness_lies_within_its_bound_and_a_looser_one_is_faster():
-    result = [run.run(sized(f"ssp(staleness={s}, servers=1)", 8, late=LATE, steps=40), Flat).clocks for s in (0, 2, 5)]
+    result = [
+        run.run(sized(f"ssp(staleness={s}, servers=1)", 8, late=LATE, steps=40), ConstantExchangeCosts).clocks
+        for s in (0, 2, 5)
+    ]
     for bound, clocks in zip((0, 2, 5), result, strict=True):
         assert max(clocks.staleness) <= bound
     assert [max(c.last) for c in result] == sorted((max(c.last) for c in result), reverse=True)
@@ -124,12 +128,12 @@ def test_a_server_is_a_queue():
     ranks, service, load = 3000, 0.01, 0.6
     gaps = np.random.default_rng(5).exponential(service / load, ranks)
     arrivals = np.cumsum(gaps)
-    price = Flat(service)
+    price = ConstantExchangeCosts(service)
     price.begin()
 
     def rank(comm):
         comm.elapse(float(arrivals[comm.rank]))
-        comm.access("push", torch.zeros(1))
+        comm.record_access("push", torch.zeros(1))
         return comm.counters.wait_s
 
     waits = SizedWorld(ranks, price, queue=price.queue).run(rank)
@@ -142,17 +146,17 @@ def test_a_server_is_a_queue():
 
 
 def test_failing_rank_ends_ranks_with_pending_operations():
-    price = Flat(0.01)
+    price = ConstantExchangeCosts(0.01)
     price.begin()
     ended = []
 
     def rank(comm):
         comm.elapse(1.0 + comm.rank)
         try:
-            comm.access("push", torch.zeros(1))
+            comm.record_access("push", torch.zeros(1))
             if comm.rank == 1:
                 raise ValueError("of its own")
-            comm.access("pull", torch.zeros(1))
+            comm.record_access("pull", torch.zeros(1))
             comm.barrier()
         except PeerLost:
             ended.append(comm.rank)
@@ -166,23 +170,23 @@ def test_failing_rank_ends_ranks_with_pending_operations():
 @pytest.mark.parametrize("name", [name for name in strategies if name not in LOOKS])
 def test_every_strategy_runs_without_values(name):
     what = sized(name, 6, late=("lognormal",), steps=20)
-    result = run.run(what, lambda: Flat(0.001))
+    result = run.run(what, lambda: ConstantExchangeCosts(0.001))
     assert len(result.clocks.ends) == result.steps == 20
     assert result.clocks.ends == sorted(result.clocks.ends)
     assert max(result.clocks.last) >= result.clocks.compute_s
-    if not what.strategy.sends_at_most and what.strategy.parameters != "common":
+    if not what.strategy.traffic_is_upper_bound and what.strategy.parameters != "common":
         assert result.clocks.sent_B == what.strategy.traffic(what.pieces[0].numel, 6).sent_B_in(20)
 
 
 @pytest.mark.parametrize("name", sorted(LOOKS))
 def test_strategy_that_reads_values_is_rejected(name):
     with pytest.raises(BadInput, match="depends on numbers"):
-        run.run(sized(name, 2), Flat)
+        run.run(sized(name, 2), ConstantExchangeCosts)
 
 
 def test_compute_time_follows_uneven_shares():
     what = sized("synchronous(update='replicated')", 3, late=("slow(workers=3, factor=1)",), batch=10, update_s=0.0)
-    result = run.run(what, Flat).clocks
-    most = shares(10, 3)[0][1]
+    result = run.run(what, ConstantExchangeCosts).clocks
+    most = split_evenly(10, 3)[0][1]
     assert result.step_s == pytest.approx([COMPUTE_S * most / (10 / 3)] * 12)
     assert result.wait_s == pytest.approx([0.0, *([12 * COMPUTE_S * 3 / 10] * 2)])

@@ -6,15 +6,23 @@ import numpy as np
 import pytest
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.simulation.faults.stragglers import BLOCK, Delays, Exponential, Lognormal, Pareto, Slow, stragglers_from
+from manyhands.simulation.faults.stragglers import (
+    DRAW_BLOCK_SIZE,
+    Delays,
+    Exponential,
+    Lognormal,
+    Pareto,
+    Slow,
+    parse_stragglers,
+)
 
 TEXTS = ("lognormal(sigma=0.5)", "lognormal", "exponential", "pareto(alpha=3)", "slow(workers=2, factor=3)")
 
 
 @pytest.mark.parametrize("text", TEXTS)
 def test_description_round_trips(text):
-    kind = stragglers_from(text)
-    assert stragglers_from(str(kind)) == kind
+    kind = parse_stragglers(text)
+    assert parse_stragglers(str(kind)) == kind
 
 
 @pytest.mark.parametrize("kind", [Lognormal(0.5), Exponential(), Pareto(3.0)], ids=str)
@@ -37,7 +45,7 @@ def test_factors_of_several_models_multiply():
 
 def test_vectors_match_the_draws_of_each_rank():
     delays = Delays((Lognormal(0.3), Exponential()), 3, 7)
-    steps = BLOCK + 5
+    steps = DRAW_BLOCK_SIZE + 5
     rows = np.stack(list(itertools.islice(delays.rows(), steps)))
     for rank in range(3):
         assert rows[:, rank].tolist() == list(itertools.islice(delays.of(rank), steps))
@@ -61,4 +69,4 @@ def test_workers_and_seeds_differ():
 )
 def test_invalid_straggler_options_are_rejected(text, says):
     with pytest.raises((BadInput, UnknownName), match=says):
-        stragglers_from(text)
+        parse_stragglers(text)

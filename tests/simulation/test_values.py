@@ -7,7 +7,7 @@ from torch import nn
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss, UnknownName
 from manyhands.simulation import with_gradients
-from manyhands.simulation.batched import FEWEST
+from manyhands.simulation.batched import MIN_BATCHED_WORKERS
 
 LATE = "lognormal(sigma=0.5)"
 
@@ -76,10 +76,10 @@ def test_run_time_is_compute_plus_exchange_costs():
 
 @pytest.mark.parametrize("model", ["perceptron(hidden=8)", "cnn"])
 def test_batched_gradients_match_per_worker_gradients(model, monkeypatch):
-    settings = task(model=model, batch_size=5 * FEWEST, steps=6, epochs=None)
-    at_once = simulate(workers=FEWEST, settings=settings)
-    monkeypatch.setattr(with_gradients, "FEWEST", 10**9)
-    each = simulate(workers=FEWEST, settings=settings)
+    settings = task(model=model, batch_size=5 * MIN_BATCHED_WORKERS, steps=6, epochs=None)
+    at_once = simulate(workers=MIN_BATCHED_WORKERS, settings=settings)
+    monkeypatch.setattr(with_gradients, "MIN_BATCHED_WORKERS", 10**9)
+    each = simulate(workers=MIN_BATCHED_WORKERS, settings=settings)
     assert at_once.notes == ()
     for name, value in each.state.items():
         assert torch.allclose(at_once.state[name], value, rtol=1e-4, atol=1e-6), name
@@ -97,7 +97,10 @@ def normalising(inputs, classes):
 
 @pytest.mark.parametrize("model", [dropping, normalising])
 def test_unbatchable_model_falls_back_to_per_worker_gradients(model):
-    result = simulate(workers=FEWEST, settings=task(model=model, batch_size=5 * FEWEST, steps=4, epochs=None))
+    result = simulate(
+        workers=MIN_BATCHED_WORKERS,
+        settings=task(model=model, batch_size=5 * MIN_BATCHED_WORKERS, steps=4, epochs=None),
+    )
     assert "one after the other" in result.notes[0]
     assert result.summary.train_loss > 0
 

@@ -8,7 +8,7 @@ from manyhands.communication.topology import Mesh
 from manyhands.data import load
 from manyhands.interfaces import Batch
 from manyhands.models.losses import CrossEntropy
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from tests.strategies import jobs
 
@@ -38,8 +38,8 @@ def digits(comm, text, liar, dawdle=None):
     torch.nn.init.zeros_(model[1].weight)
     torch.nn.init.zeros_(model[1].bias)
     replica = DataReplica(model, torch.optim.SGD(model.parameters(), lr=0.5), CrossEntropy(), comm, common=False)
-    with comm.counting("control"):
-        worker = strategy_from(text).start(replica, comm)
+    with comm.count_as("control"):
+        worker = parse_strategy(text).start(replica, comm)
     if comm.rank == liar:
         spoil(replica, lambda piece: piece.grad.mul_(-1000))
     if dawdle is not None:
@@ -49,7 +49,7 @@ def digits(comm, text, liar, dawdle=None):
         comm.step = step
         lo, hi = jobs.cut(len(indices), comm.size, "even")[comm.rank]
         worker.step(Batch(*splits.train.rows(indices[lo:hi]), hi - lo))
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     inputs, target = splits.test.rows(torch.arange(len(splits.test)))
     with torch.no_grad():

@@ -5,11 +5,11 @@ import functools
 import pytest
 import torch
 
-from manyhands.communication import transport_named
-from manyhands.interfaces import Setting
+from manyhands.communication import get_transport
+from manyhands.interfaces import PlanContext
 from manyhands.optim import optimizers
-from manyhands.optim.update_rules import served
-from manyhands.plan import strategy_from as strategy_read
+from manyhands.optim.update_rules import is_supported_by_server
+from manyhands.plan import parse_strategy as strategy_read
 from manyhands.testing import run_ranks
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
@@ -20,16 +20,16 @@ JOINED = 1e-12
 strategy_from = functools.cache(strategy_read)
 
 
-def setting(on: str, size: int, spec: dict) -> Setting:
+def setting(on: str, size: int, spec: dict) -> PlanContext:
     made = jobs.optimizer(spec["optimizer"], torch.nn.Linear(2, 2))
-    return Setting(
+    return PlanContext(
         workers=size,
         transport=on,
         shares_memory=on in ("single", "threads", "shared", "simulated"),
         elementwise=optimizers.is_elementwise(made),
         stateless=optimizers.is_stateless(made),
         clip=spec["clip"] is not None,
-        served=served(made),
+        served=is_supported_by_server(made),
         one_sided=on == "mpi",
     )
 
@@ -40,7 +40,7 @@ def frozen(value: object) -> object:
 
 @functools.lru_cache(maxsize=1024)  # several tests look at one run, and not one after the other
 def _run(text: str, on: str, size: int, spec: tuple) -> list[dict]:
-    servers = strategy_from(text).server_ranks(in_memory=transport_named(on).servers_in_memory())
+    servers = strategy_from(text).count_server_ranks(in_memory=get_transport(on).has_in_memory_servers())
     return run_ranks(jobs.train, size, on=on, args=(text, dict(spec)), timeout_s=30, servers=servers)
 
 
@@ -98,7 +98,7 @@ def assert_declared(text: str, results: list[dict]) -> None:
         steps = zip(*result["traffic"], strict=True)  # by step: of every piece
         declared = [[sum(column) for column in zip(*pieces, strict=True)] for pieces in steps]
         for step, counted in enumerate(zip(result["sent_B"], result["messages"], strict=True)):
-            if strategy_from(text).sends_at_most:
+            if strategy_from(text).traffic_is_upper_bound:
                 assert all(c <= d for c, d in zip(counted, declared[step], strict=True)), f"rank {rank} in step {step}"
             else:
                 assert list(counted) == declared[step], f"rank {rank} in step {step}"

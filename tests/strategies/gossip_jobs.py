@@ -5,7 +5,7 @@ from torch import nn
 
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Batch
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 
 
@@ -14,7 +14,7 @@ def started(comm, text, *, lr=0.0, seed=0):
     comm.mesh = Mesh(data=comm.size)
     model = nn.Linear(8, 3).double()
     replica = DataReplica(model, torch.optim.SGD(model.parameters(), lr=lr), nn.MSELoss(), comm, common=False)
-    worker = strategy_from(text).start(replica, comm)
+    worker = parse_strategy(text).start(replica, comm)
     generator = torch.Generator().manual_seed(100 * seed + comm.rank)
     flat = replica.pieces[0].flat
     flat.copy_(torch.randn(flat.numel(), generator=generator, dtype=torch.float64))

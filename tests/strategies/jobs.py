@@ -18,11 +18,11 @@ from torch.nn import functional as F
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import Mesh
 from manyhands.engines import engines
-from manyhands.engines.native import end_native
+from manyhands.engines.native import stop_native_engine
 from manyhands.errors import NonFiniteLoss
 from manyhands.interfaces import Batch
 from manyhands.models.losses import CrossEntropy, SquaredError
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.common import buffers as buffer_policy
 from tests.waiting import perturb_order
@@ -380,7 +380,7 @@ def plain(spec: dict[str, Any]) -> dict[str, Any]:
 def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[str, Any]:
     """Every batch once under the strategy; what this rank saw after every step."""
     comm.mesh = Mesh(data=comm.size)
-    strategy = strategy_from(strategy_text)
+    strategy = parse_strategy(strategy_text)
     model, opt = build(spec)
     if comm.rank:  # rank 0's values count
         with torch.no_grad():
@@ -396,11 +396,11 @@ def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[
         micro_batches=spec["micro_batches"],
         clip=spec["clip"],
         precision=spec["precision"],
-        shares=1 if strategy.whole_batch else comm.size,
-        sparse=strategy.sparse,
+        shares=1 if strategy.uses_whole_batch else comm.size,
+        sparse=strategy.supports_sparse_gradients,
         engine=spec["engine"],
     )
-    with comm.counting("control"):
+    with comm.count_as("control"):
         worker = strategy.start(replica, comm)
     if spec["delays"] is not None:
         slow_down(replica, spec["delays"], comm.rank)
@@ -415,7 +415,9 @@ def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[
     comm.barrier()  # who shares parameters without locks would see the first steps of the others in his first look
     for step, (inputs, target) in enumerate(batches(spec)):
         comm.step = step
-        lo, hi = (0, len(target)) if strategy.whole_batch else cut(len(target), comm.size, spec["shares"])[comm.rank]
+        lo, hi = (
+            (0, len(target)) if strategy.uses_whole_batch else cut(len(target), comm.size, spec["shares"])[comm.rank]
+        )
         own = rows(inputs, lo, hi)
         if spec["poison"] == (comm.rank, step):
             own = own * math.nan
@@ -423,7 +425,7 @@ def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[
         try:
             loss = worker.step(Batch(own, target[lo:hi], hi - lo, len(target)))
             if step == len(spec["batches"]) - 1:
-                worker.meet()
+                worker.synchronize()
         except NonFiniteLoss as e:
             comm.barrier()  # nobody writes any more
             result["raised"] = [e.step, str(e)]
@@ -443,15 +445,15 @@ def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[
     result["final"] = vector(p.flat for p in replica.pieces)
     result["traffic"] = [
         [[t.sent_B_in(1, after=step), t.messages_in(1, after=step)] for step in range(len(result["sent_B"]))]
-        for t in (strategy.traffic_of(p.shapes, comm.size, p.flat.element_size()) for p in replica.pieces)
+        for t in (strategy.traffic_for_shapes(p.shapes, comm.size, p.flat.element_size()) for p in replica.pieces)
     ]
     result["buffers"] = [b.clone() for b in model.buffers()]
-    result["agreed"] = buffer_policy.agree(replica.places, comm, spec["buffers"])
+    result["agreed"] = buffer_policy.synchronize_buffers(replica.places, comm, spec["buffers"])
     result["strides"] = [[list(p.stride()), list(p.grad.stride())] for p in model.parameters() if p.grad is not None]
     result["tied"] = len({p.data_ptr() for p in model.parameters()})
-    result["engine"] = replica._engine is not None and replica._engine.agreed
+    result["engine"] = replica._engine is not None and replica._engine.is_verified
     result["recorded"] = 0 if replica._follower is None else replica._follower.statistics.native_steps
-    end_native(model)
+    stop_native_engine(model)
     result["state"] = sum(s.values.numel() for s in replica.optimizer_state() if s.lo >= 0)
     comm.barrier()  # nobody starts on common memory again while a peer still reads it
     return result

@@ -6,17 +6,17 @@ import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
 
 
 def started(comm: Communicator, text: str, spec: dict):
-    strategy = strategy_from(text)
+    strategy = parse_strategy(text)
     model, opt = jobs.build(spec)
     replica = DataReplica(model, opt, jobs.LOSSES[spec["loss"]], comm, common=strategy.parameters == "common")
-    with comm.counting("control"):
+    with comm.count_as("control"):
         return strategy.start(replica, comm)
 
 
@@ -47,7 +47,7 @@ def push_and_add(comm: Communicator, text: str, spec: dict, steps: int) -> dict:
         for sum_, piece in zip(accrued, worker.replica.pieces, strict=True):
             sum_ += piece.grad
     left = getattr(worker, "accrued", [torch.zeros_like(p.flat) for p in worker.replica.pieces])
-    left = [x if getattr(worker, "_sums", False) else torch.zeros_like(x) for x in left]
+    left = [x if getattr(worker, "_is_loss_summed", False) else torch.zeros_like(x) for x in left]
     end = worker.consensus()
     start = jobs.vector(jobs.build(spec)[0].parameters())
     comm.barrier()
@@ -67,7 +67,7 @@ def trajectory(comm: Communicator, text: str, spec: dict, steps: int) -> torch.T
         comm.step = step
         worker.step(batch)
         seen.append(jobs.vector(p.flat for p in worker.replica.pieces))
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     seen.append(jobs.vector(p.flat for p in worker.replica.pieces))
     comm.barrier()
@@ -91,7 +91,7 @@ def dawdled(comm: Communicator, text: str, steps: int, seed: int) -> dict:
     for step, batch in enumerate(shares(comm, spec, steps=steps)):
         comm.step = step
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     finite = all(bool(p.flat.isfinite().all()) for p in worker.replica.pieces)
     comm.barrier()

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from manyhands.interfaces import Setting
-from manyhands.plan import strategy_from
-from manyhands.strategies.asynchronous_gossip import AsynchronousGossip, average_pair_, partner
+from manyhands.interfaces import PlanContext
+from manyhands.plan import parse_strategy
+from manyhands.strategies.asynchronous_gossip import AsynchronousGossip, average_pair_, choose_partner
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.strategies.gossip_jobs import started
@@ -36,9 +36,9 @@ def test_a_pair_conserves_its_sum_but_for_the_update(own, other, delta):
 
 
 def test_partners_are_reproducible_and_uniform_over_neighbors():
-    drawn = [partner((1, 4, 7), 2, exchange, seed=0) for exchange in range(3000)]
-    assert drawn == [partner((1, 4, 7), 2, exchange, seed=0) for exchange in range(3000)]
-    assert drawn != [partner((1, 4, 7), 2, exchange, seed=1) for exchange in range(3000)]
+    drawn = [choose_partner((1, 4, 7), 2, exchange, seed=0) for exchange in range(3000)]
+    assert drawn == [choose_partner((1, 4, 7), 2, exchange, seed=0) for exchange in range(3000)]
+    assert drawn != [choose_partner((1, 4, 7), 2, exchange, seed=1) for exchange in range(3000)]
     assert all(900 < count < 1100 for count in Counter(drawn).values())  # four standard deviations
 
 
@@ -62,7 +62,7 @@ def in_turns(comm, text, rounds, lr=0.05):
 @pytest.mark.parametrize(("text", "on"), halved(TEXTS, ON))
 def test_serialized_workers_equal_the_reference_loop(text, on):
     results = run_ranks(in_turns, 4, on=on, args=(text, 5))
-    strategy = strategy_from(text)
+    strategy = parse_strategy(text)
     graph = strategy.rounds(4)[0]
     thetas = [r["start"].clone() for r in results]
     model = nn.Linear(8, 3).double()
@@ -73,7 +73,7 @@ def test_serialized_workers_equal_the_reference_loop(text, on):
             nn.functional.mse_loss(model(result["x"]), result["y"]).backward()
             delta = -0.05 * nn.utils.parameters_to_vector([q.grad for q in model.parameters()])
             if step % strategy.every == 0:
-                q = partner(graph.receivers(p), p, step // strategy.every, strategy.seed)
+                q = choose_partner(graph.receivers(p), p, step // strategy.every, strategy.seed)
                 mean = (thetas[p] + thetas[q]) / 2
                 thetas[p], thetas[q] = mean.clone(), mean
             thetas[p] = thetas[p] + delta
@@ -91,7 +91,7 @@ def racing(comm, text, steps, lr):
     sent_B = comm.counters.sent_B("step")
     for _ in range(steps):
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     sent_B = comm.counters.sent_B("step") - sent_B
     consensus = worker.consensus()[0]
     own = flat.clone()
@@ -142,7 +142,7 @@ def test_exchange_sends_two_vectors_and_the_shared_row_is_saved(text, on):
 
 
 def setting(workers, *, shared):
-    return Setting(
+    return PlanContext(
         workers=workers,
         transport="shared" if shared else "gloo",
         shares_memory=shared,

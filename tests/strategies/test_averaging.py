@@ -16,14 +16,14 @@ from torch.utils.data import TensorDataset
 
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
-from manyhands.interfaces import Setting
-from manyhands.plan import strategy_from
-from manyhands.strategies.common.map_reduce import Partial, average_models, reduce_parts
+from manyhands.interfaces import PlanContext
+from manyhands.plan import parse_strategy
+from manyhands.strategies.common.map_reduce import PartialSum, average_models, reduce_parts
 from manyhands.strategies.diloco import outer_step
-from manyhands.strategies.elastic import BETA, stable_alpha, stretch
+from manyhands.strategies.elastic import DEFAULT_BETA, apply_elastic_update, compute_max_stable_alpha
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 from tests.matrices import halved
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
@@ -65,7 +65,7 @@ WAYS = (
 
 
 def mean_over(statistic, parts) -> torch.Tensor:
-    total, count = reduce_parts((Partial(i, *statistic(part)) for i, part in enumerate(parts)), len(parts))
+    total, count = reduce_parts((PartialSum(i, *statistic(part)) for i, part in enumerate(parts)), len(parts))
     return total / count
 
 
@@ -365,9 +365,9 @@ def test_bytes_counted_are_bytes_declared_step_by_step(text, on, size):
 
 
 def test_switch_and_warmup_declare_their_traffic():
-    once = strategy_from("synchronous").traffic(1000, 4).sent_B
+    once = parse_strategy("synchronous").traffic(1000, 4).sent_B
     for text in ("local(every=3, warmup=2)", "local(every=3, switch=2)"):
-        traffic = strategy_from(text).traffic(1000, 4)
+        traffic = parse_strategy(text).traffic(1000, 4)
         assert [traffic.sent_B_in(1, after=t) // once for t in range(9)] == [1, 1, 0, 0, 1, 0, 0, 1, 0]
         assert traffic.sent_B_per_step == pytest.approx(once / 3)
 
@@ -470,7 +470,7 @@ def check_conservation(rule, workers: int, beta: float, seed: int) -> None:
 
 @given(SPRINGS)
 def test_springs_alone_conserve_the_sum_of_workers_and_centre(system):
-    check_conservation(stretch, *system)
+    check_conservation(apply_elastic_update, *system)
 
 
 def swapped(xs, centre, alpha):
@@ -500,7 +500,7 @@ def test_springs_alone_bring_all_to_the_mean_of_workers_and_centre(system):
     # Workers close in on each other by 1 − α a step, on the centre by |1 − α − β|.
     slowest = max(1 - alpha, abs(1 - alpha - beta))
     for _ in range(math.ceil(math.log(1e-14) / math.log(slowest))):
-        xs, centre = stretch(xs, centre, alpha)
+        xs, centre = apply_elastic_update(xs, centre, alpha)
     assert all((x - mean).abs().max() <= 1e-12 for x in [*xs, centre])
 
 
@@ -522,10 +522,10 @@ def test_the_stated_range_of_alpha_is_where_no_mode_of_a_quadratic_grows(workers
         return float(torch.linalg.eigvals(step).abs().max())
 
     for together in (True, False):
-        most = stable_alpha(lr, workers, together=together)
+        most = compute_max_stable_alpha(lr, workers, together=together)
         assert growth(most * 0.999, together=together) <= 1 + 1e-12
         assert growth(most * 1.01, together=together) > 1
-        assert BETA / workers <= stable_alpha(0.0, workers, together=together)
+        assert DEFAULT_BETA / workers <= compute_max_stable_alpha(0.0, workers, together=together)
 
 
 # -- elastic: on ranks -------------------------------------------------------------------------------------------------
@@ -548,7 +548,7 @@ def test_workers_on_springs_of_no_strength_are_independent_bit_for_bit(mode, on)
 def test_elastic_is_the_naive_loop_over_p_models(every, alpha, optimizer, mode):
     spec = problem(optimizer=optimizer, batches=STEPS, shares="uneven")
     naive, centre = naive_elastic(
-        spec, 3, every, BETA / 3 if alpha is None else alpha, mode, centre_first=alpha is None
+        spec, 3, every, DEFAULT_BETA / 3 if alpha is None else alpha, mode, centre_first=alpha is None
     )
     results = run(f"elastic(alpha={alpha}, every={every}, mode={mode!r})", "simulated", 3, spec)
     assert_same(results, naive.history)
@@ -560,7 +560,7 @@ def test_elastic_is_the_naive_loop_over_p_models(every, alpha, optimizer, mode):
 @pytest.mark.parametrize("every", [1, 2])
 def test_with_momentum_it_is_the_naive_loop_of_eamsgd(every, mode, on):
     spec = problem(batches=STEPS)
-    naive, centre = naive_eamsgd(spec, 3, every, BETA / 3, mode, momentum=0.8, lr=0.1)
+    naive, centre = naive_eamsgd(spec, 3, every, DEFAULT_BETA / 3, mode, momentum=0.8, lr=0.1)
     results = run(f"elastic(every={every}, mode={mode!r}, momentum=0.8)", on, 3, spec)
     assert_same(results, naive.history)
     assert all((r["consensus"] - centre).abs().max() <= JOINED for r in results)
@@ -595,7 +595,7 @@ def large_centre(comm):
     x = torch.full((2, 400), 1.0 + comm.rank)
     for _ in range(3):
         worker.step(Batch(x, x, 2))
-    worker.meet()
+    worker.synchronize()
     return worker.consensus()[0][:10]
 
 
@@ -690,8 +690,8 @@ def test_order_and_repeated_tasks_change_no_bit_and_a_retried_one_counts_once(dr
     generator = torch.Generator().manual_seed(tasks)
     data = torch.randn(tasks, 3, generator=generator)
 
-    def result(task: int) -> Partial:
-        return Partial(task, data[task] * 0.1, 2)
+    def result(task: int) -> PartialSum:
+        return PartialSum(task, data[task] * 0.1, 2)
 
     total, count = reduce_parts([result(task) for task in range(tasks)], tasks)
     came = [*range(tasks), *again]
@@ -702,7 +702,7 @@ def test_order_and_repeated_tasks_change_no_bit_and_a_retried_one_counts_once(dr
 
 
 def test_a_part_that_no_task_has_computed_is_named():
-    one = Partial(1, torch.ones(2), 1.0)
+    one = PartialSum(1, torch.ones(2), 1.0)
     with pytest.raises(ValueError, match="no result of task 0, 2"):
         reduce_parts([one, one], 3)
     with pytest.raises(ValueError, match="from 0 to 0"):
@@ -723,7 +723,7 @@ def test_separate_runs_whose_models_are_averaged_are_parallel_sgd():
 
     together = state_after_an_epoch(torch.arange(48), 3)
     # Task p gets the samples of worker p, placed so that its own shuffle brings them in that worker's order.
-    parts = order(48, 4, 0).view(4, 3, 4).transpose(0, 1).flatten(1)[:, order(16, 4, 0).argsort()]
+    parts = make_permutation(48, 4, 0).view(4, 3, 4).transpose(0, 1).flatten(1)[:, make_permutation(16, 4, 0).argsort()]
     apart = average_models([(p, state_after_an_epoch(parts[p], 1)) for p in (2, 0, 2, 1)], tasks=3)
     torch.testing.assert_close(apart, dict(together), rtol=0, atol=JOINED)
 
@@ -855,7 +855,7 @@ def test_divergence_error_gives_a_hint_and_the_last_good_state(tmp_path, strateg
             progress=False,
             out=tmp_path,
         )
-    assert strategy_from(strategy).steadier in str(e.value)
+    assert parse_strategy(strategy).divergence_hint in str(e.value)
     saved = checkpoint.load_newest(tmp_path / "checkpoints").model
     assert all(bool(v.isfinite().all()) for v in saved.values())
 
@@ -886,17 +886,17 @@ BAD = {
 @pytest.mark.parametrize(("text", "message"), BAD.items())
 def test_out_of_range_option_is_rejected_with_the_range(text, message):
     with pytest.raises(BadInput) as e:
-        strategy_from(text)
+        parse_strategy(text)
     assert message in str(e.value)
 
 
 @pytest.mark.parametrize("text", [*FAMILY, *RESUMED, "elastic(momentum=0.5)"])
 def test_what_prints_parses(text):
-    assert strategy_from(str(strategy_from(text))) == strategy_from(text)
+    assert parse_strategy(str(parse_strategy(text))) == parse_strategy(text)
 
 
-def setting(workers: int, *, elementwise: bool = True, stateless: bool = True, clip: bool = False) -> Setting:
-    return Setting(
+def setting(workers: int, *, elementwise: bool = True, stateless: bool = True, clip: bool = False) -> PlanContext:
+    return PlanContext(
         workers=workers,
         transport="shared",
         shares_memory=True,
@@ -907,35 +907,35 @@ def setting(workers: int, *, elementwise: bool = True, stateless: bool = True, c
 
 
 def test_unstable_alpha_is_rejected_with_a_working_value():
-    strategy = strategy_from("elastic(alpha=0.9)")
+    strategy = parse_strategy("elastic(alpha=0.9)")
     (actual,) = strategy.problems(setting(4))
     assert "2/(workers + 1) = 0.4" in actual.rule
     assert "0.225" in actual.cure
     assert not strategy.problems(setting(1))
-    assert not strategy_from("elastic(alpha=0.9, mode='round_robin')").problems(setting(4))
+    assert not parse_strategy("elastic(alpha=0.9, mode='round_robin')").problems(setting(4))
     for workers in range(1, 65):
-        assert not strategy_from("elastic").problems(setting(workers))
+        assert not parse_strategy("elastic").problems(setting(workers))
     with pytest.raises(InvalidPlan, match="oscillates"):
         mh.train(mh.Task(data="digits", steps=1), mh.Plan(strategy=strategy, workers=4), progress=False)
 
 
 def test_double_momentum_is_rejected():
-    (actual,) = strategy_from("elastic(momentum=0.9)").problems(setting(2, stateless=False))
+    (actual,) = parse_strategy("elastic(momentum=0.9)").problems(setting(2, stateless=False))
     assert "EAMSGD" in actual.rule
 
 
 def test_state_that_cannot_be_averaged_is_rejected():
-    (actual,) = strategy_from("local(state='average')").problems(setting(2, elementwise=False))
+    (actual,) = parse_strategy("local(state='average')").problems(setting(2, elementwise=False))
     assert "reset" in actual.cure
-    assert not strategy_from("local(state='average')").problems(setting(1, elementwise=False))
+    assert not parse_strategy("local(state='average')").problems(setting(1, elementwise=False))
 
 
 def test_exact_is_claimed_where_it_holds_only():
-    assert strategy_from("local(every=1)").exact(setting(3))
-    assert not strategy_from("local(every=1)").exact(setting(3, stateless=False))
-    assert not strategy_from("local(every=1)").exact(setting(3, clip=True))
-    assert not strategy_from("local(every=2)").exact(setting(3))
+    assert parse_strategy("local(every=1)").exact(setting(3))
+    assert not parse_strategy("local(every=1)").exact(setting(3, stateless=False))
+    assert not parse_strategy("local(every=1)").exact(setting(3, clip=True))
+    assert not parse_strategy("local(every=2)").exact(setting(3))
     for text in ("local", "parallel_sgd", "elastic"):
-        assert strategy_from(text).exact(setting(1))
-    assert not strategy_from("elastic(momentum=0.5)").exact(setting(1))
-    assert not strategy_from("diloco").exact(setting(1))
+        assert parse_strategy(text).exact(setting(1))
+    assert not parse_strategy("elastic(momentum=0.5)").exact(setting(1))
+    assert not parse_strategy("diloco").exact(setting(1))

@@ -7,9 +7,9 @@ from torch import nn
 import manyhands as mh
 from manyhands.communication.compression import compressors
 from manyhands.communication.compression.common import one_shot
-from manyhands.communication.compression.compressor import compressor_from
+from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.errors import NonFiniteLoss
-from manyhands.plan import Facts, Plan, resolve, strategy_from
+from manyhands.plan import Plan, PlanEnvironment, parse_strategy, resolve
 from tests.matrices import halved
 from tests.strategies.contract_checks import TOGETHER, assert_declared, assert_identical, assert_joined, plain, run
 from tests.strategies.jobs import problem
@@ -18,7 +18,7 @@ HERE = "tests.strategies.test_compressed"
 
 
 def synchronous(compress: str) -> str:
-    return str(strategy_from(f"synchronous(compress={compress})"))
+    return str(parse_strategy(f"synchronous(compress={compress})"))
 
 
 def spec_for(name: str, spec: dict) -> dict:
@@ -177,14 +177,14 @@ def test_a_resume_is_exact_with_all_that_was_not_sent_yet(compress, tmp_path):
 
 
 def test_a_plans_compress_is_an_option_of_its_strategy():
-    decided = resolve(Plan(compress="strom(feedback=True)", workers=2), Facts(cores=2, batch_size=10)).plan
+    decided = resolve(Plan(compress="strom(feedback=True)", workers=2), PlanEnvironment(cores=2, batch_size=10)).plan
     assert str(decided.strategy) == "synchronous(update='replicated', compress='strom')"
     assert decided.compress == "strom"
-    again = resolve(decided, Facts(cores=2, batch_size=10)).plan
+    again = resolve(decided, PlanEnvironment(cores=2, batch_size=10)).plan
     assert again == decided
-    assert resolve(Plan(compress="none", workers=2), Facts(cores=2, batch_size=10)).plan.strategy == strategy_from(
-        "synchronous(update='sharded')"
-    )
+    assert resolve(
+        Plan(compress="none", workers=2), PlanEnvironment(cores=2, batch_size=10)
+    ).plan.strategy == parse_strategy("synchronous(update='sharded')")
 
 
 def test_sent_bytes_are_in_the_summary(tmp_path):
@@ -197,7 +197,7 @@ def test_sent_bytes_are_in_the_summary(tmp_path):
 
 
 def test_compressors_of_ones_own_are_reached_by_their_module():
-    assert str(compressor_from(f"{HERE}:Mine(threshold=0.1)")) == f"{HERE}:Mine(threshold=0.1)"
+    assert str(parse_compressor(f"{HERE}:Mine(threshold=0.1)")) == f"{HERE}:Mine(threshold=0.1)"
     assert_joined(f"synchronous(compress='{HERE}:Mine')", "simulated", 3, problem())
 
 

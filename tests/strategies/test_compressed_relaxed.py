@@ -7,13 +7,13 @@ import torch
 
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.compressor import compressor_from
+from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
-from manyhands.plan import Facts, Plan, resolve, strategy_from
+from manyhands.plan import Plan, PlanEnvironment, parse_strategy, resolve
 from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.common.compressed import CompressedMean, Parcels, layout_of
-from manyhands.strategies.gossip import approaches, gamma_for
+from manyhands.strategies.common.compressed import CompressedMean, PayloadCodec, get_buffer_layout
+from manyhands.strategies.gossip import get_default_gamma, is_contractive
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.strategies import jobs
@@ -94,7 +94,7 @@ def test_a_loss_that_is_not_finite_stops_all_and_gets_nowhere(text):
 
 
 def overflow(comm: Communicator) -> str:
-    worker = strategy_from("local(every=1, compress=int8)").start(replica_of(comm), comm)
+    worker = parse_strategy("local(every=1, compress=int8)").start(replica_of(comm), comm)
     worker.steps = 5
     change = torch.full((4,), math.inf if comm.rank == 1 else 1.0)
     with pytest.raises(NonFiniteLoss) as e:
@@ -130,7 +130,7 @@ def random_like(x: torch.Tensor, seed: int) -> torch.Tensor:
 def meetings(comm: Communicator, text: str) -> list[torch.Tensor]:
     """Of five means: what this worker would have sent, what came of it, and what is left."""
     replica = replica_of(comm)
-    mean = CompressedMean(replica, comm, compressor_from(text), [frozenset({"data"})])
+    mean = CompressedMean(replica, comm, parse_compressor(text), [frozenset({"data"})])
     given = made = torch.zeros_like(replica.pieces[0].flat)
     for step in range(5):
         weights = [1.0, 3.0, float(step)]
@@ -151,12 +151,12 @@ def test_weighted_means_and_residuals_are_all_that_was_given(text):
 def parcels(comm: Communicator, text: str) -> list[torch.Tensor]:
     """The same of payloads for a server, with a resume half-way."""
     replica = replica_of(comm)
-    layout = [layout_of(replica.pieces[0])]
-    mine = Parcels(replica, comm, compressor_from(text), layout)
+    layout = [get_buffer_layout(replica.pieces[0])]
+    mine = PayloadCodec(replica, comm, parse_compressor(text), layout)
     given = told = torch.zeros_like(replica.pieces[0].flat)
     for step in range(6):
         if step == 3:
-            kept, mine = mine.state_dict(), Parcels(replica, comm, compressor_from(text), layout)
+            kept, mine = mine.state_dict(), PayloadCodec(replica, comm, parse_compressor(text), layout)
             mine.load_state_dict(kept)
         x = random_like(given, step)
         given = given + x
@@ -176,7 +176,7 @@ def test_payloads_and_residual_are_all_that_was_given_across_a_resume(text):
 def springs(comm: Communicator, text: str, centres_weight: float) -> list[torch.Tensor]:
     """What elastic averaging leaves as it is, before and after some pulls without gradients."""
     replica = replica_of(comm)
-    worker = strategy_from(text).start(replica, comm)
+    worker = parse_strategy(text).start(replica, comm)
     flats = [piece.flat for piece in replica.pieces]
     worker._centre = [random_like(flat, 99) for flat in flats]
 
@@ -202,7 +202,7 @@ def test_springs_conserve_workers_centre_and_residuals(centre_first, centres_wei
 def exchanges(comm: Communicator, text: str, count: int) -> list[torch.Tensor]:
     """Parameters before and after exchanges without gradients; nobody knows anything of anybody at first."""
     replica = replica_of(comm)
-    worker = strategy_from(text).start(replica, comm)
+    worker = parse_strategy(text).start(replica, comm)
     flat = replica.pieces[0].flat
     worker._known, worker._mean = [torch.zeros_like(flat)], [torch.zeros_like(flat)]
     before = flat.clone()
@@ -252,13 +252,13 @@ def test_a_resume_in_mid_period_is_exact_with_all_that_was_not_sent_yet(strategy
 def server_state(comm: Communicator, text: str) -> bool:
     """What a worker of a server takes up again is what it kept."""
     replica = replica_of(comm)
-    worker = strategy_from(text).start(replica, comm)
+    worker = parse_strategy(text).start(replica, comm)
     store = worker._store if hasattr(worker, "_store") else worker.store
     store.replica.watching = False
     (store.add if "ssp" in text else store.push)([random_like(p.flat, 7 + comm.rank) for p in replica.pieces])
     kept = worker.state_dict()
     left = kept["compression"] if "ssp" in text else kept["store"]["compression"]
-    again = strategy_from(text).start(replica_of(comm), comm)
+    again = parse_strategy(text).start(replica_of(comm), comm)
     again.load_state_dict(kept)
     now = again.state_dict()
     mine = now["compression"] if "ssp" in text else now["store"]["compression"]
@@ -293,7 +293,10 @@ REFUSED = {
 @pytest.mark.parametrize(("strategy", "compress"), REFUSED)
 def test_unsupported_combination_is_rejected_by_the_plan(strategy, compress):
     with pytest.raises(InvalidPlan) as e:
-        resolve(Plan(strategy=strategy, compress=compress, workers=4), Facts(cores=4, batch_size=16, stateless=True))
+        resolve(
+            Plan(strategy=strategy, compress=compress, workers=4),
+            PlanEnvironment(cores=4, batch_size=16, stateless=True),
+        )
     (found,) = e.value.problems
     assert f"compress={compress}" in found.asked
     assert REFUSED[strategy, compress] in found.rule
@@ -305,13 +308,15 @@ def test_unsupported_combination_is_rejected_by_the_plan(strategy, compress):
 )
 def test_contradictory_options_are_rejected(text):
     with pytest.raises(BadInput, match=r"switch=|gamma="):
-        strategy_from(text)
+        parse_strategy(text)
 
 
 def test_gamma_follows_what_is_sent():
-    gammas = [gamma_for(compressor_from(t)) for t in ("top_k(ratio=0.01)", "entropy(of='top_k(ratio=0.1)')", "int8")]
+    gammas = [
+        get_default_gamma(parse_compressor(t)) for t in ("top_k(ratio=0.01)", "entropy(of='top_k(ratio=0.1)')", "int8")
+    ]
     assert gammas == [0.02, 0.2, 0.4]
-    assert [approaches(compressor_from(t)) for t in ("qsgd", "terngrad", "sign_sgd", "one_bit")] == [
+    assert [is_contractive(parse_compressor(t)) for t in ("qsgd", "terngrad", "sign_sgd", "one_bit")] == [
         True,
         False,
         False,
@@ -321,15 +326,15 @@ def test_gamma_follows_what_is_sent():
 
 @pytest.mark.parametrize("strategy", ["local", "gossip", "ssp"])
 def test_a_plans_compress_is_an_option_of_its_strategy(strategy):
-    decided = resolve(Plan(strategy=strategy, compress="int8", workers=3), Facts(cores=3, batch_size=12)).plan
+    decided = resolve(Plan(strategy=strategy, compress="int8", workers=3), PlanEnvironment(cores=3, batch_size=12)).plan
     assert decided.strategy.compress == "int8"
-    assert resolve(decided, Facts(cores=3, batch_size=12)).plan == decided
-    assert strategy_from(str(decided.strategy)) == decided.strategy
+    assert resolve(decided, PlanEnvironment(cores=3, batch_size=12)).plan == decided
+    assert parse_strategy(str(decided.strategy)) == decided.strategy
 
 
 @pytest.mark.parametrize("text", VARIABLE)
 def test_variable_payload_is_declared_as_an_upper_bound(text):
-    assert strategy_from(text).sends_at_most
+    assert parse_strategy(text).traffic_is_upper_bound
     assert_declared(text, run(text, "simulated", 3, UNEVEN))
 
 

@@ -14,7 +14,7 @@ import typing
 import pytest
 import torch
 
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Strategy
 from manyhands.operators.bindings import library
 from manyhands.strategies import strategies
@@ -102,7 +102,7 @@ def alone(text: str, name: str):
 
 @pytest.mark.parametrize(("text", "spec"), [alone(text, name) for text in CHOSEN for name in ALONE])
 def test_one_worker_is_plain_torch_bit_for_bit(text, spec):
-    if not strategy_from(text).plain_alone:
+    if not strategy_from(text).single_worker_matches_optimizer:
         pytest.skip("a second rule works on top of the optimizer, alone too")
     (mine,) = run(text, "single", 1, spec)
     theirs = plain(spec)
@@ -117,7 +117,7 @@ def test_one_worker_is_plain_torch_bit_for_bit(text, spec):
 
 @pytest.mark.parametrize(("text", "on"), halved(CHOSEN, TRANSPORTS))
 def test_one_worker_of_a_transport_for_many_is_plain_torch_too(text, on):
-    if not strategy_from(text).plain_alone:
+    if not strategy_from(text).single_worker_matches_optimizer:
         pytest.skip("a second rule works on top of the optimizer, alone too")
     spec = ALONE["nesterov"]
     (mine,) = run(text, on, 1, spec)
@@ -246,7 +246,7 @@ def test_micro_batches_change_nothing_but_rounding(parts, model, optimizer, loss
 def test_the_local_losses_weighted_by_samples_are_the_loss_of_the_joined_batch(text):
     spec = TOGETHER["uneven, sgd"]
     results = run(text, "simulated", 3, spec)
-    if strategy_from(text).whole_batch:
+    if strategy_from(text).uses_whole_batch:
         shares = [[1.0, 0, 0]] * len(spec["batches"])
     else:
         shares = [[(hi - lo) / n for lo, hi in jobs.cut(n, 3, "uneven")] for n in spec["batches"]]
@@ -389,7 +389,7 @@ def by_hand(spec: dict, size: int) -> list[list[torch.Tensor]]:
         *(pytest.param("shared", policy, marks=pytest.mark.slow) for policy in ("rank0", "local")),
     ],
 )
-@pytest.mark.parametrize("text", [t for t in CHOSEN if not strategy_from(t).whole_batch])
+@pytest.mark.parametrize("text", [t for t in CHOSEN if not strategy_from(t).uses_whole_batch])
 def test_buffers_follow_their_policy(text, on, policy):
     spec = problem("norm", "sgd", buffers=policy, batches=(8, 8, 8))
     results, expected = run(text, on, 3, spec), by_hand(spec, 3)
@@ -456,7 +456,7 @@ def test_slices_from_own_shares_are_the_naive_loop_over_p_models(on, batches, op
     spec = problem(optimizer=optimizer, batches=batches)
     results = run("slice_own_batch", on, 3, spec)
     numel = len(results[0]["parameters"][0])
-    naive = jobs.naive_own_slices(spec, 3, slices(numel, 3))
+    naive = jobs.naive_own_slices(spec, 3, compute_slice_bounds(numel, 3))
     for mine, theirs in zip(results[0]["parameters"][1:], naive, strict=True):
         assert (mine - theirs).abs().max() <= JOINED
 
@@ -474,7 +474,7 @@ def test_whole_tensor_optimizer_works_or_is_rejected_by_the_plan(text, on):
 
 # -- all of this on the native engine ----------------------------------------------------------------------------------
 
-on_native = pytest.mark.skipif(library.load() is None, reason=library.missing())
+on_native = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 NATIVE = {
     "momentum": problem(optimizer="momentum", dtype="float32", engine="native"),
     "uneven, clip": problem(dtype="float32", engine="native", shares="uneven", clip=0.05),
@@ -497,7 +497,7 @@ def native(text: str):
 @on_native
 @pytest.mark.parametrize(("text", "name"), [cell for text in STRATEGIES for cell in native(text)])
 def test_on_the_native_engine_one_worker_is_plain_sgd_on_it_bit_for_bit(text, name):
-    if not strategy_from(text).plain_alone:
+    if not strategy_from(text).single_worker_matches_optimizer:
         pytest.skip("a second rule works on top of the optimizer, alone too")
     spec = NATIVE[name] | {"micro_batches": 1}
     (mine,) = run(text, "single", 1, spec)

@@ -4,15 +4,15 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.communication.topology import Mesh, shares
+from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.interfaces import Batch
 from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
 from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
-from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages
-from manyhands.parallelism.tensor.modules import cut_modules
-from manyhands.parallelism.tensor.rules import found
-from manyhands.plan import strategy_from
+from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
+from manyhands.parallelism.tensor.modules import partition_modules
+from manyhands.parallelism.tensor.rules import detect_rules
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies import strategies
 from tests.matrices import halved
@@ -27,7 +27,7 @@ BEAR = {
     "elastic": "elastic(every=2)",
     "gossip": "gossip(graph='complete')",
 }
-BEARERS = [BEAR.get(name, name) for name in strategies if strategies.load(name)().bears_cuts]
+BEARERS = [BEAR.get(name, name) for name in strategies if strategies.load(name)().supports_model_parallel]
 
 
 def data(step):
@@ -46,27 +46,29 @@ def built():
 def trained(comm, mesh, text, optimizer, clip):
     """Parameters after some steps: of the whole model, and those of the pieces that all ranks of a replica hold."""
     comm.mesh = mesh
-    strategy, model = strategy_from(text), built()
-    blocks = cut_modules(model, found(model, mesh["tensor"]), comm.over(frozenset({"tensor"}))).blocks
+    strategy, model = parse_strategy(text), built()
+    blocks = partition_modules(
+        model, detect_rules(model, mesh["tensor"]), comm.get_axis_group(frozenset({"tensor"}))
+    ).blocks
     common = {"common": strategy.parameters == "common", "clip": clip, "blocks": blocks}
     if mesh["pipeline"] > 1:
         schedule = one_f_one_b(mesh["pipeline"], 3)
-        rank = comm.over(frozenset({"pipeline"})).rank
-        stages = {rank: cut_into_stages(model, ["3", "6"][: mesh["pipeline"] - 1]).stages[rank]}
+        rank = comm.get_axis_group(frozenset({"pipeline"})).rank
+        stages = {rank: split_into_stages(model, ["3", "6"][: mesh["pipeline"] - 1]).stages[rank]}
         keep_stages(model, stages)
         common |= {"stages": stages, "schedule": schedule}
     kind = PipelineReplica if mesh["pipeline"] > 1 else DataReplica
     replica = kind(model, optimizer(model.parameters()), nn.functional.mse_loss, comm, **common)
-    worker = strategy.start(replica, comm.over(frozenset({"data"})) if strategy.bears_stages else comm)
-    group, alike = comm.over(frozenset({"data"})), []
+    worker = strategy.start(replica, comm.get_axis_group(frozenset({"data"})) if strategy.supports_pipeline else comm)
+    group, alike = comm.get_axis_group(frozenset({"data"})), []
     for step in range(STEPS):
         comm.step = step
-        (x, y), (lo, hi) = data(step), shares(SAMPLES, group.size)[group.rank]
-        if strategy.whole_batch:
+        (x, y), (lo, hi) = data(step), split_evenly(SAMPLES, group.size)[group.rank]
+        if strategy.uses_whole_batch:
             lo, hi = 0, SAMPLES
         worker.step(Batch(x[lo:hi], y[lo:hi], hi - lo, SAMPLES))
         alike.append([p.flat.clone() for p in replica.pieces if "tensor" in p.replicated_over])
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     return {n: p.detach().clone() for n, p in model.named_parameters()}, blocks, alike
 
@@ -115,7 +117,7 @@ def test_synchronous_on_any_mesh_equals_one_worker(mesh, update):
             )
 
 
-CLIPPED = [text for text in BEARERS if not strategies.load(strategy_from(text).name).whole_batch]
+CLIPPED = [text for text in BEARERS if not strategies.load(parse_strategy(text).name).uses_whole_batch]
 
 
 @pytest.mark.parametrize(("text", "axis"), halved(CLIPPED, ["tensor", "pipeline"]))

@@ -46,8 +46,8 @@ def test_strategy_may_override_each_derived_trait():
     @dataclass(frozen=True)
     class Old(Plain):
         deterministic: ClassVar[bool] = False
-        survives: ClassVar[bool] = True
-        bears_cuts = True
+        survives_worker_loss: ClassVar[bool] = True
+        supports_model_parallel = True
         every: int = 8
 
         @property
@@ -58,5 +58,5 @@ def test_strategy_may_override_each_derived_trait():
     assert not old.deterministic
     assert not old.lockstep
     assert Old(every=1).lockstep
-    assert old.survives
-    assert old.bears_cuts
+    assert old.survives_worker_loss
+    assert old.supports_model_parallel

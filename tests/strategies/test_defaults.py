@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands.communication.compression import compressors, threshold
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.compressor import compressor_from
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.errors import NonFiniteLoss
 from tests.strategies.small_tasks import STEPS, TASKS, best_loss
 
@@ -53,15 +53,15 @@ def error(x, tau):
 def test_no_power_of_two_leaves_less_error_than_the_chosen_threshold(numbers, dtype):
     x = np.array(numbers, np.float64)
     least = min(error(x, 2.0**power) for power in range(-70, 22))
-    assert error(x, threshold.best(x.astype(dtype))) <= least * (1 + 1e-9) + 1e-6 * np.square(x).sum()
+    assert error(x, threshold.choose_threshold(x.astype(dtype))) <= least * (1 + 1e-9) + 1e-6 * np.square(x).sum()
 
 
 @pytest.mark.parametrize("scheme", ["strom", "strom_adaptive", "two_bit", "entropy"])
 def test_what_is_sent_scales_with_the_gradient(scheme):
-    compressor, x = compressor_from(scheme), torch.randn(1000, generator=torch.Generator().manual_seed(0))
+    compressor, x = parse_compressor(scheme), torch.randn(1000, generator=torch.Generator().manual_seed(0))
 
     def sent(x):
-        state = compressor.start(Layout(((1000,),)), 0, 2)
+        state = compressor.start(VectorLayout(((1000,),)), 0, 2)
         return compressor.decode(compressor.encode(x, state), state)
 
     assert sent(x).any()
@@ -72,8 +72,8 @@ def test_what_is_sent_scales_with_the_gradient(scheme):
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_values_that_are_not_finite_do_not_choose_the_threshold(dtype):
-    assert threshold.best(np.array([4.0, np.inf, -4.0, np.nan, -np.inf, 0.1], dtype)) == 4.0
-    assert threshold.best(np.array([np.nan, np.inf], dtype)) == 0.0
+    assert threshold.choose_threshold(np.array([4.0, np.inf, -4.0, np.nan, -np.inf, 0.1], dtype)) == 4.0
+    assert threshold.choose_threshold(np.array([np.nan, np.inf], dtype)) == 0.0
 
 
 @pytest.mark.slow
@@ -87,8 +87,8 @@ def test_parameters_that_overflow_end_the_run_at_the_next_loss(strategy, scheme)
 
 
 def test_the_share_that_is_sent_falls_as_the_run_goes_on():
-    compressor, x = compressor_from("strom"), torch.randn(100_000, generator=torch.Generator().manual_seed(0))
-    state = compressor.start(Layout(((len(x),),)), 0, 2)
+    compressor, x = parse_compressor("strom"), torch.randn(100_000, generator=torch.Generator().manual_seed(0))
+    state = compressor.start(VectorLayout(((len(x),),)), 0, 2)
     for step, most in ((0, 12_500), (799, 1000), (10**6, 100)):
         state.numbers["step"] = step
         assert most / 20 < compressor.decode(compressor.encode(x, state), state).count_nonzero() <= most

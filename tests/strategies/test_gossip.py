@@ -8,8 +8,8 @@ from torch import nn
 
 from manyhands.communication import graphs
 from manyhands.errors import BadInput, NonFiniteLoss
-from manyhands.interfaces import Batch, Setting
-from manyhands.plan import strategy_from
+from manyhands.interfaces import Batch, PlanContext
+from manyhands.plan import parse_strategy
 from manyhands.strategies.gossip import Gossip
 from manyhands.strategies.push_sum import PushSum, PushSumWorker
 from manyhands.testing import run_ranks
@@ -129,7 +129,7 @@ def ones(size):
 @pytest.mark.parametrize(("text", "shares", "optimizer"), list(naive_cases()))
 def test_it_is_the_naive_loop_over_p_models(text, shares, optimizer):
     spec = problem(optimizer=optimizer, shares=shares, batches=(8, 8, 5, 8, 8))
-    strategy = strategy_from(text)
+    strategy = parse_strategy(text)
     naive = naive_gossip if isinstance(strategy, Gossip) else naive_push_sum
     with jobs.one_thread():
         expected, weights = naive(strategy, spec, 4)
@@ -195,8 +195,8 @@ def standing(comm, text, steps):
 @pytest.mark.parametrize("size", [3, 8, *(pytest.param(size, marks=pytest.mark.slow) for size in (2, 5))])
 @pytest.mark.parametrize("text", GOSSIPS + PUSHES)
 def test_without_gradients_all_tend_to_the_mean_and_the_mean_is_conserved(text, size):
-    strategy = strategy_from(text)
-    if graphs.objection(strategy.graph, size, strategy.degree) is not None:
+    strategy = parse_strategy(text)
+    if graphs.find_graph_problem(strategy.graph, size, strategy.degree) is not None:
         pytest.skip("there is no such graph")
     rounds = strategy.rounds(size)
     gap = graphs.spectral_gap(rounds)
@@ -238,7 +238,7 @@ def test_push_sum_weights_correct_for_unequal_in_degrees():
 )
 @pytest.mark.parametrize("every", [1, 3])
 def test_an_exchange_costs_the_graphs_degree_times_the_parameters(text, d, every):
-    strategy = Gossip(strategy_from(text).graph, every=every)
+    strategy = Gossip(parse_strategy(text).graph, every=every)
     traffic = strategy.traffic(1000, 5)
     assert [traffic.sent_B_in(1, after=t) for t in range(6)] == [
         4000 * d if (t + 1) % every == 0 else 0 for t in range(6)
@@ -309,12 +309,12 @@ def poisoned_where_one_knows_of_a_loss(comm, text, knows):
     """Before which step this rank was told that rank 1 stands still from step 2 on; all meet before step 8."""
     worker, _, batch = started(comm, text, lr=0.05)
     if comm.rank == knows:
-        comm.lost = lambda: [comm.size - 1]
+        comm.get_failed_ranks = lambda: [comm.size - 1]
     for step in range(20):
         bad = comm.rank == 1 and step == 2
         try:
             if step == 8:
-                worker.meet()
+                worker.synchronize()
             worker.step(Batch(batch.inputs * math.nan if bad else batch.inputs, batch.target, batch.count))
         except NonFiniteLoss:
             return step
@@ -338,7 +338,7 @@ def test_deferring_a_stop_depends_only_on_exchanged_headers(text, size, knows, t
 
 
 def setting(workers):
-    return Setting(workers=workers, transport="shared", shares_memory=True, elementwise=True, stateless=True)
+    return PlanContext(workers=workers, transport="shared", shares_memory=True, elementwise=True, stateless=True)
 
 
 @pytest.mark.parametrize(
@@ -380,6 +380,6 @@ def test_out_of_range_option_is_rejected_with_the_range(options, rule):
 
 def test_what_prints_parses():
     for text in GOSSIPS + PUSHES:
-        assert str(strategy_from(text)) == text
+        assert str(parse_strategy(text)) == text
     with pytest.raises(BadInput):
-        strategy_from("gossip(every=0)")
+        parse_strategy("gossip(every=0)")

@@ -10,7 +10,7 @@ from manyhands.errors import NonFiniteLoss
 from manyhands.interfaces import Batch
 from manyhands.operators.bindings import library
 from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.common.clipping import clip_, global_norm
+from manyhands.strategies.common.clipping import clip_, compute_global_norm
 from manyhands.strategies.replica_average import ReplicaAverage
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.testing import run_ranks
@@ -38,9 +38,9 @@ def test_the_global_norm_counts_every_element_once_on_a_mesh_of_two_axes(sliced)
         made, expected = cut_replica(comm)
         bounds = []
         for piece in made.pieces:
-            n, group = piece.grad.numel(), comm.over(piece.replicated_over)
+            n, group = piece.grad.numel(), comm.get_axis_group(piece.replicated_over)
             bounds.append((group.rank * n // group.size, (group.rank + 1) * n // group.size) if sliced else (0, n))
-        return global_norm(made, comm, bounds, sliced=sliced), expected
+        return compute_global_norm(made, comm, bounds, sliced=sliced), expected
 
     results = SimulatedWorld(4).run(run)
     for norm, expected in results:
@@ -98,7 +98,7 @@ def bucketed(comm, bucket_B, engine="eager"):
         sgd = torch.optim.SGD(groups, lr=0.1)
         made = DataReplica(model, sgd, nn.functional.mse_loss, comm, common=False, bucket_B=bucket_B, engine=engine)
         strategy = Synchronous(update="replicated")
-        with comm.counting("control"):
+        with comm.count_as("control"):
             worker = strategy.start(made, comm)
         sent_B, messages = comm.counters.sent_B(), comm.counters.messages()
         buckets_before = comm.counters.tallies["buckets"]["all_reduce"].calls
@@ -126,7 +126,7 @@ def test_buckets_count_as_one_all_reduce_per_flat_buffer(size, on):
     torch.testing.assert_close(many[0]["parameters"], single[0]["parameters"], rtol=0, atol=1e-14)
 
 
-@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 def test_gradients_of_the_native_engine_leave_in_the_same_buckets():
     native, eager = (run_ranks(bucketed, 3, on="simulated", args=(1, engine)) for engine in ("native", "eager"))
     for result in native:

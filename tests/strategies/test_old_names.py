@@ -62,16 +62,16 @@ def test_every_old_member_exists(base, members):
 
 def test_library_sees_strategy_overrides_by_old_names(user_classes):
     strategy: Strategy = user_classes["Mine"]()
-    assert not strategy.bears_cuts
-    assert strategy.bears_stages
-    assert strategy.steadier == "with mine, patience"
-    assert strategy.with_state_shared(True) == ("mine", None)
+    assert not strategy.supports_model_parallel
+    assert strategy.supports_pipeline
+    assert strategy.divergence_hint == "with mine, patience"
+    assert strategy.with_sharded_state(True) == ("mine", None)
 
 
 def test_library_calls_worker_overrides_by_old_names(user_classes):
     worker: Worker = user_classes["MyWorker"](None, SingleCommunicator())
     worker.step(None)
-    worker.meet()
+    worker.synchronize()
     assert vars(worker)["meetings"] == 2
 
 

@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import DeadlineExceeded, InvalidPlan, PeerLost, WorkerFailed
-from manyhands.launch.worker_group import team
-from manyhands.plan import Facts, resolve
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.plan import PlanEnvironment, resolve
 from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.parameter_server.remote_board import ANY, OTHERS, far_enough
+from manyhands.strategies.parameter_server.remote_board import ANY, OTHERS, have_counters_reached
 from manyhands.strategies.parameter_server.remote_store import RemoteStore
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.replica import test_rows
@@ -37,7 +37,7 @@ CARRIED = ("gloo", pytest.param("mpi", marks=pytest.mark.slow))
 
 def ranks(fn, n: int, *args, on: str = "gloo", servers: int = 1) -> list:
     return run_ranks(
-        fn, n, on=on, args=args, servers=0 if transport_named(on).servers_in_memory() else servers, timeout_s=40
+        fn, n, on=on, args=args, servers=0 if get_transport(on).has_in_memory_servers() else servers, timeout_s=40
     )
 
 
@@ -171,7 +171,7 @@ def test_no_read_is_staler_than_the_bound(on, bound, cached):
 
 def boards(comm: Communicator) -> list:
     store = RemoteStore(jobs_replica(comm), comm, 1)
-    one, other = store.board(), store.board()
+    one, other = store.create_board(), store.create_board()
     seen = [one.read()]
     if comm.rank == 1:
         one.post(3)
@@ -206,10 +206,10 @@ def test_a_board_on_a_server_is_a_board():
 def test_whom_a_wait_waits_for(counters, least, data):
     me = data.draw(st.integers(0, len(counters) - 1))
     one = data.draw(st.integers(0, len(counters) - 1))
-    assert far_enough(counters, least, one, me) == (counters[one] >= least)
-    assert far_enough(counters, least, ANY, me) == any(c >= least for c in counters)
+    assert have_counters_reached(counters, least, one, me) == (counters[one] >= least)
+    assert have_counters_reached(counters, least, ANY, me) == any(c >= least for c in counters)
     others = [c for p, c in enumerate(counters) if p != me]
-    assert far_enough(counters, least, OTHERS, me) == all(c >= least for c in others)
+    assert have_counters_reached(counters, least, OTHERS, me) == all(c >= least for c in others)
 
 
 # -- whole runs --------------------------------------------------------------------------------------------------------
@@ -260,7 +260,7 @@ def test_two_workers_and_two_servers_learn_as_workers_on_shared_memory_do(transp
 
 def stepping(member, text: str, spec: dict) -> None:
     """Steps without end; says when they have begun, and how they ended."""
-    with serving(member.comm, 1) as comm:
+    with run_servers(member.comm, 1) as comm:
         if comm is None:
             return
         worker = started(comm, text, spec)
@@ -284,7 +284,7 @@ def ended_by(how: signal.Signals, rank: int, timeout_s: float) -> tuple[Exceptio
         if word == "stepping" and all(said.values()):
             os.kill(crew.pids[rank], how)
 
-    crew = team("gloo", 3, threads=1, timeout_s=timeout_s, allocator="plain")
+    crew = start_worker_group("gloo", 3, threads=1, timeout_s=timeout_s, allocator="plain")
     with crew, pytest.raises((WorkerFailed, DeadlineExceeded, PeerLost)) as e:
         crew.run(f"{HERE}:stepping", "asynchronous", problem(), report=strike)
     return e.value, [words[-1] for words in said.values()]
@@ -349,7 +349,7 @@ def test_a_worker_that_raises_ends_everything_and_shows_its_own_traceback(tmp_pa
 
 
 def idling(member) -> bool:
-    with serving(member.comm, 1) as comm:
+    with run_servers(member.comm, 1) as comm:
         if comm is None:
             return True
         worker = started(comm, "asynchronous", problem())
@@ -359,15 +359,15 @@ def idling(member) -> bool:
 
 
 def test_a_server_that_hears_nothing_waits_beyond_the_deadline_of_any_other_wait():
-    with team("gloo", 2, threads=1, timeout_s=1.0, allocator="plain") as crew:
+    with start_worker_group("gloo", 2, threads=1, timeout_s=1.0, allocator="plain") as crew:
         assert crew.run(f"{HERE}:idling") == [True, True]
 
 
 # -- plans -------------------------------------------------------------------------------------------------------------
 
 
-def facts(ranks_started: int, launcher: str = "torchrun") -> Facts:
-    return Facts(cores=8, launched=ranks_started, launcher=launcher, batch_size=100)
+def facts(ranks_started: int, launcher: str = "torchrun") -> PlanEnvironment:
+    return PlanEnvironment(cores=8, launched=ranks_started, launcher=launcher, batch_size=100)
 
 
 @pytest.mark.parametrize(("launcher", "workers"), [("torchrun", 3), ("mpi", 5)])
@@ -385,6 +385,8 @@ def test_wrong_launcher_size_is_rejected_with_the_right_number():
 
 
 def test_on_shared_memory_there_are_no_server_ranks():
-    plan = resolve(mh.Plan(strategy="asynchronous(servers=3)", workers=2, transport="threads"), Facts(cores=2)).plan
-    assert plan.strategy.server_ranks(in_memory=True) == 0
-    assert plan.strategy.server_ranks(in_memory=False) == 3
+    plan = resolve(
+        mh.Plan(strategy="asynchronous(servers=3)", workers=2, transport="threads"), PlanEnvironment(cores=2)
+    ).plan
+    assert plan.strategy.count_server_ranks(in_memory=True) == 0
+    assert plan.strategy.count_server_ranks(in_memory=False) == 3

@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, NonFiniteLoss, UnknownName
-from manyhands.interfaces import Batch, Setting
+from manyhands.interfaces import Batch, PlanContext
 from manyhands.models.losses import CrossEntropy
-from manyhands.plan import Plan, strategy_from
+from manyhands.plan import Plan, parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.robust import aggregations
-from manyhands.strategies.robust.aggregation import aggregation_from
-from manyhands.strategies.robust.krum import Krum, MultiKrum, scores, squared_distances
+from manyhands.strategies.robust.aggregation import parse_aggregation
+from manyhands.strategies.robust.krum import Krum, MultiKrum, compute_scores, compute_squared_distances
 from manyhands.strategies.robust.median import Median
-from manyhands.strategies.robust.ordering import FEW, ordered
+from manyhands.strategies.robust.ordering import MAX_TRANSPOSITION_VECTORS, sort_coordinates
 from manyhands.strategies.robust.trimmed_mean import TrimmedMean
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.testing import check_strategy, run_ranks
@@ -48,7 +48,7 @@ def naive_scores(x: np.ndarray, f: int) -> list[float]:
 
 
 def naive(text: str, x: np.ndarray) -> np.ndarray:
-    rule, n = aggregation_from(text), len(x)
+    rule, n = parse_aggregation(text), len(x)
     if rule.name == "mean":
         return x.mean(0)
     if rule.name == "median":
@@ -67,7 +67,7 @@ RULES = (
 
 
 def one(text: str, x: np.ndarray) -> np.ndarray:
-    (combined,) = aggregation_from(text).combine([torch.from_numpy(x)])
+    (combined,) = parse_aggregation(text).combine([torch.from_numpy(x)])
     return combined.numpy()
 
 
@@ -82,7 +82,7 @@ def matrices(draw: st.DrawFn, least: int = 1) -> np.ndarray:
 @FEW_EACH
 @given(st.data())
 def test_a_rule_is_its_naive_form(text: str, data: st.DataObject):
-    x = data.draw(matrices(aggregation_from(text).fewest))
+    x = data.draw(matrices(parse_aggregation(text).min_vectors))
     assert np.abs(one(text, x) - naive(text, x)).max() <= CLOSE
 
 
@@ -90,8 +90,8 @@ def test_a_rule_is_its_naive_form(text: str, data: st.DataObject):
 @FEW_EACH
 @given(st.data())
 def test_the_order_of_the_workers_does_not_matter(text: str, data: st.DataObject):
-    x = data.draw(matrices(max(4, aggregation_from(text).fewest)))  # of three, the nearest two tie: see below
-    rule = aggregation_from(text)
+    x = data.draw(matrices(max(4, parse_aggregation(text).min_vectors)))  # of three, the nearest two tie: see below
+    rule = parse_aggregation(text)
     if rule.name in ("krum", "multi_krum"):
         ordered = sorted(naive_scores(x, rule.f))
         if min(b - a for a, b in itertools.pairwise(ordered)) < 1e-9:  # a tie goes to the lower rank
@@ -106,22 +106,22 @@ def test_the_order_of_the_workers_does_not_matter(text: str, data: st.DataObject
 @FEW_EACH
 @given(st.data())
 def test_parts_are_one_vector(text: str, data: st.DataObject):
-    x = data.draw(matrices(aggregation_from(text).fewest))
+    x = data.draw(matrices(parse_aggregation(text).min_vectors))
     cut = data.draw(st.integers(0, x.shape[1]))
-    parts = aggregation_from(text).combine([torch.from_numpy(x[:, :cut].copy()), torch.from_numpy(x[:, cut:].copy())])
+    parts = parse_aggregation(text).combine([torch.from_numpy(x[:, :cut].copy()), torch.from_numpy(x[:, cut:].copy())])
     assert np.abs(torch.cat(parts).numpy() - one(text, x)).max() <= CLOSE
 
 
 ARBITRARY = st.one_of(st.floats(-10, 10), st.sampled_from([0.0, 1e9, -1e30, 1e155, -1.7e308]))
 
 
-@pytest.mark.parametrize("text", [t for t in RULES if aggregation_from(t).bears(9)])
+@pytest.mark.parametrize("text", [t for t in RULES if parse_aggregation(t).count_tolerated(9)])
 @FEW_EACH
 @given(st.data())
 def test_tolerated_faults_cannot_move_the_result_far(text: str, data: st.DataObject):
-    x = data.draw(matrices(max(3, aggregation_from(text).fewest)))
-    rule, n = aggregation_from(text), len(x)
-    f = rule.bears(n)
+    x = data.draw(matrices(max(3, parse_aggregation(text).min_vectors)))
+    rule, n = parse_aggregation(text), len(x)
+    f = rule.count_tolerated(n)
     honest = x[f:].copy()
     x[:f] = np.array(data.draw(st.lists(ARBITRARY, min_size=f * x.shape[1], max_size=f * x.shape[1]))).reshape(f, -1)
     if data.draw(st.booleans()):
@@ -138,11 +138,11 @@ def test_tolerated_faults_cannot_move_the_result_far(text: str, data: st.DataObj
         assert np.linalg.norm(result - honest[0]) <= (math.sqrt(n - f - 2) + 1) * diameter + CLOSE
 
 
-@pytest.mark.parametrize("n", [1, 2, 5, 8, FEW, FEW + 1])
+@pytest.mark.parametrize("n", [1, 2, 5, 8, MAX_TRANSPOSITION_VECTORS, MAX_TRANSPOSITION_VECTORS + 1])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
 def test_coordinates_are_put_in_order_each_for_itself(n, dtype):
     x = torch.randn(n, 40, generator=torch.Generator().manual_seed(n)).to(dtype)
-    assert torch.equal(torch.stack(ordered(x)), x.sort(dim=0).values)
+    assert torch.equal(torch.stack(sort_coordinates(x)), x.sort(dim=0).values)
 
 
 @given(matrices(3), st.floats(-1e6, 1e6))
@@ -164,14 +164,14 @@ def test_without_arbitrary_vectors_to_expect_the_rules_are_means(x: np.ndarray):
 @pytest.mark.parametrize("n", [7, 8])
 def test_of_identical_vectors_the_result_is_that_vector_bit_for_bit(text, n, dtype):
     vector = torch.randn(50, generator=torch.Generator().manual_seed(3)).to(dtype)
-    (result,) = aggregation_from(text).combine([vector.repeat(n, 1)])
+    (result,) = parse_aggregation(text).combine([vector.repeat(n, 1)])
     assert result.dtype == dtype
     assert torch.equal(result, vector)
 
 
 def test_of_equal_scores_the_lower_ranks_win():
     pairs = torch.tensor([[0.0], [1.0], [10.0], [11.0], [100.0]])
-    assert scores(squared_distances([pairs]), 2).tolist() == [1.0, 1.0, 1.0, 1.0, 89.0**2]
+    assert compute_scores(compute_squared_distances([pairs]), 2).tolist() == [1.0, 1.0, 1.0, 1.0, 89.0**2]
     assert Krum(f=2).combine([pairs])[0].item() == 0.0
     assert MultiKrum(f=2, m=3).combine([pairs])[0].item() == pytest.approx(11 / 3)
     three = torch.tensor([[5.0], [2.0], [1.0]])
@@ -194,18 +194,18 @@ def test_one_huge_vector_does_not_hide_small_distances():
     ],
 )
 def test_rule_declares_its_minimum_and_tolerance(text, fewest, bears):
-    assert (aggregation_from(text).fewest, aggregation_from(text).bears(9)) == (fewest, bears)
-    assert [Median().bears(n) for n in range(6)] == [0, 0, 0, 1, 1, 2]
+    assert (parse_aggregation(text).min_vectors, parse_aggregation(text).count_tolerated(9)) == (fewest, bears)
+    assert [Median().count_tolerated(n) for n in range(6)] == [0, 0, 0, 1, 1, 2]
 
 
-@pytest.mark.parametrize("text", [t for t in RULES if aggregation_from(t).bears(9)])
+@pytest.mark.parametrize("text", [t for t in RULES if parse_aggregation(t).count_tolerated(9)])
 def test_rule_tolerates_the_rest_after_dropping_known_faults(text):
-    rule = aggregation_from(text)
-    for n, failed in itertools.product(range(rule.fewest, 12), range(3)):
-        if failed <= rule.bears(n):
+    rule = parse_aggregation(text)
+    for n, failed in itertools.product(range(rule.min_vectors, 12), range(3)):
+        if failed <= rule.count_tolerated(n):
             rest = rule.without(failed)
-            assert rest.fewest <= n - failed
-            assert rest.bears(n - failed) >= rule.bears(n) - failed
+            assert rest.min_vectors <= n - failed
+            assert rest.count_tolerated(n - failed) >= rule.count_tolerated(n) - failed
 
 
 # -- description -------------------------------------------------------------------------------------------------------
@@ -213,13 +213,13 @@ def test_rule_tolerates_the_rest_after_dropping_known_faults(text):
 
 def test_every_rule_reads_back_from_what_it_prints():
     for name in aggregations:
-        rule = aggregation_from(name)
+        rule = parse_aggregation(name)
         assert str(rule) == name
         assert rule.paper.year
-        assert aggregation_from(rule) is rule
+        assert parse_aggregation(rule) is rule
     for text in ("trimmed_mean(f=3)", "krum(f=0)", "multi_krum(f=2, m=4)", "multi_krum(m=3)"):
-        assert str(aggregation_from(text)) == text
-        assert aggregation_from(text) == aggregation_from(str(aggregation_from(text)))
+        assert str(parse_aggregation(text)) == text
+        assert parse_aggregation(text) == parse_aggregation(str(parse_aggregation(text)))
 
 
 @pytest.mark.parametrize(
@@ -227,10 +227,10 @@ def test_every_rule_reads_back_from_what_it_prints():
     ["aggregate=krum(f=2)", "aggregate='krum(f=2)'", "aggregate='krum( 2 )'", "'auto', krum(2)"],
 )
 def test_a_rule_is_nested_or_text_and_prints_one_way(said):
-    strategy = strategy_from(f"synchronous({said})")
+    strategy = parse_strategy(f"synchronous({said})")
     assert strategy == Synchronous(aggregate="krum(f=2)") == Synchronous(aggregate=Krum(2))
     assert str(strategy) == "synchronous(aggregate='krum(f=2)')"
-    assert strategy_from(str(strategy)) == strategy
+    assert parse_strategy(str(strategy)) == strategy
     assert Plan(strategy=strategy).as_table()["strategy"] == str(strategy)
 
 
@@ -258,8 +258,8 @@ def test_invalid_rule_is_rejected_with_a_reason(said, answer):
         Synchronous(aggregate=said)
 
 
-def setting(workers: int) -> Setting:
-    return Setting(workers, "shared", shares_memory=True, elementwise=True, stateless=True)
+def setting(workers: int) -> PlanContext:
+    return PlanContext(workers, "shared", shares_memory=True, elementwise=True, stateless=True)
 
 
 @pytest.mark.parametrize(
@@ -328,7 +328,7 @@ def by_hand(spec: dict, size: int, rule: str) -> list[torch.Tensor]:
                 result = result[0] * size if sums else result[0] / result[1]
             result.backward()
             rows.append(jobs.vector(p.grad for p in model.parameters()).numpy())
-        if len(rows) >= aggregation_from(rule).fewest:
+        if len(rows) >= parse_aggregation(rule).min_vectors:
             joined = torch.from_numpy(naive(rule, np.stack(rows))) * len(rows) / (len(rows) + idle)
             opt.zero_grad(set_to_none=False)
             torch.nn.utils.vector_to_parameters(joined, [p.grad for p in model.parameters()])
@@ -430,7 +430,7 @@ def test_the_public_harness_accepts_a_rule():
 def test_nonfinite_worker_is_excluded_and_the_others_continue(rule, what, on):
     results = run_ranks(with_faults, 5, on=on, args=(text_of(rule), [3], what))
     assert all(torch.equal(r["parameters"], results[0]["parameters"]) for r in results)
-    rest = aggregation_from(rule).without(1)
+    rest = parse_aggregation(rule).without(1)
     alone = run_ranks(with_faults, 4, on="simulated", args=(text_of(str(rest)), [], what))
     assert (results[0]["parameters"] - alone[0]["parameters"]).abs().max() <= CLOSE
     assert results[3]["losses"] == [0.0] * 3
@@ -452,8 +452,8 @@ def with_faults(comm, text, faulty, what):
     model, opt = jobs.build(problem(optimizer="momentum"))
     replica = DataReplica(model, opt, CrossEntropy(), comm, common=False)
     start = jobs.vector(model.parameters())
-    with comm.counting("control"):
-        worker = strategy_from(text).start(replica, comm)
+    with comm.count_as("control"):
+        worker = parse_strategy(text).start(replica, comm)
     if comm.rank in faulty:
         spoil(replica, lambda piece: piece.grad[3:5].fill_(math.inf if comm.rank % 2 else math.nan), what)
     who = comm.rank - sum(p < comm.rank for p in faulty)  # its number among the good ones

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, DeadlineExceeded, NonFiniteLoss, UnknownName
-from manyhands.interfaces import Piece, Setting
-from manyhands.launch.worker_group import team
-from manyhands.plan import strategy_from
+from manyhands.interfaces import Piece, PlanContext
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.plan import parse_strategy
 from manyhands.strategies.backup_workers import BackupWorkers
-from manyhands.strategies.parameter_server.rounds import Outcome, Round
-from manyhands.strategies.parameter_server.server import serving
-from manyhands.strategies.robust.aggregation import aggregation_from
+from manyhands.strategies.parameter_server.rounds import AggregationRound, RoundOutcome
+from manyhands.strategies.parameter_server.server import run_servers
+from manyhands.strategies.robust.aggregation import parse_aggregation
 from manyhands.testing import check_strategy, run_ranks
 from tests.strategies import jobs
 from tests.strategies.byzantine_jobs import digits, spoil
@@ -39,10 +39,10 @@ def ranks(fn, n: int, *args, on: str) -> list:
 # -- the arithmetic of a round -----------------------------------------------------------------------------------------
 
 
-def made(needed: int, workers: int, rule: str, numel: int = 3) -> Round:
+def made(needed: int, workers: int, rule: str, numel: int = 3) -> AggregationRound:
     x = torch.zeros(numel, dtype=torch.float64)
     allocate = lambda n, dtype: torch.zeros(n, dtype=dtype)  # noqa: E731
-    return Round([Piece(x, x, frozenset())], needed, workers, aggregation_from(rule), allocate=allocate)
+    return AggregationRound([Piece(x, x, frozenset())], needed, workers, parse_aggregation(rule), allocate=allocate)
 
 
 def vectors(n: int, seed: int) -> torch.Tensor:
@@ -55,16 +55,16 @@ def test_a_mean_is_weighted_and_the_next_round_begins_with_nothing(weights, seed
     for number in range(2):
         x = vectors(len(weights), seed + number)
         for i, weight in enumerate(weights):
-            assert not under_way.complete
-            under_way.take([x[i]], float(weight), votes=True)
-        assert under_way.complete
+            assert not under_way.is_complete
+            under_way.add_vectors([x[i]], float(weight), votes=True)
+        assert under_way.is_complete
         result = under_way.end(number)
         if not sum(weights):
             assert result is None
         else:
             expected = (torch.tensor(weights, dtype=torch.float64) @ x) / sum(weights)
             assert (result[0] - expected).abs().max() < 1e-12
-        assert under_way.outcome(number) is Outcome.APPLIED
+        assert under_way.outcome(number) is RoundOutcome.APPLIED
 
 
 @given(votes=st.integers(0, 7), idle=st.integers(0, 2), without=st.integers(0, 2), seed=st.integers(0, 2**31))
@@ -75,10 +75,10 @@ def test_a_rule_has_the_votes_alone_and_sums_over_no_samples_are_averaged_in(rul
         return
     x, under_way = vectors(came, seed), made(came, came, rule)
     for i in range(came):
-        under_way.take([x[i]], 1.0 if i < votes + idle else 0.0, votes=i < votes)
-    result, its = under_way.end(4), aggregation_from(rule)
-    few = votes + idle > 0 and votes < its.fewest
-    assert (under_way.outcome(4) is Outcome.FEW) == few
+        under_way.add_vectors([x[i]], 1.0 if i < votes + idle else 0.0, votes=i < votes)
+    result, its = under_way.end(4), parse_aggregation(rule)
+    few = votes + idle > 0 and votes < its.min_vectors
+    assert (under_way.outcome(4) is RoundOutcome.FEW) == few
     if result is None:
         assert few or votes + idle == 0
     else:
@@ -87,28 +87,28 @@ def test_a_rule_has_the_votes_alone_and_sums_over_no_samples_are_averaged_in(rul
         assert (result[0] - expected).abs().max() < 1e-12
 
 
-@pytest.mark.parametrize(("broken", "outcome"), [(1, Outcome.APPLIED), (2, Outcome.SPOILT)])
+@pytest.mark.parametrize(("broken", "outcome"), [(1, RoundOutcome.APPLIED), (2, RoundOutcome.SPOILT)])
 def test_nonfinite_vectors_are_excluded_up_to_the_tolerance(broken, outcome):
     x, under_way = vectors(5, 3), made(5, 5, "krum(f=1)")
     x[:broken, 1] = torch.inf
     for row in x:
-        under_way.take([row], 1.0, votes=True)
+        under_way.add_vectors([row], 1.0, votes=True)
     result = under_way.end(0)
     assert under_way.outcome(0) is outcome
-    if outcome is Outcome.APPLIED:
-        assert torch.equal(result[0], aggregation_from("krum(f=0)").combine([x[1:]])[0])
+    if outcome is RoundOutcome.APPLIED:
+        assert torch.equal(result[0], parse_aggregation("krum(f=0)").combine([x[1:]])[0])
     else:
         assert result is None
 
 
 def test_workers_that_are_aside_are_not_waited_for():
     under_way = made(3, 3, "mean")
-    under_way.aside(1)
-    assert not under_way.complete  # of nobody there is no round
-    under_way.take([torch.ones(3, dtype=torch.float64)], 1.0, votes=True)
-    assert not under_way.complete
-    under_way.aside(1)
-    assert under_way.complete
+    under_way.excuse(1)
+    assert not under_way.is_complete  # of nobody there is no round
+    under_way.add_vectors([torch.ones(3, dtype=torch.float64)], 1.0, votes=True)
+    assert not under_way.is_complete
+    under_way.excuse(1)
+    assert under_way.is_complete
 
 
 # -- rounds on ranks ---------------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def rounds(comm: Communicator, backups: int, steps: int, seed: int) -> dict:
     worker = started(comm, f"backup_workers(backups={backups})", spec)
     pieces, store = worker.replica.pieces, worker.store
     brought, seen = [], [[store.read[0], jobs.vector(p.flat for p in pieces)]]
-    bring = worker.rounds.bring
+    bring = worker.rounds.submit
 
     def noted(gradients, weight, *, votes):
         of = store.read[0]
@@ -130,7 +130,7 @@ def rounds(comm: Communicator, backups: int, steps: int, seed: int) -> dict:
         assert len(set(store.read)) == 1
         return late, outcome
 
-    worker.rounds.bring = noted
+    worker.rounds.submit = noted
     generator = torch.Generator().manual_seed(seed + comm.rank)
     gradients = worker.replica.gradients
 
@@ -145,7 +145,7 @@ def rounds(comm: Communicator, backups: int, steps: int, seed: int) -> dict:
     for step, batch in enumerate(shares(comm, spec, steps=steps)):
         comm.step = step
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     comm.barrier()
     return {"brought": brought, "seen": seen, "in_time": worker.in_time, "late": worker.late}
 
@@ -220,7 +220,7 @@ def ends_early(comm: Communicator) -> tuple[int, ...]:
     for step, batch in enumerate(shares(comm, problem(), steps=steps[comm.rank])):
         comm.step = step
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     comm.barrier()
     assert worker.in_time == steps[comm.rank]
     return steps
@@ -242,7 +242,7 @@ IS_OVER = threading.Event()
 
 def absent(member, servers: int) -> None:
     """The last worker brings nothing to the second round."""
-    with serving(member.comm, servers) as comm:
+    with run_servers(member.comm, servers) as comm:
         if comm is None:
             return
         worker = started(comm, "backup_workers(backups=0)", problem())
@@ -264,7 +264,10 @@ def absent(member, servers: int) -> None:
 def test_round_timeout_names_the_late_worker_and_the_step(on, late):
     """Over gloo two workers and a server, elsewhere three workers, of which the second has come."""
     IS_OVER.clear()
-    with team(on, 3, threads=1, timeout_s=1.0, allocator="plain") as crew, pytest.raises(DeadlineExceeded) as e:
+    with (
+        start_worker_group(on, 3, threads=1, timeout_s=1.0, allocator="plain") as crew,
+        pytest.raises(DeadlineExceeded) as e,
+    ):
         crew.run(f"{HERE}:absent", int(on == "gloo"))
     IS_OVER.set()
     assert f"for rank {late};" in str(e.value)
@@ -302,12 +305,12 @@ def test_round_timeout_over_mpi_names_the_late_worker_and_the_step(tmp_path):
 
 def absent_beside_one_aside(member, servers: int) -> None:
     """Of three workers the first is done, the second brings a gradient, and the third does not."""
-    with serving(member.comm, servers) as comm:
+    with run_servers(member.comm, servers) as comm:
         if comm is None:
             return
         worker, (batch,) = started(comm, "backup_workers(backups=0)", problem()), shares(comm, problem(), steps=1)
         if comm.rank == 0:
-            worker.rounds.aside(1)
+            worker.rounds.excuse(1)
         comm.barrier()
         if comm.rank != 1:
             hang()
@@ -318,7 +321,7 @@ def absent_beside_one_aside(member, servers: int) -> None:
 @pytest.mark.parametrize("on", ["shared", "gloo"])
 def test_finished_worker_is_not_reported_as_late(on):
     servers = int(on == "gloo")
-    crew = team(on, 3 + servers, threads=1, timeout_s=1.0, allocator="plain")
+    crew = start_worker_group(on, 3 + servers, threads=1, timeout_s=1.0, allocator="plain")
     with crew, pytest.raises(DeadlineExceeded) as e:
         crew.run(f"{HERE}:absent_beside_one_aside", servers)
     assert "end of the round) for rank 2;" in str(e.value)
@@ -416,29 +419,29 @@ def test_the_public_harness_accepts_rounds_over_gloo():
 # -- plans -------------------------------------------------------------------------------------------------------------
 
 
-def setting(workers: int, transport: str = "shared") -> Setting:
+def setting(workers: int, transport: str = "shared") -> PlanContext:
     shares = transport == "shared"
-    return Setting(workers, transport, shares, elementwise=True, stateless=True, one_sided=transport == "mpi")
+    return PlanContext(workers, transport, shares, elementwise=True, stateless=True, one_sided=transport == "mpi")
 
 
 def test_backup_workers_must_leave_somebody_to_wait_for():
-    (refused,) = strategy_from("backup_workers(backups=2)").problems(setting(2))
+    (refused,) = parse_strategy("backup_workers(backups=2)").problems(setting(2))
     assert "backups=1" in refused.cure
     with pytest.raises(BadInput, match="at least 0"):
-        strategy_from("backup_workers(backups=-1)")
+        parse_strategy("backup_workers(backups=-1)")
 
 
 def test_a_rank_serves_rounds_over_gloo_and_memory_elsewhere():
-    strategy = strategy_from("backup_workers")
+    strategy = parse_strategy("backup_workers")
     assert strategy.problems(setting(2, "gloo")) == strategy.problems(setting(2, "mpi")) == []
-    assert (strategy.server_ranks(in_memory=False), strategy.server_ranks(in_memory=True)) == (1, 0)
+    assert (strategy.count_server_ranks(in_memory=False), strategy.count_server_ranks(in_memory=True)) == (1, 0)
     (refused,) = strategy.problems(setting(2, "nccl"))
     assert "gloo" in refused.cure
 
 
 @pytest.mark.parametrize(("rule", "enough"), [("median", 1), ("trimmed_mean", 3), ("krum", 5), ("multi_krum(m=8)", 9)])
 def test_a_rule_counts_only_those_who_are_waited_for(rule, enough):
-    strategy = strategy_from(text_of(rule, backups=2))
+    strategy = parse_strategy(text_of(rule, backups=2))
     assert strategy.problems(setting(enough + 2)) == []
     for workers in range(3, enough + 2):
         (found,) = strategy.problems(setting(workers))
@@ -449,10 +452,10 @@ def test_a_rule_counts_only_those_who_are_waited_for(rule, enough):
 
 
 def test_a_rule_is_nested_or_text_and_prints_one_way():
-    strategy = strategy_from("backup_workers(aggregate=krum( 2 ))")
+    strategy = parse_strategy("backup_workers(aggregate=krum( 2 ))")
     assert strategy == BackupWorkers(aggregate="krum(f=2)")
     assert str(strategy) == "backup_workers(aggregate='krum(f=2)')"
-    assert strategy_from(str(strategy)) == strategy
+    assert parse_strategy(str(strategy)) == strategy
     assert not strategy.exact(setting(7))
     with pytest.raises((BadInput, UnknownName), match="Did you mean 'krum'"):
-        strategy_from("backup_workers(aggregate=krumm)")
+        parse_strategy("backup_workers(aggregate=krumm)")

@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.interfaces import Kept, buffers_of, load_state
-from manyhands.strategies.common.buffers import agree
-from manyhands.strategies.common.running_state import running_state
+from manyhands.interfaces import BufferSnapshot, find_buffer_refs, load_state
+from manyhands.strategies.common.buffers import synchronize_buffers
+from manyhands.strategies.common.running_state import create_running_state
 
 
 class Model(nn.Module):
@@ -24,13 +24,13 @@ def steps(change, *, size=3, count=3, samples=lambda rank: rank, **buffers):
 
     def run(comm):
         model = Model(**{name: None if x is None else x.clone() for name, x in buffers.items()})
-        state = running_state(lambda: buffers_of(model), comm, "auto")
+        state = create_running_state(lambda: find_buffer_refs(model), comm, "auto")
         snapshots = []
         for step in range(count):
             state.begin()
             if samples(comm.rank):
                 change(model, comm.rank, step)
-            state.join(samples(comm.rank))
+            state.synchronize(samples(comm.rank))
             snapshots.append({name: x.clone() for name, x in model.named_buffers()})
         return snapshots, comm.counters.sent_B("state")
 
@@ -114,7 +114,7 @@ def test_one_that_begins_to_change_late_is_noticed_in_that_step():
 
 def test_statistics_and_whole_numbers_are_no_running_state():
     def run(comm):
-        return running_state(lambda: buffers_of(nn.BatchNorm1d(2)), comm, "auto")
+        return create_running_state(lambda: find_buffer_refs(nn.BatchNorm1d(2)), comm, "auto")
 
     assert SimulatedWorld(2).run(run) == [None, None]
 
@@ -125,14 +125,14 @@ def test_of_buffers_unlike_in_shape_the_longest_counts_or_rank_0s(policy, length
         model = Model(table=torch.full((2 + comm.rank,), float(comm.rank)), none=None, flag=torch.tensor(comm.rank > 0))
         if comm.rank == 1:
             model.none = torch.ones(1)
-        before = Kept()
-        before.take(buffers_of(model))
-        snapshots = agree(buffers_of(model), comm, policy)
-        for place, value in zip([b for b in buffers_of(model) if b.tensor is not None], snapshots, strict=True):
+        before = BufferSnapshot()
+        before.capture(find_buffer_refs(model))
+        snapshots = synchronize_buffers(find_buffer_refs(model), comm, policy)
+        for place, value in zip([b for b in find_buffer_refs(model) if b.tensor is not None], snapshots, strict=True):
             place.put(value)
         assert len(model.table) == length
         assert not model.flag
-        before.put_back()
+        before.restore()
         return model.table.tolist()
 
     assert SimulatedWorld(3).run(run) == [[0, 0], [1, 1, 1], [2, 2, 2, 2]]

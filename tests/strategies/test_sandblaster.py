@@ -10,9 +10,14 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Batch, Setting
-from manyhands.plan import strategy_from
-from manyhands.strategies.common.lbfgs import History, combination, is_curved, two_loop
+from manyhands.interfaces import Batch, PlanContext
+from manyhands.plan import parse_strategy
+from manyhands.strategies.common.lbfgs import (
+    LBFGSHistory,
+    compute_coefficients,
+    has_positive_curvature,
+    run_two_loop_recursion,
+)
 from manyhands.strategies.common.work_units import WorkUnits
 from manyhands.strategies.sandblaster import Sandblaster
 from manyhands.testing import run_ranks
@@ -50,15 +55,15 @@ def dense(pairs: list[tuple[torch.Tensor, torch.Tensor]], n: int) -> torch.Tenso
 def test_two_loops_are_the_product_with_bfgs_matrix(k, n, seed):
     pairs, grad = vectors(k, n, seed)
     expected = dense(pairs, n) @ grad
-    assert (two_loop(grad, pairs) - expected).abs().max() <= 1e-9 * (1 + expected.abs().max())
+    assert (run_two_loop_recursion(grad, pairs) - expected).abs().max() <= 1e-9 * (1 + expected.abs().max())
 
 
 @given(k=st.integers(0, 6), n=st.integers(1, 40), seed=st.integers(0, 2**31))
 def test_products_alone_give_the_same_direction(k, n, seed):
     pairs, grad = vectors(k, n, seed)
     basis = torch.stack([*(s for s, _ in pairs), *(y for _, y in pairs), grad])
-    expected = two_loop(grad, pairs)
-    actual = combination(basis @ basis.T) @ basis
+    expected = run_two_loop_recursion(grad, pairs)
+    actual = compute_coefficients(basis @ basis.T) @ basis
     assert (actual - expected).abs().max() <= 1e-9 * (1 + expected.abs().max())
 
 
@@ -66,17 +71,17 @@ def test_products_alone_give_the_same_direction(k, n, seed):
 def test_sliced_history_gives_slices_of_the_whole_direction(steps, parts, most, seed):
     generator = torch.Generator().manual_seed(seed)
     n, like = 12, torch.zeros(0, dtype=torch.float64)
-    histories = [History(most, [n // parts], [like]) for _ in range(parts)]
+    histories = [LBFGSHistory(most, [n // parts], [like]) for _ in range(parts)]
     pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
     moved, before = torch.zeros(parts * (n // parts)).double(), None
     for _ in range(steps):
         grad = torch.randn(len(moved), generator=generator, dtype=torch.float64)
         cut = lambda x: x.view(parts, -1)  # noqa: E731
         sums = sum(h.add_gradient([g]) for h, g in zip(histories, cut(grad), strict=True))
-        mine = torch.cat([h.direction(sums.clone())[0] for h in histories])
-        if before is not None and is_curved(*(float(x) for x in _products(moved, grad - before))):
+        mine = torch.cat([h.compute_direction(sums.clone())[0] for h in histories])
+        if before is not None and has_positive_curvature(*(float(x) for x in _products(moved, grad - before))):
             pairs = [*pairs, (moved, grad - before)][-most:]
-        expected = two_loop(grad, pairs)
+        expected = run_two_loop_recursion(grad, pairs)
         scale = 1 + expected.abs().max() + max((s.abs().max() / abs(s.dot(y)) for s, y in pairs), default=0)
         assert (mine - expected).abs().max() <= 1e-7 * scale**2
         moved, before = torch.randn(len(moved), generator=generator, dtype=torch.float64), grad
@@ -97,7 +102,7 @@ def test_steps_are_those_of_torchs_lbfgs(history):
     generator = torch.Generator().manual_seed(1)
     root = torch.randn(6, 6, generator=generator, dtype=torch.float64)
     matrix = root @ root.T / 6 + torch.eye(6, dtype=torch.float64)
-    mine = History(history, [6], [x.detach()])
+    mine = LBFGSHistory(history, [6], [x.detach()])
     own = x.detach().clone()
     theirs = torch.optim.LBFGS([x], lr=0.5, max_iter=1, history_size=history)
 
@@ -109,18 +114,18 @@ def test_steps_are_those_of_torchs_lbfgs(history):
 
     for _ in range(8):
         theirs.step(loss)
-        step = -0.5 * mine.direction(mine.add_gradient([matrix @ own]))[0]
+        step = -0.5 * mine.compute_direction(mine.add_gradient([matrix @ own]))[0]
         own += step
         mine.displacements[0].copy_(step)
         assert (own - x.detach()).abs().max() <= 1e-10
 
 
 def test_a_pair_that_curves_downwards_is_not_kept():
-    history = History(3, [2], [torch.zeros(0).double()])
+    history = LBFGSHistory(3, [2], [torch.zeros(0).double()])
     first, second = torch.tensor([1.0, 2.0]).double(), torch.tensor([0.5, 1.0]).double()
-    history.direction(history.add_gradient([first]))
+    history.compute_direction(history.add_gradient([first]))
     history.displacements[0].copy_(first)  # uphill, and yet the gradient gets smaller
-    (direction,) = history.direction(history.add_gradient([second]))
+    (direction,) = history.compute_direction(history.add_gradient([second]))
     assert history.pair_count == 0
     assert torch.equal(direction, second)
 
@@ -143,7 +148,7 @@ def listed(most: int, workers: int, backups: int) -> WorkUnits:
 def test_each_unit_counts_once_whatever_the_order(workers, each, backups, few, seed):
     """Workers begin and end in any order; some are far behind."""
     work, chance = listed(workers * each, workers, backups), random.Random(seed)
-    units = max(1, min(work.most, few))
+    units = max(1, min(work.max_units, few))
     for _ in range(2):  # jobs, one after the other
         counted, begun = [0] * units, [0] * units
         doing: dict[int, int | None] = {}
@@ -154,7 +159,7 @@ def test_each_unit_counts_once_whatever_the_order(workers, each, backups, few, s
                 counted[doing[rank]] += work.finish(doing[rank])
                 doing[rank] = work.take(units)
             else:
-                doing[rank] = work.own(rank) if rank < units else work.take(units)
+                doing[rank] = work.begin_own(rank) if rank < units else work.take(units)
             if doing[rank] is None:
                 left.remove(rank)
             else:
@@ -168,7 +173,7 @@ def test_each_unit_counts_once_whatever_the_order(workers, each, backups, few, s
 
 def test_a_unit_that_dawdles_is_done_again_and_its_late_result_dropped():
     work = listed(4, 2, 1)
-    assert (work.own(0), work.own(1)) == (0, 1)
+    assert (work.begin_own(0), work.begin_own(1)) == (0, 1)
     assert work.finish(0)
     assert work.take(4) == 2
     assert work.finish(2)
@@ -196,7 +201,7 @@ PROBLEMS = {
 
 
 def serial(spec: dict, history: int = 10) -> list[torch.Tensor]:
-    """Whole batches, one process and `two_loop`, with torch alone; for one dtype."""
+    """Whole batches, one process and `run_two_loop_recursion`, with torch alone; for one dtype."""
     model, opt = jobs.build(spec)
     group, result, pairs, before = opt.param_groups[0], [], [], None
     for inputs, target in jobs.batches(spec):
@@ -206,10 +211,12 @@ def serial(spec: dict, history: int = 10) -> list[torch.Tensor]:
         if before is not None:
             s, y = at - before[0], grad - before[1]
             pairs = (
-                [*pairs, (s, y)][-history:] if is_curved(float(s.dot(y)), float(s.dot(s)), float(y.dot(y))) else pairs
+                [*pairs, (s, y)][-history:]
+                if has_positive_curvature(float(s.dot(y)), float(s.dot(s)), float(y.dot(y)))
+                else pairs
             )
         before = at, grad
-        after = at - group["lr"] * (two_loop(grad, pairs) + group["weight_decay"] * at)
+        after = at - group["lr"] * (run_two_loop_recursion(grad, pairs) + group["weight_decay"] * at)
         torch.nn.utils.vector_to_parameters(after, model.parameters())
         result.append(after.detach())
     return result
@@ -283,7 +290,7 @@ def stopped(comm: Communicator) -> list[torch.Tensor]:
                 for piece, saved in zip(replica.pieces, parameters, strict=True):
                     piece.flat.copy_(saved)
                 comm.barrier()
-                worker.rebase()
+                worker.reset_derived_state()
                 worker.load_state_dict(state)
             worker.step(Batch(x, target, len(target), len(target)))
         ends.append(jobs.vector(model.parameters()))
@@ -293,7 +300,7 @@ def stopped(comm: Communicator) -> list[torch.Tensor]:
 
 def _started(comm, model, opt):
     replica = jobs.DataReplica(model, opt, jobs.LOSSES["mean"], comm, common=True, shares=1)
-    return replica, strategy_from("sandblaster(history=2)").start(replica, comm)
+    return replica, parse_strategy("sandblaster(history=2)").start(replica, comm)
 
 
 @pytest.mark.parametrize(("on", "size"), [("single", 1), ("shared", 2)])
@@ -349,7 +356,7 @@ def test_options_are_integers(options, message):
 
 def test_sandblaster_requires_shared_memory_and_plain_sgd():
     def refused(transport: str, shares: bool, stateless: bool, workers: int = 2) -> list[str]:
-        setting = Setting(workers, transport, shares_memory=shares, elementwise=True, stateless=stateless)
+        setting = PlanContext(workers, transport, shares_memory=shares, elementwise=True, stateless=stateless)
         return [p.asked for p in Sandblaster().problems(setting)]
 
     assert refused("shared", True, True) == refused("gloo", False, True, workers=1) == []

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, Setting
-from manyhands.plan import Facts, Plan, resolve, strategy_from
+from manyhands.interfaces import Batch, PlanContext
+from manyhands.plan import Plan, PlanEnvironment, parse_strategy, resolve
 from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.downpour import due
+from manyhands.strategies.downpour import is_due
 from manyhands.strategies.parameter_server import shards
-from manyhands.strategies.ssp import must_read, needed
+from manyhands.strategies.ssp import get_required_clock, must_read
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.strategies import jobs
@@ -34,7 +34,7 @@ SHARING_PER_COMMIT = [pytest.param(on, marks=[pytest.mark.slow] if on == "thread
 
 @given(numel=st.integers(0, 5000), servers=st.integers(1, 9))
 def test_shards_tile_a_flat_buffer_and_are_balanced(numel, servers):
-    cuts = shards.bounds(numel, servers)
+    cuts = shards.compute_shard_bounds(numel, servers)
     assert [x for lo, hi in cuts for x in range(lo, hi)] == list(range(numel))
     assert len(cuts) <= servers
     sizes = [hi - lo for lo, hi in cuts] or [0]
@@ -101,7 +101,7 @@ def test_downpour_pushes_what_it_has_accrued_whatever_the_periods(usable, fetch,
 
 @given(steps=st.integers(0, 100), period=st.integers(1, 30))
 def test_what_is_due_in_every_period_is_due_once_in_it(steps, period):
-    assert sum(due(step, period) for step in range(1, steps + 1)) == steps // period
+    assert sum(is_due(step, period) for step in range(1, steps + 1)) == steps // period
 
 
 # -- degenerate identities ---------------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ def without_a_share(comm: Communicator, text: str, steps: int) -> dict:
         comm.step = step
         lo, hi = [*jobs.cut(len(y), 2, "even"), (0, 0)][comm.rank]
         worker.step(Batch(x[lo:hi], y[lo:hi], hi - lo, len(y)))
-    worker.meet()
+    worker.synchronize()
     end = jobs.vector(worker.consensus())
     comm.barrier()
     return {"end": end, "staleness": sorted(worker.staleness.items())}
@@ -190,7 +190,7 @@ def test_ssp_read_rule_bounds_staleness_and_never_deadlocks(workers, bound, cach
     clocks, seen, held = [0] * workers, [0] * workers, [[0] * workers for _ in range(workers)]
     for turn in order:
         waiting = [
-            (not cached or must_read(seen[p], c, bound)) and min(clocks) < needed(c, bound)
+            (not cached or must_read(seen[p], c, bound)) and min(clocks) < get_required_clock(c, bound)
             for p, c in enumerate(clocks)
         ]
         assert not waiting[clocks.index(min(clocks))]
@@ -273,11 +273,11 @@ def on_rows_of_its_own(comm: Communicator, lock: str) -> torch.Tensor:
     model = Table()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     replica = DataReplica(model, optimizer, torch.nn.functional.mse_loss, comm, common=True)
-    worker = strategy_from(f"hogwild(lock={lock!r})").start(replica, comm)
+    worker = parse_strategy(f"hogwild(lock={lock!r})").start(replica, comm)
     comm.barrier()
     for batch in rows_of(comm.rank, comm.size, 30):
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     result = model.table.weight.detach().clone()
     comm.barrier()
@@ -308,11 +308,11 @@ def changes_during_the_first_pass(comm: Communicator, lock: str) -> bool:
         return torch.nn.functional.mse_loss(outputs, target)
 
     replica = DataReplica(model, torch.optim.SGD(model.parameters(), lr=0.5), loss, comm, common=True)
-    worker = strategy_from(f"hogwild(lock={lock!r})").start(replica, comm)
+    worker = parse_strategy(f"hogwild(lock={lock!r})").start(replica, comm)
     comm.barrier()
     for batch in rows_of(comm.rank, comm.size, 2):
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     worker.finish()
     return not torch.equal(*seen[:2])
 
@@ -323,8 +323,8 @@ def test_nobody_writes_during_the_first_pass_in_which_hogwild_checks_its_engine(
 
 
 def test_hogwild_without_shared_memory_is_rejected():
-    setting = Setting(workers=2, transport="gloo", shares_memory=False, elementwise=True, stateless=True)
-    (refused,) = strategy_from("hogwild").problems(setting)
+    setting = PlanContext(workers=2, transport="gloo", shares_memory=False, elementwise=True, stateless=True)
+    (refused,) = parse_strategy("hogwild").problems(setting)
     assert "hogwild" in refused.asked
     assert "shared" in refused.cure
 
@@ -345,7 +345,7 @@ def test_hogwild_without_shared_memory_is_rejected():
 )
 def test_out_of_range_option_is_rejected_with_the_range(text, said):
     with pytest.raises(BadInput, match=said):
-        strategy_from(text)
+        parse_strategy(text)
 
 
 # -- how many servers --------------------------------------------------------------------------------------------------
@@ -356,18 +356,18 @@ def test_out_of_range_option_is_rejected_with_the_range(text, said):
 )
 @pytest.mark.parametrize("text", ["asynchronous", "ssp(staleness=1)", "downpour(fetch=2, push=2)"])
 def test_default_is_one_shard_per_worker_or_one_server_rank(text, transport, decided):
-    strategy = strategy_from(text)
+    strategy = parse_strategy(text)
     assert str(strategy) == text
     shares = transport in SHARING
-    setting = Setting(workers=3, transport=transport, shares_memory=shares, elementwise=True, stateless=True)
+    setting = PlanContext(workers=3, transport=transport, shares_memory=shares, elementwise=True, stateless=True)
     resolved = strategy.resolve(setting)
     assert decided in str(resolved)
-    assert strategy_from(str(resolved)) == resolved == resolved.resolve(dataclasses.replace(setting, workers=5))
-    assert resolved.server_ranks(in_memory=shares) == (0 if shares else 1)
+    assert parse_strategy(str(resolved)) == resolved == resolved.resolve(dataclasses.replace(setting, workers=5))
+    assert resolved.count_server_ranks(in_memory=shares) == (0 if shares else 1)
     assert resolved.traffic(10**6, 3).messages == 2 * int(decided[-1]) or "downpour" in text
-    assert strategy_from(f"{strategy.name}(servers=2)").resolve(setting).servers == 2
+    assert parse_strategy(f"{strategy.name}(servers=2)").resolve(setting).servers == 2
 
 
 def test_plan_reports_its_number_of_servers():
-    plan = resolve(Plan(strategy="asynchronous", workers=2, transport="threads"), Facts(cores=2)).plan
+    plan = resolve(Plan(strategy="asynchronous", workers=2, transport="threads"), PlanEnvironment(cores=2)).plan
     assert plan.as_table()["strategy"] == "asynchronous(servers=2)"

@@ -8,10 +8,10 @@ from torch.nn import functional as F
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch
-from manyhands.plan import Facts, resolve, strategy_from
+from manyhands.plan import PlanEnvironment, parse_strategy, resolve
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.asynchronous import Asynchronous
-from manyhands.strategies.parameter_server.shared_store import CommonStore
+from manyhands.strategies.parameter_server.shared_store import SharedMemoryStore
 from manyhands.strategies.parameter_server.window_store import WindowStore
 from manyhands.testing import run_ranks
 from tests.replica import test_rows
@@ -143,7 +143,7 @@ def moved_in_rounds(comm: Communicator, aggregate: str, steps: int) -> dict:
     """What windows move in rounds to which workers come in order, beyond pulls and the update."""
     worker = started(comm, f"backup_workers(backups=0, aggregate={aggregate})", problem())
     numel = sum(p.flat.numel() for p in worker.replica.pieces)
-    window, moved = worker.rounds.round._window, {"get": 0, "put": 0}
+    window, moved = worker.start_rounds.round._window, {"get": 0, "put": 0}
     for name in moved:
         access = getattr(window, name)
 
@@ -153,18 +153,18 @@ def moved_in_rounds(comm: Communicator, aggregate: str, steps: int) -> dict:
 
         setattr(window, name, counted)
     come = comm.board()
-    bring = worker.rounds.round.take
+    bring = worker.start_rounds.round.take
 
     def noted(*args, **how):
         bring(*args, **how)
         come.post(step + 1)
 
-    worker.rounds.round.take = noted
+    worker.start_rounds.round.take = noted
     for step, batch in enumerate(shares(comm, problem(), steps=steps)):
         if comm.rank:
             come.wait(step + 1, "the test", rank=comm.rank - 1)
         worker.step(batch)
-    worker.meet()
+    worker.synchronize()
     comm.barrier()
     return {what: each / (8 * numel * steps) for what, each in moved.items()}
 
@@ -214,7 +214,7 @@ def moved_for_rows(comm: Communicator, rows: int) -> list[int]:
     table = nn.EmbeddingBag(rows, 4, mode="sum", sparse=True).double()
     optimizer = torch.optim.Adagrad(table.parameters(), lr=0.1)
     replica = DataReplica(table, optimizer, F.mse_loss, comm, common=False, sparse=True)
-    worker = strategy_from("asynchronous(servers=1)").start(replica, comm)
+    worker = parse_strategy("asynchronous(servers=1)").start(replica, comm)
     before = [comm.counters.sent_B(purpose) for purpose in ("step", "service")]
     in_order(comm, worker, [Batch(torch.tensor([[3, 7]]), torch.zeros(1, 4, dtype=torch.float64), 1, comm.size)])
     sent = [comm.counters.sent_B(purpose) - b for purpose, b in zip(("step", "service"), before, strict=True)]
@@ -244,14 +244,14 @@ def kinds(comm: Communicator) -> str:
 
 def test_servers_are_memory_where_workers_reach_any():
     assert run_ranks(kinds, 2, on="mpi") == [WindowStore.__name__] * 2
-    assert run_ranks(kinds, 2, on="shared") == [CommonStore.__name__] * 2
+    assert run_ranks(kinds, 2, on="shared") == [SharedMemoryStore.__name__] * 2
 
 
 @pytest.mark.parametrize(
     "strategy", ["asynchronous(servers=3)", "downpour", "ssp", "backup_workers", "asynchronous_gossip"]
 )
 def test_over_mpi_no_rank_serves(strategy):
-    planned = resolve(mh.Plan(strategy=strategy, workers=2, transport="mpi"), Facts(cores=2))
-    assert planned.plan.strategy.server_ranks(in_memory=planned.setting.servers_in_memory) == 0
-    started_by_mpiexec = resolve(mh.Plan(strategy=strategy), Facts(cores=8, launched=5, launcher="mpi"))
+    planned = resolve(mh.Plan(strategy=strategy, workers=2, transport="mpi"), PlanEnvironment(cores=2))
+    assert planned.plan.strategy.count_server_ranks(in_memory=planned.setting.servers_in_memory) == 0
+    started_by_mpiexec = resolve(mh.Plan(strategy=strategy), PlanEnvironment(cores=8, launched=5, launcher="mpi"))
     assert started_by_mpiexec.plan.workers == 5

@@ -12,7 +12,7 @@ from tests.studies.made import measurement
 @pytest.fixture(autouse=True)
 def free_cores(monkeypatch):
     """Report idle cores, so that no test depends on the machine's load."""
-    monkeypatch.setattr(machine_noise, "contention", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "measure_contention", lambda: 1.0)
 
 
 @pytest.fixture(autouse=True)

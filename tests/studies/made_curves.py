@@ -4,7 +4,7 @@ import dataclasses
 
 from manyhands.interfaces import StepParts
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.analysis.plan_stats import contenders
+from manyhands.studies.analysis.plan_stats import collect_plan_stats
 from tests.studies.made import cell, measurement, row
 
 #: Samples of an epoch of the made runs.
@@ -94,4 +94,4 @@ class Runs:
 
     @property
     def contenders(self):
-        return contenders(self.lines, self.rows)
+        return collect_plan_stats(self.lines, self.rows)

@@ -3,11 +3,11 @@
 import dataclasses
 import math
 
-from manyhands.reports.document import Analysis, Chart, Listing, Point, Series, Verdict
+from manyhands.reports.document import Analysis, AnalysisTable, Chart, Point, Series, Verdict
 from manyhands.studies import result as reporting
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.grid import Grid, Study
-from manyhands.studies.report.cell_table import table
+from manyhands.studies.grid import FactorGrid, Study
+from manyhands.studies.report.cell_table import build_cell_table
 from tests.studies.made import TINY, measurement, row
 
 EVIL = "<script>alert('x')</script> & \"quoted\" {{ 7 * 7 }}"
@@ -144,7 +144,7 @@ ANALYSIS = Analysis(
     command="manyhands train --strategy 'replica_average(period=4)' --workers 4 --model cnn --data auto",
     notes=("synchronous with 2 workers gains only 1.2× from 2 cores.", f"A note with {EVIL}."),
     tables=(
-        Listing(
+        AnalysisTable(
             "Least time to 95 %",
             ("plan", "seconds", "accuracy"),
             (("synchronous with 4 workers", "3.1", "95.0 %"),),
@@ -158,14 +158,14 @@ STUDY = Study(
     task=TINY,
     plan={"threads": 1},
     grids=(
-        Grid(
+        FactorGrid(
             {
                 "plan.strategy": ("synchronous", "replica_average(period=4)", "slice_update", "asynchronous"),
                 "plan.workers": (1, 2, 4),
             },
             name="time against nodes",
         ),
-        Grid({"plan.strategy": ("synchronous",), "plan.transport": ("gloo", "threads"), "plan.workers": (2,)}),
+        FactorGrid({"plan.strategy": ("synchronous",), "plan.transport": ("gloo", "threads"), "plan.workers": (2,)}),
     ),
 )
 
@@ -191,7 +191,7 @@ def rows_of(study=STUDY):
 def result(folder, study=STUDY, rows=None, analysis=ANALYSIS):
     rows = rows_of(study) if rows is None else tuple(rows)
     lines = summarize(study.cells(), rows)
-    return reporting.StudyResult(study, folder, rows, lines, analysis, table(lines))
+    return reporting.StudyResult(study, folder, rows, lines, analysis, build_cell_table(lines))
 
 
 def written(folder, **fields):

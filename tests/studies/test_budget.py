@@ -10,10 +10,10 @@ from manyhands._internal.host import cpus
 from manyhands.errors import BadInput
 from manyhands.studies import presets
 from manyhands.studies import result as reporting
-from manyhands.studies.grid import Cell, Grid, parse
-from manyhands.studies.lookup import find
+from manyhands.studies.grid import Cell, FactorGrid, parse_study
+from manyhands.studies.lookup import find_study
 from manyhands.studies.runner import machine_noise, rounds
-from manyhands.studies.runner.budget import Budget, Deadline, most_telling_first
+from manyhands.studies.runner.budget import RunDeadline, StudyBudget, prioritize_cells
 from tests.studies.made import TINY, measurement, row, study
 
 SHORT = ("default", "compare", "scaling", "spectrum", "compression", "xin-ma")
@@ -21,21 +21,21 @@ SHORT = ("default", "compare", "scaling", "spectrum", "compression", "xin-ma")
 
 @pytest.fixture(autouse=True)
 def two_cores(monkeypatch):
-    monkeypatch.setattr(cpus, "cores", lambda: 2)
+    monkeypatch.setattr(cpus, "count_usable_cores", lambda: 2)
 
 
 def chosen(of, run_s):
     runs = []
-    budget = Budget(of.budget_s, lambda: run_s * len(runs))
-    for run in budget.runs(list(rounds.order(of.cells()))):
+    budget = StudyBudget(of.budget_s, lambda: run_s * len(runs))
+    for run in budget.runs(list(rounds.iter_runs(of.cells()))):
         runs += [run]
     return runs
 
 
 @pytest.mark.parametrize("name", SHORT)
 def test_quick_study_stays_within_its_budget_at_any_speed(name):
-    short = find(name, quick=True)
-    assert parse(short.to_toml()) == short
+    short = find_study(name, quick=True)
+    assert parse_study(short.to_toml()) == short
     assert len(chosen(short, 0.01)) == sum(cell.repeats for cell in short.cells())
     for run_s in (9, 25):
         assert 60 - 2 * run_s <= run_s * len(chosen(short, run_s)) <= 60
@@ -43,13 +43,13 @@ def test_quick_study_stays_within_its_budget_at_any_speed(name):
 
 @pytest.mark.parametrize("name", SHORT[:4])
 def test_the_first_two_runs_compare_one_process_with_all_cores(name, monkeypatch):
-    monkeypatch.setattr(cpus, "cores", lambda: 8)
-    (_, one), (_, many) = chosen(find(name, workers=8, quick=True), 1000)
+    monkeypatch.setattr(cpus, "count_usable_cores", lambda: 8)
+    (_, one), (_, many) = chosen(find_study(name, workers=8, quick=True), 1000)
     assert (one.plan["workers"], many.plan["workers"], one.task) == (1, 8, many.task)
 
 
 def test_a_slow_machine_repeats_a_few_plans_of_different_families():
-    grid = {"plan.strategy": presets.COMPARED, "plan.workers": [2]}
+    grid = {"plan.strategy": presets.COMPARED_STRATEGIES, "plan.workers": [2]}
     runs = chosen(study(grid, repeats=3, budget_s=110), 12)
     once, twice = ([cell for repeat, cell in runs if repeat == n] for n in (1, 2))
     assert once == twice
@@ -57,7 +57,7 @@ def test_a_slow_machine_repeats_a_few_plans_of_different_families():
 
 
 def test_the_default_study_runs_every_plan_before_a_second_seed():
-    runs = [cell for _, cell in chosen(find("default"), 8.5)]
+    runs = [cell for _, cell in chosen(find_study("default"), 8.5)]
     assert len(runs) == 9
     assert len({cell.plan_key for cell in runs[:8]}) == 8
     assert runs[8].plan["engine"] == "eager"
@@ -65,8 +65,8 @@ def test_the_default_study_runs_every_plan_before_a_second_seed():
 
 def test_predictions_and_retries_get_a_limited_fraction_of_the_time():
     now = [0.0]
-    assert not Budget(20, lambda: now[0]).allows_extra("prediction", 1)
-    budget = Budget(300, lambda: now[0])
+    assert not StudyBudget(20, lambda: now[0]).allows_extra("prediction", 1)
+    budget = StudyBudget(300, lambda: now[0])
     with budget.extra("retry"):
         now[0] = 10
     assert not budget.allows_extra("retry", 1)
@@ -81,21 +81,23 @@ def test_predictions_and_retries_get_a_limited_fraction_of_the_time():
 
 
 def test_a_grid_of_higher_priority_runs_first():
-    own = parse("[[grid]]\nplan.workers = 1\n[[grid]]\nplan.workers = 2\npriority = 1")
-    assert [cell.plan["workers"] for cell in most_telling_first(own.cells())] == [2, 1]
+    own = parse_study("[[grid]]\nplan.workers = 1\n[[grid]]\nplan.workers = 2\npriority = 1")
+    assert [cell.plan["workers"] for cell in prioritize_cells(own.cells())] == [2, 1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SHORT)
 def test_every_report_works_wherever_the_budget_ends(name, tmp_path):
-    short = find(name, quick=True)
+    short = find_study(name, quick=True)
     history = [{"step": 4, "samples": 400, "train_s": 1.0, "test_accuracy": 0.95}]
     noise = {"batch": 50, "workers": 1, "draws": 64, "variance": 0.4, "mean_square": 0.5, "square_of_mean": 0.1}
     rows = []
-    for cell in most_telling_first(short.cells())[:-1][:60]:
+    for cell in prioritize_cells(short.cells())[:-1][:60]:
         fields = {"noise": noise, "measurement": None} if cell.measure == "noise" else {"history": history}
         rows.append(dataclasses.replace(row(cell), measure=cell.measure, **fields))
-        assert f"{len(short.cells()) - len(rows)} of " in reporting.result_of(short, tmp_path, rows).analysis.left_out
+        assert (
+            f"{len(short.cells()) - len(rows)} of " in reporting.build_result(short, tmp_path, rows).analysis.left_out
+        )
 
 
 @pytest.fixture
@@ -111,8 +113,8 @@ def clock(monkeypatch, undrawn):
         return api.Result(None, plan, measurement(plan.workers), [], None)
 
     monkeypatch.setattr(api, "train", train)
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
-    monkeypatch.setattr(rounds, "Budget", lambda _: Budget(110, lambda: now.s))
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 1.0)
+    monkeypatch.setattr(rounds, "StudyBudget", lambda _: StudyBudget(110, lambda: now.s))
     return now
 
 
@@ -127,7 +129,7 @@ def test_skipped_runs_are_reported_and_run_on_resume(tmp_path, clock):
 
 
 def test_very_slow_threaded_run_is_stopped_without_a_row(tmp_path, clock):
-    grids = (Grid({"plan.workers": (1,), "plan.threads": (1, 2)}), Grid({"plan.workers": (2,)}))
+    grids = (FactorGrid({"plan.workers": (1,), "plan.threads": (1, 2)}), FactorGrid({"plan.workers": (2,)}))
     result = studies.run(study(grids=grids, repeats=1), out=tmp_path, budget_s=110)
     assert [(r.workers, r.threads) for r in result.rows] == [(1, 1), (2, 1)]
     assert 60 < clock.s < 110
@@ -138,21 +140,21 @@ def test_very_slow_threaded_run_is_stopped_without_a_row(tmp_path, clock):
 @pytest.mark.parametrize(("now_s", "steps"), [(0.0, 4), (2.0, 1)])
 def test_a_deadline_ends_a_real_run(now_s, steps):
     task, plan = Cell(TINY | {"epochs": 1}, {"workers": 1, "threads": 2}).make()
-    result = api.train(task, plan, progress=False, callbacks=[Deadline(1.0, lambda: now_s)])
+    result = api.train(task, plan, progress=False, callbacks=[RunDeadline(1.0, lambda: now_s)])
     assert result.summary.steps == steps
 
 
 def test_invalid_budgets_and_priorities_are_rejected():
     with pytest.raises(BadInput, match="--budget 300"):
-        rounds.asked(budget_s=0)
+        rounds.resolve_study(budget_s=0)
     for text in ("[study]\nbudget_s = nan", "[grid]\npriority = 'high'"):
         with pytest.raises(BadInput, match="it must be"):
-            parse(text)
+            parse_study(text)
 
 
 def test_a_run_that_fits_is_not_stopped_before_its_expected_end():
     now = [0.0]
-    budget, deadlines = Budget(110, lambda: now[0]), []
+    budget, deadlines = StudyBudget(110, lambda: now[0]), []
     for _, cell in budget.runs([(1, Cell(TINY, {"threads": threads})) for threads in (1, 2, 3)]):
         deadlines.append(budget.deadline(cell))
         now[0] += 30
@@ -169,5 +171,5 @@ def test_a_run_that_fits_is_not_stopped_before_its_expected_end():
     ],
 )
 def test_first_two_runs_of_a_user_grid_form_a_comparison(grids):
-    first, second, *_ = most_telling_first(parse(grids).cells())
+    first, second, *_ = prioritize_cells(parse_study(grids).cells())
     assert ({first.plan["workers"], second.plan["workers"]}, first.task) == ({1, 2}, second.task)

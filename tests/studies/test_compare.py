@@ -10,19 +10,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cli import options
-from manyhands.cli.arguments.request import requested
+from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.studies.analysis import compare
-from manyhands.studies.analysis.advice import advise, command
+from manyhands.studies.analysis.advice import format_train_command, recommend_plan
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.analysis.curves import crossing, mean_curve, reached_at
-from manyhands.studies.analysis.plan_stats import contenders, ratio
-from manyhands.studies.fits import student_t
+from manyhands.studies.analysis.curves import compute_mean_curve, find_cost_to_target, find_crossing
+from manyhands.studies.analysis.plan_stats import collect_plan_stats, estimate_paired_ratio
+from manyhands.studies.fits import compute_t_quantile
 from tests.studies.made import cell, row, study
 from tests.studies.made_curves import EPOCH, Runs, history
 
 
 def analyze_runs(runs):
-    return compare.analyse(study(analysis="compare"), runs.rows, runs.lines)
+    return compare.analyze(study(analysis="compare"), runs.rows, runs.lines)
 
 
 def one():
@@ -36,7 +36,7 @@ values = st.lists(st.floats(0, 1), min_size=1, max_size=12)
 
 @given(values, st.floats(0, 1))
 def test_target_crossing_lies_between_the_surrounding_records(ys, target):
-    at = reached_at(history(ys), target, "test_accuracy", "samples")
+    at = find_cost_to_target(history(ys), target, "test_accuracy", "samples")
     first = next((i for i, y in enumerate(ys) if y >= target), None)
     if first is None:
         assert at is None
@@ -47,30 +47,30 @@ def test_target_crossing_lies_between_the_surrounding_records(ys, target):
 @given(values, st.floats(0, 1), st.floats(0, 1))
 def test_a_higher_target_is_never_reached_earlier(ys, a, b):
     low, high = sorted((a, b))
-    early, late = (reached_at(history(ys), target, "test_accuracy", "samples") for target in (low, high))
+    early, late = (find_cost_to_target(history(ys), target, "test_accuracy", "samples") for target in (low, high))
     assert late is None or early <= late + 1e-9
 
 
 @given(values, st.floats(0, 1))
 def test_falling_loss_behaves_like_rising_accuracy(ys, target):
     losses = [-y for y in ys]
-    assert reached_at(history(losses, scale="test_loss"), -target, "test_loss", "samples") == reached_at(
-        history(ys), target, "test_accuracy", "samples"
-    )
+    assert find_cost_to_target(
+        history(losses, scale="test_loss"), -target, "test_loss", "samples"
+    ) == find_cost_to_target(history(ys), target, "test_accuracy", "samples")
 
 
 def test_target_crossing_is_interpolated_linearly():
-    assert crossing([(0, 0.0), (10, 0.5), (20, 1.0)], 0.75, "test_accuracy") == 15
-    assert crossing([(5, 0.9), (10, 1.0)], 0.5, "test_accuracy") == 5
+    assert find_crossing([(0, 0.0), (10, 0.5), (20, 1.0)], 0.75, "test_accuracy") == 15
+    assert find_crossing([(5, 0.9), (10, 1.0)], 0.5, "test_accuracy") == 5
 
 
 def test_records_without_an_evaluation_are_skipped():
     records = [{**history([0.1])[0], "test_accuracy": None}, *history([0.0, 1.0])[1:]]
-    assert reached_at(records, 0.5, "test_accuracy", "samples") == 2 * EPOCH
+    assert find_cost_to_target(records, 0.5, "test_accuracy", "samples") == 2 * EPOCH
 
 
 def test_a_mean_curve_has_the_steps_that_every_run_has():
-    curve = mean_curve([history([0.1, 0.3, 0.5]), history([0.3, 0.5])], "test_accuracy")
+    curve = compute_mean_curve([history([0.1, 0.3, 0.5]), history([0.3, 0.5])], "test_accuracy")
     assert [(at.samples, pytest.approx(at.value), at.low, at.high) for at in curve] == [
         (1000, 0.2, 0.1, 0.3),
         (2000, 0.4, 0.3, 0.5),
@@ -81,21 +81,21 @@ def test_a_mean_curve_has_the_steps_that_every_run_has():
 
 
 def test_default_target_is_worst_single_process_result_minus_a_point():
-    advice = advise(Runs().add(ends=0.95, seeds=(0, 1)).add(workers=2, ends=0.99).contenders)
+    advice = recommend_plan(Runs().add(ends=0.95, seeds=(0, 1)).add(workers=2, ends=0.99).contenders)
     assert advice.target.value == pytest.approx(0.94)
     assert "minus one point" in advice.target.why
 
 
 def test_target_uses_the_batch_size_at_which_one_process_learns_best():
     runs = Runs().add(ends=0.95).add(ends=0.60, task={"batch_size": 400}, global_batch=400)
-    advice = advise(runs.contenders)
+    advice = recommend_plan(runs.contenders)
     assert advice.target.value == pytest.approx(0.94)
     assert [each.learns for each in advice.judged] == ["as much", "less"]
 
 
 def test_task_can_set_the_target():
     task = {"target_accuracy": 0.9}
-    advice = advise(Runs().add(task=task).add(workers=2, task=task, speed=1.8, ends=0.91).contenders)
+    advice = recommend_plan(Runs().add(task=task).add(workers=2, task=task, speed=1.8, ends=0.91).contenders)
     assert (advice.target.value, advice.target.from_task) == (0.9, True)
     assert advice.use.plan.workers == 2
 
@@ -161,7 +161,7 @@ def test_single_runs_need_a_large_gain_and_report_unknown_uncertainty():
 
 def test_best_single_process_is_chosen_across_thread_counts():
     runs = one().add(threads=2, speed=1.9).add(workers=2, speed=1.7)
-    advice = advise(runs.contenders)
+    advice = recommend_plan(runs.contenders)
     assert advice.alone.plan.threads == 2
     assert advice.use is advice.alone
     assert analyze_runs(runs).sentences[0].startswith("Stay with one process (2 threads")
@@ -176,7 +176,7 @@ def test_fewer_samples_count_as_a_gain_like_faster_steps():
 
 def test_plan_that_misses_the_target_once_has_no_time():
     runs = one().add(workers=2, speed=1.9, values=(0.1, 0.2, 0.3), ends=0.945)
-    advice = advise(runs.contenders)
+    advice = recommend_plan(runs.contenders)
     late = next(each for each in advice.judged if each.plan.workers == 2)
     assert (late.learns, late.reached, late.gain) == ("as much", False, None)
     analysis = analyze_runs(runs)
@@ -191,28 +191,30 @@ def test_insignificant_difference_over_three_seeds_is_ignored():
     for seed, right in enumerate((0.90, 0.95, 1.00)):
         runs.add(ends=0.97, seeds=(seed,), runs=1)
         runs.add(workers=2, ends=right, seeds=(seed,), runs=1)
-    assert [each.learns for each in advise(runs.contenders).judged] == ["as much", "as much"]
+    assert [each.learns for each in recommend_plan(runs.contenders).judged] == ["as much", "as much"]
     two = Runs()
     for seed, right in enumerate((0.90, 0.99)):
         two.add(ends=0.97, seeds=(seed,), runs=1, data="own")
         two.add(workers=2, ends=right, seeds=(seed,), runs=1, data="own")
-    assert [each.learns for each in advise(two.contenders).judged] == ["as much", "less"]
+    assert [each.learns for each in recommend_plan(two.contenders).judged] == ["as much", "less"]
 
 
 def test_seeds_of_one_plan_are_merged():
     plans = Runs().add(seeds=(0, 1), runs=2).add(workers=2, seeds=(0, 1), runs=2, speed=1.5).contenders
     assert [len(each.rows) for each in plans] == [4, 4]
-    assert advise(plans).use.gain.value == pytest.approx(1.5, rel=0.05)
+    assert recommend_plan(plans).use.gain.value == pytest.approx(1.5, rel=0.05)
 
 
 def test_interval_is_over_seed_means_regardless_of_repeats():
     logs = {0: math.log(1.0), 1: math.log(1.5), 2: math.log(2.0)}
-    once = ratio({(seed, 1): math.exp(log) for seed, log in logs.items()}, {(seed, 1): 1.0 for seed in logs})
+    once = estimate_paired_ratio(
+        {(seed, 1): math.exp(log) for seed, log in logs.items()}, {(seed, 1): 1.0 for seed in logs}
+    )
     runs = {(seed, repeat): math.exp(log) for seed, log in logs.items() for repeat in range(1, 6)}
-    often = ratio(runs, dict.fromkeys(runs, 1.0))
+    often = estimate_paired_ratio(runs, dict.fromkeys(runs, 1.0))
     assert (often.low, often.high) == pytest.approx((once.low, once.high))
     assert (often.over, often.pairs) == ("3 seeds", 15)
-    half = student_t(2) * statistics.stdev(logs.values()) / math.sqrt(3)
+    half = compute_t_quantile(2) * statistics.stdev(logs.values()) / math.sqrt(3)
     assert often.high == pytest.approx(often.value * math.exp(half))
 
 
@@ -229,14 +231,14 @@ def test_with_two_seeds_each_must_show_a_gain():
 
 def test_the_best_of_many_plans_must_gain_more_than_the_only_one():
     runs = one().add(workers=2, speed=1.2, spread=0.16)
-    alone = next(each.gain for each in advise(runs.contenders).judged if each.plan.workers == 2)
+    alone = next(each.gain for each in recommend_plan(runs.contenders).judged if each.plan.workers == 2)
     for period in range(2, 12):
         runs.add(f"replica_average(period={period})", 2, speed=0.8)
-    many = advise(runs.contenders)
+    many = recommend_plan(runs.contenders)
     same = next(each.gain for each in many.judged if each.plan.strategy == "synchronous" and each.plan.workers == 2)
     assert same.value == pytest.approx(alone.value)
     wider = math.log(same.high / same.low) / math.log(alone.high / alone.low)
-    assert wider == pytest.approx(student_t(2, 1 - 0.025 / 11) / student_t(2))
+    assert wider == pytest.approx(compute_t_quantile(2, 1 - 0.025 / 11) / compute_t_quantile(2))
     assert "the fastest of 11" in " ".join(analyze_runs(runs).notes)
 
 
@@ -248,7 +250,7 @@ def test_disturbed_runs_are_marked_and_excluded_if_two_others_remain():
         history = [{**record, "train_s": 10 * record["train_s"]} for record in each.history] if noisy else each.history
         rows.append(dataclasses.replace(each, noisy=noisy, history=history))
     runs.rows = rows
-    gain = advise(runs.contenders).use.gain
+    gain = recommend_plan(runs.contenders).use.gain
     assert (gain.value, gain.pairs) == (pytest.approx(1.6), 2)
     analysis = analyze_runs(runs)
     assert "2 of 4 disturbed" in analysis.tables[0].body[0][-1]
@@ -267,7 +269,7 @@ def test_everything_failed():
 
 
 def test_nothing_measured_yet():
-    analysis = compare.analyse(study(analysis="compare"), [], [])
+    analysis = compare.analyze(study(analysis="compare"), [], [])
     assert analysis.sentences[0].startswith("No plan can be recommended")
     assert (analysis.charts, analysis.tables) == ((), ())
 
@@ -308,18 +310,18 @@ def test_without_a_test_set_speed_decides_and_learning_is_unknown():
 def test_recommended_command_is_accepted_by_train():
     task = {"optimizer": "adamw(lr=1e-3)", "model": "my_pkg:make", "data": "my pkg:data", "schedule": "cosine"}
     (analysis,) = Runs().add("replica_average(what='parameters')", 2, task=task).contenders
-    words = shlex.split(command(analysis))
+    words = shlex.split(format_train_command(analysis))
     assert words[:2] == ["manyhands", "train"]
     parsed = vars(options.parse(words[1:]))
     assert (parsed["model"], parsed["data"], parsed["optimizer"]) == ("my_pkg:make", "my pkg:data", "adamw(lr=1e-3)")
     assert (parsed["workers"], parsed["threads"], parsed["batch_size"], parsed["epochs"]) == (2, 1, 100, 5)
-    made, plan, _ = requested(options.parse(words[1:]))
+    made, plan, _ = build_task_and_plan(options.parse(words[1:]))
     assert (plan.strategy.what, made.schedule) == ("parameters", "cosine")
 
 
 def test_ratio_interval_is_consistent_with_its_inverse():
     runs = Runs().add().add(workers=2, speed=2.0)
-    forth = next(j.gain for j in advise(runs.contenders).judged if j.plan.workers == 2)
+    forth = next(j.gain for j in recommend_plan(runs.contenders).judged if j.plan.workers == 2)
     assert math.sqrt(forth.low * forth.high) == pytest.approx(forth.value)
 
 
@@ -352,8 +354,8 @@ def test_fastest_plan_that_learns_less_is_not_reported_as_a_tie():
 )
 def test_recommended_command_reproduces_the_measured_plan(fields):
     of = cell(workers=2, task={"ema": 0.9, "nonfinite": "skip", "batch_size": 100}, threads=1, **fields)
-    (plan,) = contenders(summarize([of], [row(of)]), [row(of)])
-    task, asked, _ = requested(options.parse(shlex.split(command(plan))[1:]))
+    (plan,) = collect_plan_stats(summarize([of], [row(of)]), [row(of)])
+    task, asked, _ = build_task_and_plan(options.parse(shlex.split(format_train_command(plan))[1:]))
     measured_task, measured_plan = of.make()
     assert (task.as_table(), asked) == (measured_task.as_table(), measured_plan)
 

@@ -6,15 +6,15 @@ import math
 import pytest
 
 from manyhands.communication.compression import compressors
-from manyhands.communication.compression.compressor import compressor_from
-from manyhands.diagnostics.listing import details
+from manyhands.communication.compression.compressor import parse_compressor
+from manyhands.diagnostics.listing import describe_entries
 from manyhands.interfaces import StepParts
 from manyhands.literature.compression_study import report
-from manyhands.literature.compression_study.design import compression
-from manyhands.literature.compression_study.settings import SETTINGS, recommended
+from manyhands.literature.compression_study.design import build_compression_study
+from manyhands.literature.compression_study.settings import SETTINGS, get_recommended_settings
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.lookup import find
-from manyhands.studies.report.cell_table import COMPRESSION, table
+from manyhands.studies.lookup import find_study
+from manyhands.studies.report.cell_table import COMPRESSION_COLUMNS, build_cell_table
 from tests.studies.made import measurement, row
 
 N = 28_938
@@ -54,34 +54,38 @@ def rows_of(cells):
 
 @pytest.fixture(scope="module")
 def analysis():
-    study = compression(quick=True)
+    study = build_compression_study(quick=True)
     rows = list(rows_of(study.cells()))
-    return report.analyse(study, rows, summarize(study.cells(), rows))
+    return report.analyze(study, rows, summarize(study.cells(), rows))
 
 
 @pytest.mark.parametrize("task", SETTINGS)
 def test_every_compressor_has_one_setting_and_a_dense_baseline(task):
     of = SETTINGS[task]
-    assert sorted(compressor_from(setting.compress).name for setting in of.schemes) == sorted({*compressors} - {"none"})
+    assert sorted(parse_compressor(setting.compress).name for setting in of.schemes) == sorted(
+        {*compressors} - {"none"}
+    )
     assert {setting.base for setting in of.schemes} <= {setting.optimizer for setting in of.dense}
 
 
 def test_recommended_settings_are_listed():
-    entry = next(e for e in details("compressors") if e.name == "top_k")
-    expected = [f"{setting.compress} with {setting.optimizer} on {task}" for task, setting in recommended("top_k")]
+    entry = next(e for e in describe_entries("compressors") if e.name == "top_k")
+    expected = [
+        f"{setting.compress} with {setting.optimizer} on {task}" for task, setting in get_recommended_settings("top_k")
+    ]
     assert entry.facts["recommended"] == "; ".join(expected)
     assert len(expected) == len(SETTINGS)
 
 
 def test_every_run_can_be_planned():
-    study = find("compression")
+    study = find_study("compression")
     for cell in study.cells():
         cell.make()
 
 
 def test_quick_study_uses_only_the_image_task():
-    assert {cell.task["model"] for cell in find("compression", quick=True).cells()} == {"cnn"}
-    assert {cell.grids for cell in find("compression").cells()} == {("image",), ("text",)}
+    assert {cell.task["model"] for cell in find_study("compression", quick=True).cells()} == {"cnn"}
+    assert {cell.grids for cell in find_study("compression").cells()} == {("image",), ("text",)}
 
 
 def test_report_names_accurate_compressors_and_the_one_that_sends_least(analysis):
@@ -105,7 +109,7 @@ def test_link_step_time_is_measured_time_plus_latency_and_transfer(analysis):
 
 def test_bytes_are_drawn_as_measured_in_every_family(analysis):
     charts = [c for c in analysis.charts if c.name.startswith("by-bytes")]
-    assert len(charts) == len(report.FAMILIES)
+    assert len(charts) == len(report.COMPRESSOR_FAMILIES)
     drawn = {series.name for chart in charts for series in chart.series}
     assert drawn == {setting.compress for setting in SETTINGS["cnn"].settings}
     for chart in charts:
@@ -114,13 +118,13 @@ def test_bytes_are_drawn_as_measured_in_every_family(analysis):
 
 
 def test_cell_table_has_compression_columns_only_if_compressed():
-    study = compression(quick=True)
+    study = build_compression_study(quick=True)
     rows = list(rows_of(study.cells()))
     lines = summarize(study.cells(), rows)
-    head, body = table(lines).head, table(lines).body
+    head, body = build_cell_table(lines).head, build_cell_table(lines).body
     at = head.index("fewer bytes")
-    assert head[at : at + 4] == tuple(COMPRESSION)
+    assert head[at : at + 4] == tuple(COMPRESSION_COLUMNS)
     printed = {row[at : at + 4] for row in body}
     assert printed == {("–", "–", "–", "–"), ("115.8×", "0.5", "0.25", "2.00")}
     dense = [line for line in lines if line.cell.plan["compress"] == "none"]
-    assert not set(COMPRESSION) & set(table(dense).head)
+    assert not set(COMPRESSION_COLUMNS) & set(build_cell_table(dense).head)

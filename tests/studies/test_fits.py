@@ -181,14 +181,14 @@ def test_usl_gives_the_published_parameters_of_the_spec_sdm91_benchmark():
     [(1, 12.7062), (2, 4.3027), (3, 3.1824), (4, 2.7764), (5, 2.5706), (10, 2.2281), (30, 2.0423), (100, 1.9840)],
 )
 def test_students_t_matches_published_tables(freedom, quantile):
-    assert fits.student_t(freedom) == pytest.approx(quantile, abs=1e-4)
+    assert fits.compute_t_quantile(freedom) == pytest.approx(quantile, abs=1e-4)
 
 
 def test_students_t_has_other_quantiles_and_becomes_normal():
-    assert fits.student_t(5, 0.95) == pytest.approx(2.0150, abs=1e-4)
-    assert fits.student_t(12, 0.995) == pytest.approx(3.0545, abs=1e-4)
-    assert fits.student_t(3, 0.5) == pytest.approx(0, abs=1e-9)
-    assert fits.student_t(100_001) == pytest.approx(1.95999, abs=1e-4)
+    assert fits.compute_t_quantile(5, 0.95) == pytest.approx(2.0150, abs=1e-4)
+    assert fits.compute_t_quantile(12, 0.995) == pytest.approx(3.0545, abs=1e-4)
+    assert fits.compute_t_quantile(3, 0.5) == pytest.approx(0, abs=1e-9)
+    assert fits.compute_t_quantile(100_001) == pytest.approx(1.95999, abs=1e-4)
 
 
 def test_a_slope_has_the_interval_of_the_textbook():
@@ -399,7 +399,7 @@ def test_the_examples_of_the_docstrings_hold():
     assert fits.gustafson([(2, 1.9), (4, 3.7)]).serial.value == pytest.approx(0.1)
     assert fits.power_law([(1, 8.0), (2, 4.0), (4, 2.0)]).exponent.value == pytest.approx(-1)
     assert fits.slope([(1, 2.0), (2, 3.1), (3, 3.9)]).slope.value == pytest.approx(0.95)
-    assert fits.student_t(10) == pytest.approx(2.228, abs=1e-3)
+    assert fits.compute_t_quantile(10) == pytest.approx(2.228, abs=1e-3)
 
 
 def test_consistent_law_is_not_rejected_for_noise():

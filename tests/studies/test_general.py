@@ -6,7 +6,7 @@ from tests.studies.made_curves import Runs
 
 
 def analyze_runs(runs):
-    return general.analyse(study(), runs.rows, runs.lines)
+    return general.analyze(study(), runs.rows, runs.lines)
 
 
 def test_summary_covers_speed_learning_bottleneck_reliability_and_failures():
@@ -65,7 +65,7 @@ def test_oversubscribed_plans_are_excluded_from_fits():
 
 
 def test_empty_study_has_no_findings():
-    result = general.analyse(study(), [], [])
+    result = general.analyze(study(), [], [])
     assert (result.sentences, result.charts, result.notes) == ((), (), ())
 
 

@@ -10,7 +10,7 @@ import manyhands as mh
 from manyhands import data
 from manyhands.diagnostics import verify
 from manyhands.errors import BadInput
-from manyhands.studies.runner.gradient_noise import PLACE_BATCH, Moments, measure
+from manyhands.studies.runner.gradient_noise import PRETRAIN_BATCH_SIZE, RunningMoments, measure
 from manyhands.training.sampling.sampler import Sampler
 
 TASK = {"model": "logistic", "data": "digits(limit=1000)", "optimizer": "sgd(lr=0.1)", "steps": 20, "seed": 3}
@@ -57,7 +57,9 @@ def test_slices_from_own_batches_are_as_noisy_as_one_workers_batch():
 
 
 @pytest.mark.slow  # that one worker is plain SGD, bit for bit, the contract test says at every commit
-@pytest.mark.parametrize("strategy", [str(each) for each in verify.variants() if each.plain_alone])
+@pytest.mark.parametrize(
+    "strategy", [str(each) for each in verify.iter_strategy_variants() if each.single_worker_matches_optimizer]
+)
 def test_one_worker_has_the_noise_of_plain_sgd(strategy):
     result = measure(mh.Task(**TASK, batch_size=30), mh.Plan(strategy=strategy, workers=1), draws=40)
     assert result.as_dict() == pytest.approx(by_hand(batch=30, draws=40), rel=1e-5)
@@ -67,7 +69,7 @@ def by_hand(batch, draws):
     """In torch and float64 but for the gradient itself."""
     splits = data.load(TASK["data"])
     place = mh.train(
-        mh.Task(**TASK, batch_size=PLACE_BATCH), mh.Plan(workers=1), evaluate="never", progress=False
+        mh.Task(**TASK, batch_size=PRETRAIN_BATCH_SIZE), mh.Plan(workers=1), evaluate="never", progress=False
     ).model
     drawn = []
     for share in Sampler(len(splits.train), batch_size=batch, seed=TASK["seed"]).batches(steps=1000):
@@ -97,7 +99,7 @@ def test_mean_square_decomposes_into_signal_and_variance():
 
 def test_running_moments_match_batch_computation():
     vectors = torch.randn(20, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(0)) + 1000
-    moments = Moments(5)
+    moments = RunningMoments(5)
     for vector in vectors:
         moments.add(vector)
     assert moments.variance == pytest.approx(float(vectors.var(0).sum()), rel=1e-9)

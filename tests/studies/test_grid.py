@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from manyhands.errors import BadInput, UnknownName
 from manyhands.studies import studies
-from manyhands.studies.grid import FACTORS, MEASURES, PLAN_KEYS, TASK_KEYS, Cell, Grid, Study, parse
-from manyhands.studies.lookup import find
+from manyhands.studies.grid import FACTORS, MEASURES, PLAN_KEYS, TASK_KEYS, Cell, FactorGrid, Study, parse_study
+from manyhands.studies.lookup import find_study
 from tests.studies.made import study
 
 FILE = """
@@ -40,7 +40,7 @@ def any_study(draw):
         draw(table(TASK_KEYS)),
         draw(table(PLAN_KEYS)),
         tuple(
-            Grid(factors, draw(words), draw(st.none() | st.integers(1, 9)), draw(st.sampled_from(MEASURES)))
+            FactorGrid(factors, draw(words), draw(st.none() | st.integers(1, 9)), draw(st.sampled_from(MEASURES)))
             for factors in draw(
                 st.lists(st.dictionaries(st.sampled_from(FACTORS), many, min_size=1, max_size=3), max_size=3)
             )
@@ -52,7 +52,7 @@ def any_study(draw):
 
 @given(any_study())
 def test_study_round_trips_through_toml(one):
-    assert parse(one.to_toml()) == one
+    assert parse_study(one.to_toml()) == one
 
 
 @given(any_study())
@@ -76,7 +76,7 @@ def _product(numbers):
 
 
 def test_cells_follow_the_order_of_the_file():
-    one = parse(FILE)
+    one = parse_study(FILE)
     assert (one.name, one.repeats) == ("scaling", 2)
     assert [(c.plan["strategy"], c.plan["workers"]) for c in one.cells()] == [
         ("synchronous", 1),
@@ -88,7 +88,7 @@ def test_cells_follow_the_order_of_the_file():
 
 
 def test_grids_are_concatenated_and_duplicate_cells_merged():
-    one = parse(
+    one = parse_study(
         '[[grid]]\n"plan.workers" = [1, 2]\n[[grid]]\n"plan.workers" = [2, 3]\n"plan.transport" = "gloo"\n'
         '[[grid]]\n"plan.workers" = 1'
     )
@@ -101,7 +101,7 @@ def test_grids_are_concatenated_and_duplicate_cells_merged():
 
 
 def test_without_a_grid_there_is_one_cell():
-    assert len(parse("[task]\nsteps = 3").cells()) == 1
+    assert len(parse_study("[task]\nsteps = 3").cells()) == 1
 
 
 def test_factor_replaces_its_mutually_exclusive_key():
@@ -142,7 +142,7 @@ def test_invalid_cell_raises_with_the_reason(task, plan, says):
 )
 def test_unknown_key_is_rejected_with_a_suggestion(text, says):
     with pytest.raises(UnknownName, match=says):
-        parse(text)
+        parse_study(text)
 
 
 @pytest.mark.parametrize(
@@ -162,22 +162,22 @@ def test_unknown_key_is_rejected_with_a_suggestion(text, says):
 )
 def test_invalid_study_is_rejected_with_the_rule(text, says):
     with pytest.raises(BadInput, match=says):
-        parse(text)
+        parse_study(text)
 
 
 def test_study_is_found_by_name_file_or_object(tmp_path):
     file = tmp_path / "mine.toml"
     file.write_text("[grid]\nplan.workers = [1, 2, 4]")
-    assert find(file).name == "mine"
-    assert find(str(file), workers=2).grids == (Grid({"plan.workers": (1, 2)}),)
-    assert find().name == "default"
-    assert find(study()) == study()
+    assert find_study(file).name == "mine"
+    assert find_study(str(file), workers=2).grids == (FactorGrid({"plan.workers": (1, 2)}),)
+    assert find_study().name == "default"
+    assert find_study(study()) == study()
     with pytest.raises(UnknownName, match="Did you mean 'default'"):
-        find("defalt")
+        find_study("defalt")
     with pytest.raises(BadInput, match="cannot be read"):
-        find(tmp_path / "none.toml")
+        find_study(tmp_path / "none.toml")
     with pytest.raises(BadInput, match="no plan of at most 1"):
-        find(study({"plan.workers": [2, 3]}), workers=1)
+        find_study(study({"plan.workers": [2, 3]}), workers=1)
 
 
 @pytest.mark.parametrize("name", studies)
@@ -188,7 +188,7 @@ def test_every_cell_of_a_built_in_study_can_be_made(name, most):
     one = studies.load(name)(most)
     assert one.name == name
     for cell in one.cells():
-        api.resolved(*cell.make())
+        api.resolve_for_machine(*cell.make())
 
 
 def test_cell_id_is_readable_and_distinguishes_cells():
@@ -200,18 +200,18 @@ def test_cell_id_is_readable_and_distinguishes_cells():
 
 def test_worker_limit_applies_to_the_shared_plan_table():
     eight = study({"plan.strategy": ["synchronous"]}, plan={"workers": 8})
-    assert find(eight, workers=8) == eight
+    assert find_study(eight, workers=8) == eight
     for one in (eight, study(plan={"workers": 8})):
         with pytest.raises(BadInput, match="no plan of at most 2 workers"):
-            find(one, workers=2)
+            find_study(one, workers=2)
     varied = study({"plan.workers": [1, 2, 4]}, plan={"workers": 8})
-    assert [cell.plan["workers"] for cell in find(varied, workers=2).cells()] == [1, 2]
+    assert [cell.plan["workers"] for cell in find_study(varied, workers=2).cells()] == [1, 2]
 
 
 def test_fixed_design_study_rejects_task_overrides():
     for key, value in (("model", "cnn"), ("batch_size", 10), ("seed", 3), ("clip", 1.0)):
         with pytest.raises(BadInput, match=rf"{key}=.* for study xin-ma.* Only data can be changed.*study compare"):
-            find("xin-ma", task={key: value})
-    assert find("xin-ma", task={"data": "digits"}).task["data"] == "digits"
+            find_study("xin-ma", task={key: value})
+    assert find_study("xin-ma", task={"data": "digits"}).task["data"] == "digits"
     with pytest.raises(UnknownName, match="Did you mean 'model'"):
-        find(study(), task={"modle": "cnn"})
+        find_study(study(), task={"modle": "cnn"})

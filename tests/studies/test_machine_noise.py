@@ -13,7 +13,7 @@ from manyhands import api, studies
 from manyhands._internal import timing
 from manyhands._internal.host import cpus
 from manyhands.studies.runner import machine_noise
-from manyhands.studies.runner.machine_noise import FIRST, SLOWEST, Calibration, contention
+from manyhands.studies.runner.machine_noise import INITIAL_LOOPS, MAX_DISTURBANCE, NoiseMonitor, measure_contention
 from tests.studies.made import measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -30,49 +30,49 @@ def test_the_loop_runs_on_every_core_and_restores_the_thread_count(monkeypatch):
     before = torch.get_num_threads()
     torch.set_num_threads(3)
     try:
-        seconds = machine_noise.loop_s()
+        seconds = machine_noise.time_calibration_loop()
         assert torch.get_num_threads() == 3
     finally:
         torch.set_num_threads(before)
     assert seconds == pytest.approx(1.0)
-    assert len(started_threads) == machine_noise.watched_cores()
+    assert len(started_threads) == machine_noise.count_monitored_cores()
 
 
 @pytest.mark.parametrize(("quota", "watched"), [(None, 8), (16.0, 8), (2.5, 2), (0.5, 1)])
 def test_a_containers_quota_is_not_exceeded(monkeypatch, quota, watched):
-    monkeypatch.setattr(machine_noise.cpus, "cores", lambda: 8)
-    monkeypatch.setattr(machine_noise, "own_quota", lambda: quota)
-    assert machine_noise.watched_cores() == watched
+    monkeypatch.setattr(machine_noise.cpus, "count_usable_cores", lambda: 8)
+    monkeypatch.setattr(machine_noise, "get_cpu_quota", lambda: quota)
+    assert machine_noise.count_monitored_cores() == watched
 
 
 @pytest.mark.parametrize(("quota", "cores"), [(None, 8), (16.0, 8), (2.5, 3), (2.0, 2), (0.5, 1)])
 def test_container_core_count_follows_its_quota(monkeypatch, quota, cores):
-    monkeypatch.setattr(cpus, "affinity", lambda: 8)
-    monkeypatch.setattr(cpus, "own_quota", lambda: quota)
-    assert cpus.cores() == cores
+    monkeypatch.setattr(cpus, "count_allowed_cores", lambda: 8)
+    monkeypatch.setattr(cpus, "get_cpu_quota", lambda: quota)
+    assert cpus.count_usable_cores() == cores
 
 
 @pytest.mark.parametrize(("seen", "expected"), [([1.0], 1.0), ([2.0, 1.1], 1.1), ([2.2, 2.0, 3.0, 2.4], 2.0)])
 def test_contention_is_that_of_the_worst_core_and_must_last(monkeypatch, seen, expected):
     ratios = iter(seen)
-    monkeypatch.setattr(machine_noise, "_loops", lambda: [(0.004, 1.0), (0.004, next(ratios))])
-    assert contention() == expected
+    monkeypatch.setattr(machine_noise, "_run_loop_on_all_cores", lambda: [(0.004, 1.0), (0.004, next(ratios))])
+    assert measure_contention() == expected
 
 
 def test_loop_preserves_the_process_affinity():
     before = os.sched_getaffinity(0)
-    assert contention() > 0
+    assert measure_contention() > 0
     assert os.sched_getaffinity(0) == before
 
 
 def test_disturbance_is_the_slower_adjacent_loop_over_the_fastest():
-    loops = iter([*[3.0] * (FIRST - 1), 2.0, 2.2, 4.0, 2.4, 2.0, 1.0])
-    watch = Calibration(lambda: next(loops))
+    loops = iter([*[3.0] * (INITIAL_LOOPS - 1), 2.0, 2.2, 4.0, 2.4, 2.0, 1.0])
+    watch = NoiseMonitor(lambda: next(loops))
     assert watch.quickest_s == 2
     disturbances = []
     for _ in range(4):
-        watch.begins()  # takes a loop of its own only in the third round, after the 4.0
-        disturbances.append(watch.ends())
+        watch.begin_run()  # takes a loop of its own only in the third round, after the 4.0
+        disturbances.append(watch.end_run())
     assert disturbances == [1.1, 2.0, 1.2, 2.0]
 
 
@@ -80,7 +80,9 @@ def test_disturbance_is_the_slower_adjacent_loop_over_the_fastest():
 def loops(monkeypatch):
     """What the loop takes, in turn after those at the start; 1.0 when the list has ended."""
     times, calls = [], itertools.count()
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: times.pop(0) if next(calls) >= FIRST and times else 1.0)
+    monkeypatch.setattr(
+        machine_noise, "time_calibration_loop", lambda: times.pop(0) if next(calls) >= INITIAL_LOOPS and times else 1.0
+    )
     return times
 
 
@@ -123,7 +125,7 @@ def test_a_machine_at_half_speed_disturbs_no_run(tmp_path, loops, steps):
 
 
 def test_other_work_is_noticed_even_if_it_lasts_for_the_whole_study(tmp_path, loops, steps, monkeypatch):
-    monkeypatch.setattr(machine_noise, "contention", lambda: 2.0)
+    monkeypatch.setattr(machine_noise, "measure_contention", lambda: 2.0)
     row = one_run(tmp_path)
     assert (row.disturbance, row.contention, row.noisy) == (1.0, 2.0, True)
 
@@ -151,7 +153,7 @@ def test_of_two_noisy_runs_the_less_disturbed_is_kept_and_marked(tmp_path, loops
     steps += [0.030, 0.011]
     row = one_run(tmp_path)
     assert (row.disturbance, row.noisy, row.attempts) == (3.5, True, 2)
-    assert row.disturbance > SLOWEST
+    assert row.disturbance > MAX_DISTURBANCE
     assert row.measurement.step_s.median == 0.011
 
 
@@ -172,8 +174,8 @@ def test_a_run_that_fails_is_not_repeated(tmp_path, loops, steps):
 
 
 def test_resumed_study_reuses_its_fastest_loop(tmp_path, monkeypatch, steps):
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 1.0)
     assert one_run(tmp_path).disturbance == 1.0
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 3.8)  # the machine is busy, and stays so
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 3.8)  # the machine is busy, and stays so
     first, second = studies.run(study({"plan.workers": [1]}, repeats=2), out=tmp_path).rows
     assert (first.noisy, second.noisy, second.disturbance) == (False, True, 3.8)

@@ -5,7 +5,7 @@ import pytest
 from manyhands.studies.analysis import cell_summary
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import Cell
-from manyhands.studies.runner.resolved_cells import Planned, names
+from manyhands.studies.runner.resolved_cells import ResolvedCell, format_cell_names
 from tests.studies.made import row, study
 
 
@@ -25,7 +25,7 @@ def cells(n):
 @pytest.mark.parametrize(
     ("module", "function", "work"),
     [
-        (Cell, "value", lambda some: names([Planned(cell) for cell in some])),
+        (Cell, "value", lambda some: format_cell_names([ResolvedCell(cell) for cell in some])),
         (cell_summary, "_task_key", lambda some: summarize(some, [row(cell) for cell in some])),
     ],
     ids=["names", "summary"],

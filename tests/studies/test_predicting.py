@@ -7,9 +7,9 @@ import pytest
 from manyhands import api, studies
 from manyhands.errors import BadInput
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.result import result_of
+from manyhands.studies.result import build_result
 from manyhands.studies.runner import machine_noise, resolved_cells
-from manyhands.studies.store import read
+from manyhands.studies.store import read_rows
 from tests.studies.made import cell, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -23,14 +23,14 @@ def trained(monkeypatch):
         return api.Result(None, plan, measurement(plan.workers), [], None)
 
     monkeypatch.setattr(api, "train", train)
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 1.0)
 
 
 def test_each_plan_is_predicted_once_before_it_is_run(tmp_path, predicted):
     result = studies.run(study(GRID), out=tmp_path)
     assert len(predicted) == 4
     assert {(r.predicted_step_s, r.prediction_error, r.unpredicted) for r in result.rows} == {(0.011, 0.05, "")}
-    assert read(tmp_path) == list(result.rows)
+    assert read_rows(tmp_path) == list(result.rows)
     studies.run(study(GRID, repeats=3), out=tmp_path)
     assert len(predicted) == 4  # what a row says stands
     assert "predicted ms" in result.table
@@ -78,21 +78,21 @@ def test_the_chart_has_the_diagonal_and_the_bars():
     cells = [cell(threads=1), cell(threads=2)]
     rows = [of(0.011, 0.010, threads=1), of(0.039, 0.040, threads=2)]
     lines = summarize(cells, rows)
-    (chart,) = resolved_cells.prediction_charts(lines)
+    (chart,) = resolved_cells.plot_predictions(lines)
     points, diagonal = chart.series
     assert chart.kind == "points"
     assert [(p.x, p.y) for p in points.points] == [pytest.approx((10, 11)), pytest.approx((40, 39))]
     assert (points.points[0].low, points.points[0].high) == pytest.approx((11 * 0.95, 11 * 1.05))
     assert all(p.x == p.y for p in diagonal.points)
     assert diagonal.role == "ideal"
-    assert resolved_cells.prediction_sentences(lines)[0].endswith("; 1 of them within the error bar.")
-    assert resolved_cells.prediction_charts(lines[:1]) == ()
+    assert resolved_cells.describe_predictions(lines)[0].endswith("; 1 of them within the error bar.")
+    assert resolved_cells.plot_predictions(lines[:1]) == ()
 
 
 def test_report_omits_predictions_if_rows_have_none():
     one = study({"plan.workers": [1]}, repeats=1)
     (only,) = one.cells()
-    result = result_of(one, None, [row(only)])
+    result = build_result(one, None, [row(only)])
     assert "redicted" not in result.table
 
 

@@ -7,7 +7,7 @@ import pytest
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.studies.analysis.target_samples import samples_to_target
-from manyhands.studies.store import Rows
+from manyhands.studies.store import RowStore
 from tests.studies.made import TINY, study
 from tests.studies.made_curves import Runs
 
@@ -23,7 +23,7 @@ def folder(tmp_path):
     runs.add("local", 2, values=(0.5, 0.95, 0.96))
     runs.add("gossip", 2, ends=0.9)
     runs.add("ssp", 2, task={"optimizer": "adam"}, ends=0.99)
-    with Rows(tmp_path, study()) as rows:
+    with RowStore(tmp_path, study()) as rows:
         for row in runs.rows:
             measured = dataclasses.replace(row.measurement, strategy=row.plan["strategy"])
             rows.add(dataclasses.replace(row, measurement=measured))

@@ -14,10 +14,10 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
-from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
-from manyhands.reports.formatting import number
+from manyhands.reports.document import Analysis, AnalysisTable, Chart, Point, Series
+from manyhands.reports.formatting import format_number
 from manyhands.studies import result as reporting
-from manyhands.studies.grid import Grid, Study
+from manyhands.studies.grid import FactorGrid, Study
 from tests.studies.made import TINY, row
 from tests.studies.reported import ANALYSIS, CHARTS, EVIL, result, rows_of, written
 
@@ -102,7 +102,7 @@ def test_the_policy_names_the_digest_of_the_only_style_sheet(page, parsed):
 
 
 def test_every_string_is_escaped(tmp_path, page):
-    evil = Study(EVIL, task={**TINY, "model": EVIL}, grids=(Grid({"plan.workers": (1, 2)}, name=EVIL),))
+    evil = Study(EVIL, task={**TINY, "model": EVIL}, grids=(FactorGrid({"plan.workers": (1, 2)}, name=EVIL),))
     rows = [row(cell, status="failed", reason=EVIL) for cell in evil.cells()]
     chart = Chart(EVIL, EVIL, EVIL, EVIL, (Series(EVIL, (Point(EVIL, 1.0), Point("b", 2.0))),), "bars", note=EVIL)
     said = Analysis((EVIL,), (chart,), ANALYSIS.verdicts, EVIL, (EVIL,))
@@ -137,7 +137,7 @@ def test_every_chart_has_its_numbers_as_a_table_and_as_csv(page, folder):
         (shown_head, *shown) = tables_of(figure)[0]
         assert shown_head == list(head[: len(shown_head)])
         assert [r[0] for r in shown] == [r[0] for r in rows][: len(shown)]
-        assert [r[2] for r in shown] == [number(r[2], 5) for r in rows][: len(shown)]
+        assert [r[2] for r in shown] == [format_number(r[2], 5) for r in rows][: len(shown)]
 
 
 def test_long_table_is_truncated_and_names_the_csv(tmp_path):
@@ -174,7 +174,7 @@ def test_report_contains_every_section(parsed):
 
 
 def test_identical_failures_are_grouped_and_tracebacks_are_limited(tmp_path):
-    study = Study("s", task=TINY, grids=(Grid({"plan.workers": tuple(range(1, 101))}),), repeats=1)
+    study = Study("s", task=TINY, grids=(FactorGrid({"plan.workers": tuple(range(1, 101))}),), repeats=1)
     alike = [row(cell, status="failed", reason="the same") for cell in study.cells()]
     text = written(tmp_path, study=study, rows=alike, analysis=Analysis(()))
     assert text.count("the same</p>") == 1
@@ -188,13 +188,13 @@ def test_identical_failures_are_grouped_and_tracebacks_are_limited(tmp_path):
 
 @pytest.mark.parametrize("kind", ["nothing", "one row", "all refused"])
 def test_sparse_studies_still_have_a_report(tmp_path, kind):
-    study = Study("poor", task=TINY, grids=(Grid({"plan.workers": (1, 2)}),))
+    study = Study("poor", task=TINY, grids=(FactorGrid({"plan.workers": (1, 2)}),))
     rows = {
         "nothing": [],
         "one row": [row(study.cells()[0])],
         "all refused": [row(c, status="refused", reason="it cannot be") for c in study.cells()],
     }[kind]
-    found = reporting.result_of(study, tmp_path, rows)
+    found = reporting.build_result(study, tmp_path, rows)
     reporting.write_page(found)
     text = found.report.read_text()
     Parsed(text)
@@ -212,7 +212,7 @@ def test_invalid_unicode_is_escaped(tmp_path):
 
 
 def test_noise_cell_is_omitted_from_the_table(tmp_path):
-    grids = (Grid({"plan.workers": (1,)}, measure="noise"), Grid({"plan.workers": (1, 2)}))
+    grids = (FactorGrid({"plan.workers": (1,)}, measure="noise"), FactorGrid({"plan.workers": (1, 2)}))
     study = Study("s", task=TINY, grids=grids, repeats=1)
     noise, one, two = study.cells()
     rows = [
@@ -240,7 +240,7 @@ def test_charts_of_one_name_get_files_of_their_own(tmp_path):
 @pytest.mark.slow
 def test_a_thousand_rows_are_below_a_megabyte(tmp_path):
     grid = {"plan.strategy": tuple(f"replica_average(period={n})" for n in range(1, 26)), "plan.workers": range(1, 11)}
-    study = Study("large", task=TINY, grids=(Grid({k: tuple(v) for k, v in grid.items()}),), repeats=4)
+    study = Study("large", task=TINY, grids=(FactorGrid({k: tuple(v) for k, v in grid.items()}),), repeats=4)
     rows = rows_of(study)
     assert len(rows) == 1000
     found = result(tmp_path, study=study, rows=rows, analysis=ANALYSIS)
@@ -279,7 +279,7 @@ def test_analysis_tables_replace_the_cell_table_in_text_output(tmp_path):
 
 
 def test_a_table_longer_than_a_screen_is_left_to_the_report(tmp_path):
-    long = Listing("All of them", ("plan", "seconds"), tuple((f"plan {i}", "1") for i in range(100)))
+    long = AnalysisTable("All of them", ("plan", "seconds"), tuple((f"plan {i}", "1") for i in range(100)))
     shown = "\n".join(result(tmp_path, analysis=Analysis((), tables=(long,))).lines())
     assert "All of them, 100 rows: the table is in the report." in shown
     assert "plan 7" not in shown

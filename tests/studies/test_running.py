@@ -10,13 +10,13 @@ from rich.console import Console
 
 from manyhands import api, studies
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
-from manyhands.studies.grid import Cell, Grid, Study
-from manyhands.studies.lookup import find
-from manyhands.studies.result import REPORT, report
+from manyhands.studies.grid import Cell, FactorGrid, Study
+from manyhands.studies.lookup import find_study
+from manyhands.studies.result import REPORT_FILE, rebuild_report
 from manyhands.studies.runner import machine_noise
-from manyhands.studies.runner.progress import TimeLeft
-from manyhands.studies.runner.rounds import Rounds, asked, order
-from manyhands.studies.store import Rows, read
+from manyhands.studies.runner.progress import RemainingTimeEstimator
+from manyhands.studies.runner.rounds import RoundLimiter, iter_runs, resolve_study
+from manyhands.studies.store import RowStore, read_rows
 from tests.studies.made import TINY, measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -44,13 +44,13 @@ def trained(monkeypatch):
         return api.Result(None, plan, measurement(plan.workers, data=calls.data), looks, None)
 
     monkeypatch.setattr(api, "train", train)
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 1.0)
     return calls
 
 
 def test_repeats_are_interleaved():
     a, b, c = (Cell({"steps": n}, {}, repeats=n) for n in (2, 1, 3))
-    assert list(order([a, b, c])) == [(1, a), (1, b), (1, c), (2, a), (2, c), (3, c)]
+    assert list(iter_runs([a, b, c])) == [(1, a), (1, b), (1, c), (2, a), (2, c), (3, c)]
 
 
 def test_rows_come_in_rounds(tmp_path, trained):
@@ -65,8 +65,8 @@ def test_interrupted_study_resumes(tmp_path, trained, killed_at):
     trained.at = {killed_at: KeyboardInterrupt()}
     with pytest.raises(KeyboardInterrupt):
         studies.run(study(GRID), out=tmp_path)
-    assert len(read(tmp_path)) == killed_at - 1
-    assert (tmp_path / REPORT).is_file()
+    assert len(read_rows(tmp_path)) == killed_at - 1
+    assert (tmp_path / REPORT_FILE).is_file()
     trained.clear()
     trained.at = {}
     result = studies.run(study(GRID), out=tmp_path)
@@ -119,14 +119,14 @@ def test_a_failing_cell_does_not_stop_the_others_and_is_tried_again(tmp_path, tr
 
 def test_a_round_that_would_end_too_late_is_left_out():
     times = iter([0, 0, 40, 80])
-    rounds = Rounds(100, lambda: next(times))
+    rounds = RoundLimiter(100, lambda: next(times))
     may = [rounds.may_run(repeat) for repeat in (1, 1, 1, 2, 2, 3)]
     assert may == [True, True, True, True, True, False]
 
 
 def test_without_a_limit_every_round_runs():
     times = itertools.count(0, 1000)
-    rounds = Rounds(None, lambda: next(times))
+    rounds = RoundLimiter(None, lambda: next(times))
     assert all(rounds.may_run(repeat) for repeat in range(1, 9))
 
 
@@ -143,7 +143,7 @@ def test_again_runs_everything_anew_and_replaces_the_rows(tmp_path, trained):
     trained.at = {3: KeyboardInterrupt()}
     with pytest.raises(KeyboardInterrupt):
         studies.run(study(GRID, repeats=1), out=tmp_path, again=True)
-    assert len(read(tmp_path)) == 4  # an old row stays until its new one is there
+    assert len(read_rows(tmp_path)) == 4  # an old row stays until its new one is there
     trained.clear()
     trained.at = {}
     result = studies.run(study(GRID, repeats=1), out=tmp_path, again=True)
@@ -155,11 +155,11 @@ def test_task_argument_overrides_the_study_task(tmp_path, trained):
     one = study({"plan.workers": [1]}, repeats=1)
     (row,) = studies.run(one, out=tmp_path, task={"steps": 7, "model": "perceptron"}).rows
     assert row.task == {**{k: v for k, v in TINY.items() if k != "epochs"}, "model": "perceptron", "steps": 7}
-    assert find(tmp_path / "study.toml").task == row.task
+    assert find_study(tmp_path / "study.toml").task == row.task
 
 
 def test_study_stopped_by_a_full_disk_can_be_resumed(tmp_path, trained, monkeypatch):
-    add = Rows.add
+    add = RowStore.add
 
     def full(self, row):
         if len(trained) == 3:
@@ -167,17 +167,17 @@ def test_study_stopped_by_a_full_disk_can_be_resumed(tmp_path, trained, monkeypa
         add(self, row)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Rows, "add", full)
+        patch.setattr(RowStore, "add", full)
         with pytest.raises(ManyhandsError):
             studies.run(study(GRID, repeats=1), out=tmp_path)
-    assert len(read(tmp_path)) == 2
+    assert len(read_rows(tmp_path)) == 2
     trained.clear()
     assert len(studies.run(study(GRID, repeats=1), out=tmp_path).rows) == 4
     assert len(trained) == 2
 
 
 def test_a_noise_cell_measures_noise(tmp_path):
-    noise = Study("noise", TINY, {"threads": 1}, (Grid({"plan.workers": (1, 2)}, measure="noise"),), repeats=1)
+    noise = Study("noise", TINY, {"threads": 1}, (FactorGrid({"plan.workers": (1, 2)}, measure="noise"),), repeats=1)
     result = studies.run(noise, out=tmp_path)
     assert [row.status for row in result.rows] == ["done", "done"]
     one, two = (row.noise for row in result.rows)
@@ -186,7 +186,7 @@ def test_a_noise_cell_measures_noise(tmp_path):
     assert all(row.measurement is None and row.disturbance is None for row in result.rows)
     assert result.exit_code == 0
     json.dumps(result.as_dict())
-    assert report(tmp_path).rows == result.rows
+    assert rebuild_report(tmp_path).rows == result.rows
 
 
 def test_without_a_folder_each_start_has_its_own(tmp_path, trained, monkeypatch):
@@ -205,7 +205,7 @@ def test_study_is_rejected_under_a_launcher(tmp_path, monkeypatch):
 
 def test_plan_note_is_logged_once(tmp_path, monkeypatch, caplog):
     def train(task, plan, **_):
-        for note in api.resolved(task, plan).notes:
+        for note in api.resolve_for_machine(task, plan).notes:
             api.log.warning("%s", note)
         return api.Result(None, plan, measurement(plan.workers), [], None)
 
@@ -230,7 +230,7 @@ def test_progress_names_what_runs(tmp_path, trained, terminal):
 
 
 def test_progress_tells_cells_apart_by_what_varies(tmp_path, trained):
-    grids = (Grid({"task.model": ("logistic", "perceptron"), "task.seed": (1,), "plan.workers": (1,)}, "speed"),)
+    grids = (FactorGrid({"task.model": ("logistic", "perceptron"), "task.seed": (1,), "plan.workers": (1,)}, "speed"),)
     out = io.StringIO()
     one = Study("names", TINY, {"threads": 1}, grids, repeats=1)
     studies.run(one, out=tmp_path, console=Console(file=out, width=120))
@@ -241,13 +241,13 @@ def test_progress_tells_cells_apart_by_what_varies(tmp_path, trained):
 
 def test_the_time_left_is_that_of_each_cell_so_far():
     times = iter([0, 0, 10, 10, 10, 10, 14, 14, 15])
-    left = TimeLeft(["a", "b", "c", "a", "b", "c"], lambda: next(times))
-    left.starts()
+    left = RemainingTimeEstimator(["a", "b", "c", "a", "b", "c"], lambda: next(times))
+    left.begin_run()
     assert left.seconds() is None
-    left.ends("a")  # took 10 s
+    left.end_run("a")  # took 10 s
     assert left.seconds() == 5 * 10
-    left.starts()
-    left.ends("b")  # took 4 s
+    left.begin_run()
+    left.end_run("b")  # took 4 s
     assert left.seconds() == 2 * 7 + 10 + 4 - 1  # c is not known, and 1 s of it is over
 
 
@@ -266,13 +266,13 @@ def test_two_cells_end_to_end(tmp_path):
         assert {path.name for path in run.iterdir()} >= {"plan.toml", "metrics.jsonl", "events.jsonl", "summary.json"}
         assert [path.name for path in (run / "checkpoints").iterdir()] == ["step-00000020"]
         assert json.loads((run / "summary.json").read_text()) == json.loads(json.dumps(row.measurement.as_dict()))
-    assert find(tmp_path / "study.toml") == one
+    assert find_study(tmp_path / "study.toml") == one
     assert "synchronous        2  shared" in result.table
     json.dumps(result.as_dict())
-    (tmp_path / REPORT).unlink()
-    assert report(tmp_path).summary == result.summary
-    assert (tmp_path / REPORT).is_file()
-    assert result.lines()[-1] == f"Report: {tmp_path / REPORT}"
+    (tmp_path / REPORT_FILE).unlink()
+    assert rebuild_report(tmp_path).summary == result.summary
+    assert (tmp_path / REPORT_FILE).is_file()
+    assert result.lines()[-1] == f"Report: {tmp_path / REPORT_FILE}"
 
 
 def test_a_run_of_a_study_can_be_trained_further(tmp_path):
@@ -329,7 +329,7 @@ def test_newly_rejected_cell_keeps_its_measurements(tmp_path, trained, monkeypat
     def refuse(*_, **__):
         raise BadInput("no longer")
 
-    monkeypatch.setattr(api, "resolved", refuse)
+    monkeypatch.setattr(api, "resolve_for_machine", refuse)
     for again in (False, True):
         assert studies.run(study(GRID), out=tmp_path, again=again).rows == first.rows
     assert trained == []
@@ -365,7 +365,7 @@ def test_other_data_of_the_same_name_is_not_mixed_with_the_rows(tmp_path, traine
     trained.at, trained.data = {}, "mnist"
     with pytest.raises(BadInput, match=r"data=auto is mnist now, but .* measured on digits.*--data-dir"):
         studies.run(study(GRID, task=auto), out=tmp_path)
-    assert {row.measurement.data for row in read(tmp_path)} == {"digits"}
+    assert {row.measurement.data for row in read_rows(tmp_path)} == {"digits"}
     rows = studies.run(study(GRID, task=auto), out=tmp_path, again=True).rows
     assert {row.measurement.data for row in rows} == {"mnist"}
 
@@ -378,6 +378,6 @@ def test_resume_command_includes_the_data_folder(tmp_path, trained, caplog):
 
 
 def test_grid_repeats_override_the_repeats_argument():
-    grids = (Grid({"plan.workers": (1,)}), Grid({"plan.workers": (2,)}, repeats=1))
-    one = asked(Study("two", TINY, grids=grids, repeats=3), repeats=5)
+    grids = (FactorGrid({"plan.workers": (1,)}), FactorGrid({"plan.workers": (2,)}, repeats=1))
+    one = resolve_study(Study("two", TINY, grids=grids, repeats=3), repeats=5)
     assert [cell.repeats for cell in one.cells()] == [5, 1]

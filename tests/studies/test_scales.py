@@ -11,7 +11,7 @@ from manyhands import Task, studies
 from manyhands.errors import BadInput
 from manyhands.literature.compression_study import report as compression
 from manyhands.studies.analysis import compare, general, primary_metric
-from manyhands.studies.analysis.curves import default_target, no_worse
+from manyhands.studies.analysis.curves import compute_default_target, is_no_worse
 from manyhands.studies.analysis.target_samples import samples_to_target
 from tests.studies.made import cell, measurement, row, study
 from tests.studies.made_curves import Runs, history
@@ -43,7 +43,7 @@ def test_the_metric_and_its_direction_decide_although_accuracies_are_equal(kind,
 
 def test_a_regression_without_metrics_is_judged_by_its_test_loss():
     runs = Runs(scale="test_loss").add(ends=0.2).add(workers=2, ends=0.2, speed=1.5).add("local", 2, speed=1.9)
-    fastest, learning, *_ = general.analyse(study(), runs.rows, runs.lines).sentences
+    fastest, learning, *_ = general.analyze(study(), runs.rows, runs.lines).sentences
     assert fastest.startswith("Fastest: synchronous")
     assert learning.endswith("a test loss of 0.95 against 0.2.")
 
@@ -53,13 +53,13 @@ def test_compressors_are_judged_by_the_metric():
     for compress, value in {"none": 2.0, "int8": 1.9, "float16": 2.01, "one_bit": 2.5}.items():
         runs.cells[compress] = cell(workers=2, compress=compress)
         runs.rows.append(with_metric(row(runs.cells[compress], measured=measurement(2)), "perplexity", value, False))
-    sentence = compression.analyse(study(), runs.rows, runs.lines).sentences[0]
+    sentence = compression.analyze(study(), runs.rows, runs.lines).sentences[0]
     assert "2 of 3 schemes end within 1 % of the perplexity" in sentence
 
 
 def test_negative_and_infinite_losses():
-    assert default_target([-2.0, -1.0], primary_metric.LOSS) == -0.98
-    assert not no_worse(float("inf"), 1.0, primary_metric.LOSS)
+    assert compute_default_target([-2.0, -1.0], primary_metric.LOSS) == -0.98
+    assert not is_no_worse(float("inf"), 1.0, primary_metric.LOSS)
 
 
 def line_data():
@@ -117,7 +117,7 @@ def test_a_plan_with_a_run_that_ends_in_nan_learns_least(kind, seeds, repeat):
 
 def test_a_metric_that_begins_with_nan_has_a_time_to_its_target():
     runs = with_curves(Runs().add().add(workers=2, speed=1.5, spread=0), lambda _: (0.1, math.nan, 0.8))
-    analysis = compare.analyse(study(), runs.rows, runs.lines)
+    analysis = compare.analyze(study(), runs.rows, runs.lines)
     assert analysis.sentences[0].startswith("Use synchronous with 2 workers: it reaches a test mine of 0.784 in 200 ms")
 
 
@@ -135,4 +135,4 @@ def test_dense_run_ending_in_nan_is_not_a_baseline():
     for compress, value in {"none": math.nan, "int8": 1.9}.items():
         runs.cells[compress] = cell(workers=2, compress=compress)
         runs.rows.append(with_metric(row(runs.cells[compress], measured=measurement(2)), "mine", value, False))
-    assert compression.analyse(study(), runs.rows, runs.lines).charts == ()
+    assert compression.analyze(study(), runs.rows, runs.lines).charts == ()

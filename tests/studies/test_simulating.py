@@ -6,15 +6,15 @@ import pytest
 
 from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.studies.grid import Cell, Grid, parse
-from manyhands.studies.lookup import find
-from manyhands.studies.result import result_of
+from manyhands.studies.grid import Cell, FactorGrid, parse_study
+from manyhands.studies.lookup import find_study
+from manyhands.studies.result import build_result
 from manyhands.studies.runner import machine_noise, simulated_cells
 from tests.studies.made import TINY, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
-WEAK = Grid({"task.batch_per_worker": (50,), "plan.strategy": ("synchronous",), "plan.workers": (1, 2)}, "weak")
+WEAK = FactorGrid({"task.batch_per_worker": (50,), "plan.strategy": ("synchronous",), "plan.workers": (1, 2)}, "weak")
 
 
 @pytest.fixture(autouse=True)
@@ -23,38 +23,38 @@ def trained(monkeypatch):
         return api.Result(None, plan, measurement(plan.workers, global_batch=task.batch_size), [], None)
 
     monkeypatch.setattr(api, "train", train)
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "time_calibration_loop", lambda: 1.0)
 
 
 @pytest.mark.parametrize(
     ("text", "counts"), [("2..16", (2, 4, 8, 16)), ("1..1", (1,)), ("3..20", (3, 6, 12, 20)), ("2..1000", None)]
 )
 def test_counts_double_up_to_the_last(text, counts):
-    worker_counts = simulated_cells.counts(text)
+    worker_counts = simulated_cells.parse_worker_range(text)
     assert worker_counts[-1] == 1000 if counts is None else worker_counts == counts
 
 
 @pytest.mark.parametrize("text", ["", "2", "8..2", "0..4", "2...8", "a..b"])
 def test_invalid_worker_range_is_rejected(text):
     with pytest.raises(BadInput, match=r"FIRST\.\.LAST"):
-        simulated_cells.counts(text)
+        simulated_cells.parse_worker_range(text)
 
 
 def test_an_extended_study_has_simulated_cells_beside_its_own():
     asked = study({"plan.workers": [1, 2], "plan.transport": ["shared", "gloo"]})
-    more = simulated_cells.extended(asked, "2..8", "ethernet_1g")
+    more = simulated_cells.add_simulated_cells(asked, "2..8", "ethernet_1g")
     simulated = [cell for cell in more.cells() if cell.measure == "simulate"]
     assert [cell.plan["workers"] for cell in simulated] == [2, 4, 8]
     assert all("transport" not in cell.plan and cell.repeats == 1 for cell in simulated)
     assert [cell for cell in more.cells() if cell.measure == "train"] == asked.cells()
-    assert parse(more.to_toml()) == more
-    assert simulated_cells.extended(more, "2..8", "ethernet_1g") == more
-    assert find(more, workers=1).cells()[-1].plan["workers"] == 8  # the limit is one of real workers
+    assert parse_study(more.to_toml()) == more
+    assert simulated_cells.add_simulated_cells(more, "2..8", "ethernet_1g") == more
+    assert find_study(more, workers=1).cells()[-1].plan["workers"] == 8  # the limit is one of real workers
 
 
 def test_only_analyses_that_show_simulations_can_be_extended():
     with pytest.raises(BadInput, match="analysis compare cannot show simulated plans"):
-        simulated_cells.extended(study(analysis="compare"), "2..8")
+        simulated_cells.add_simulated_cells(study(analysis="compare"), "2..8")
     with pytest.raises(BadInput, match="without simulate"):
         studies.run(study(), cluster="ethernet_1g")
 
@@ -85,9 +85,9 @@ def test_equal_local_batch_uses_the_measured_compute_time(tmp_path):
 
 def test_smaller_local_batch_is_scaled_by_a_timed_ratio(tmp_path, monkeypatch):
     def cost_here(task, plan, splits):
-        return simulated_cells.StepCost(0.001 + 0.0001 * task.batch_size, 0.0005, task.batch_size, 650)
+        return simulated_cells.ComputeCost(0.001 + 0.0001 * task.batch_size, 0.0005, task.batch_size, 650)
 
-    monkeypatch.setattr(simulated_cells.with_gradients, "cost_here", cost_here)
+    monkeypatch.setattr(simulated_cells.with_gradients, "measure_compute_cost", cost_here)
     strong = study({"task.batch_size": [100], "plan.workers": [1]}, repeats=1)
     result = studies.run(strong, out=tmp_path, simulate="2..4", cluster="ethernet_1g", predict=False)
     compute = [r.measurement.step_parts_s.compute for r in result.rows if r.measure == "simulate"]
@@ -101,10 +101,10 @@ def test_simulation_requires_a_measured_single_worker(tmp_path):
 
 
 def test_nodes_like_this_machine_have_its_cores():
-    cluster = simulated_cells.cluster_of("")
-    assert cluster.devices_per_node == simulated_cells.cpus.cores()
-    assert cluster.link("between").bandwidth_Bps(1) == pytest.approx(1.25e9 * 0.949)
-    assert cluster.nodes_for(1024) == -(-1024 // cluster.devices_per_node)
+    cluster = simulated_cells.load_cluster("")
+    assert cluster.devices_per_node == simulated_cells.cpus.count_usable_cores()
+    assert cluster.get_link("between").bandwidth_Bps(1) == pytest.approx(1.25e9 * 0.949)
+    assert cluster.count_nodes(1024) == -(-1024 // cluster.devices_per_node)
 
 
 def test_simulated_row_is_never_a_baseline():
@@ -113,11 +113,11 @@ def test_simulated_row_is_never_a_baseline():
     asked = dataclasses.replace(
         study(repeats=1),
         grids=(
-            Grid({"plan.strategy": ("synchronous",), "plan.workers": (2,)}),
-            Grid({"plan.strategy": ("synchronous",), "plan.workers": (1,)}, measure="simulate", repeats=1),
+            FactorGrid({"plan.strategy": ("synchronous",), "plan.workers": (2,)}),
+            FactorGrid({"plan.strategy": ("synchronous",), "plan.workers": (1,)}, measure="simulate", repeats=1),
         ),
     )
     rows = [row(two), dataclasses.replace(row(simulated), measure="simulate")]
-    measured, _ = result_of(asked, None, rows).summary
+    measured, _ = build_result(asked, None, rows).summary
     assert measured.base is None
     assert measured.speed_up is None

@@ -20,7 +20,7 @@ BASELINE = "one process (PyTorch)"
 
 @pytest.fixture(autouse=True)
 def two_cores(monkeypatch):
-    monkeypatch.setattr(cpus, "cores", lambda: 2)
+    monkeypatch.setattr(cpus, "count_usable_cores", lambda: 2)
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def predicted():
 
 def make_result(folder, times_s, *, seeds=3, engine="native", change=lambda name, seed: {}):
     """Each run passes 95 % halfway between two evaluations, at ``times_s[name]`` (1 s otherwise; None: never)."""
-    default = presets.default(task={"data": "digits"})
+    default = presets.build_default_study(task={"data": "digits"})
     rows = []
     for cell in default.cells():
         name, seed = cell.grids[0], cell.task["seed"]
@@ -44,7 +44,7 @@ def make_result(folder, times_s, *, seeds=3, engine="native", change=lambda name
         fields = {"history": history, "threads": cell.plan["threads"], "cores": 2, "predicted_step_s": 0.012}
         fields["engine"] = "eager" if name == BASELINE else engine
         rows.append(dataclasses.replace(row(cell), **fields | change(name, seed)))
-    return reporting.result_of(default, folder, rows)
+    return reporting.build_result(default, folder, rows)
 
 
 def get_column(result, title):
@@ -123,7 +123,7 @@ def test_terminal_output_fits_100_columns_with_five_lines_below_the_table(option
 def test_runs_that_share_loaded_data_learn_what_separate_runs_learn(tmp_path, monkeypatch):
     table = TINY | {"data": "auto(limit=200)"}
     reads = []
-    monkeypatch.setattr(mnist, "at_hand", reads.append)
+    monkeypatch.setattr(mnist, "find_local_folder", reads.append)
     monkeypatch.delenv("MANYHANDS_DATA", raising=False)
     result = studies.run(study({"plan.workers": [2, 1]}, task=table, repeats=1), out=tmp_path, predict=False)
     assert len(reads) == 1
@@ -137,7 +137,7 @@ def test_runs_that_share_loaded_data_learn_what_separate_runs_learn(tmp_path, mo
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_every_plan_of_the_default_study_learns_natively_and_is_predicted(tmp_path):
-    default = dataclasses.replace(presets.default(task={"data": "digits"}, quick=True), budget_s=None)
+    default = dataclasses.replace(presets.build_default_study(task={"data": "digits"}, quick=True), budget_s=None)
     result = studies.run(default, out=tmp_path, simulate="4..4")
     trained = [row for row in result.rows if row.measure == "train"]
     assert [row.engine for row in trained] == ["eager", *["native" if library.load() else "eager"] * 7]

@@ -10,7 +10,7 @@ import pytest
 from manyhands.communication.compression import compressors
 from manyhands.parallelism.pipeline import schedules
 from manyhands.parallelism.tensor import schemes
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.strategies import strategies
 from manyhands.strategies.robust import aggregations
 from manyhands.studies import presets
@@ -34,9 +34,9 @@ def script():
 
 @pytest.fixture(scope="module")
 def rows():
-    """Of every cell of `spectrum`, each worker sending two parameters' bytes."""
+    """Of every cell of `build_spectrum_study`, each worker sending two parameters' bytes."""
     found = []
-    for cell in presets.spectrum(2).cells():
+    for cell in presets.build_spectrum_study(2).cells():
         step_s = 0.001 if cell.plan["workers"] == 1 else 0.0005
         done = measurement(cell.plan["workers"], step_s, wait_s_by_worker=[0.0, 0.0001], staleness_mean=1.0)
         found.append(row(cell, measured=done))
@@ -64,14 +64,14 @@ def test_the_pages_on_compression_and_cuts_name_every_scheme(page, catalogue):
 
 def test_the_table_of_the_page_has_a_row_for_each_strategy_of_spectrum():
     page = (DOCS / "strategies.md").read_text(encoding="utf-8")
-    shown = {c.plan["strategy"] for c in presets.spectrum(2).cells() if c.plan["workers"] > 1}
+    shown = {c.plan["strategy"] for c in presets.build_spectrum_study(2).cells() if c.plan["workers"] > 1}
     for text in shown:
         assert f"\n| `{text}` |" in page, text
 
 
 def test_the_picture_has_every_strategy_and_is_the_one_that_the_script_draws(script):
     placed = [name for _, _, names in script.PLACES for name in names]
-    assert {strategy_from(name).name for name in placed} == set(strategies)
+    assert {parse_strategy(name).name for name in placed} == set(strategies)
     assert len(placed) == len(set(placed))
     drawn = words(script.draw())
     assert {script.CALLED.get(name, name) for name in placed} <= drawn
@@ -91,10 +91,10 @@ def test_what_is_drawn_is_what_is_declared(script):
 
 
 def test_a_promise_is_the_strategys_own(script):
-    assert script.promise(strategy_from("slice_update")) is script.EXACT
-    assert script.promise(strategy_from("gossip")) is script.REPEATS
-    assert script.promise(strategy_from("ssp(staleness=0)")) is script.EXACT
-    assert script.promise(strategy_from("hogwild")) is script.RACES
+    assert script.promise(parse_strategy("slice_update")) is script.EXACT
+    assert script.promise(parse_strategy("gossip")) is script.REPEATS
+    assert script.promise(parse_strategy("ssp(staleness=0)")) is script.EXACT
+    assert script.promise(parse_strategy("hogwild")) is script.RACES
 
 
 def test_the_table_has_a_line_a_strategy_and_one_for_one_process(script, rows):

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.report.cell_table import table
+from manyhands.studies.report.cell_table import build_cell_table
 from tests.studies.made import cell, measurement, noise_row, row, slower
 
 ONE, TWO = cell(workers=1), cell(workers=2)
@@ -143,7 +143,7 @@ def test_noise_cell_is_done_without_times_or_a_table_row():
     assert (line.status, line.repeats, line.failures) == ("done", 2, 0)
     assert (line.step_s, line.samples_per_s, line.speed_up, line.efficiency) == (None, None, None, None)
     assert [each["variance"] for each in line.noise] == [0.4, 0.5]
-    assert len(table(summaries).body) == 1
+    assert len(build_cell_table(summaries).body) == 1
 
 
 def test_disturbed_rounds_are_excluded_if_two_others_remain():

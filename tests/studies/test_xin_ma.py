@@ -6,40 +6,42 @@ import math
 import pytest
 
 from manyhands.interfaces import StepParts
-from manyhands.literature.xin_ma import ANN_50, ANN_50_CE, BATCHES, CNN, PUBLISHED_S, VARIANTS, design
-from manyhands.literature.xin_ma.charts import figures
-from manyhands.literature.xin_ma.conclusions import Finding, both, combined, conclusions
-from manyhands.literature.xin_ma.design import QUICK, xin_ma
-from manyhands.literature.xin_ma.report import analyse
-from manyhands.literature.xin_ma.trials import ratio_of, trials
+from manyhands.literature.xin_ma import ANN_50, ANN_50_CE, BATCH_SIZES, CNN, PUBLISHED_EPOCH_S, VARIANTS, design
+from manyhands.literature.xin_ma.charts import build_charts
+from manyhands.literature.xin_ma.conclusions import SettingOutcome, combine_outcomes, evaluate_conclusions, require_both
+from manyhands.literature.xin_ma.design import QUICK_SIZE, build_xin_ma_study
+from manyhands.literature.xin_ma.report import analyze
+from manyhands.literature.xin_ma.trials import collect_trials, estimate_ratio
 from manyhands.studies import studies
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.grid import parse
+from manyhands.studies.grid import parse_study
 from tests.studies.made import measurement, row
 
 
 @pytest.mark.parametrize("quick", [True, False])
 def test_every_cell_can_be_made_and_reads_back(quick):
-    study = xin_ma(quick=quick)
-    assert parse(study.to_toml()) == study
+    study = build_xin_ma_study(quick=quick)
+    assert parse_study(study.to_toml()) == study
     for cell in study.cells():
         task, plan = cell.make()
         assert plan.workers in (1, 2, 4, 8)
         assert plan.threads == 1
-        assert task.batch_size in {b * n for b in BATCHES for n in (1, 2, 4, 8)}
+        assert task.batch_size in {b * n for b in BATCH_SIZES for n in (1, 2, 4, 8)}
 
 
 def test_the_design_is_not_the_product_of_all_factors():
-    cells = xin_ma().cells()
+    cells = build_xin_ma_study().cells()
     assert len(cells) < 450  # of some 3,000
     assert {c.plan["strategy"] for c in cells} == {v.strategy for v in VARIANTS} | {"synchronous"}
     assert {c.plan.get("transport") for c in cells} == {None, "gloo", "mpi"}
-    assert all(c.plan["workers"] <= 2 for c in cells if {design.TIME_NODES, design.TIME_BATCH} & set(c.grids))
+    assert all(
+        c.plan["workers"] <= 2 for c in cells if {design.TIME_BY_NODES_GRID, design.TIME_BY_BATCH_GRID} & set(c.grids)
+    )
 
 
 def test_study_is_found_by_name_and_respects_the_node_limit():
-    assert studies.load("xin-ma") is xin_ma
-    assert {c.plan["workers"] for c in xin_ma(2, quick=True).cells()} == {1, 2}
+    assert studies.load("xin-ma") is build_xin_ma_study
+    assert {c.plan["workers"] for c in build_xin_ma_study(2, quick=True).cells()} == {1, 2}
 
 
 def test_averaging_over_nodes_scales_learning_rate_and_lambda():
@@ -55,12 +57,12 @@ def test_averaging_over_nodes_scales_learning_rate_and_lambda():
 def accuracy(setting, nodes, batch, seed):
     """A made-up world in which (a) holds for the slides' loss only, (b) and (c) hold, and seeds differ a little."""
     rising = 0.02 if setting.squared else -0.02
-    gain = 0.01 if batch == design.SMALL else 0.0
+    gain = 0.01 if batch == design.SMALL_BATCH else 0.0
     return 0.8 + rising * math.log2(batch / 50) + gain * math.log2(nodes) + 0.0004 * seed
 
 
 def made_rows(study, *, accuracy=accuracy, exponent=-1.0, overhead=lambda batch: 5 / batch):
-    settings = {(s.model, s.squared): s for s in design.QUICK.batch_settings}
+    settings = {(s.model, s.squared): s for s in design.QUICK_SIZE.batch_settings}
     rows = []
     for cell in study.cells():
         task = cell.task
@@ -85,8 +87,10 @@ def made_rows(study, *, accuracy=accuracy, exponent=-1.0, overhead=lambda batch:
 
 
 def judged(**world):
-    study = xin_ma(quick=True)
-    return {j.verdict.claim[:3]: j.verdict for j in conclusions(trials(study, made_rows(study, **world)))}
+    study = build_xin_ma_study(quick=True)
+    return {
+        j.verdict.claim[:3]: j.verdict for j in evaluate_conclusions(collect_trials(study, made_rows(study, **world)))
+    }
 
 
 def test_each_conclusion_is_judged_by_its_rule():
@@ -103,7 +107,7 @@ def test_opposite_data_contradicts_each_conclusion():
             0.9
             - accuracy(s, nodes, 50, seed) / 10
             - 0.01 * math.log2(batch)
-            + (0.02 * math.log2(nodes) if batch == design.LARGE else -0.02 * math.log2(nodes))
+            + (0.02 * math.log2(nodes) if batch == design.LARGE_BATCH else -0.02 * math.log2(nodes))
         ),
         exponent=0.0,
         overhead=lambda batch: batch / 1000,
@@ -119,8 +123,8 @@ def test_flat_data_supports_only_the_little_gain_conclusion():
 
 
 def test_empty_study_leaves_all_conclusions_undecided():
-    study = xin_ma(quick=True)
-    result = analyse(study, [], [])
+    study = build_xin_ma_study(quick=True)
+    result = analyze(study, [], [])
     assert {v.outcome for v in result.verdicts} == {"undecided"}
     assert result.charts == ()
     assert len(result.sentences) == 5
@@ -137,13 +141,13 @@ def test_empty_study_leaves_all_conclusions_undecided():
     ],
 )
 def test_conflicting_networks_leave_a_conclusion_undecided(outcomes, one):
-    assert combined(Finding("", o, "") for o in outcomes) == one
+    assert combine_outcomes(SettingOutcome("", o, "") for o in outcomes) == one
 
 
 def test_the_report_draws_the_slides_plots_beside_the_published_times():
-    study = xin_ma(quick=True)
+    study = build_xin_ma_study(quick=True)
     rows = made_rows(study)
-    result = analyse(study, rows, summarize(study.cells(), rows))
+    result = analyze(study, rows, summarize(study.cells(), rows))
     names = [chart.name for chart in result.charts]
     assert len(set(names)) == len(names)
     for start in (
@@ -157,14 +161,14 @@ def test_the_report_draws_the_slides_plots_beside_the_published_times():
     shape = next(c for c in result.charts if c.name == "time-against-batch")
     published = next(s for s in shape.series if s.role == "published")
     assert [p.y for p in published.points] == pytest.approx([1.0, 1.3018, 1.4159, 1.2737], abs=1e-4)
-    assert [p.x for p in published.points] == list(PUBLISHED_S)
+    assert [p.x for p in published.points] == list(PUBLISHED_EPOCH_S)
     assert result.sentences[0].startswith("Of the slides' 4 conclusions")
 
 
 def test_oversubscribed_runs_are_excluded_from_time_results():
-    study = xin_ma(quick=True)
+    study = build_xin_ma_study(quick=True)
     rows = [r if r.plan["workers"] == 1 else row_on_one_core(r) for r in made_rows(study)]
-    assert not [c for c in figures(trials(study, rows)) if c.name.startswith("time-against-nodes")]
+    assert not [c for c in build_charts(collect_trials(study, rows)) if c.name.startswith("time-against-nodes")]
 
 
 def row_on_one_core(one):
@@ -172,21 +176,21 @@ def row_on_one_core(one):
 
 
 def test_sizes_name_the_networks_they_need():
-    for size in (QUICK, design.FULL):
+    for size in (QUICK_SIZE, design.FULL_SIZE):
         for setting in (*size.batch_settings, *size.node_settings, *size.noise_settings):
             assert setting.model in size.updates
         assert CNN.model in size.timed_steps
 
 
 def test_two_part_claim_needs_both_parts():
-    assert both("supported", "supported") == "supported"
-    assert both("supported", "not supported") == "not supported"
-    assert both("undecided", "supported") == "undecided"
+    assert require_both("supported", "supported") == "supported"
+    assert require_both("supported", "not supported") == "not supported"
+    assert require_both("undecided", "supported") == "undecided"
 
 
 def test_two_repeats_decide_nothing_about_time():
-    assert ratio_of([(2.0, 1.0), (2.1, 1.0)]).low is None
-    three = ratio_of([(2.0, 1.0), (2.1, 1.0), (1.9, 1.0)])
+    assert estimate_ratio([(2.0, 1.0), (2.1, 1.0)]).low is None
+    three = estimate_ratio([(2.0, 1.0), (2.1, 1.0), (1.9, 1.0)])
     assert 1.7 < three.low < 2 < three.high < 2.3
 
 
@@ -196,8 +200,10 @@ def test_help_without_overhead_is_no_support():
 
 
 def test_overhead_measured_beside_other_work_decides_nothing():
-    study = xin_ma(quick=True)
+    study = build_xin_ma_study(quick=True)
     rows = [dataclasses.replace(r, noisy=True) for r in made_rows(study, overhead=lambda batch: batch / 1000)]
-    (verdict,) = [j.verdict for j in conclusions(trials(study, rows)) if j.verdict.claim.startswith("(c)")]
+    (verdict,) = [
+        j.verdict for j in evaluate_conclusions(collect_trials(study, rows)) if j.verdict.claim.startswith("(c)")
+    ]
     assert verdict.outcome == "undecided"
     assert "from runs that were disturbed" in verdict.why

@@ -14,7 +14,7 @@ SOURCE = Path(__file__).resolve().parents[2] / "src"
 
 def main():
     assert not library.FOLDER.resolve().is_relative_to(SOURCE), "manyhands was imported from the checkout"
-    assert library.load() is not None, library.missing()
+    assert library.load() is not None, library.explain_missing()
     # The wheel also needs the builds that this processor does not load.
     targets = runpy.run_path(str(SOURCE / "manyhands/operators/native/build.py"))["targets"]()
     assert {path.name for path in library.FOLDER.glob("*.so")} == {f"manyhands-{name}.so" for name in targets}

@@ -7,7 +7,7 @@ import tomllib
 
 from packaging.specifiers import SpecifierSet
 
-from manyhands.studies.runner.rounds import FOLDER
+from manyhands.studies.runner.rounds import DEFAULT_OUTPUT_DIR
 from tests.systems.lowest import ROOT
 
 TEXT, MAKEFILE = (ROOT / "Containerfile").read_text(), (ROOT / "Makefile").read_text()
@@ -41,7 +41,7 @@ def test_an_ordinary_user_owns_the_folder_and_runs_make():
     assert folder.startswith(f"/home/{name}/")
     assert as_user == [f"mkdir {folder}", arguments("RUN")[-1]]
     assert all(copy.startswith(f"--chown={name}:{name} ") for copy in arguments("COPY"))
-    assert f":{folder}/{FOLDER} " in TEXT
+    assert f":{folder}/{DEFAULT_OUTPUT_DIR} " in TEXT
 
 
 def test_all_that_the_build_reads_is_copied():

@@ -12,15 +12,15 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import futex, quota, socket_paths
-from manyhands.api.common.resolve_plan import machine_facts
-from manyhands.communication import transport_named
-from manyhands.communication.transports.mpi.window_capacity import Request, check
+from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.communication import get_transport
+from manyhands.communication.transports.mpi.window_capacity import WindowRequest, check_capacity
 from manyhands.diagnostics import doctor
 from manyhands.errors import BadInput
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 
 MB = 10**6
-needs_mpi = pytest.mark.skipif(transport_named("mpi").missing() is not None, reason="needs MPI")
+needs_mpi = pytest.mark.skipif(get_transport("mpi").get_unavailable_reason() is not None, reason="needs MPI")
 
 
 @pytest.mark.parametrize(
@@ -40,30 +40,30 @@ def test_the_lowest_limit_of_a_group_and_its_ancestors_counts(tmp_path, groups, 
     for name, text in {**files, "own": groups}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert quota.cpu_quota(tmp_path, tmp_path / "own") == cores
-    assert quota.memory_limit_B(tmp_path, tmp_path / "own") == memory_B
+    assert quota.read_cpu_quota(tmp_path, tmp_path / "own") == cores
+    assert quota.read_memory_limit_B(tmp_path, tmp_path / "own") == memory_B
 
 
 def test_plans_are_checked_against_the_memory_limit(monkeypatch):
-    monkeypatch.setattr(quota, "usable_memory_B", quota.usable_memory_B.__wrapped__)
-    monkeypatch.setattr(quota, "memory_limit_B", lambda: 500 * MB)
-    assert machine_facts().memory_B == 500 * MB
-    monkeypatch.setattr(quota, "memory_limit_B", lambda: 2**60)
-    assert machine_facts().memory_B < 2**60
+    monkeypatch.setattr(quota, "get_usable_memory_B", quota.get_usable_memory_B.__wrapped__)
+    monkeypatch.setattr(quota, "read_memory_limit_B", lambda: 500 * MB)
+    assert collect_machine_environment().memory_B == 500 * MB
+    monkeypatch.setattr(quota, "read_memory_limit_B", lambda: 2**60)
+    assert collect_machine_environment().memory_B < 2**60
 
 
 def test_the_windows_of_each_host_count_together():
-    here, there = (Request(host, 25 * MB, 64 * MB, 60 * MB) for host in (0, 1))
-    check([here, here, there, there])
-    check([here._replace(size_B=900 * MB), there])  # alone on its host, so in private memory
-    check([Request(0, 900 * MB, 0, 0)] * 2)  # no limit
+    here, there = (WindowRequest(host, 25 * MB, 64 * MB, 60 * MB) for host in (0, 1))
+    check_capacity([here, here, there, there])
+    check_capacity([here._replace(size_B=900 * MB), there])  # alone on its host, so in private memory
+    check_capacity([WindowRequest(0, 900 * MB, 0, 0)] * 2)  # no limit
     with pytest.raises(BadInput, match=r"3 workers.* 60\.0 MB free.*--shm-size 1g"):
-        check([here, there, there, there])
+        check_capacity([here, there, there, there])
 
 
 def through_a_window(member, size_B):
     comm, value = member.comm, torch.zeros(1)
-    quota.shm_room = lambda: quota.Room(64 * MB, 60 * MB)
+    quota.get_shm_space = lambda: quota.FileSystemSpace(64 * MB, 60 * MB)
     window, (lock,) = comm.window(size_B), comm.locks(1)
     with lock:
         window.put(1 - comm.rank, (0, torch.ones(1)))
@@ -75,7 +75,7 @@ def through_a_window(member, size_B):
 @pytest.mark.slow
 @needs_mpi
 def test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not():
-    with team("mpi", 2, threads=1) as group:
+    with start_worker_group("mpi", 2, threads=1) as group:
         assert group.run(f"{__name__}:through_a_window", MB) == [2, 2]
         with pytest.raises(BadInput, match="--shm-size"):
             group.run(f"{__name__}:through_a_window", 40 * MB)
@@ -116,7 +116,7 @@ def memfd_refused(monkeypatch):
 def test_without_memfd_gloo_trains_and_shared_is_rejected(memfd_refused, caplog):
     task = mh.Task(torch.nn.Linear(3, 2), (torch.ones(200, 3), torch.arange(200) % 2), steps=2)
     plan = mh.train(task, mh.Plan(workers=2)).plan
-    assert plan.transport == doctor.examine(quick=True).default_transport == "gloo"
+    assert plan.transport == doctor.diagnose_machine(quick=True).default_transport == "gloo"
     assert "forbids memfd_create" in caplog.text
     with pytest.raises(BadInput, match=r"(?s)forbids memfd_create.*Use transport=gloo"):
         mh.train(task, mh.Plan(workers=2, transport="shared"))
@@ -146,7 +146,7 @@ def test_long_tmpdir_works_and_leaves_no_files(tmp_path, code):
 def test_error_names_tmpdir_if_no_socket_path_is_short_enough(tmp_path, monkeypatch):
     (folder := tmp_path / ("ä" * 40)).mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
-    assert socket_paths.place() in socket_paths.SHORT_PLACES
-    monkeypatch.setattr(socket_paths, "SHORT_PLACES", ())
+    assert socket_paths.find_socket_dir() in socket_paths.FALLBACK_DIRS
+    monkeypatch.setattr(socket_paths, "FALLBACK_DIRS", ())
     with pytest.raises(BadInput, match="Set a shorter TMPDIR"):
-        socket_paths.place()
+        socket_paths.find_socket_dir()

@@ -77,8 +77,8 @@ def test_commands_work_or_suggest_an_alternative_on_other_systems(tmp_path, syst
 @pytest.mark.parametrize(("system", "peak_B"), [("linux", 5120), ("darwin", 5), ("win32", 7)])
 def test_the_peak_of_memory_is_in_bytes_without_proc(tmp_path, monkeypatch, system, peak_B):
     psapi = SimpleNamespace(GetProcessMemoryInfo=lambda _, counters, size_B: counters.__setitem__(1, 7))
-    monkeypatch.setattr(process_memory, "_PROCESS", tmp_path)
+    monkeypatch.setattr(process_memory, "_PROC_SELF", tmp_path)
     monkeypatch.setattr(process_memory, "sys", SimpleNamespace(platform=system))
     monkeypatch.setattr(resource, "getrusage", lambda _: SimpleNamespace(ru_maxrss=5))
     monkeypatch.setattr(ctypes, "WinDLL", lambda _: psapi, raising=False)
-    assert process_memory.peak_B() == peak_B
+    assert process_memory.get_peak_B() == peak_B

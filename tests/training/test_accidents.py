@@ -14,10 +14,10 @@ import pytest
 
 import manyhands as mh
 from manyhands.api import LastCheckpointNotWritten
-from manyhands.communication.rendezvous_folder import TeamFolder
+from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.errors import DeadlineExceeded, FactoryFailed, NonFiniteLoss, WorkerFailed
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 from tests import guards
 from tests.matrices import halved
 from tests.training.factories import HERE, rank
@@ -169,7 +169,7 @@ def test_frozen_worker_raises_deadline_exceeded_with_rank_and_step(tmp_path):
 @pytest.mark.parametrize("workers", [1, 2])
 def test_nonfinite_loss_stops_all_workers_and_saves_the_last_good_state(tmp_path, workers, model):
     task = mh.Task(model=f"{HERE}:{model}", data=f"{HERE}:poisoned(at=17)", batch_size=10, epochs=2)
-    step = order(50, 0, 0).tolist().index(17) // 10
+    step = make_permutation(50, 0, 0).tolist().index(17) // 10
     with pytest.raises(NonFiniteLoss) as e:
         mh.train(task, mh.Plan(workers=workers), out=tmp_path / "out", progress=False)
     assert e.value.step == step
@@ -325,7 +325,7 @@ def test_next_group_removes_the_folder_of_a_killed_group(tmp_path, monkeypatch):
     assert [*left.iterdir()]
     (tmp_path / "manyhands-bench-mine").mkdir()  # not a group's folder
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    with contextlib.closing(TeamFolder()) as first, contextlib.closing(TeamFolder()) as second:
+    with contextlib.closing(RendezvousFolder()) as first, contextlib.closing(RendezvousFolder()) as second:
         assert {*tmp_path.iterdir()} == {first.path, second.path, tmp_path / "manyhands-bench-mine"}
     assert [p.name for p in tmp_path.iterdir()] == ["manyhands-bench-mine"]
 

@@ -8,7 +8,7 @@ import pytest
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from manyhands.training.callbacks import ASK_EVERY
+from manyhands.training.callbacks import STOP_CHECK_INTERVAL
 from manyhands.training.logging import step_log
 from tests.training.factories import HERE
 
@@ -94,7 +94,7 @@ def test_each_method_may_end_the_run(tmp_path, method, steps):
 
 def test_workers_without_lockstep_stop_together():
     result = train([Ends("on_step")], 2, "threads", strategy="ssp(staleness=2)", evaluate=99, checkpoint="end")
-    assert result.summary.steps == ASK_EVERY
+    assert result.summary.steps == STOP_CHECK_INTERVAL
 
 
 def test_a_run_that_was_ended_can_be_resumed(tmp_path):
@@ -121,7 +121,7 @@ def test_invalid_callbacks_are_rejected_before_training(tmp_path, callbacks, tra
 
 @pytest.mark.parametrize("loss", ["cross_entropy", "tests.training.factories:summed"])
 def test_step_loss_covers_the_global_batch(tmp_path, monkeypatch, loss):
-    monkeypatch.setattr(step_log, "EVERY_S", 0.0)
+    monkeypatch.setattr(step_log, "MIN_LOG_INTERVAL_S", 0.0)
     received, logged = [], []
     for workers in (1, 3):  # of a batch of 10 they have 4, 3 and 3
         seen, out = Writes(tmp_path / f"seen-{workers}"), tmp_path / f"run-{workers}"

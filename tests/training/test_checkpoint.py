@@ -22,7 +22,7 @@ from manyhands._internal.state_tree import decode, encode
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.training.checkpoints import checkpoint, tensor_file
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, load, load_newest, save
-from manyhands.training.checkpoints.compatibility import check_same_model, difference_table
+from manyhands.training.checkpoints.compatibility import check_same_model, format_differences
 
 FILES = ["model.safetensors", "state.safetensors", "state.json", "manifest.json"]
 
@@ -659,7 +659,7 @@ class Canary:
 def forged(path, name, data):
     """Put ``data`` in a file and make the manifest agree, as an attacker can."""
     (path / name).write_bytes(data)
-    found = tensor_file.read_sum(path / name)
+    found = tensor_file.compute_checksum(path / name)
     rewrite_manifest(path, lambda c: c["files"][name].update(size_B=found.size_B, sha256=found.sha256))
 
 
@@ -705,14 +705,14 @@ def signatures(**shapes):
 
 
 def test_the_same_model_shows_no_difference():
-    assert difference_table(some_model(1), some_model(2)) is None
+    assert format_differences(some_model(1), some_model(2)) is None
     check_same_model(some_model(1), some_model(2), source="x")
-    assert difference_table({"w": torch.zeros(2, 3)}, signatures(w=[2, 3])) is None
+    assert format_differences({"w": torch.zeros(2, 3)}, signatures(w=[2, 3])) is None
 
 
 def test_missing_extra_and_different_tensors_are_listed():
     found = {**signatures(a=(2, 3), c=(4,)), "d": ((1,), torch.bfloat16)}
-    table = difference_table(signatures(a=(2, 4), b=(), d=(1,)), found)
+    table = format_differences(signatures(a=(2, 4), b=(), d=(1,)), found)
     assert table.splitlines() == [
         "tensor  this model      checkpoint",
         "a       float32 [2, 4]  float32 [2, 3]",
@@ -725,7 +725,7 @@ def test_missing_extra_and_different_tensors_are_listed():
 
 
 def test_long_difference_table_is_truncated():
-    table = difference_table({f"layer{i}." + "x" * 300: ((i,), torch.float32) for i in range(1000)}, {})
+    table = format_differences({f"layer{i}." + "x" * 300: ((i,), torch.float32) for i in range(1000)}, {})
     lines = table.splitlines()
     assert len(lines) == 22
     assert lines[-1] == "… and 980 more"
@@ -735,7 +735,7 @@ def test_long_difference_table_is_truncated():
 def test_safetensors_library_reads_the_file(tmp_path):
     values = {"wide": torch.ones(3, dtype=torch.float64), "odd": torch.ones(3, dtype=torch.int8), "x": torch.ones(())}
     promised = tensor_file.write_tensors(tmp_path / "x.safetensors", values)
-    assert promised == tensor_file.read_sum(tmp_path / "x.safetensors")
+    assert promised == tensor_file.compute_checksum(tmp_path / "x.safetensors")
     assert same(dict(sorted(load_file(tmp_path / "x.safetensors").items())), dict(sorted(values.items())))
 
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
-from manyhands.data.dataset import Arrays, Collated
+from manyhands.data.dataset import Arrays, CollatedDataset
 from manyhands.errors import BadInput
 from manyhands.testing import run_ranks
 from manyhands.training.rank_checks.isolated_read import collect_in_child
@@ -63,7 +63,7 @@ DIFFERENT = {
     "scale": (lambda rank: Subset(TensorDataset(X * (1 + rank / 100), Y), range(9, 99)), "tensor 0 of the data set"),
     "computed labels": (lambda rank: Computed(lambda i: (X[i], rank)), "dataset[0][1]: 0 on rank 0, 1 on rank 1"),
     "labels beside augmentation": (lambda rank: augment(rank, 0.5, True), "dataset[0][1]: 0 on rank 0, 1 on rank 1"),
-    "text": (lambda rank: Collated([{"text": f"line {i + rank}"} for i in range(9)]), "dataset[0]['text']"),
+    "text": (lambda rank: CollatedDataset([{"text": f"line {i + rank}"} for i in range(9)]), "dataset[0]['text']"),
     "tokens": (lambda rank: [{"ids": [1, 2, 3 + rank]}], "dataset[0]['ids']"),
     "arrays": (lambda rank: Computed(lambda i: X[i].numpy() + rank * (i > 400)), "dataset[499]"),
 }

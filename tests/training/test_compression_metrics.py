@@ -6,7 +6,7 @@ import pytest
 
 import manyhands as mh
 from manyhands.cli.documents.run_summary import build_train_document
-from manyhands.communication.compression.common.meter import FIRST
+from manyhands.communication.compression.common.meter import FIRST_MEASURED
 from manyhands.reports.terminal import render_text
 from manyhands.training.logging import step_log
 from manyhands.training.logging.run_log import METRICS, read_summary
@@ -14,11 +14,11 @@ from manyhands.training.logging.run_log import METRICS, read_summary
 
 @pytest.fixture
 def every_step_is_logged(monkeypatch):
-    monkeypatch.setattr(step_log, "EVERY_S", 0.0)
+    monkeypatch.setattr(step_log, "MIN_LOG_INTERVAL_S", 0.0)
 
 
 def test_compressed_run_reports_ratio_error_mass_and_time(tmp_path, every_step_is_logged):
-    task = mh.Task(model="perceptron(hidden=12)", data="digits", steps=FIRST + 3, batch_size=30)
+    task = mh.Task(model="perceptron(hidden=12)", data="digits", steps=FIRST_MEASURED + 3, batch_size=30)
     plan = mh.Plan(workers=2, transport="threads", threads=1, compress="top_k(ratio=0.05)")
     result = mh.train(task, plan, progress=False, evaluate="never", out=tmp_path)
     n, summary = result.summary.parameters, result.summary
@@ -30,7 +30,7 @@ def test_compressed_run_reports_ratio_error_mass_and_time(tmp_path, every_step_i
     assert read_summary(tmp_path)["compression_ratio"] == summary.compression_ratio
     each = [json.loads(line) for line in (tmp_path / METRICS).read_text().splitlines()]
     assert {line["compression_ratio"] for line in each} == {summary.compression_ratio}
-    assert [line["step"] for line in each if "compression_error" in line] == [FIRST + 1]
+    assert [line["step"] for line in each if "compression_error" in line] == [FIRST_MEASURED + 1]
     assert all(line["compression_s"] > 0 for line in each)
     (reported,) = [
         line

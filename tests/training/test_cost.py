@@ -4,7 +4,7 @@ import pytest
 
 import manyhands as mh
 from manyhands.interfaces import Spread
-from manyhands.training.logging.step_timer import Cost
+from manyhands.training.logging.step_timer import StepTimer
 
 #: What the steps of each rank are said to take.
 STEP_S = (1.0, 3.0, 2.0)
@@ -14,8 +14,8 @@ STEP_S = (1.0, 3.0, 2.0)
     ("strategy", "rank"), [("hogwild", 1), ("asynchronous", 1), ("local(every=100)", 1), ("synchronous", 0)]
 )
 def test_step_time_is_the_slowest_workers_unless_in_lockstep(strategy, rank, monkeypatch):
-    took = Cost.took
-    monkeypatch.setattr(Cost, "took", lambda cost, run, _: took(cost, run, STEP_S[run.comm.rank]))
+    took = StepTimer.add_step
+    monkeypatch.setattr(StepTimer, "add_step", lambda cost, run, _: took(cost, run, STEP_S[run.comm.rank]))
     task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=200)", batch_size=6, steps=8)
     plan = mh.Plan(strategy, workers=3, transport="threads", engine="eager")
-    assert mh.train(task, plan, progress=False).summary.step_s == Spread.of([STEP_S[rank]])
+    assert mh.train(task, plan, progress=False).summary.step_s == Spread.from_values([STEP_S[rank]])

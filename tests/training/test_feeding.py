@@ -166,23 +166,23 @@ def test_processes_do_not_read_from_one_open_file(tmp_path: Path):
 def test_auto_starts_processes_where_steps_would_wait_long(
     item_s: tuple[float, float], steps: int, fetchers: int, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(fetching, "_item_s", lambda *_: item_s)
-    monkeypatch.setattr("manyhands._internal.host.cpus.cores", lambda: 4)
+    monkeypatch.setattr(fetching, "_time_sample_fetch", lambda *_: item_s)
+    monkeypatch.setattr("manyhands._internal.host.cpus.count_usable_cores", lambda: 4)
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=16, steps=steps)
-    found = mh.api.resolved(task, mh.Plan(workers=2, transport="shared"))
-    assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == fetchers
+    found = mh.api.resolve_for_machine(task, mh.Plan(workers=2, transport="shared"))
+    assert fetching.resolve_fetchers(found, task, mh.data.load(Items())).plan.fetchers == fetchers
 
 
 def test_collate_time_is_not_counted_per_sample(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(fetching, "_item_s", lambda _, count: (1e-6 + 1e-3 / count, 0.0))
+    monkeypatch.setattr(fetching, "_time_sample_fetch", lambda _, count: (1e-6 + 1e-3 / count, 0.0))
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=N, steps=10**6)
-    found = mh.api.resolved(task, mh.Plan(workers=1))
-    assert N * 1e-3 > fetching.LONG_S
-    assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == 0
+    found = mh.api.resolve_for_machine(task, mh.Plan(workers=1))
+    assert N * 1e-3 > fetching.MIN_FETCH_WAIT_S
+    assert fetching.resolve_fetchers(found, task, mh.data.load(Items())).plan.fetchers == 0
 
 
 def test_in_memory_data_needs_no_loader_processes(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(fetching, "_item_s", lambda *_: (1.0, 1.0))
+    monkeypatch.setattr(fetching, "_time_sample_fetch", lambda *_: (1.0, 1.0))
     monkeypatch.setattr("torch.utils.data.DataLoader.__iter__", None)
     x = torch.rand(N, 3, dtype=torch.float64)
     for data in ((x, torch.arange(N) % 2), "digits"):

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import manyhands as mh
-from manyhands._internal.host.folder_lock import LOCK, FolderLock, check_free
+from manyhands._internal.host.folder_lock import LOCK_FILE, FolderLock, check_free
 from manyhands.errors import BadInput
 from tests.training.factories import HERE
 
@@ -37,16 +37,16 @@ def test_second_run_is_rejected_naming_the_lock_holder(tmp_path):
 
 def test_a_released_folder_holds_no_lock_file(tmp_path):
     train(tmp_path)
-    assert not (tmp_path / LOCK).exists()
+    assert not (tmp_path / LOCK_FILE).exists()
 
 
 def test_killed_holder_releases_the_lock(tmp_path):
     done = subprocess.run([sys.executable, "-c", HOLDER, tmp_path, str(int(signal.SIGKILL))], check=False)
     assert done.returncode == -signal.SIGKILL
-    assert (tmp_path / LOCK).exists()
+    assert (tmp_path / LOCK_FILE).exists()
     check_free(tmp_path, "the run's")
     FolderLock(tmp_path, "the run's").release()
-    assert not (tmp_path / LOCK).exists()
+    assert not (tmp_path / LOCK_FILE).exists()
 
 
 def test_a_process_that_was_forked_meanwhile_does_not_hold_the_folder(tmp_path):
@@ -75,7 +75,7 @@ def test_a_process_that_was_forked_meanwhile_does_not_hold_the_folder(tmp_path):
 
 def test_recreated_folder_keeps_its_new_holders_lock(tmp_path):
     first = FolderLock(tmp_path, "the run's")
-    (tmp_path / LOCK).unlink()
+    (tmp_path / LOCK_FILE).unlink()
     second = FolderLock(tmp_path, "the run's")
     first.release()
     with pytest.raises(BadInput, match="in use"):
@@ -118,4 +118,4 @@ def test_inaccessible_study_folder_is_rejected(tmp_path, monkeypatch):
 
     monkeypatch.setattr(type(tmp_path), "is_file", closed)
     with pytest.raises(BadInput, match=r"study cannot be opened \(Permission denied\)"):
-        store.read(tmp_path / "study")
+        store.read_rows(tmp_path / "study")

@@ -12,10 +12,10 @@ import torch
 import manyhands as mh
 from manyhands import cli
 from manyhands.cli import options
-from manyhands.cli.arguments.request import requested
+from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.communication.compression.random_k import RandomK
 from manyhands.models.architectures.perceptron import perceptron
-from manyhands.plan.defaults import ROLES, Key, fill_defaults, iter_options, parse_defaults
+from manyhands.plan.defaults import ROLES, OptionKey, fill_defaults, iter_options, parse_defaults
 from manyhands.training.checkpoints import checkpoint, migrations
 
 #: The plan's field, its text in a run of format 1, and what that meant.
@@ -112,7 +112,7 @@ def test_format_2_resumes_with_the_corrected_default(tmp_path):
 
 def test_config_has_the_defaults_of_the_run_that_wrote_it(tmp_path):
     def read_config(*arguments):
-        return requested(options.parse(["train", "--config", str(tmp_path / "plan.toml"), *arguments]))[1]
+        return build_task_and_plan(options.parse(["train", "--config", str(tmp_path / "plan.toml"), *arguments]))[1]
 
     train(1, {"compress": "random_k"}, out=tmp_path)
     downgrade(tmp_path, 1, "compress", "random_k")
@@ -155,18 +155,18 @@ def test_run_stores_every_option_that_was_left_out(tmp_path):
     assert stored["model"] == ["perceptron(activation='relu')"]
     assert stored["strategy"] == ["local(state='local', warmup=0, switch=0)"]
     assert stored["compress"] == ["entropy(of='strom', feedback=True)", "strom(threshold=None, feedback=True)"]
-    assert parse_defaults(stored)[Key("optimizer", "sgd", "momentum")] == 0
-    assert parse_defaults(stored)[Key("plan", "plan", "precision")] == "float32"
+    assert parse_defaults(stored)[OptionKey("optimizer", "sgd", "momentum")] == 0
+    assert parse_defaults(stored)[OptionKey("plan", "plan", "precision")] == "float32"
 
 
 def test_no_default_changes_without_a_migration():
     """If this fails, runs that did not record the option would learn something else: see `formats.OLDER_DEFAULTS`."""
     frozen = parse_defaults(tomllib.loads(Path(__file__).with_name("format_2_defaults.toml").read_text()))
-    current = {Key("plan", "plan", name): value for name, value in mh.Plan().as_table().items()}
+    current = {OptionKey("plan", "plan", name): value for name, value in mh.Plan().as_table().items()}
     for role, name in {key[:2] for key in frozen if key.role != "plan"}:
-        assert name in ROLES[role].catalogue
+        assert name in ROLES[role].registry
         current |= {o.key: o.value for o in iter_options({role: name}) if o.key[:2] == (role, name)}
-    assert current | migrations._older_defaults(2) == frozen
+    assert current | migrations._get_older_defaults(2) == frozen
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,10 @@ from manyhands.communication.transports.gloo.communicator import GlooCommunicato
 from manyhands.communication.transports.shared.communicator import SharedCommunicator
 from manyhands.communication.transports.shared.mailbox import Mailbox
 from manyhands.errors import DeadlineExceeded, NonFiniteLoss, PeerLost, WorkerFailed
-from manyhands.launch.worker_group import team
-from manyhands.strategies.gossip import Gossip, left_of
-from manyhands.strategies.parameter_server.requests import PAYLOAD
-from manyhands.strategies.push_sum import PushSum, own_shares
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.strategies.gossip import Gossip, remove_lost_shares
+from manyhands.strategies.parameter_server.requests import PAYLOAD_TAG
+from manyhands.strategies.push_sum import PushSum, count_kept_shares
 from manyhands.training.checkpoints import checkpoint
 from tests.training.worker_deaths import Doomed, events
 from tests.waiting import UNREACHABLE_TIMEOUT_S, perturb_order
@@ -102,7 +102,7 @@ class DoomedAtSend(Doomed):
 
 def half_a_request(send):
     def sending(comm, x, to, tag):
-        if tag == PAYLOAD:
+        if tag == PAYLOAD_TAG:
             os.kill(os.getpid(), signal.SIGKILL)
         return send(comm, x, to, tag)
 
@@ -293,20 +293,20 @@ def a_loss_in_the_group(member, *, again: bool = False):
     x = torch.ones(3)
     with pytest.raises(PeerLost):
         comm.recv(x, 1)
-    assert comm.goes_on_without(1)
-    assert not comm.goes_on_without(comm.rank)
-    lost = comm.agree_on_lost()
+    assert comm.continues_without(1)
+    assert not comm.continues_without(comm.rank)
+    lost = comm.sync_failed_ranks()
     if again and comm.rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
-    group = comm.without(lost)
-    assert again or group.agree_on_lost() == []
+    group = comm.exclude_ranks(lost)
+    assert again or group.sync_failed_ranks() == []
     group.all_reduce(x).wait()
     return [lost, group.rank, group.size, x.tolist()]
 
 
 @pytest.mark.parametrize("transport", [pytest.param("shared", marks=pytest.mark.slow), "gloo"])
 def test_survivors_form_a_new_group(transport):
-    with team(transport, 4) as group:
+    with start_worker_group(transport, 4) as group:
         results = group.run(f"{HERE}:a_loss_in_the_group", may_lose=range(1, 4))
     assert results == [[[1], rank, 3, [3.0] * 3] if rank is not None else None for rank in (0, None, 1, 2)]
 
@@ -319,9 +319,9 @@ def a_loss_while_they_agree(member):
     """Rank 2 is there when the others begin to agree, and dies before they have."""
     comm = member.comm
     if comm.rank == 2:
-        SharedCommunicator._said_to_be = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+        SharedCommunicator._gather_dead_ranks = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
         GlooCommunicator._message = dies_before("recv", GlooCommunicator._message)
-    comm.agree_on_lost()
+    comm.sync_failed_ranks()
     ranks = torch.full((comm.size,), comm.rank)
     comm.all_gather(ranks, [(p, p + 1) for p in range(comm.size)]).wait()
     return ranks.tolist()
@@ -346,7 +346,7 @@ def dies_before(doing, message):
     ],
 )
 def test_death_during_synchronization_ends_the_others_at_once(job, transport):
-    workers = team(transport, 4, timeout_s=UNREACHABLE_TIMEOUT_S)
+    workers = start_worker_group(transport, 4, timeout_s=UNREACHABLE_TIMEOUT_S)
     with workers, pytest.raises(WorkerFailed, match="killed by SIGKILL"):
         workers.run(f"{HERE}:{job}", may_lose=range(1, 4))
 
@@ -361,14 +361,14 @@ ONE_WAY = ["one_peer", "exponential", "directed_ring", "random_directed"]
 def losses(draw, names):
     """A graph over so many, its seed, a round of it, and some of its ranks."""
     name, size = draw(st.sampled_from(names)), draw(st.integers(2, 13))
-    if graphs.objection(name, size) is not None:
+    if graphs.find_graph_problem(name, size) is not None:
         size = 12
     lost = draw(st.sets(st.integers(0, size - 1), max_size=size - 1))
     return name, size, draw(st.integers(0, 5)), draw(st.integers(0, 11)), lost
 
 
 def round_of(name, size, seed, turn, lost):
-    rounds = graphs.build(name, size, seed=seed)
+    rounds = graphs.build_graph(name, size, seed=seed)
     return rounds[turn % len(rounds)], lost
 
 
@@ -376,7 +376,7 @@ def rows_left(mixing, lost):
     left = [p for p in range(mixing.size) if p not in lost]
     w = torch.zeros(mixing.size, mixing.size, dtype=torch.float64)
     for q in left:
-        for p, share in left_of(mixing.taken(q), q, lost).items():
+        for p, share in remove_lost_shares(mixing.get_incoming_weights(q), q, lost).items():
             w[q, p] = share
     return w[left][:, left]
 
@@ -404,13 +404,13 @@ def test_push_sum_keeps_what_it_cannot_send(case):
     for p in set(range(mixing.size)) - lost:
         share = mixing.shares[p][p]
         there = sum(q not in lost for q in mixing.receivers(p))
-        assert share * (own_shares(mixing, p, lost) + there) == pytest.approx(1.0, abs=1e-12)
+        assert share * (count_kept_shares(mixing, p, lost) + there) == pytest.approx(1.0, abs=1e-12)
 
 
 @given(st.sampled_from([Gossip, PushSum]), st.data(), st.integers(1, 13))
 def test_fault_tolerant_strategy_has_a_graph_for_fewer_workers(kind, data, size):
     strategy = kind(graph=data.draw(st.sampled_from(kind.choices)))
-    assert not strategy.survives or strategy.rounds(size)[0].size == size
+    assert not strategy.survives_worker_loss or strategy.rounds(size)[0].size == size
 
 
 class Diverging(nn.Module):

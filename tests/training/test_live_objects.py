@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands.launch.worker_process import Member
-from manyhands.testing import team
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.testing import start_worker_group
 
 HERE = "tests.training.test_live_objects"
 
@@ -28,7 +28,7 @@ class Counting(nn.Module):
         return self.layer(x)
 
 
-def count(member: Member, times: int) -> list:
+def count(member: WorkerContext, times: int) -> list:
     """Calls the model, and waits for the others before it looks."""
     model, x = member.live
     for _ in range(times):
@@ -41,12 +41,12 @@ def count(member: Member, times: int) -> list:
 @pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
 def test_tensor_writes_are_private_to_each_worker(transport):
     model, x = Counting(), torch.ones(1 << 18, 4)
-    with team(transport, 2, threads=1, live=(model, x)) as group:
+    with start_worker_group(transport, 2, threads=1, live=(model, x)) as group:
         assert group.run(f"{HERE}:count", 3) == [[3.0, 3.0, 3.0, float(1 << 20), True]] * 2
     assert float(model.calls) == float(model.plain) == float(model.large[0]) == 0
 
 
-def views(member: Member) -> list:
+def views(member: WorkerContext) -> list:
     """Whether what was one memory is one, and how many tensors came."""
     (a, b, many), empty = member.live
     a[0] = 7
@@ -56,7 +56,7 @@ def views(member: Member) -> list:
 def test_views_are_preserved_and_a_thousand_tensors_can_be_sent():
     whole = torch.arange(6.0)
     many = [torch.full((3,), 1.0) for _ in range(1000)]
-    with team("shared", 2, threads=1, live=((whole, whole.view(2, 3), many), torch.zeros(0, 3))) as group:
+    with start_worker_group("shared", 2, threads=1, live=((whole, whole.view(2, 3), many), torch.zeros(0, 3))) as group:
         assert group.run(f"{HERE}:views") == [[7.0, 1000, 3000.0, [0, 3]]] * 2
     assert whole[0] == 0
 
@@ -81,12 +81,12 @@ def test_live_model_trains_like_its_factory(transport):
 
 
 def test_live_object_ids_are_never_reused():
-    from manyhands.prediction.profiles.cache import number
+    from manyhands.prediction.profiles.cache import get_unique_id
 
     numbers = set()
     for _ in range(20):  # each partial may have the last one's address
-        numbers.add(number(functools.partial(nn.Linear, 4)))
+        numbers.add(get_unique_id(functools.partial(nn.Linear, 4)))
     assert len(numbers) == 20
     kept = functools.partial(nn.Linear, 4)
-    assert number(kept) == number(kept)
-    assert number((kept, 1)) == number((kept, 1))
+    assert get_unique_id(kept) == get_unique_id(kept)
+    assert get_unique_id((kept, 1)) == get_unique_id((kept, 1))

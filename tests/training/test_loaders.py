@@ -27,8 +27,8 @@ from torch.utils.data import (
 
 import manyhands as mh
 from manyhands import api
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.data.stream import Stream
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
 
 N = 30
@@ -192,7 +192,7 @@ def test_workers_share_the_batches_of_a_plain_loop(kind: str, workers: int):
 
 def test_outline_uses_the_loaders_batches():
     task = mh.Task(model=model(), data=LOADERS["collate_fn"](), optimizer="sgd(lr=0.1)")
-    notes = api.outlined(task, mh.Plan(workers=3, threads=1, transport="threads", engine="eager")).notes
+    notes = api.outline_plan(task, mh.Plan(workers=3, threads=1, transport="threads", engine="eager")).notes
     assert notes[0] == "the global batch is the DataLoader's: 8 samples"
     assert any("a batch of 8 cannot be divided equally among 3 workers" in note for note in notes)
 
@@ -270,7 +270,7 @@ def test_a_test_loader_keeps_its_sampler():
 
 def test_loader_of_in_memory_tensors_indexes_once_per_batch():
     found = mh.data.load(DataLoader(TensorDataset(X, Y), 8))
-    assert isinstance(found.train, Loaded)
+    assert isinstance(found.train, LoaderDataset)
     assert found.train.arrays is not None
     assert found.classes == 2
 
@@ -306,6 +306,6 @@ def test_virtual_workers_require_indexed_samples():
 
 
 def test_endless_test_set_is_rejected(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("manyhands.data.stream.MOST_TESTED", 20)
+    monkeypatch.setattr("manyhands.data.stream.MAX_TEST_SAMPLES", 20)
     with pytest.raises(BadInput, match="has more than 20"):
-        Stream(Numbers()).tested()
+        SampleStream(Numbers()).read_test_set()

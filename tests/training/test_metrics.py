@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from manyhands.errors import BadInput
 from manyhands.training.logging import run_log
-from manyhands.training.logging.run_log import MetricsLog, forget_after, json_text, write_summary
+from manyhands.training.logging.run_log import MetricsLog, drop_lines_after, format_json, write_summary
 
 
 def lines(path):
@@ -25,7 +25,7 @@ def lines(path):
 
 @pytest.fixture
 def without_tensorboard(monkeypatch):
-    monkeypatch.setattr(run_log, "_tensorboard", lambda *_: ())
+    monkeypatch.setattr(run_log, "_open_tensorboard", lambda *_: ())
 
 
 class Recorder:
@@ -117,14 +117,14 @@ plain = st.recursive(
 
 @given(st.dictionaries(st.text(max_size=5), plain, max_size=5))
 def test_json_is_valid_for_every_value_and_stays_on_one_line(values):
-    text = json_text(values)
+    text = format_json(values)
     assert "\n" not in text
     json.loads(text, parse_constant=pytest.fail)
 
 
 def test_tensors_and_paths_become_numbers_and_text(tmp_path):
     values = {"loss": torch.tensor(0.5), "bad": torch.tensor(math.nan), "out": tmp_path, "many": torch.zeros(2)}
-    found = json.loads(json_text(values))
+    found = json.loads(format_json(values))
     assert found["loss"] == 0.5
     assert found["bad"] is None
     assert found["nonfinite"] == {"bad": "nan"}
@@ -161,7 +161,7 @@ def test_a_run_that_does_not_resume_starts_its_metrics_anew(tmp_path, without_te
 def test_line_truncated_by_a_crash_is_dropped(tmp_path, torn):
     path = tmp_path / "metrics.jsonl"
     path.write_text('{"step": 1}\n{"step": 2}\n' + torn)
-    forget_after(path, 5)
+    drop_lines_after(path, 5)
     assert lines(path) == [{"step": 1}, {"step": 2}]
     assert [p.name for p in tmp_path.iterdir()] == ["metrics.jsonl"]
 
@@ -239,10 +239,10 @@ class FullDisk:
 
 
 def test_partial_write_is_rolled_back(tmp_path, caplog):
-    out = run_log._Lines(tmp_path / "x.jsonl")
+    out = run_log._LineWriter(tmp_path / "x.jsonl")
     real, out._file = out._file, FullDisk(out._file, room=25)
     for step in range(3):
-        out.add(json_text({"step": step}))
+        out.add(format_json({"step": step}))
         out.flush()
     assert lines(tmp_path / "x.jsonl") == [{"step": 0}, {"step": 1}]
     out._file = real
@@ -251,11 +251,11 @@ def test_partial_write_is_rolled_back(tmp_path, caplog):
 
 
 def test_lines_lost_at_close_are_counted(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(run_log, "PENDING_LIMIT", 10)
-    out = run_log._Lines(tmp_path / "x.jsonl")
+    monkeypatch.setattr(run_log, "MAX_PENDING_LINES", 10)
+    out = run_log._LineWriter(tmp_path / "x.jsonl")
     out._file = FullDisk(out._file, room=0)
     for step in range(12):
-        out.add(json_text({"step": step}))
+        out.add(format_json({"step": step}))
     out.close()
     assert "oldest 5 lines are lost" in caplog.text
     assert "last 7 lines are lost" in caplog.text
@@ -310,7 +310,7 @@ def test_broken_tensorboard_only_warns(tmp_path, monkeypatch, caplog):
     def fail(*_, **__):
         raise ImportError("protobuf is of another age")
 
-    monkeypatch.setattr(run_log, "TensorBoard", fail)
+    monkeypatch.setattr(run_log, "TensorBoardSink", fail)
     monkeypatch.setattr("importlib.util.find_spec", lambda name: object())
     with MetricsLog(tmp_path) as log:
         log.metrics(1, {"loss": 1.0})

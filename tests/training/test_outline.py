@@ -10,7 +10,7 @@ import pytest
 
 import manyhands as mh
 from manyhands import api
-from manyhands.reports.plan_picture import draw
+from manyhands.reports.plan_picture import render_plan_svg
 
 TASK = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=4, batch_size=24, optimizer="adam")
 PLANS = {
@@ -30,14 +30,14 @@ def plan(mesh):
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_predicted_bytes_match_counted_bytes(mesh):
-    predicted = api.outlined(TASK, plan(mesh)).parts[0]
+    predicted = api.outline_plan(TASK, plan(mesh)).parts[0]
     found = mh.train(TASK, plan(mesh), progress=False, evaluate="never").summary
     assert found.sent_B_per_step == predicted.sent_B + predicted.cut_B
 
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_the_parts_hold_the_whole_model(mesh):
-    found = api.outlined(TASK, plan(mesh))
+    found = api.outline_plan(TASK, plan(mesh))
     elements = {name: math.prod(shape) for name, shape in found.whole.items()}
     replica = [part for part in found.parts if part.where.get("data", 0) == 0]
     for name, numel in elements.items():
@@ -50,22 +50,22 @@ def test_the_parts_hold_the_whole_model(mesh):
 
 
 def test_optimizer_state_is_sharded_when_the_update_is():
-    alone, shared = (api.outlined(TASK, mh.Plan(mesh=m, transport="threads")).parts for m in ("data=1", "data=2"))
+    alone, shared = (api.outline_plan(TASK, mh.Plan(mesh=m, transport="threads")).parts for m in ("data=1", "data=2"))
     assert alone[0].optimizer_B == 2 * alone[0].parameters_B
     assert shared[0].optimizer_B == alone[0].optimizer_B / 2
 
 
 def test_outline_leaves_the_model_unchanged():
-    before = api.outlined(TASK, plan("tensor=2"))
-    again = api.outlined(TASK, plan("tensor=2"))
+    before = api.outline_plan(TASK, plan("tensor=2"))
+    again = api.outline_plan(TASK, plan("tensor=2"))
     assert before.as_dict() == again.as_dict()
 
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_a_picture_has_a_box_for_each_part_of_each_matrix(mesh):
-    found = api.outlined(TASK, plan(mesh))
-    drawn = draw(found)
-    assert drawn == draw(found)
+    found = api.outline_plan(TASK, plan(mesh))
+    drawn = render_plan_svg(found)
+    assert drawn == render_plan_svg(found)
     words = " ".join(text for text in ElementTree.fromstring(drawn).itertext() if text)
     assert all(name in words for name, shape in found.whole.items() if len(shape) > 1)
     assert ("forward" in words) == ("pipeline" in mesh)

@@ -128,7 +128,7 @@ def narrow_dropout(inputs: tuple[int, ...], classes: int) -> torch.nn.Module:
     return factories.dropout(inputs, classes).float()
 
 
-@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 @pytest.mark.parametrize(
     ("model", "workers", "transport"),
     [
@@ -165,7 +165,7 @@ class Residual(torch.nn.Module):
         return self.head((x + self.block(x)).flatten(1))
 
 
-@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 @pytest.mark.parametrize(("workers", "transport"), [(1, "single"), pytest.param(2, "shared", marks=pytest.mark.slow)])
 def test_a_resume_on_the_recorded_step_is_exact(tmp_path, workers, transport):
     """Step 7 is the short last batch of an epoch, so the second part begins with it."""
@@ -295,17 +295,17 @@ def test_resumed_checkpoint_is_logged_as_an_event(tmp_path):
 def choosing(comm, folder):
     """What two ranks take that do not see the same files: rank 1 has a newer checkpoint, or another under the name."""
     from manyhands.training.checkpoints import checkpoint
-    from manyhands.training.json_collectives import first_decides
+    from manyhands.training.json_collectives import decide_on_rank_zero
 
     place = Path(folder) / f"rank-{comm.rank}"
 
     def choose():
         found = checkpoint.load_newest(place)
-        return [found.path.name, checkpoint.manifest_sum(found.path)]
+        return [found.path.name, checkpoint.hash_manifest(found.path)]
 
-    name, manifest = first_decides(comm, choose)
+    name, manifest = decide_on_rank_zero(comm, choose)
     try:
-        return checkpoint.load_same(place / name, manifest).step
+        return checkpoint.load_matching(place / name, manifest).step
     except DamagedFile as e:
         return str(e)
 
@@ -326,13 +326,13 @@ def test_rejection_on_rank_0_is_raised_on_all_ranks(tmp_path):
 
 
 def refusing(comm):
-    from manyhands.training.json_collectives import first_decides
+    from manyhands.training.json_collectives import decide_on_rank_zero
 
     def refuse():
         raise DamagedFile("spoilt")
 
     try:
-        first_decides(comm, refuse)
+        decide_on_rank_zero(comm, refuse)
     except BadInput as e:
         return [type(e).__name__, str(e)]
 
@@ -548,7 +548,7 @@ def test_resume_on_another_worker_count_chooses_the_transport_anew(tmp_path):
     from manyhands.cli.arguments import request
 
     def asked(*typed):
-        return request.requested(options.parse(["train", "--resume", "--out", str(tmp_path), *typed]))[1]
+        return request.build_task_and_plan(options.parse(["train", "--resume", "--out", str(tmp_path), *typed]))[1]
 
     (tmp_path / "plan.toml").write_text("[plan]\nworkers = 1\ntransport = 'single'\nthreads = 2\nmesh = 'data=1'")
     assert (asked("--workers", "2").transport, asked("--workers", "2").threads) == ("auto", 0)

@@ -13,11 +13,11 @@ from manyhands.training.sampling.sampler import (
     START,
     Cursor,
     Sampler,
-    evaluation_shares,
-    order,
-    shares,
+    derive_worker_seed,
+    make_permutation,
+    split_evaluation_set,
+    split_evenly,
     steps_per_epoch,
-    worker_seed,
 )
 
 sizes = st.integers(1, 400)
@@ -44,14 +44,14 @@ def global_batches(n, batch_size, workers, seed, cursor=START, **length):
 
 @given(st.integers(0, 1000), st.integers(1, 40))
 def test_shares_are_contiguous_and_differ_by_at_most_one(count, workers):
-    found = shares(count, workers)
+    found = split_evenly(count, workers)
     assert len(found) == workers
     assert found[0][0] == 0
     assert found[-1][1] == count
     assert all(a[1] == b[0] for a, b in itertools.pairwise(found))
     lengths = [hi - lo for lo, hi in found]
     assert max(lengths) - min(lengths) <= 1
-    assert evaluation_shares(count, workers) == found
+    assert split_evaluation_set(count, workers) == found
 
 
 @given(sizes, batch_sizes, worker_counts, seeds)
@@ -91,7 +91,7 @@ def test_each_sample_once_across_worker_count_and_batch_size_changes(n, lives, s
                 break
         if cursor.epoch >= 20:
             break
-    expected = [sample for epoch in range(cursor.epoch) for sample in order(n, seed, epoch).tolist()]
+    expected = [sample for epoch in range(cursor.epoch) for sample in make_permutation(n, seed, epoch).tolist()]
     assert seen[: 20 * n] == expected[: 20 * n]
 
 
@@ -104,34 +104,34 @@ def test_resume_continues_the_same_order(n, batch_size, workers, seed, stop):
 
 def test_order_is_unchanged_since_version_one():
     """Golden: a checkpoint's cursor means these samples. Should torch ever shuffle otherwise, we hear of it here."""
-    assert order(10, 0, 0).tolist() == [8, 9, 4, 5, 0, 1, 6, 3, 7, 2]
-    assert order(10, 0, 1).tolist() == [6, 7, 2, 4, 5, 0, 3, 1, 9, 8]
-    assert order(10, 1, 0).tolist() == [9, 2, 7, 0, 6, 3, 4, 5, 8, 1]
-    assert worker_seed(0, 0, 0) == 8075438487320854187
+    assert make_permutation(10, 0, 0).tolist() == [8, 9, 4, 5, 0, 1, 6, 3, 7, 2]
+    assert make_permutation(10, 0, 1).tolist() == [6, 7, 2, 4, 5, 0, 3, 1, 9, 8]
+    assert make_permutation(10, 1, 0).tolist() == [9, 2, 7, 0, 6, 3, 4, 5, 8, 1]
+    assert derive_worker_seed(0, 0, 0) == 8075438487320854187
 
 
 def test_seeds_that_share_their_low_32_bits_shuffle_differently():
-    assert order(100, 5, 0).tolist() != order(100, 5 + 2**32, 0).tolist()
+    assert make_permutation(100, 5, 0).tolist() != make_permutation(100, 5 + 2**32, 0).tolist()
 
 
 def test_the_next_seed_does_not_repeat_the_next_epoch():
-    assert order(100, 0, 1).tolist() != order(100, 1, 0).tolist()
+    assert make_permutation(100, 0, 1).tolist() != make_permutation(100, 1, 0).tolist()
 
 
 def test_the_global_generator_is_left_alone():
     torch.manual_seed(3)
     state = torch.get_rng_state()
     list(batches(50, 7, 2, 1, 0, epochs=3))
-    worker_seed(0, 1, 2)
+    derive_worker_seed(0, 1, 2)
     assert torch.equal(state, torch.get_rng_state())
 
 
 @given(seeds, st.integers(0, 1000))
 def test_workers_of_an_epoch_draw_different_numbers(seed, epoch):
-    low = {worker_seed(seed, rank, epoch) % 2**32 for rank in range(64)}
+    low = {derive_worker_seed(seed, rank, epoch) % 2**32 for rank in range(64)}
     assert len(low) == 64
-    assert all(0 <= worker_seed(seed, rank, epoch) < 2**63 for rank in range(4))
-    assert worker_seed(seed, 0, epoch) != worker_seed(seed, 0, epoch + 1)
+    assert all(0 <= derive_worker_seed(seed, rank, epoch) < 2**63 for rank in range(4))
+    assert derive_worker_seed(seed, 0, epoch) != derive_worker_seed(seed, 0, epoch + 1)
 
 
 def test_a_batch_larger_than_the_data_set_is_one_step_an_epoch():

@@ -75,7 +75,7 @@ def test_a_tensor_under_two_names_is_kept_once(tmp_path):
 @pytest.mark.parametrize("shard", [2, 3])
 def test_plan_predicts_memory_and_counted_traffic(shard):
     plan = mh.Plan(workers=2, shard=shard, transport="threads", threads=1, micro_batches=2)
-    parts = api.outlined(task(), plan).parts
+    parts = api.outline_plan(task(), plan).parts
     found = mh.train(task(), plan, progress=False, evaluate="never").summary
     assert found.sent_B_per_step == parts[0].sent_B + parts[0].cut_B
     whole = sum(p.numel() for p in trained(1, None, steps=1).model.parameters())

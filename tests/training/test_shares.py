@@ -13,11 +13,11 @@ from torch.utils.data import DataLoader, Dataset
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from manyhands.plan import Facts, resolve
-from manyhands.training.sampling.auto_shares import rebalanced
+from manyhands.plan import PlanEnvironment, resolve
+from manyhands.training.sampling.auto_shares import rebalance_weights
 from manyhands.training.sampling.proportions import Proportions, apportion
 from manyhands.training.sampling.sampler import Sampler
-from manyhands.user_loop.plan import decide
+from manyhands.user_loop.plan import resolve_loop_plan
 from tests.training import factories
 from tests.training.worker_deaths import Doomed
 from tests.waiting import advance_clock
@@ -115,7 +115,7 @@ def test_changing_shares_keeps_batches_complete_despite_prefetching():
 
 @pytest.mark.parametrize("windows", [[(1, 1.1), (1, 1.1)], [(1, 1), (1, 5)], [(2, 1), (1, 5)]])
 def test_small_differences_and_single_stalls_change_nothing(windows):
-    assert rebalanced((1, 1), windows, 256, 1) == (1, 1)
+    assert rebalance_weights((1, 1), windows, 256, 1) == (1, 1)
 
 
 def test_shares_converge_despite_fixed_costs_and_follow_speed_changes():
@@ -123,7 +123,7 @@ def test_shares_converge_despite_fixed_costs_and_follow_speed_changes():
     for slowness in (2, 50, 0.5, 1):
         for _ in range(8):
             a, b = apportion(256, weights, 1)
-            before, weights = weights, rebalanced(weights, [((20 + a) / a, slowness * (20 + b) / b)] * 2, 256, 1)
+            before, weights = weights, rebalance_weights(weights, [((20 + a) / a, slowness * (20 + b) / b)] * 2, 256, 1)
         assert weights == before
         best = min(max(20 + n, slowness * (276 - n)) for n in range(8, 249))
         assert max(20 + a, slowness * (20 + b)) <= 1.1 * best
@@ -131,7 +131,7 @@ def test_shares_converge_despite_fixed_costs_and_follow_speed_changes():
 
 
 def test_there_are_few_distinct_sizes():
-    assert len({apportion(4096, rebalanced((1, 1), [(1, 1.02**k)], 4096, 1)) for k in range(-300, 300)}) <= 31
+    assert len({apportion(4096, rebalance_weights((1, 1), [(1, 1.02**k)], 4096, 1)) for k in range(-300, 300)}) <= 31
 
 
 @pytest.mark.parametrize("loss", ["cross_entropy", pytest.param(nn.CrossEntropyLoss(reduction="sum"), marks=slow)])
@@ -219,7 +219,7 @@ def test_the_workers_that_are_left_keep_their_proportions(shares, sizes, tmp_pat
 )
 def test_invalid_plans_are_rejected(plan, message):
     with pytest.raises(BadInput, match=message):
-        resolve(mh.Plan(**{"workers": 2, "shares": "auto", "device": "cpu"} | plan), Facts(cores=2, gpus=2))
+        resolve(mh.Plan(**{"workers": 2, "shares": "auto", "device": "cpu"} | plan), PlanEnvironment(cores=2, gpus=2))
 
 
 @slow
@@ -228,7 +228,7 @@ def test_shares_are_rejected_where_they_would_be_ignored():
         with pytest.raises(BadInput, match="divide every batch equally"):
             verb(task(), plan=mh.Plan(workers=2, shares="2,1"))
     with pytest.raises(BadInput, match="shares=auto in a user's loop"):
-        decide({"shares": "auto"}, Facts(cores=2))
+        resolve_loop_plan({"shares": "auto"}, PlanEnvironment(cores=2))
     with pytest.raises(BadInput, match="shares=auto with a stream"):
         train(task(data=stream), shares="auto")
 

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.communication.counting import Context
+from manyhands.communication.counting import CommContext
 from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
-from manyhands.training.logging.trace_recorder import Recorder, _Watched, flat
+from manyhands.training.logging.trace_recorder import TraceRecorder, _TracingCounters, flatten_spans
 
 KINDS = {"compute", "update", "fetch", "communicate", "wait", "strategy", "evaluate", "checkpoint"}
 
@@ -93,9 +93,9 @@ def test_unwritable_trace_path_is_rejected_before_workers_start(tmp_path):
 
 
 def test_wait_of_an_operation_is_drawn_first():
-    context = Context()
-    recorder = Recorder(context, 100)
-    counters = _Watched(recorder, context.counters)
+    context = CommContext()
+    recorder = TraceRecorder(context, 100)
+    counters = _TracingCounters(recorder, context.counters)
     with_lock = time.perf_counter()
     counters.wait_s += 0.001  # a lock
     counters.tallies["step"]["all_reduce"].calls += 1
@@ -113,7 +113,7 @@ def test_wait_of_an_operation_is_drawn_first():
 
 
 def test_spans_over_the_limit_are_counted_and_dropped():
-    recorder = Recorder(Context(), 2)
+    recorder = TraceRecorder(CommContext(), 2)
     for i in range(5):
         recorder.add("compute", "compute", i, i + 1)
     assert recorder.left_out == 3
@@ -122,7 +122,7 @@ def test_spans_over_the_limit_are_counted_and_dropped():
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 20)), max_size=12))
 def test_flattened_spans_do_not_overlap_and_cover_all_time(spans):
     given_ = [(float(begun), float(begun + length), i) for i, (begun, length) in enumerate(spans)]
-    found = list(flat(given_))
+    found = list(flatten_spans(given_))
     for (_, ended, _), (begun, _, _) in itertools.pairwise(found):
         assert begun >= ended
     for at in (i + 0.5 for i in range(75)):

@@ -53,7 +53,7 @@ class Sink:
 
 def test_tracker_receives_all_records_in_order():
     sink = Sink()
-    beside = trackers.Beside("mine", lambda: sink)
+    beside = trackers.BackgroundSink("mine", lambda: sink)
     beside.metrics(1, {})
     beside.event("epoch", {})
     beside.summary({})
@@ -63,7 +63,7 @@ def test_tracker_receives_all_records_in_order():
 
 @pytest.mark.parametrize("fails", ["made", "metrics", "close"])
 def test_failing_tracker_is_dropped_with_a_warning(tmp_path, caplog, fails):
-    beside = trackers.Beside("mine", lambda: Sink(fails))
+    beside = trackers.BackgroundSink("mine", lambda: Sink(fails))
     with MetricsLog(tmp_path, tensorboard=False, more=[beside]) as log:
         log.metrics(1, {"loss": 1.0})
     assert "mine: ConnectionError: no server" in caplog.text
@@ -81,12 +81,12 @@ def test_missing_or_unknown_tracker_is_rejected_before_training(tmp_path, monkey
 
 def test_trackers_need_a_folder_and_mlflow_a_tracking_store(tmp_path, monkeypatch, here):
     with pytest.raises(BadInput, match="log=wandb without out"):
-        trackers.named("wandb", kept=False)
+        trackers.parse_trackers("wandb", kept=False)
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "sqlalchemy" else object())
     monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
     with pytest.raises(BadInput, match="Set MLFLOW_TRACKING_URI"):
-        trackers.named("mlflow", kept=True)
-    assert trackers.named("wandb, tensorboard,wandb", kept=True) == ["wandb", "tensorboard"]
+        trackers.parse_trackers("mlflow", kept=True)
+    assert trackers.parse_trackers("wandb, tensorboard,wandb", kept=True) == ["wandb", "tensorboard"]
 
 
 def test_tensorboard_is_written_unless_others_are_named(tmp_path):
@@ -121,7 +121,7 @@ def test_wandb_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     train(tmp_path / "run", workers, log="wandb")
     train(tmp_path / "run", workers, log="wandb", epochs=3, resume=True)
     wandb.teardown()  # the client's own server, which serves a process as long as it lives
-    name = json.loads((tmp_path / "run" / trackers.IDS).read_text())["wandb"]
+    name = json.loads((tmp_path / "run" / trackers.IDS_FILE).read_text())["wandb"]
     files = list((tmp_path / "run" / "wandb").glob(f"offline-run-*-{name}/run-{name}.wandb"))
     assert b"test_accuracy" in b"".join(file.read_bytes() for file in files)
 
@@ -135,6 +135,6 @@ def test_wandb_follows_its_variables_and_the_id_that_it_uses_is_stored(tmp_path,
         monkeypatch.setenv(f"WANDB_{name}", value)
     train(tmp_path / "run", log="wandb")
     wandb.teardown()
-    assert json.loads((tmp_path / "run" / trackers.IDS).read_text()) == {"wandb": "chosen"}
+    assert json.loads((tmp_path / "run" / trackers.IDS_FILE).read_text()) == {"wandb": "chosen"}
     [record] = (tmp_path / "wandb").glob("offline-run-*-chosen/run-chosen.wandb")
     assert b"my-name" in record.read_bytes()

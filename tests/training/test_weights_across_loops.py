@@ -38,7 +38,7 @@ def load_and_step(worker, folder):
     loaded, step = weights(model), worker.step
     for inputs, target in loader:
         one_step(model, optimizer, inputs, target)
-    worker.agree()
+    worker.synchronize()
     return {"values": values, "step": step, "loaded": loaded, "stepped": weights(model)}
 
 

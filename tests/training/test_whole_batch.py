@@ -12,7 +12,7 @@ from torch.nn import functional as F
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan
 from manyhands.operators.bindings import library
-from manyhands.training.sampling.sampler import order
+from manyhands.training.sampling.sampler import make_permutation
 from tests.training import factories
 
 PLACES = [
@@ -147,7 +147,7 @@ def test_micro_batches_are_gathered_across_workers(loss):
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         model = encoder((factories.INPUTS,), factories.CLASSES)
-    x, target = factories.data().train.rows(order(50, 0, 0)[:12])
+    x, target = factories.data().train.rows(make_permutation(50, 0, 0)[:12])
     passes = torch.arange(12).view(3, 2, 2).transpose(0, 1).flatten(1)
     results = [loss(model(x[rows]), target[rows]) for rows in passes]
     if loss is counted:
@@ -231,7 +231,7 @@ def gathering_late(z, target):
 CALLS = collections.Counter()
 
 
-@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 @pytest.mark.parametrize(
     ("norm", "loss"), [(nn.SyncBatchNorm, "cross_entropy"), (nn.LayerNorm, counted), (nn.LayerNorm, gathering_late)]
 )

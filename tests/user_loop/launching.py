@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.transports.mpi import mpiexec
 from manyhands.communication.transports.torch_distributed import slurm
 from manyhands.user_loop.run import script
@@ -49,7 +49,7 @@ def write(body, name="train.py"):
 
 
 def needs(transport):
-    if transport != "auto" and (missing := transport_named(transport).missing()):
+    if transport != "auto" and (missing := get_transport(transport).get_unavailable_reason()):
         pytest.skip(str(missing))
 
 

@@ -11,11 +11,11 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
 from manyhands._internal.registry import import_object
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.data.loaders.random_state import seed_all
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.testing import run_ranks
-from manyhands.user_loop.join import seated
+from manyhands.user_loop.join import script_context
 
 
 class NoWorker:
@@ -23,7 +23,7 @@ class NoWorker:
 
     rank = 0
     size = 1
-    is_main = main = True
+    is_main = True
 
     def prepare(self, *objects, example=None):
         return objects if len(objects) > 1 else objects[0]
@@ -42,7 +42,7 @@ class NoWorker:
     def synchronize(self):
         pass
 
-    reset = start_over = agree = synchronize
+    reset = synchronize
 
 
 @contextlib.contextmanager
@@ -65,7 +65,7 @@ def plain(loop, dtype="float64", **options):
 
 
 def job(comm, loop, plan, dtype, options):
-    with fresh(dtype), seated(comm):
+    with fresh(dtype), script_context(comm):
         return import_object(loop, kind="loop")(mh.join(**plan), **options)
 
 
@@ -73,8 +73,8 @@ def on_workers(loop, size=2, plan=None, *, on="shared", dtype="float64", **optio
     """What ``loop`` returns on each worker; ``plan`` is a strategy or the options of `mh.join`."""
     plan = {"strategy": plan} if isinstance(plan, str) else plan or {}
     on = "single" if size == 1 else on
-    in_memory = transport_named(on).servers_in_memory()
-    servers = strategy_from(plan.get("strategy", "synchronous")).server_ranks(in_memory=in_memory)
+    in_memory = get_transport(on).has_in_memory_servers()
+    servers = parse_strategy(plan.get("strategy", "synchronous")).count_server_ranks(in_memory=in_memory)
     name = f"{loop.__module__}:{loop.__name__}"
     return run_ranks(job, size, on=on, args=(name, plan, dtype, options), servers=servers, timeout_s=50)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.errors import BadInput, ManyhandsError, OutOfStep, WorkerFailed
-from manyhands.user_loop.run.signals import ONCE_S
+from manyhands.user_loop.run.signals import DEBOUNCE_S
 from tests.user_loop.launching import (
     RUN,
     assert_same_weights,
@@ -35,8 +35,8 @@ def main():
     if joining._process.comm and joining._process.comm.rank == 1:
         {before}
     worker = mh.join(*sys.argv[1:])
-    with worker.first():
-        if worker.main:
+    with worker.main_first():
+        if worker.is_main:
             {first}
     model, optimizer, loader = worker.prepare(*parts())
     for epoch in range(3):
@@ -44,7 +44,7 @@ def main():
             if (worker.rank, epoch, i) == (1, 1, 2):
                 {loop}
             train(model, optimizer, [x])
-    if worker.main:
+    if worker.is_main:
         {after}
     record(worker, model)
 
@@ -122,7 +122,7 @@ def test_srun_task_detects_a_killed_peer_and_runs_exit_handlers():
         try:
             sys.exit(5)
         except SystemExit:
-            if not worker.main:
+            if not worker.is_main:
                 {KILL}
     """
     _, _, err = srun(2, write(body))
@@ -135,7 +135,7 @@ def test_an_error_that_the_script_catches_is_still_the_cause(handler):
     body = f"""
         try:
             with mh.join() as worker:
-                1 / worker.main
+                1 / worker.is_main
         except ZeroDivisionError:
             {handler}
     """
@@ -157,7 +157,7 @@ def test_a_join_after_a_failure_is_rejected():
 
 def test_second_join_by_only_one_worker_raises():
     with pytest.raises(OutOfStep, match=r"Worker 0 calls mh.join\(\), but worker 1 has ended"):
-        run(write("with mh.join() as worker: pass\nif worker.main: mh.join()"))
+        run(write("with mh.join() as worker: pass\nif worker.is_main: mh.join()"))
 
 
 def test_the_children_of_a_killed_worker_end():
@@ -168,7 +168,7 @@ def test_the_children_of_a_killed_worker_end():
         model, optimizer, loader = worker.prepare(*parts(num_workers=1, collate_fn=len))
         for _ in loader:
             worker.barrier()
-            if not worker.main:
+            if not worker.is_main:
                 {KILL}
     """
     with pytest.raises(WorkerFailed, match=r"worker 1 .*killed by SIGKILL"):
@@ -197,7 +197,7 @@ def interrupted(number, *options, setup="", handler="raise", again=False):
         os.killpg(process.pid, number) if number == signal.SIGINT else process.send_signal(number)
         if again:
             wait_until(Path("again").exists)
-            outlast(ONCE_S)  # an earlier signal would count as a duplicate of the first
+            outlast(DEBOUNCE_S)  # an earlier signal would count as a duplicate of the first
             process.send_signal(number)
         status, _, err = ended(process)
     assert (status, err.splitlines()[-1]) == (130, "manyhands: interrupted"), err

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli, cluster
-from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.user_loop.advise import procedure
-from manyhands.user_loop.advise.prediction import predicted
-from manyhands.user_loop.advise.result import Advice, Row
-from manyhands.user_loop.advise.trial import Trial, Trials
+from manyhands.user_loop.advise.prediction import predict_row
+from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
+from manyhands.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
 from manyhands.user_loop.dry_run import landlock, protection
-from manyhands.user_loop.step_times import PARTS, StepTimes
+from manyhands.user_loop.step_times import STEP_PHASES, StepTimes
 from tests import guards
 from tests.waiting import wait_until
 
@@ -48,14 +48,18 @@ for epoch in range(3):
         backward(x)
         optimizer.step()
 """
-UNPROTECTED = protection.find_gap() is not None
+UNPROTECTED = protection.find_protection_gap() is not None
 ADVISE = ["advise", *["--unprotected"] * UNPROTECTED]
 
 
 @pytest.fixture(autouse=True)
 def two_cores(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(procedure, "machine_facts", lambda: dataclasses.replace(machine_facts(), cores=2, gpus=0))
+    monkeypatch.setattr(
+        procedure,
+        "collect_machine_environment",
+        lambda: dataclasses.replace(collect_machine_environment(), cores=2, gpus=0),
+    )
     monkeypatch.setattr(procedure, "ROUNDS", 1)
 
 
@@ -65,12 +69,18 @@ def script(text):
 
 
 def one_trial(text, seconds=40, timeout_s=40):
-    trials = Trials([str(script(text))], machine_facts(), seconds=seconds, timeout_s=timeout_s, unprotected=UNPROTECTED)
-    return trials.run(Trial()), trials
+    trials = AdviseTrialRunner(
+        [str(script(text))],
+        collect_machine_environment(),
+        seconds=seconds,
+        timeout_s=timeout_s,
+        unprotected=UNPROTECTED,
+    )
+    return trials.run(AdviseTrial()), trials
 
 
 def row(workers, *parts_s, error_s=0.1, **more):
-    return Row(workers, 1, dict(zip(PARTS, parts_s, strict=True)), error_s, 100, **more)
+    return AdviceRow(workers, 1, dict(zip(STEP_PHASES, parts_s, strict=True)), error_s, 100, **more)
 
 
 def files():
@@ -92,13 +102,13 @@ def files():
     ],
 )
 def test_only_what_is_measured_and_clearly_faster_is_advised(others, words):
-    assert words in Advice(("train.py", "a b"), True, (row(1, 0, 10, 0, 0), *others)).sentence
+    assert words in ScriptAdvice(("train.py", "a b"), True, (row(1, 0, 10, 0, 0), *others)).sentence
 
 
 @pytest.mark.parametrize("cores", [1, 2])
 def test_a_predicted_exchange_grows_with_workers_and_bytes(cores):
     cases = (4, 1e6), (64, 1e6), (64, 1e9)
-    rows = [predicted(row(p, 1, 2, 0, 3), cores, size_B, cluster.load("laptop")) for p, size_B in cases]
+    rows = [predict_row(row(p, 1, 2, 0, 3), cores, size_B, cluster.load("laptop")) for p, size_B in cases]
     assert 6 < rows[0].step_s < rows[1].step_s < rows[2].step_s
     assert all(not r.measured and r.error_s > 1 for r in rows)
 
@@ -108,7 +118,7 @@ def test_report_includes_rare_exchanges():
     for step in range(70):
         times.exchange_s = 16.0 * (step % 16 == 0)
         times.end_step()
-    assert times.figures()["exchange_s"] == 1
+    assert times.summarize()["exchange_s"] == 1
 
 
 @pytest.mark.parametrize("option", ["--seconds 0", "--timeout -1", "--workers 0", "--workers 9999", "missing.py"])
@@ -177,7 +187,7 @@ os.symlink(os.path.abspath("log.txt"), "latest")
 Path("latest").write_text("new")
 Path("log.txt").unlink()
 sqlite3.connect("metrics.db").execute("create table t (x)")
-worker.note(loss=1)
+worker.log(loss=1)
 worker.save("runs", best=3)
 assert worker.load("runs") == {"best": 3}
 """
@@ -192,16 +202,16 @@ def test_script_reads_its_own_writes_and_no_real_file_changes():
     _, trials = one_trial(SETUP + TWO_LINES.format("") + LOOP + WRITES)
     assert files() == before
     assert str(Path("model.pt").resolve()) in trials.discarded
-    assert not trials.refused
+    assert not trials.was_write_denied
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(landlock.version() < 3, reason="needs Landlock")
+@pytest.mark.skipif(landlock.get_version() < 3, reason="needs Landlock")
 def test_another_program_cannot_replace_the_model():
     Path("model.pt").write_text("real")
     _, trials = one_trial(SETUP + LOOP + "import subprocess\nsubprocess.check_call(['cp', 'train.py', 'model.pt'])")
     assert Path("model.pt").read_text() == "real"
-    assert trials.refused
+    assert trials.was_write_denied
 
 
 @pytest.mark.slow

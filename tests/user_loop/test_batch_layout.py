@@ -98,7 +98,7 @@ def train_zipped(worker, sizes):
             (outputs[0] + outputs[1]).backward()
             optimizer.step()
             if worker.size > 1:
-                assert tuple(share.total for share in worker.coordinator.loaders.training_shares()) == tuple(sizes)
+                assert tuple(share.total for share in worker.coordinator.loaders.get_training_shares()) == tuple(sizes)
     return weights(model), unexpected(messages)
 
 

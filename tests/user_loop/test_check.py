@@ -14,7 +14,7 @@ from manyhands.user_loop.check.recorder import create_update
 from manyhands.user_loop.check.trace import MAX_ELEMENTS, Trace, take_excerpt
 from manyhands.user_loop.dry_run import protection
 
-UNPROTECTED = protection.find_gap() is not None
+UNPROTECTED = protection.find_protection_gap() is not None
 CHECK = ["check", "-q", *["--unprotected"] * UNPROTECTED]
 
 #: It seeds nothing. An epoch has four steps, so the fifth needs the same second shuffle.
@@ -269,13 +269,13 @@ def test_cause_follows_from_the_evidence(first, second, code):
     reference = make_trace()
     workers = [make_trace(**first), make_trace(**(second or first))]
     difference = comparison.find_difference(reference, workers)
-    assert (difference and causes.explain(causes.Evidence(difference, reference, workers)).code) == code
+    assert (difference and causes.explain(causes.DifferenceEvidence(difference, reference, workers)).code) == code
 
 
 def test_optimizer_that_was_not_prepared_is_named():
     reference, *workers = (make_trace(is_prepared=False, gradient=g, after=1 - g / 2) for g in (1.0, 0.7, 1.3))
     difference = comparison.find_difference(reference, workers)
-    assert causes.explain(causes.Evidence(difference, reference, workers)).code == "unprepared"
+    assert causes.explain(causes.DifferenceEvidence(difference, reference, workers)).code == "unprepared"
 
 
 @pytest.mark.parametrize(("gradient", "is_equal"), [(1.0019, True), (1.0021, False)])

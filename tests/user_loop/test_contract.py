@@ -10,11 +10,11 @@ from torch.utils.data import DataLoader
 
 import manyhands as mh
 from manyhands.communication.compression import compressors
-from manyhands.communication.topology import shares
-from manyhands.diagnostics.verify import variants
+from manyhands.communication.topology import split_evenly
+from manyhands.diagnostics.verify import iter_strategy_variants
 from manyhands.errors import InvalidPlan
 from manyhands.interfaces import Batch
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies import strategies
 from tests.user_loop.running import (
@@ -33,7 +33,11 @@ from tests.user_loop.running import (
 #: Periods that are over several times within a test.
 OFTEN = ["local(every=3)", "local(every=2, state='average')", "local(every=2, state='reset')", "diloco(inner=3)"]
 OFTEN += ["elastic(every=2)", "downpour(fetch=2, push=3)", "ssp(staleness=0)", "local(every=3, compress='int8')"]
-EVERY = [str(s) for s in variants() if not s.needs_the_loop] + OFTEN + ["synchronous(aggregate='median')"]
+EVERY = (
+    [str(s) for s in iter_strategy_variants() if not s.user_loop_unsupported_reason]
+    + OFTEN
+    + ["synchronous(aggregate='median')"]
+)
 EVERY += [f"synchronous(compress='{name}')" for name in compressors]
 ON_ALL_TRANSPORTS = {
     *strategies,
@@ -59,7 +63,7 @@ def size_for(text):
 
 def optimizer_for(worker):
     strategy = getattr(worker, "plan", mh.Plan()).strategy
-    return functools.partial(torch.optim.SGD, lr=0.1, momentum=0.5 if strategy.plain_alone else 0.0)
+    return functools.partial(torch.optim.SGD, lr=0.1, momentum=0.5 if strategy.single_worker_matches_optimizer else 0.0)
 
 
 def both_loops(worker):
@@ -72,7 +76,7 @@ def both_loops(worker):
     for batch in epochs(loader, 4):
         one_step(model.train(), optimizer, *batch, clip)
         result["steps"].append(weights(model))
-    declared = strategy.traffic_of([p.shape for p in model.parameters()], comm.size, 8).sent_B_in(20)
+    declared = strategy.traffic_for_shapes([p.shape for p in model.parameters()], comm.size, 8).sent_B_in(20)
     result |= {"own": weights(model), "sent": worker.report().sent_B_per_step * 20, "declared": declared}
     result["loss"] = F.cross_entropy(model.eval()(x), y).item()
     worker.close()
@@ -82,9 +86,9 @@ def both_loops(worker):
         replica = DataReplica(model, optimizer, F.cross_entropy, comm, common=False, clip=clip)
         driven = strategy.start(replica, comm)
         for comm.step, (x, y) in enumerate(epochs(loader, 4)):
-            lo, hi = (0, len(x)) if strategy.whole_batch else shares(len(x), comm.size)[comm.rank]
+            lo, hi = (0, len(x)) if strategy.uses_whole_batch else split_evenly(len(x), comm.size)[comm.rank]
             driven.step(Batch(x[lo:hi], y[lo:hi], hi - lo, len(x)))
-        driven.meet()
+        driven.announce()
         driven.finish()
         result["library's"] = weights(model)
     return result
@@ -92,14 +96,14 @@ def both_loops(worker):
 
 @pytest.mark.parametrize(("text", "on"), CASES)
 def test_strategy_matches_mh_train_in_weights_and_traffic(text, on):
-    strategy, results = strategy_from(text), on_workers(both_loops, size_for(text), text, on=on)
+    strategy, results = parse_strategy(text), on_workers(both_loops, size_for(text), text, on=on)
     first = results[0]
     assert_all_equal([r["own"] for r in results], first["library's" if strategy.deterministic else "own"])
     assert strategy.deterministic or first["loss"] < 0.9 * first["loss before"]
     if strategy.identical:
         assert_all_equal([r["steps"] for r in results], first["steps"])
     assert round(first["sent"]) <= first["declared"]
-    assert round(first["sent"]) == first["declared"] or strategy.sends_at_most
+    assert round(first["sent"]) == first["declared"] or strategy.traffic_is_upper_bound
 
 
 def two_epochs(worker):
@@ -109,7 +113,9 @@ def two_epochs(worker):
     return weights(model)
 
 
-@pytest.mark.parametrize("text", [text for text in EVERY if strategy_from(text).plain_alone and "median" not in text])
+@pytest.mark.parametrize(
+    "text", [text for text in EVERY if parse_strategy(text).single_worker_matches_optimizer and "median" not in text]
+)
 def test_one_worker_is_plain_sgd(text):
     assert_all_equal(on_workers(two_epochs, 1, text), plain(two_epochs), 0)
 
@@ -140,7 +146,7 @@ def test_a_resume_in_the_middle_of_an_epoch_is_exact(text, on, tmp_path):
     resumed = on_workers(resumable, size_for(text), text, on=on, folder=str(tmp_path))[0]
     assert (resumed["steps"], resumed["values"]) == ([7, 15], {"best": 0.5})
     assert text.startswith("hogwild") or torch.equal(resumed["checkpoint"], whole["checkpoint"])
-    assert not strategy_from(text).deterministic or torch.equal(resumed["end"], whole["end"])
+    assert not parse_strategy(text).deterministic or torch.equal(resumed["end"], whole["end"])
 
 
 def test_load_warns_once_if_the_checkpoint_has_other_options(tmp_path, caplog):
@@ -184,7 +190,7 @@ def irregular(worker):
                 break
             one_step(model, optimizer, x, y, clip=0.5)
             scheduler.step()
-        if worker.main:
+        if worker.is_main:
             with torch.no_grad():
                 ends.append(sum(F.cross_entropy(model(x), y) for x, y in loader))
     assert not torch.equal(before, weights(model))
@@ -200,7 +206,7 @@ def test_workers_may_skip_batches_break_and_evaluate_alone(text, on):
 @pytest.mark.parametrize(
     "plan",
     [
-        *({"strategy": str(s)} for s in variants() if s.needs_the_loop),
+        *({"strategy": str(s)} for s in iter_strategy_variants() if s.user_loop_unsupported_reason),
         {"strategy": "pipedream", "mesh": "pipeline=2"},
         {"strategy": "ampnet"},
         {"mesh": "pipeline=2"},

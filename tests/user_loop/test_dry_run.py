@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli
-from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput
 from manyhands.user_loop.dry_run import landlock, protection
-from manyhands.user_loop.dry_run.launch import DryRun, scratch_folder
-from manyhands.user_loop.run.script import execute
+from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
+from manyhands.user_loop.run.script import execute_script
 
 COMMANDS = ["advise", "check"]
 
@@ -80,7 +80,7 @@ assert len(list(torch.utils.data.DataLoader(torch.ones(4), num_workers=1))) == 4
 
 
 def run_script(member):
-    assert execute("train.py", []) is None
+    assert execute_script("train.py", []) is None
 
 
 def describe_files(top):
@@ -110,13 +110,15 @@ def project(tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("text", [PYTHON_WRITES, OTHER_WRITES], ids=["python", "other"])
 def test_no_existing_file_changes(project, text):
-    has_landlock = landlock.version() >= landlock.COMPLETE_VERSION
+    has_landlock = landlock.get_version() >= landlock.COMPLETE_VERSION
     if text is OTHER_WRITES and not has_landlock:
         pytest.skip("needs Landlock")
     Path("train.py").write_text(text)
     before = describe_files(project)
     with scratch_folder() as folder:
-        dry_run = DryRun("train.py", machine_facts(), scratch=folder, folder=folder, unprotected=not has_landlock)
+        dry_run = ScriptDryRun(
+            "train.py", collect_machine_environment(), scratch=folder, folder=folder, unprotected=not has_landlock
+        )
         dry_run.run(run_script, [], options={"workers": 1}, on_report=lambda *_: False, deadline_s=50)
     assert describe_files(project) == before
 
@@ -136,8 +138,8 @@ def test_without_landlock_the_script_runs_only_with_consent(project, monkeypatch
     def start(*_, **__):
         raise BadInput("the script was started")
 
-    monkeypatch.setattr(landlock, "version", lambda: version)
-    monkeypatch.setattr(DryRun, "run", start)
+    monkeypatch.setattr(landlock, "get_version", lambda: version)
+    monkeypatch.setattr(ScriptDryRun, "run", start)
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n") if reply is None else Terminal(reply))
     monkeypatch.setattr(sys, "stderr", Terminal())
     Path("train.py").touch()
@@ -153,9 +155,9 @@ def test_without_landlock_the_script_runs_only_with_consent(project, monkeypatch
     [("model.pt", True), ("data/0", True), ("torch_1_2_0", False), ("sem.mp-abc", False), ("segment.host.0", False)],
 )
 def test_files_in_shared_memory_are_reported_as_unprotected(tmp_path, monkeypatch, name, is_data):
-    monkeypatch.setattr(landlock, "version", lambda: landlock.COMPLETE_VERSION)
+    monkeypatch.setattr(landlock, "get_version", lambda: landlock.COMPLETE_VERSION)
     monkeypatch.setattr(protection.seccomp, "is_available", lambda: True)
     monkeypatch.setattr(protection, "SHARED_MEMORY", str(tmp_path))
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).touch()
-    assert (protection.find_gap() is not None) == is_data
+    assert (protection.find_protection_gap() is not None) == is_data

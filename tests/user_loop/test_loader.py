@@ -137,7 +137,7 @@ def peek_into_loader(worker):
     loader = worker.prepare(original)
     assert isinstance(loader, DataLoader)
     assert (len(loader), loader.batch_size, loader.sampler) == (4, 7, original.sampler)
-    if worker.main:
+    if worker.is_main:
         next(iter(loader))
     return train_on(worker, loader)
 

@@ -182,7 +182,7 @@ def inspect_prepared_objects(worker):
     worker.close()
     assert (list(model.state_dict()), list(map(id, model.parameters())), set(vars(model))) == before
     assert not hasattr(torch.autograd.backward, "__wrapped__")
-    if worker.main:
+    if worker.is_main:
         assert [len(x) for x, _ in prepared[2]] == [13, 13, 13, 13, 1]
         one_step(model, optimizer, x, y)
         scheduler.step()
@@ -198,7 +198,7 @@ def through_state_dicts(worker):
     for epoch in range(3):
         for x, y in loader:
             one_step(model, optimizer, x, y)
-            if worker.main:
+            if worker.is_main:
                 model.state_dict(), optimizer.state_dict()
         if epoch == 0:
             saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])

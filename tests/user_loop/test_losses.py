@@ -17,7 +17,7 @@ from manyhands._internal.torch_compat import saved_value
 from manyhands.data.loaders.random_state import seed_all
 from manyhands.errors import BadInput
 from manyhands.user_loop.call_sites import find_call_site
-from manyhands.user_loop.losses.reader import Site
+from manyhands.user_loop.losses.reader import LossSite
 from manyhands.user_loop.step.torch_hooks import BackwardCall
 from tests.user_loop.running import (
     assert_all_equal,
@@ -157,7 +157,7 @@ def train_each(worker, losses, batch, n, backward=None):
                 value.backward() if backward is None else backward(worker, value, y)
                 optimizer.step()
         results.append([weights(model), unexpected(messages)])
-        worker.start_over()
+        worker.reset()
     return results
 
 
@@ -247,7 +247,7 @@ def read_recorded_loss(worker):
     changed = {"divided": divisor, "masked": mask, "padded": saved_value(losses["padded"].grad_fn, "total_weight")}
     results = {}
     for name, root in losses.items():
-        site = Site(find_call_site(), name, visits=3)
+        site = LossSite(find_call_site(), name, visits=3)
         call = BackwardCall((root,), (None,), recorded=object())
         first = reader.read(site, call, (5,))
         is_reused = reader.read(site, call, (5,)) is first
@@ -381,7 +381,7 @@ def composed_gradients(worker, recipes, batch, n):
                 gradients += [p.grad.flatten().clone() for p in model.parameters()]
                 optimizer.step()
         results.append([torch.cat(gradients), unexpected(messages)])
-        worker.start_over()
+        worker.reset()
     return results
 
 

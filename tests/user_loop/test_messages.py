@@ -2,7 +2,7 @@
 
 import pytest
 
-from manyhands.user_loop.coordination.collective_check import WIDTH
+from manyhands.user_loop.coordination.collective_check import ROW_WIDTH
 from manyhands.user_loop.coordination.messages import (
     MESSAGE_TYPES,
     BackwardMessage,
@@ -10,14 +10,14 @@ from manyhands.user_loop.coordination.messages import (
     decode_messages,
     encode_message,
 )
-from manyhands.user_loop.losses.reader import INLINE_NUMBERS, LossMessage
+from manyhands.user_loop.losses.reader import MAX_INLINE_NUMBERS, LossMessage
 
 
 def build_longest(kind):
     """Return a message of this type in which all values differ."""
     message = kind(*range(10, 10 + len(kind._fields)))
     if kind is BackwardMessage:
-        return message._replace(loss=LossMessage(99, list(range(100, 100 + INLINE_NUMBERS))))
+        return message._replace(loss=LossMessage(99, list(range(100, 100 + MAX_INLINE_NUMBERS))))
     return message
 
 
@@ -25,8 +25,8 @@ def build_longest(kind):
 def test_each_message_fits_into_a_row_and_is_decoded_only_under_its_header(event):
     message = build_longest(MESSAGE_TYPES[event])
     row = [float(value) for value in (event, 0, *encode_message(message))]
-    assert len(row) <= WIDTH
-    row += [7.0] * (WIDTH - len(row))
+    assert len(row) <= ROW_WIDTH
+    row += [7.0] * (ROW_WIDTH - len(row))
     other_index = [event, 1.0, *row[2:]]
     decoded, absent = decode_messages(type(message), [row, other_index], header=[event, 0])
     assert (type(decoded), decoded, absent) == (type(message), message, None)

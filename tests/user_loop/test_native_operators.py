@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands.engines.patches.operators import native_operators
+from manyhands.engines.patches.operators import use_native_operators
 from manyhands.operators.bindings import library
 from manyhands.operators.common.layer_calls import LayerCall
 from tests.user_loop.running import (
@@ -210,7 +210,7 @@ def test_every_use_of_the_model_gives_torchs_results(use):
     torch.manual_seed(0)
     native, x = Network(), make_images()
     eager, results = copy.deepcopy(native), []
-    with native_operators(native):
+    with use_native_operators(native):
         assert count_native_nodes(native(x)) == 2
         for model in (eager, native):
             torch.manual_seed(1)
@@ -243,7 +243,7 @@ def test_types_repr_and_pickles_are_plain_torch():
     model, x, file = Network(), make_images(), io.BytesIO()
     before = repr(model), [type(module) for module in model.modules()], list(model.state_dict())
     expected = model(x)
-    with native_operators(model):
+    with use_native_operators(model):
         model(x)
         assert (repr(model), [type(module) for module in model.modules()], list(model.state_dict())) == before
         torch.save(model, file)
@@ -254,7 +254,7 @@ def test_types_repr_and_pickles_are_plain_torch():
 
 def test_wrong_inputs_raise_torchs_errors():
     model = Network()
-    with native_operators(model):
+    with use_native_operators(model):
         with pytest.raises(RuntimeError, match="to have 64 channels"):
             model.conv(torch.randn(8, 63, 16, 16))
         with pytest.raises(TypeError, match="missing 1 required positional argument"):
@@ -266,9 +266,9 @@ def test_wrong_inputs_raise_torchs_errors():
 
 
 def test_algorithm_that_differs_from_torch_is_reported_once_and_disabled(monkeypatch):
-    monkeypatch.setattr(LayerCall, "agrees", lambda call, algorithm: False)
+    monkeypatch.setattr(LayerCall, "matches_torch", lambda call, algorithm: False)
     layer, x = Network().conv, make_images()
-    with native_operators(layer), warnings_logged() as messages:
+    with use_native_operators(layer), warnings_logged() as messages:
         assert [count_native_nodes(layer(x)) for _ in range(2)] == [0, 0]
     assert len(messages) == 1
 

@@ -81,10 +81,10 @@ def train_each(worker, names):
                 if (loss := LOSSES[name](model, x, y, worker=worker, step=step)) is not None:
                     loss.backward()
                 optimizer.step()
-        worker.agree()
+        worker.synchronize()
         native = getattr(getattr(worker, "_prepared", None), "native", None)
         results[name] = [weights(model), native and native.follower.statistics.native_steps, unexpected(messages)]
-        worker.start_over()
+        worker.reset()
     return results
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset, WeightedRandomSampler, default_collate
 
-from manyhands.user_loop.loading.epochs import Passes
+from manyhands.user_loop.loading.epochs import LoaderPasses
 from tests.user_loop.running import assert_all_equal, on_workers, one_step, plain, usual, warnings_logged, weights
 
 
@@ -166,11 +166,11 @@ def read_alone(worker):
     script, epochs = Script(worker, ("shuffled", "generator")), []
 
     def look():
-        for k in (1, 0) if worker.main else ():
+        for k in (1, 0) if worker.is_main else ():
             list(script.evaluate(k, 0))
 
     for _ in range(3):
-        if worker.main:
+        if worker.is_main:
             list(script.peek(0, 0))
         epochs.append([])
         for batch in script.train(0, 0):
@@ -336,10 +336,10 @@ def test_a_resume_continues_with_the_same_batches(tmp_path, save_at, own_generat
 @pytest.mark.parametrize("own_generator", [False, True])
 def test_a_checkpoint_with_the_state_from_before_iter_resumes(tmp_path, monkeypatch, own_generator):
     """Earlier versions stored four keys, and the generators' states from before the loader drew its base seed."""
-    plain_open, plain_state, before_iter = Passes.open, Passes.state_dict, {}
+    plain_open, plain_state, before_iter = LoaderPasses.open, LoaderPasses.state_dict, {}
 
     def open_pass(passes):
-        before_iter.update(passes.order.current())
+        before_iter.update(passes.order.capture_state())
         return plain_open(passes)
 
     def get_old_state(passes):
@@ -348,7 +348,7 @@ def test_a_checkpoint_with_the_state_from_before_iter_resumes(tmp_path, monkeypa
 
     train = functools.partial(on_workers, train_with_checkpoint, 1, folder=str(tmp_path), own_generator=own_generator)
     with monkeypatch.context() as patch:
-        patch.setattr(Passes, "open", open_pass)
-        patch.setattr(Passes, "state_dict", get_old_state)
+        patch.setattr(LoaderPasses, "open", open_pass)
+        patch.setattr(LoaderPasses, "state_dict", get_old_state)
         (whole,) = train(save_at=4)
     assert train() == [whole[4:]]

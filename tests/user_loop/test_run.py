@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.communication.transports.torch_distributed import slurm
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch import environment
-from manyhands.user_loop.plan import decide
+from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run import script
 from tests.user_loop.launching import RUN, assert_same_weights, command, run, slurm_variables, srun, torchrun, write
 from tests.user_loop.running import warnings_logged
@@ -126,7 +126,7 @@ def test_a_traceback_has_only_the_frames_of_the_script():
     ],
 )
 def test_invalid_script_is_rejected_before_workers_start(name, content, message, monkeypatch):
-    monkeypatch.delattr(script, "team_for")
+    monkeypatch.delattr(script, "start_worker_group")
     if content:
         Path(name).write_bytes(content)
     with pytest.raises(BadInput, match=message):
@@ -250,30 +250,32 @@ def as_task(monkeypatch):
 )
 def test_innermost_launcher_takes_precedence(as_task, changes, expected):
     as_task(**changes)
-    launched = environment.launched()
+    launched = environment.detect_launcher()
     assert (launched and (launched.launcher, launched.size)) == expected
 
 
 @pytest.mark.parametrize(("transport", "expected"), [("auto", ("gloo", 2)), ("mpi", ("mpi", 3))])
 def test_srun_takes_gloo_unless_mpi_is_asked_for(as_task, transport, expected):
     as_task()
-    plan = decide({"strategy": "asynchronous", "transport": transport, "device": "cpu"}, machine_facts())
+    plan = resolve_loop_plan(
+        {"strategy": "asynchronous", "transport": transport, "device": "cpu"}, collect_machine_environment()
+    )
     assert (plan.transport, plan.workers) == expected
 
 
 @pytest.mark.parametrize(("nodes", "host"), [("a,b[1-2]", "a"), ("n[08-11]", "n08"), ("r[2,4]-n[7,9],x", "r2-n7")])
 def test_tasks_rendezvous_on_the_first_node_or_on_loopback(as_task, nodes, host):
     as_task(SLURM_STEP_NODELIST=nodes)
-    assert slurm.this_task().host == "127.0.0.1"
+    assert slurm.read_current_task().host == "127.0.0.1"
     as_task(SLURM_STEP_NODELIST=nodes, SLURM_STEP_NUM_NODES="3")
-    assert slurm.this_task().host == host
+    assert slurm.read_current_task().host == host
 
 
 def test_neighboring_jobs_and_steps_have_different_ports(as_task):
     ports = set()
     for n in range(100):
         as_task(SLURM_JOB_ID=str(n // 10), SLURM_STEP_ID=str(n % 10))
-        ports.add(slurm.this_task().port)
+        ports.add(slurm.read_current_task().port)
     assert len(ports) == 100
 
 
@@ -281,7 +283,7 @@ def test_busy_or_non_numeric_port_is_rejected(as_task):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         as_task(MASTER_PORT=str(taken.getsockname()[1]))
         with pytest.raises(BadInput, match="Set MASTER_PORT to a free port"):
-            slurm.store_of(slurm.this_task(), 5)
+            slurm.connect_to_store(slurm.read_current_task(), 5)
     as_task(MASTER_PORT="any")
     with pytest.raises(BadInput, match="a port is a number"):
-        slurm.this_task()
+        slurm.read_current_task()

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from manyhands.user_loop.run.standard_error import HeldLines
+from manyhands.user_loop.run.standard_error import StderrDeduplicator
 from tests.user_loop.launching import PATIENCE_S, RUN, needs, write
 
 pytestmark = pytest.mark.timeout(300)
@@ -24,7 +24,7 @@ SCRIPT = """
     sys.stderr.write("\\n")
     logging.warning("logged by all")
     warnings.warn("warned by all")
-    if not worker.main:
+    if not worker.is_main:
         logging.error("logged by one")
         to_stdout.warning("logged to stdout by one")
         print("printed", "by one", file=sys.stderr)
@@ -32,8 +32,8 @@ SCRIPT = """
             input()
         except EOFError as error:
             print(error, end="", file=sys.stderr)
-    answer = worker.gather(input("name? ") if worker.main else "")[0]
-    if worker.main:
+    answer = worker.gather(input("name? ") if worker.is_main else "")[0]
+    if worker.is_main:
         print(answer, sys.stdin.isatty(), repr(sys.stdin.read()))
 """
 
@@ -76,7 +76,7 @@ def test_worker_0_reads_a_terminal_and_all_output_shows_everything():
 
 
 def test_held_line_waits_one_period_and_is_dropped_if_duplicated(capsys):
-    lines = HeldLines()
+    lines = StderrDeduplicator()
     lines.add(1, "12:00:01,5 common")
     lines.add(2, "bad sample 17")
     lines.release()

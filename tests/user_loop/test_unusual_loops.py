@@ -213,7 +213,7 @@ def saliency_on_main(worker):
     temperature = nn.Parameter(torch.ones(()))
     for x, y in loader:
         one_step(model, optimizer, x, y)
-        if worker.main:
+        if worker.is_main:
             model(x.requires_grad_()).sum().backward(inputs=[x])
             F.cross_entropy(model(x).detach() / temperature, y).backward()
             model.eval()
@@ -339,7 +339,7 @@ def pruned_after_prepare(worker):
 def loaded_on_main(worker):
     model, optimizer, loader = usual(worker)
     train(model, optimizer, loader)
-    if worker.main:
+    if worker.is_main:
         model[2].weight.data.fill_(0.1)
     return train(model, optimizer, loader)
 
@@ -490,7 +490,7 @@ def run_each(worker, names):
         seed_all(0)
         with warnings_logged() as messages:
             result = LOOPS[name](worker)
-            worker.start_over()
+            worker.reset()
         results[name] = [result, unexpected(messages)]
     return results
 
@@ -596,7 +596,7 @@ def test_updates_from_gradients_that_were_never_exchanged_are_noticed():
 def wrapper_with_a_skipped_batch(worker):
     model, optimizer, loader = prepare(worker, network(), optimizer=Wrapper)
     for i, (x, y) in enumerate(loader):
-        if worker.main or i < 3:
+        if worker.is_main or i < 3:
             one_step(model, optimizer, x, y)
     return weights(model), worker.step
 

@@ -48,7 +48,7 @@ def test_mean_and_gather_count_each_sample_once():
 
 
 def download_on_main(worker, folder):
-    with worker.first():
+    with worker.main_first():
         was_there = Path(folder, "data").exists()
         Path(folder, "data").touch()
     return was_there
@@ -62,7 +62,7 @@ def log_metrics(worker):
     with warnings_logged() as messages:
         model, optimizer, loader = usual(worker)
         for x, y in epochs(loader, 2):
-            worker.note(loss=one_step(model, optimizer, x, y), who=worker.rank)
+            worker.log(loss=one_step(model, optimizer, x, y), who=worker.rank)
     return messages, worker.report().as_dict(), str(worker.report())
 
 
@@ -133,7 +133,7 @@ def test_running_means_are_of_all_samples_after_an_epoch(strategy):
 
 def evaluate_alone(worker):
     model, _, loader = usual(worker)
-    if worker.main:
+    if worker.is_main:
         model(next(iter(loader))[0])
 
 
@@ -155,7 +155,7 @@ def load_too_late(worker):
 
 
 def collective_in_main_first(worker):
-    with worker.first():
+    with worker.main_first():
         worker.barrier()
 
 

@@ -63,7 +63,7 @@ class Cache(Generic[Value]):
         if on_disk:
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                with files.replacing(path) as file:
+                with files.open_atomic(path) as file:
                     json.dump(self.encode(value), file)
 
     def clear_memory(self) -> None:

@@ -11,16 +11,16 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from manyhands._internal.grammar import Call, parse_call
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.grammar import ParsedCall, parse_call
+from manyhands._internal.registry import Registry
 from manyhands.errors import BadInput, UnknownName
 
 T = TypeVar("T")
 
-_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+_KEYWORD_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
-def call(
+def call_factory(
     kind: str,
     name: str,
     factory: Callable[..., Any],
@@ -34,19 +34,19 @@ def call(
     An offered None is ignored. ``**kwargs`` in a signature receives no offered values: a factory may pass them on to
     something that does not know the keyword. A value that is itself a description is passed as its text.
     """
-    args = [_plain(a) for a in args]
-    keywords = {k: _plain(v) for k, v in (kwargs or {}).items()}
+    args = [_call_to_text(a) for a in args]
+    keywords = {k: _call_to_text(v) for k, v in (kwargs or {}).items()}
     try:
         signature = inspect.signature(factory)
     except (TypeError, ValueError):  # some classes written in C have no signature
         return factory(*args, **keywords)
     positional = list(signature.parameters.values())[: len(args)]
-    free = {p.name for p in signature.parameters.values() if p.kind in _NAMED and p not in positional}
+    free = {p.name for p in signature.parameters.values() if p.kind in _KEYWORD_KINDS and p not in positional}
     if not any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values()):
         for key in keywords:
             if key not in free:
                 raise UnknownName(f"option of {kind} {name}", key, [p for p in signature.parameters if p in free])
-    bound_names = set(keywords) | _frozen_in(factory)
+    bound_names = set(keywords) | _get_partial_keywords(factory)
     filled = {k: v for k, v in (offered or {}).items() if v is not None and k in free and k not in bound_names}
     try:
         signature.bind(*args, **keywords, **filled)
@@ -58,7 +58,7 @@ def call(
     return factory(*args, **keywords, **filled)
 
 
-def described(kind: str, value: object, among: Catalogue, base: type[T], example: str) -> T:
+def build_from_spec(kind: str, value: object, among: Registry, base: type[T], example: str) -> T:
     """Return the instance of ``base`` that ``value`` describes: text ``name(option=…)``, or an instance itself.
 
     The name is one of those in ``among``, or the user's ``my_pkg.module:Name``. `str` of the result should read back as
@@ -80,27 +80,29 @@ def described(kind: str, value: object, among: Catalogue, base: type[T], example
             f"{kind} {parsed.name} is a {type(cls).__name__}; it must be a subclass of manyhands' {base_name}."
         )
     try:
-        instance = call(kind, parsed.name, cls, parsed.args, parsed.kwargs)
+        instance = call_factory(kind, parsed.name, cls, parsed.args, parsed.kwargs)
     except ValueError as e:
         raise BadInput(f"{kind} {value}: {e}.") from None
     assert isinstance(instance, base)
     return instance
 
 
-def _plain(value: Any) -> Any:
-    return str(value) if isinstance(value, Call) else value
+def _call_to_text(value: Any) -> Any:
+    return str(value) if isinstance(value, ParsedCall) else value
 
 
-def _frozen_in(factory: Callable[..., Any]) -> set[str]:
+def _get_partial_keywords(factory: Callable[..., Any]) -> set[str]:
     """Return the keywords that a `functools.partial` already binds, which count as given by the user."""
-    return set(factory.keywords) | _frozen_in(factory.func) if isinstance(factory, functools.partial) else set()
+    return (
+        set(factory.keywords) | _get_partial_keywords(factory.func) if isinstance(factory, functools.partial) else set()
+    )
 
 
-def label(spec: Any) -> str:
+def get_spec_label(spec: Any) -> str:
     """Return the name by which an error message mentions a description, which may be an object."""
     if isinstance(spec, str):
         return spec
     if isinstance(spec, functools.partial):
-        return label(spec.func)
+        return get_spec_label(spec.func)
     module, name = getattr(spec, "__module__", None), getattr(spec, "__qualname__", None)
     return f"{module}:{name}" if module and name else repr(spec)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 
 @contextlib.contextmanager
-def importing() -> Iterator[None]:
+def paused_gc() -> Iterator[None]:
     """Turn garbage collection off for imports; only for a process of our own (command line, fork server, rank)."""
     was_enabled = gc.isenabled()
     gc.disable()

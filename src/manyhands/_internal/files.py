@@ -17,7 +17,7 @@ from typing import Any, TextIO
 from manyhands._internal.limits import MAX_DEPTH, MAX_FILE_B, MAX_INTEGER
 
 #: Byte-order marks and their encodings; UTF-32 comes first, as its mark begins with UTF-16's.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -45,7 +45,7 @@ def read(path: str | os.PathLike[str]) -> str:
         raise ValueError(
             f"it is larger than {MAX_FILE_B // 10**6} MB, which is the limit. Check that it is the right file"
         )
-    encoding = next((name for mark, name in _MARKS if raw.startswith(mark)), None) or _unmarked(raw)
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if raw.startswith(mark)), None) or _guess_encoding(raw)
     try:
         text = raw.decode(encoding)
     except UnicodeDecodeError as e:
@@ -88,7 +88,7 @@ def _check_values(value: Any, depth: int = 0) -> None:
         raise ValueError(f"it has an integer beyond {MAX_INTEGER:,}, which is the limit")
 
 
-def _unmarked(raw: bytes) -> str:
+def _guess_encoding(raw: bytes) -> str:
     """Guess the encoding without a byte-order mark: UTF-16 if one of the first two bytes is zero, else UTF-8."""
     if raw[1:2] == b"\0" and raw[:1] != b"\0":
         return "utf-16-le"
@@ -120,7 +120,7 @@ def atomic_path(path: Path) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def replacing(path: Path) -> Iterator[TextIO]:
+def open_atomic(path: Path) -> Iterator[TextIO]:
     """Open a UTF-8 text file that replaces ``path`` at the end; see `atomic_path`."""
     with atomic_path(path) as new_path, open(new_path, "w", encoding="utf-8") as file:
         yield file

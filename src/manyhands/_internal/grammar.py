@@ -2,7 +2,7 @@
 
 A value is a Python literal, ``inf``, ``nan`` or another ``name(…)``; positional values are allowed where the class
 takes them. Text is parsed with `ast` and never evaluated. `parse_call` reads the output of `format_call` back to an
-equal `Call`.
+equal `ParsedCall`.
 
 This module imports nothing of the package but `errors` and the limits, because descriptions at every level (strategies,
 compressors, models, meshes) print themselves with it.
@@ -23,12 +23,12 @@ from manyhands.errors import BadInput, shorten
 
 #: Lock for parsing Python's grammar. CPython 3.11.4 to 3.11.7 and 3.12.0 to 3.12.1 count the depth of a syntax tree in
 #: one place for all threads, and raise SystemError when two threads build trees at once (gh-106905).
-PARSING = threading.RLock()
+PARSE_LOCK = threading.RLock()
 _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, which is the limit"
 
 
 @dataclass(frozen=True)
-class Call:
+class ParsedCall:
     """A parsed ``name(args, key=value)``: only data; the name is not looked up yet."""
 
     name: str
@@ -39,7 +39,7 @@ class Call:
         return format_call(self.name, *self.args, **self.kwargs)
 
 
-def parse_call(text: str, *, kind: str = "value") -> Call:
+def parse_call(text: str, *, kind: str = "value") -> ParsedCall:
     """Parse ``text``; raises `BadInput` with the rule if it does not fit the grammar."""
     check_length(text, kind=kind)
     module, colon, rest = text.strip().partition(":")
@@ -47,10 +47,10 @@ def parse_call(text: str, *, kind: str = "value") -> Call:
     source = rest if has_module else text.strip()
     prefix = module + ":" if has_module else ""
     try:
-        with PARSING:
+        with PARSE_LOCK:
             node = ast.parse(source, mode="eval").body
             _check_tree(node)
-            call = _value(node)
+            call = _parse_value(node)
     except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError) as e:
         reason = e.msg if isinstance(e, SyntaxError) else str(e)
         if isinstance(e, RecursionError | MemoryError):  # Python's parser reports its own limits so
@@ -59,7 +59,7 @@ def parse_call(text: str, *, kind: str = "value") -> Call:
             f"{kind} {shorten(text)!r} cannot be read ({reason}). The form is name or name(key=value, …); a value "
             "is a number, a string, True/False/None, a list or another name(…)."
         ) from None
-    if not isinstance(call, Call):
+    if not isinstance(call, ParsedCall):
         raise BadInput(f"{kind} {shorten(text)!r} is a bare value; the form is name or name(key=value, …).")
     return dataclasses.replace(call, name=prefix + call.name) if prefix else call
 
@@ -82,7 +82,7 @@ def _check_tree(node: ast.AST, depth: int = 0) -> None:
         _check_tree(child, depth + isinstance(child, ast.expr))
 
 
-def parts(text: str) -> Iterator[str]:
+def split_specs(text: str) -> Iterator[str]:
     """Split a list of descriptions at the commas outside brackets."""
     depth = 0
     start = 0
@@ -95,34 +95,34 @@ def parts(text: str) -> Iterator[str]:
         yield text[start:].strip()
 
 
-def _value(node: ast.expr) -> Any:
+def _parse_value(node: ast.expr) -> Any:
     if isinstance(node, ast.Call):
         if any(k.arg is None for k in node.keywords) or any(isinstance(a, ast.Starred) for a in node.args):
             raise ValueError("* and ** are not allowed")
         if repeated := [name for name, count in Counter(k.arg for k in node.keywords).items() if count > 1]:
             raise ValueError(f"{repeated[0]} is given twice")
-        return Call(
-            _dotted(node.func),
-            tuple(_value(a) for a in node.args),
-            {k.arg: _value(k.value) for k in node.keywords if k.arg is not None},
+        return ParsedCall(
+            _parse_dotted_name(node.func),
+            tuple(_parse_value(a) for a in node.args),
+            {k.arg: _parse_value(k.value) for k in node.keywords if k.arg is not None},
         )
     if isinstance(node, ast.Name) and node.id in ("inf", "nan"):  # Python prints them so, but has no such literals
         return float(node.id)
     if isinstance(node, ast.UnaryOp) and isinstance(node.op, ast.USub) and isinstance(node.operand, ast.Name):
         return -float(node.operand.id) if node.operand.id in ("inf", "nan") else ast.literal_eval(node)
     if isinstance(node, ast.Name | ast.Attribute):
-        return Call(_dotted(node))
+        return ParsedCall(_parse_dotted_name(node))
     if isinstance(node, ast.Tuple | ast.List):
-        items = [_value(x) for x in node.elts]
+        items = [_parse_value(x) for x in node.elts]
         return tuple(items) if isinstance(node, ast.Tuple) else items
     return ast.literal_eval(node)
 
 
-def _dotted(node: ast.expr) -> str:
+def _parse_dotted_name(node: ast.expr) -> str:
     if isinstance(node, ast.Name):
         return node.id
     if isinstance(node, ast.Attribute):
-        return f"{_dotted(node.value)}.{node.attr}"
+        return f"{_parse_dotted_name(node.value)}.{node.attr}"
     raise ValueError("a name is expected before the bracket")
 
 

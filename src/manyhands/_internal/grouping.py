@@ -9,7 +9,7 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 
-def by_key(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
+def group_pairs(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
     """Group the values of (key, value) pairs by key."""
     groups: dict[K, list[T]] = {}
     for key, value in pairs:
@@ -19,15 +19,15 @@ def by_key(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
 
 def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     """Group items by ``key(item)``."""
-    return by_key((key(item), item) for item in items)
+    return group_pairs((key(item), item) for item in items)
 
 
-def varying_keys(tables: Sequence[Mapping[str, object]]) -> list[str]:
+def find_varying_keys(tables: Sequence[Mapping[str, object]]) -> list[str]:
     """Return the keys whose value is not the same in all tables."""
     keys = dict.fromkeys(key for table in tables for key in table)
     return [key for key in keys if len({repr(table.get(key)) for table in tables}) > 1]
 
 
-def all_but(table: Mapping[str, object], *ignored: str) -> str:
+def make_key_without(table: Mapping[str, object], *ignored: str) -> str:
     """Return a key to group by, equal for tables that differ only in ``ignored``."""
     return repr(sorted((key, value) for key, value in table.items() if key not in ignored))

@@ -13,7 +13,7 @@ from manyhands.errors import BadInput
 IGNORED_LABEL = -100
 
 
-def is_whole(value: object, at_least: int) -> bool:
+def is_int_at_least(value: object, at_least: int) -> bool:
     """Return whether ``value`` is an integer of at least ``at_least``; True and False are not numbers here."""
     return isinstance(value, int) and not isinstance(value, bool) and value >= at_least
 
@@ -23,9 +23,9 @@ def is_positive(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 < value <= sys.float_info.max
 
 
-def whole(what: str, value: Any, *, at_least: int = 1, at_most: int | None = limits.MAX_INTEGER) -> int:
+def check_integer(what: str, value: Any, *, at_least: int = 1, at_most: int | None = limits.MAX_INTEGER) -> int:
     """Return ``value`` if it is an integer within the bounds; else raise `BadInput`, which calls it ``what``."""
-    if not is_whole(value, at_least):
+    if not is_int_at_least(value, at_least):
         raise BadInput(f"{what}={value!r}: it must be an integer of at least {at_least}.")
     if at_most is not None and value > at_most:
         raise BadInput(f"{what}={format_integer(value)}: the limit is {at_most:,}.")

@@ -29,7 +29,7 @@ _ABSENT = object()
 
 
 @contextlib.contextmanager
-def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+def patch_attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
     """Set an attribute of ``owner`` inside the context. It is not restored if other code has wrapped it meanwhile."""
     attributes = vars(owner)
     before = attributes.get(name, _ABSENT)
@@ -43,7 +43,7 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
                 attributes[name] = before
 
 
-def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
+def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
     """Keep `torch.compile` from tracing ``function``, without loading the compiler for scripts that do not use it."""
 
     @functools.wraps(function)
@@ -55,12 +55,12 @@ def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
     return wrapper
 
 
-def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+def wrap_module_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
     """Route ``module(…)`` to ``handle(call, …)`` inside the context; ``call`` is the module's previous call."""
     return _override_call(module, _CallWrapper(call_override(module) or plain_call(module), handle))
 
 
-def before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+def notify_before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
     """Call ``notify()`` before each ``module(…)`` inside the context."""
     return _override_call(module, _CallNotifier(call_override(module) or plain_call(module), notify))
 
@@ -73,10 +73,10 @@ def _override_call(module: nn.Module, wrapper: _CallWrapper) -> Iterator[None]:
 
     hide_call_override_from_torchscript()
     with contextlib.ExitStack() as stack:
-        stack.enter_context(replaced(module, CALL_OVERRIDE, wrapper))
+        stack.enter_context(patch_attribute(module, CALL_OVERRIDE, wrapper))
         # These pickle the slot, which `torch.load` would reject as an unknown global.
         if type(module) in (nn.LSTM, nn.GRU, nn.RNN):
-            stack.enter_context(replaced(module, "__getstate__", get_state))
+            stack.enter_context(patch_attribute(module, "__getstate__", get_state))
         yield
 
 
@@ -105,7 +105,7 @@ class _CallNotifier(_CallWrapper):
 
 
 @contextlib.contextmanager
-def around_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
+def wrap_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
     """Route ``owner.name(…)`` to ``handle(method, …)`` inside the context.
 
     The attribute stays a bound method, as schedulers require.
@@ -114,13 +114,13 @@ def around_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator
     active = True
 
     @functools.wraps(getattr(type(owner), name))
-    @outside_compiler
+    @disable_compile_tracing
     def wrapper(_: Any, /, *args: Any, **kwargs: Any) -> Any:
         return handle(method, *args, **kwargs) if active else method(*args, **kwargs)
 
     vars(wrapper).update({key: value for key, value in vars(method).items() if key != "__wrapped__"})
     try:
-        with replaced(owner, name, MethodType(wrapper, owner)):
+        with patch_attribute(owner, name, MethodType(wrapper, owner)):
             yield
     finally:
         active = False  # a scheduler that was made later still calls the wrapper

@@ -1,6 +1,6 @@
 """Registries, which map names to importable objects, and references to the publications behind them.
 
-A package's ``__init__`` holds one `Catalogue` for each kind of object: the command line, the documentation tables and
+A package's ``__init__`` holds one `Registry` for each kind of object: the command line, the documentation tables and
 the contract test iterate it. An entry is imported only when it is asked for, so listing names does not import torch.
 Classes outside this project are named ``my_pkg.module:Class``.
 """
@@ -33,7 +33,7 @@ class Reference:
         return ". ".join(x for x in (f"{self.authors} ({self.year})", self.title, self.where) if x)
 
 
-class Catalogue(Mapping[str, str]):
+class Registry(Mapping[str, str]):
     """Name → ``module:attribute``, in the survey's order; `load` imports one entry."""
 
     def __init__(self, kind: str, entries: Mapping[str, str]) -> None:
@@ -58,7 +58,7 @@ class Catalogue(Mapping[str, str]):
         return import_object(self._entries[name], kind=self.kind)
 
 
-def module_of(value: Any) -> str:
+def get_module_name(value: Any) -> str:
     """Return the name of the module in which `import_object` finds ``value``.
 
     Workers that had to run the main script again know it as ``__mp_main__``, a name that other processes do not have.
@@ -67,12 +67,12 @@ def module_of(value: Any) -> str:
     return "__main__" if name == "__mp_main__" else name
 
 
-def name_of(obj: Any) -> str:
+def get_registry_name(obj: Any) -> str:
     """Return the name of an object in the text grammar: its ``name`` if built in, else ``my_pkg.module:Name``."""
     kind = type(obj)
     if kind.__module__.partition(".")[0] == "manyhands":
         return str(obj.name)
-    return f"{module_of(kind)}:{kind.__qualname__}"
+    return f"{get_module_name(kind)}:{kind.__qualname__}"
 
 
 def import_object(path: str, *, kind: str = "object") -> Any:
@@ -86,13 +86,15 @@ def import_object(path: str, *, kind: str = "object") -> Any:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as e:
         if e.name is None or not (module_name == e.name or module_name.startswith(e.name + ".")):
-            raise BadInput(f"{kind} {path!r}: importing {module_name} failed: {e}{_place(e)}") from e
+            raise BadInput(f"{kind} {path!r}: importing {module_name} failed: {e}{_format_error_location(e)}") from e
         raise BadInput(
             f"{kind} {path!r}: there is no module {e.name!r} on the path or in {Path.cwd()}. Run from the folder that "
             "contains it, or install the package."
         ) from e
     except Exception as e:
-        raise BadInput(f"{kind} {path!r}: importing {module_name} failed: {type(e).__name__}: {e}{_place(e)}") from e
+        raise BadInput(
+            f"{kind} {path!r}: importing {module_name} failed: {type(e).__name__}: {e}{_format_error_location(e)}"
+        ) from e
     try:
         target: Any = module
         for part in attribute.split("."):
@@ -104,7 +106,7 @@ def import_object(path: str, *, kind: str = "object") -> Any:
         raise UnknownName(f"{kind} in {module_name}", attribute, names) from None
 
 
-def _place(error: Exception) -> str:
+def _format_error_location(error: Exception) -> str:
     """Format the file and line where an import failed: the innermost frame outside the import machinery."""
     if isinstance(error, SyntaxError):  # its message names the place
         return ""

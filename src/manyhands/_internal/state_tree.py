@@ -28,7 +28,7 @@ from torch import Tensor
 from manyhands.errors import BadInput
 
 #: A name that safetensors reserves.
-RESERVED = "__metadata__"
+RESERVED_TENSOR_NAME = "__metadata__"
 _NO_RECORDS: Mapping[str, type] = MappingProxyType({})
 
 
@@ -44,7 +44,7 @@ def encode(state: Any, records: Mapping[str, type] = _NO_RECORDS) -> tuple[Any, 
 def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], records: Mapping[str, type]) -> Any:
     if isinstance(value, Tensor):
         key = "/".join(path).encode("utf-8", "backslashreplace").decode()
-        while key in tensors or key == RESERVED:  # {"a/b": x, "a": {"b": y}}
+        while key in tensors or key == RESERVED_TENSOR_NAME:  # {"a/b": x, "a": {"b": y}}
             key += "'"
         tensors[key] = value
         return {"$tensor": key}
@@ -65,7 +65,9 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], recor
     if isinstance(value, Mapping):
         if all(isinstance(key, str) and not key.startswith("$") for key in value):
             return {key: _encode(item, (*path, key), tensors, records) for key, item in value.items()}
-        pairs = [[_key(key, path), _encode(item, (*path, str(key)), tensors, records)] for key, item in value.items()]
+        pairs = [
+            [_check_key(key, path), _encode(item, (*path, str(key)), tensors, records)] for key, item in value.items()
+        ]
         return {"$dict": pairs}
     kind = f"{type(value).__module__}.{type(value).__qualname__}"
     raise BadInput(
@@ -79,7 +81,7 @@ def _list_fields(record: Any) -> list[str]:
     return list(getattr(record, "_fields", ())) or [field.name for field in dataclasses.fields(record)]
 
 
-def _key(key: Any, path: tuple[str, ...]) -> Any:
+def _check_key(key: Any, path: tuple[str, ...]) -> Any:
     if isinstance(key, bool | str | int) or key is None:
         return key
     raise BadInput(f"State {'/'.join(path) or 'given'} has the key {key!r}: keys are text, integers or None.")

@@ -19,16 +19,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands._internal.renamed import keep_old_names
+
 Array = NDArray[np.float64]
 
 #: Draws of a bootstrap; Efron & Tibshirani, An Introduction to the Bootstrap (1993), recommend 1,000 or more.
-DRAWS = 2000
+NUM_BOOTSTRAP_DRAWS = 2000
 #: Numbers drawn at a time, 8 MB.
-_AT_ONCE = 1_000_000
+_MAX_DRAWN_ELEMENTS = 1_000_000
 #: The quantiles at the ends of a 95 % interval.
-TAILS = (0.025, 0.975)
+INTERVAL_QUANTILES = (0.025, 0.975)
 
 
+@keep_old_names(range_text="format_range")
 @dataclass(frozen=True)
 class Estimate:
     """A value and its 95 % interval; both ends are None if the data do not give one."""
@@ -50,12 +53,12 @@ class Estimate:
         """Apply an increasing ``function`` to the value and to both ends."""
         return Estimate(function(self.value), *map(function, self.ends or ()))
 
-    def range_text(self, text: Callable[[float], str]) -> str:
+    def format_range(self, text: Callable[[float], str]) -> str:
         """Format the interval as ``low … high``, each end by ``text``; empty without an interval."""
         return " … ".join(map(text, self.ends or ()))
 
     def __str__(self) -> str:
-        return f"{short(self.value)} [{self.range_text(short) or 'interval not known'}]"
+        return f"{format_three_digits(self.value)} [{self.format_range(format_three_digits) or 'interval not known'}]"
 
 
 @dataclass(frozen=True)
@@ -74,7 +77,7 @@ class CannotFit:
 Statistic = Callable[..., Any]
 
 
-def short(value: float) -> str:
+def format_three_digits(value: float) -> str:
     """Format a number with three significant digits, without an exponent up to 10¹²."""
     if not math.isfinite(value):
         return "∞" if value > 0 else "−∞" if value < 0 else "unknown"
@@ -83,23 +86,23 @@ def short(value: float) -> str:
     return f"{value:.3g}".replace("-", "−")
 
 
-def interval(value: float, draws: Array | None) -> Estimate:
+def compute_percentile_interval(value: float, draws: Array | None) -> Estimate:
     """Build an estimate from a value and its bootstrap draws. The ends are actual draws, so they can be infinite."""
     if draws is None:
         return Estimate(value)
-    low = float(np.quantile(draws, TAILS[0], method="lower"))
-    high = float(np.quantile(draws, TAILS[1], method="higher"))
+    low = float(np.quantile(draws, INTERVAL_QUANTILES[0], method="lower"))
+    high = float(np.quantile(draws, INTERVAL_QUANTILES[1], method="higher"))
     return Estimate(value, low, high)
 
 
-def portions(draws: int, size: int) -> list[int]:
+def split_draws(draws: int, size: int) -> list[int]:
     """Split ``draws`` of ``size`` numbers each into portions that fit into memory."""
-    rows = max(1, _AT_ONCE // size)
+    rows = max(1, _MAX_DRAWN_ELEMENTS // size)
     return [min(rows, draws - done) for done in range(0, draws, rows)]
 
 
 def bootstrap(
-    values: Iterable[float], statistic: Statistic = np.median, *, draws: int = DRAWS, seed: int = 0
+    values: Iterable[float], statistic: Statistic = np.median, *, draws: int = NUM_BOOTSTRAP_DRAWS, seed: int = 0
 ) -> Estimate | CannotFit:
     """Compute a statistic of repeats with Efron's percentile interval, independently of the order of the values.
 
@@ -118,8 +121,8 @@ def bootstrap(
         return Estimate(value)
     rng = np.random.default_rng(seed)
     n = sample.size
-    drawn = [statistic(sample[rng.integers(0, n, (rows, n))], axis=-1) for rows in portions(draws, n)]
-    return interval(value, np.concatenate(drawn))
+    drawn = [statistic(sample[rng.integers(0, n, (rows, n))], axis=-1) for rows in split_draws(draws, n)]
+    return compute_percentile_interval(value, np.concatenate(drawn))
 
 
 def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFit:
@@ -136,17 +139,17 @@ def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFi
     return bootstrap([a / b for a, b in values])
 
 
-def student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimate:
+def estimate_student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimate:
     """Estimate the mean with Student's interval, up to the quantile ``probability``. One value has no interval."""
     mean = statistics.fmean(sample)
     if len(sample) == 1:
         return Estimate(mean)
-    half = student_t(len(sample) - 1, probability) * statistics.stdev(sample) / math.sqrt(len(sample))
+    half = compute_t_quantile(len(sample) - 1, probability) * statistics.stdev(sample) / math.sqrt(len(sample))
     return Estimate(mean, mean - half, mean + half)
 
 
 @functools.cache
-def student_t(freedom: int, probability: float = 0.975) -> float:
+def compute_t_quantile(freedom: int, probability: float = 0.975) -> float:
     """Compute the quantile of Student's t with ``freedom`` degrees, for ``probability`` from 0.5 to below 1.
 
     Exact up to rounding: it bisects the angle θ = atan(t/√ν), for which Abramowitz & Stegun (1964), 26.7.3 and 26.7.4,

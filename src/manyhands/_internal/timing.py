@@ -2,7 +2,7 @@
 
 There are three remedies:
 
-- Repeat the work and take a robust statistic: `repeat_for`, `repeated`.
+- Repeat the work and take a robust statistic: `repeat_for`, `time_repeatedly`.
 - Alternate the candidates of a comparison in rounds, so that a change of speed affects all: `time_candidates`.
 - Time a fixed reference workload beside the measurements, and compare it with a baseline: `HostSpeed`,
   `compute_slowdown`.
@@ -33,7 +33,7 @@ MAX_LAG = 2.0
 
 
 @contextlib.contextmanager
-def threads(count: int) -> Iterator[None]:
+def use_torch_threads(count: int) -> Iterator[None]:
     """Let torch compute on ``count`` threads inside the context."""
     before = torch.get_num_threads()
     torch.set_num_threads(count)
@@ -71,7 +71,7 @@ def repeat_for(
         run += 1
 
 
-def repeated(
+def time_repeatedly(
     work: Callable[[Any], object],
     seconds: float,
     *,

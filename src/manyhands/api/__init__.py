@@ -6,7 +6,7 @@
     predict     estimate what a plan will cost
     search      rank many plans
     calibrate   measure this machine for predictions
-    outline     resolve a plan without starting it (`outlined`)
+    outline     resolve a plan without starting it (`outline_plan`)
 
 `api.common` holds the stages that they share. In this package a name such as ``train`` is the function, not the module
 of that name: all modules are imported here, so no later import replaces a function.
@@ -14,11 +14,11 @@ of that name: all modules are imported here, so no later import replaces a funct
 
 from manyhands.api.calibrate import calibrate as calibrate
 from manyhands.api.common.resolve_plan import log as log
-from manyhands.api.common.resolve_plan import resolved as resolved
-from manyhands.api.common.resolve_plan import with_engine as with_engine
+from manyhands.api.common.resolve_plan import resolve_engine as resolve_engine
+from manyhands.api.common.resolve_plan import resolve_for_machine as resolve_for_machine
 from manyhands.api.common.run_workers import join_launcher as join_launcher
-from manyhands.api.common.user_objects import built as built
-from manyhands.api.outline import outlined as outlined
+from manyhands.api.common.user_objects import build_model_and_data as build_model_and_data
+from manyhands.api.outline import outline_plan as outline_plan
 from manyhands.api.predict import predict as predict
 from manyhands.api.scale import scale as scale
 from manyhands.api.search import search as search

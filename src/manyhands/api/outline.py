@@ -6,8 +6,8 @@ import os
 from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
-from manyhands.api.common.device_guard import borrowing
-from manyhands.api.common.resolve_plan import Decision
+from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.errors import BadInput
 from manyhands.plan import Plan
 from manyhands.task import Task
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
     from manyhands.training.outline import Outline
 
 
-@borrowing
-def outlined(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLike[str] | None = None) -> Outline:
+@run_with_modules_on_cpu
+def outline_plan(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLike[str] | None = None) -> Outline:
     """Return the plan with everything decided, and what each worker would hold and send.
 
     Nothing is started, except that ``compress=auto`` tries the transport for a moment with real workers.
 
     mh.api.outlined(mh.Task(model="cnn"), mh.Plan(mesh="pipeline=2")).parts[0].cut_B
     """
-    from manyhands.training.outline import outline
+    from manyhands.training.outline import build_outline
 
-    decision = Decision(task, plan or Plan(), starts=False)
+    decision = PlanResolver(task, plan or Plan(), starts=False)
     if decision.plan.workers > MAX_WORKERS_ONE_BY_ONE:
         raise BadInput(
             f"an outline of {decision.plan.workers:,} workers: it lists each of them, and the limit is "
@@ -34,4 +34,4 @@ def outlined(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLik
         )
     decision.build(data_dir)
     decision.complete()
-    return outline(decision.task, decision.plan, decision.notes, decision.model, decision.splits)
+    return build_outline(decision.task, decision.plan, decision.notes, decision.model, decision.splits)

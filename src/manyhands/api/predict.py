@@ -7,11 +7,11 @@ import os
 import time
 from typing import TYPE_CHECKING
 
-from manyhands.api.common.device_guard import borrowing
-from manyhands.api.common.resolve_plan import Decision, priced_machine
+from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.resolve_plan import PlanResolver, load_prediction_cluster
 from manyhands.errors import UnknownName
 from manyhands.plan import Plan
-from manyhands.plan.shares import check_equal
+from manyhands.plan.shares import check_equal_shares
 from manyhands.task import Task
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from manyhands.prediction.step_time import Prediction, Source
 
 
-@borrowing
+@run_with_modules_on_cpu
 def predict(
     task: Task,
     plan: Plan | None = None,
@@ -48,30 +48,31 @@ def predict(
     """
     from manyhands.api.common import trial_run
     from manyhands.prediction import step_time
-    from manyhands.prediction.context import Given
-    from manyhands.prediction.memory.capacity import fits
-    from manyhands.prediction.memory.gpu import gpu_notes
-    from manyhands.prediction.step_time.extrapolation import extrapolated
+    from manyhands.prediction.context import PredictionContext
+    from manyhands.prediction.memory.capacity import find_memory_problem
+    from manyhands.prediction.memory.gpu import list_gpu_memory_notes
+    from manyhands.prediction.step_time.extrapolation import extrapolate_runs
 
-    check_equal(plan)
+    check_equal_shares(plan)
     if compute is not None and compute not in step_time.SOURCES:
         raise UnknownName("source of the computing time", compute, step_time.SOURCES)
-    target, local, notes = priced_machine(cluster)
-    decision = Decision(task, plan or Plan(), None if local else target, starts=False)
+    target, local, notes = load_prediction_cluster(cluster)
+    decision = PlanResolver(task, plan or Plan(), None if local else target, starts=False)
     decision.build(data_dir)
     decision.complete()
     folder = None if data_dir is None else os.fspath(data_dir)
-    context = Given(decision.task, target, decision.model, decision.splits, local, folder)
+    context = PredictionContext(decision.task, target, decision.model, decision.splits, local, folder)
     start, decided = time.perf_counter(), decision.plan
-    memory_needed = step_time.memory_of(context, decided) if memory else None
+    memory_needed = step_time.predict_plan_memory(context, decided) if memory else None
     has_room = memory_needed is None or not (
-        fits(memory_needed, target, decided.workers) or gpu_notes(context, decided, memory_needed)
+        find_memory_problem(memory_needed, target, decided.workers)
+        or list_gpu_memory_notes(context, decided, memory_needed)
     )
-    if cluster is None and compute is None and has_room and trial_run.runs_here(context, decided):
-        estimate = extrapolated(context, decided, trial_run.short_runs(context, decided))
+    if cluster is None and compute is None and has_room and trial_run.can_run_locally(context, decided):
+        estimate = extrapolate_runs(context, decided, trial_run.run_trials(context, decided))
         notes = ()  # nothing is assumed
     else:
-        estimate = step_time.predicted(context, decided, compute=compute, fresh=fresh)
+        estimate = step_time.predict_step(context, decided, compute=compute, fresh=fresh)
     notes = (*notes, *decision.notes, *estimate.notes)
     estimate = dataclasses.replace(estimate, notes=notes, took_s=time.perf_counter() - start)
     return estimate if memory_needed is None else step_time.with_memory(context, estimate, memory_needed)

@@ -9,34 +9,34 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS
-from manyhands._internal.number_checks import is_positive, is_whole
-from manyhands.api.common.device_guard import borrowing
-from manyhands.api.common.resolve_plan import Decision
+from manyhands._internal.number_checks import is_int_at_least, is_positive
+from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.api.predict import predict
 from manyhands.api.simulate import DEFAULT_CLUSTER, simulate
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
 from manyhands.optim import optimizers
-from manyhands.plan import Decided, Plan, strategy_from
+from manyhands.plan import Plan, ResolvedPlan, parse_strategy
 from manyhands.plan.engines import EAGER
-from manyhands.simulation.scaling.result import Curve, Scaling, Size, steps_for
+from manyhands.simulation.scaling.result import Scaling, ScalingCurve, ScalingPoint, compute_steps_to_result
 from manyhands.simulation.scaling.sweep import list_doublings
-from manyhands.task import Task, described
+from manyhands.task import Task, format_spec
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
     from manyhands.simulation.faults.failures import Failures
     from manyhands.simulation.faults.stragglers import Stragglers
-    from manyhands.simulation.simulator import Options
-    from manyhands.simulation.sized.run import Sized
+    from manyhands.simulation.simulator import SimulationOptions
+    from manyhands.simulation.sized.run import SizedRun
 
 #: The largest worker count in the default sweep.
-DEFAULT_WORKERS = 2**17
+DEFAULT_MAX_WORKERS = 2**17
 #: How often the run that looks for a target accuracy is evaluated, if it takes its full length.
-EVALUATIONS = 100
+TARGET_EVALUATIONS = 100
 
 
-@borrowing
+@run_with_modules_on_cpu
 def scale(
     task: Task,
     plan: Plan | None = None,
@@ -72,47 +72,51 @@ def scale(
     reason; if none can, the first reason is raised as `BadInput`.
     """
     from manyhands.cluster import Cluster, load
-    from manyhands.simulation.faults.failures import failures_from
-    from manyhands.simulation.simulator import Options, kinds
+    from manyhands.simulation.faults.failures import parse_failures
+    from manyhands.simulation.simulator import SimulationOptions, parse_straggler_list
 
-    _check(task, workers, critical_batch=critical_batch, price=price_per_worker_hour, compute_s=compute_s)
+    _check_arguments(task, workers, critical_batch=critical_batch, price=price_per_worker_hour, compute_s=compute_s)
     if critical_batch is not None and not grow_batch:
         raise BadInput(
             f"critical_batch={critical_batch:g} with a fixed global batch: it matters only if the batch grows with the "
             "workers. Use --batch-per-worker (grow_batch=True), or leave it out."
         )
-    options = Options(kinds(stragglers), None if failures is None else failures_from(failures), compute_s, update_s)
+    options = SimulationOptions(
+        parse_straggler_list(stragglers), None if failures is None else parse_failures(failures), compute_s, update_s
+    )
     options.check()
     plan = plan or Plan()
     chosen = [
-        strategy_from(s) for s in ([strategies] if isinstance(strategies, str) else strategies or [plan.strategy])
+        parse_strategy(s) for s in ([strategies] if isinstance(strategies, str) else strategies or [plan.strategy])
     ]
     target = cluster if isinstance(cluster, Cluster) else load(cluster)
-    alone = Decision(task, Plan(workers=1, precision=plan.precision, engine=EAGER), target)
+    alone = PlanResolver(task, Plan(workers=1, precision=plan.precision, engine=EAGER), target)
     alone.build(data_dir)
     _check_plans(alone.task, plan, chosen, workers, target, grow_batch=grow_batch)
-    first = _first_run(alone, target, options, data_dir)
-    runs = _Runs(alone, first, target, options, grow_batch, critical_batch, price_per_worker_hour)
+    first = _build_baseline_run(alone, target, options, data_dir)
+    runs = _ScalingRuns(alone, first, target, options, grow_batch, critical_batch, price_per_worker_hour)
     curves, rejected = [], []
     for strategy in dict.fromkeys(chosen):
         sizes = []
-        for count in runs.counts() if workers is None else sorted(set(workers)):
+        for count in runs.list_worker_counts() if workers is None else sorted(set(workers)):
             if progress is not None:
                 progress(f"simulating {strategy} with workers={count}")
             try:
-                sizes.append(runs.size(replace(plan, strategy=strategy, workers=count, engine=EAGER)))
+                sizes.append(runs.simulate_plan(replace(plan, strategy=strategy, workers=count, engine=EAGER)))
             except BadInput as error:
                 rejected.append((str(strategy), count, str(error)))
         if sizes:
-            curves.append(Curve(tuple(sizes), str(strategy)))
+            curves.append(ScalingCurve(tuple(sizes), str(strategy)))
     if not curves:
         raise BadInput(rejected[0][2])
-    title = f"{described(task.model)} on {alone.splits.name}, on {target.name}"
-    return Scaling(title, tuple(curves), tuple(runs.assumptions()), tuple(rejected))
+    title = f"{format_spec(task.model)} on {alone.splits.name}, on {target.name}"
+    return Scaling(title, tuple(curves), tuple(runs.describe_assumptions()), tuple(rejected))
 
 
-def _check(task: Task, workers: Sequence[int] | None, **positive: float | None) -> None:
-    listed = isinstance(workers, Sequence) and workers and all(is_whole(n, 1) and n <= MAX_WORKERS for n in workers)
+def _check_arguments(task: Task, workers: Sequence[int] | None, **positive: float | None) -> None:
+    listed = (
+        isinstance(workers, Sequence) and workers and all(is_int_at_least(n, 1) and n <= MAX_WORKERS for n in workers)
+    )
     if workers is not None and not listed:
         raise BadInput(f"workers={workers!r}: it is a list of integers from 1 to {MAX_WORKERS:,}, e.g. 1,8,64.")
     for name, value in positive.items():
@@ -126,15 +130,17 @@ def _check_plans(
     task: Task, plan: Plan, chosen: list[Strategy], workers: Sequence[int] | None, cluster: Cluster, *, grow_batch: bool
 ) -> None:
     """Raise the first error if no plan can run, before one worker is timed or trained."""
-    from manyhands.simulation.costs.exchange import Prices
-    from manyhands.simulation.simulator import refuse_cuts
+    from manyhands.simulation.costs.exchange import ExchangeCosts
+    from manyhands.simulation.simulator import check_whole_replicas
 
     errors = []
-    for strategy, count in itertools.product(chosen, sorted(workers or list_doublings(1, DEFAULT_WORKERS))):
+    for strategy, count in itertools.product(chosen, sorted(workers or list_doublings(1, DEFAULT_MAX_WORKERS))):
         grown = replace(task, batch_size=task.batch_size * (count if grow_batch else 1))
         try:
-            refuse_cuts(Decision(grown, replace(plan, strategy=strategy, workers=count, engine=EAGER), cluster).plan)
-            Prices(cluster, count)  # rejects a cluster that lacks a link
+            check_whole_replicas(
+                PlanResolver(grown, replace(plan, strategy=strategy, workers=count, engine=EAGER), cluster).plan
+            )
+            ExchangeCosts(cluster, count)  # rejects a cluster that lacks a link
         except BadInput as error:
             errors.append(error)
         else:
@@ -142,78 +148,82 @@ def _check_plans(
     raise errors[0]
 
 
-def _first_run(alone: Decision, cluster: Cluster, options: Options, data_dir: str | os.PathLike[str] | None) -> Sized:
+def _build_baseline_run(
+    alone: PlanResolver, cluster: Cluster, options: SimulationOptions, data_dir: str | os.PathLike[str] | None
+) -> SizedRun:
     """Build the single-worker run that defines the result to reach."""
-    from manyhands.simulation.costs.compute import StepCost
-    from manyhands.simulation.replica import sizes_of
-    from manyhands.simulation.simulator import sized_of
+    from manyhands.simulation.costs.compute import ComputeCost
+    from manyhands.simulation.replica import describe_flat_buffers
+    from manyhands.simulation.simulator import build_sized_run
 
     task, batch = alone.task, alone.task.batch_size
     optimizer = optimizers.build(task.optimizer, alone.model)
-    buffer_specs = sizes_of(alone.model, optimizer)
+    buffer_specs = describe_flat_buffers(alone.model, optimizer)
     compute_s, update_s = options.compute_s, options.update_s or 0.0
     if compute_s is None:
         one_step = replace(task, epochs=None, steps=1, target_accuracy=None)
         parts = predict(one_step, alone.asked, cluster, data_dir=data_dir).summary.step_parts_s
         assert parts is not None
         compute_s, update_s, batch = parts.compute, parts.update, min(batch, len(alone.splits.train))
-    cost = StepCost(compute_s, update_s, batch, sum(piece.numel for piece in buffer_specs))
-    run = sized_of(task, alone.plan, cluster, options, alone.splits, buffer_specs, optimizer, cost)
+    cost = ComputeCost(compute_s, update_s, batch, sum(piece.numel for piece in buffer_specs))
+    run = build_sized_run(task, alone.plan, cluster, options, alone.splits, buffer_specs, optimizer, cost)
     if task.target_accuracy is None:
         return run
-    every = max(1, run.extent()[0] // EVALUATIONS)
+    every = max(1, run.count_steps_and_samples()[0] // TARGET_EVALUATIONS)
     trained = simulate(task, alone.asked, cluster, compute_s=compute_s, evaluate=every, data_dir=data_dir).summary
     if (trained.test_accuracy or 0.0) < task.target_accuracy:
         raise BadInput(
             f"target_accuracy={task.target_accuracy}: one worker must reach it, but had "
             f"{trained.test_accuracy or 0:.3f} after {trained.steps:,} steps. Train for longer, or lower the target."
         )
-    return run.cut_to(trained.steps)
+    return run.truncate(trained.steps)
 
 
 @dataclass(frozen=True)
-class _Runs:
+class _ScalingRuns:
     """Derives the runs of many workers from the ``first``, which has one."""
 
-    alone: Decision
-    first: Sized
+    alone: PlanResolver
+    first: SizedRun
     cluster: Cluster
-    options: Options
+    options: SimulationOptions
     grow_batch: bool
     critical_batch: float | None
     price: float | None
 
-    def counts(self) -> tuple[int, ...]:
+    def list_worker_counts(self) -> tuple[int, ...]:
         """List powers of two, up to one sample per worker, or up to the whole run in one batch."""
-        useful = self.first.extent()[0] if self.grow_batch else self.first.batch_size
-        max_workers = min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS)
+        useful = self.first.count_steps_and_samples()[0] if self.grow_batch else self.first.batch_size
+        max_workers = min(useful, self.cluster.devices or DEFAULT_MAX_WORKERS, DEFAULT_MAX_WORKERS)
         return tuple(count for count in list_doublings(1, max_workers) if count.bit_count() == 1)
 
-    def size(self, plan: Plan) -> Size:
+    def simulate_plan(self, plan: Plan) -> ScalingPoint:
         """Simulate one plan."""
-        from manyhands.simulation.faults.failures import mean_wall
+        from manyhands.simulation.faults.failures import compute_expected_timeline
         from manyhands.simulation.faults.stragglers import Delays
         from manyhands.simulation.sized import large
 
         first, workers, failures = self.first, plan.workers or 1, self.options.failures
         batch = first.batch_size * (workers if self.grow_batch else 1)
-        steps = steps_for(batch, first.batch_size, first.extent()[0], self.critical_batch)
+        steps = compute_steps_to_result(
+            batch, first.batch_size, first.count_steps_and_samples()[0], self.critical_batch
+        )
         run = replace(
-            first.cut_to(steps),
-            strategy=self._decided(plan, batch).strategy,
+            first.truncate(steps),
+            strategy=self._resolve_plan(plan, batch).strategy,
             workers=workers,
             samples=batch if self.grow_batch else first.samples,
             batch_size=batch,
             delays=Delays(self.options.stragglers, workers, self.alone.task.seed),
-            shares_memory=self.cluster.nodes_for(workers) == 1,
+            shares_memory=self.cluster.count_nodes(workers) == 1,
         )
         outcome = large.run(run, self.cluster)
-        work_s = max(outcome.clocks.last) + large.last_mean_s(run, self.cluster)
-        time_s = work_s if failures is None else mean_wall(work_s, failures, workers).wall_s[-1]
+        work_s = max(outcome.clocks.last) + large.estimate_final_average_s(run, self.cluster)
+        time_s = work_s if failures is None else compute_expected_timeline(work_s, failures, workers).wall_s[-1]
         hours = workers * time_s / 3600
-        return Size(
+        return ScalingPoint(
             workers=workers,
-            sites=self.cluster.sites_for(workers),
+            sites=self.cluster.count_sites(workers),
             global_batch=batch,
             steps=steps,
             step_s=work_s / steps,
@@ -224,20 +234,20 @@ class _Runs:
             approximations=tuple(outcome.approximations),
         )
 
-    def _decided(self, plan: Plan, batch: int) -> Decided:
-        from manyhands.simulation.simulator import refuse_cuts
+    def _resolve_plan(self, plan: Plan, batch: int) -> ResolvedPlan:
+        from manyhands.simulation.simulator import check_whole_replicas
 
-        decision = Decision(replace(self.alone.task, batch_size=batch), plan, self.cluster)
-        refuse_cuts(decision.plan)
+        decision = PlanResolver(replace(self.alone.task, batch_size=batch), plan, self.cluster)
+        check_whole_replicas(decision.plan)
         decision.model, decision.splits = self.alone.model, self.alone.splits
         decision.complete(simulated=True)
         return decision.plan
 
-    def assumptions(self) -> Iterator[str]:
+    def describe_assumptions(self) -> Iterator[str]:
         """Yield the assumptions behind the estimates, one sentence each."""
         first, options, accuracy = self.first, self.options, self.alone.task.target_accuracy
         result = "what" if accuracy is None else f"an accuracy of {accuracy:g}, which"
-        steps, samples = first.extent()
+        steps, samples = first.count_steps_and_samples()
         batch = f"{'' if self.grow_batch or samples == steps * first.batch_size else 'up to '}{first.batch_size:,}"
         yield f"The result is {result} one worker reaches in {steps:,} step{'s' * (steps > 1)} of {batch} samples."
         if self.critical_batch is not None:

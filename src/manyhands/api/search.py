@@ -13,40 +13,40 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands._internal.host import cpus
-from manyhands.api.common.device_guard import borrowing
-from manyhands.api.common.loader_processes import with_fetchers
-from manyhands.api.common.metric_checks import judged, with_best
-from manyhands.api.common.resolve_plan import facts, priced_machine
-from manyhands.api.common.user_objects import built, with_its_batches
-from manyhands.communication import transport_named
-from manyhands.data.stream import Stream
+from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.loader_processes import resolve_fetchers
+from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
+from manyhands.api.common.resolve_plan import collect_plan_environment, load_prediction_cluster
+from manyhands.api.common.user_objects import adopt_loader_batch_size, build_model_and_data
+from manyhands.communication import get_transport
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, UnknownName
 from manyhands.interfaces import Strategy
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
 from manyhands.launch.interruption import Terminated
 from manyhands.models import metric_functions, metrics
-from manyhands.plan import Plan, Resolved, resolve
+from manyhands.plan import Plan, PlanResolution, resolve
 from manyhands.plan.engines import AUTO, EAGER
-from manyhands.plan.shares import check_equal
+from manyhands.plan.shares import check_equal_shares
 from manyhands.task import Task
-from manyhands.training.evaluation.best import OWN, more_is_better
+from manyhands.training.evaluation.best import BUILTIN_METRICS, is_higher_better
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
-    from manyhands.prediction.context import Given
-    from manyhands.prediction.search.findings import Samples
+    from manyhands.prediction.context import PredictionContext
+    from manyhands.prediction.search.findings import SamplesToTarget
     from manyhands.prediction.search.ranking import Ranking
     from manyhands.prediction.step_time import Source
-    from manyhands.simulation.scaling.target import Target
+    from manyhands.simulation.scaling.target import MetricTarget
 
 #: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
-SECONDS = 50.0
+DEFAULT_SEARCH_S = 50.0
 #: A search checks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
 ANSWER_EVERY_S = 0.05
 
 
-@borrowing
+@run_with_modules_on_cpu
 def search(
     task: Task,
     cluster: Cluster | str | os.PathLike[str] | None = None,
@@ -62,7 +62,7 @@ def search(
     measure: int = 0,
     limit: int = 1000,
     price_per_worker_hour: float | None = None,
-    study: Samples | None = None,
+    study: SamplesToTarget | None = None,
     compute: Source | None = None,
     fresh: bool = False,
     data_dir: str | os.PathLike[str] | None = None,
@@ -92,24 +92,24 @@ def search(
 
     Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.
     """
-    from manyhands.api.common.search_stages import Stages
+    from manyhands.api.common.search_stages import SearchStages
     from manyhands.prediction import step_time
     from manyhands.prediction.auto import engine_choice
-    from manyhands.prediction.context import Given
+    from manyhands.prediction.context import PredictionContext
     from manyhands.prediction.search import costs, ranker, space
-    from manyhands.prediction.search.findings import Findings
-    from manyhands.prediction.search.target import parse
+    from manyhands.prediction.search.findings import SearchState
+    from manyhands.prediction.search.target import parse_target
 
     start = time.monotonic()
-    check_equal(plan)
+    check_equal_shares(plan)
     if compute is not None and compute not in step_time.SOURCES:
         raise UnknownName("source of the computing time", compute, step_time.SOURCES)
-    if environment.launched() is not None:
+    if environment.detect_launcher() is not None:
         raise BadInput(
             "search under a launcher: one process considers any number of workers. Start it without a launcher."
         )
-    machine, local, assumptions = priced_machine(cluster)
-    ranker.check(
+    machine, local, assumptions = load_prediction_cluster(cluster)
+    ranker.check_search_options(
         measure=measure,
         limit=limit,
         price=price_per_worker_hour,
@@ -119,8 +119,8 @@ def search(
         seconds=seconds,
         target=target,
     )
-    goal = None if target is None else parse(target)
-    lists = space.check(
+    goal = None if target is None else parse_target(target)
+    lists = space.parse_search_lists(
         workers=workers,
         threads=threads,
         strategies=strategies,
@@ -130,28 +130,32 @@ def search(
         recompute=recompute,
     )
     base, by_runs = plan or Plan(), cluster is None and compute is None
-    plans = space.asked(lists, machine, here=local, cores=cpus.cores(), most=task.batch_size, base=base, limit=limit)
-    facts(task)  # rejects an invalid task
-    forks = base.transport == AUTO or transport_named(base.transport).forked()
+    plans = space.list_plans(
+        lists, machine, here=local, cores=cpus.count_usable_cores(), most=task.batch_size, base=base, limit=limit
+    )
+    collect_plan_environment(task)  # rejects an invalid task
+    forks = base.transport == AUTO or get_transport(base.transport).uses_fork_server()
     if by_runs and forks and any(each.workers != 1 for each in plans):
         fork_server.start()  # in parallel to what this process does first
-    model, splits = built(task, None if data_dir is None else Path(data_dir))
-    task = with_its_batches(task, splits)
+    model, splits = build_model_and_data(task, None if data_dir is None else Path(data_dir))
+    task = adopt_loader_batch_size(task, splits)
     if base.engine not in (AUTO, EAGER):
-        engine_choice.check(task, base, model, splits)
-    context = Given(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
+        engine_choice.check_engine(task, base, model, splits)
+    context = PredictionContext(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
     notes: list[str] = []
     if goal is not None:
-        context, goal = _checked(context, goal)
+        context, goal = _check_target(context, goal)
     elif study is None and task.target_accuracy is not None:
         try:
-            context, goal = _checked(context, parse(f"accuracy={task.target_accuracy}"))
+            context, goal = _check_target(context, parse_target(f"accuracy={task.target_accuracy}"))
         except BadInput as e:  # the task may be meant for `train`, where this is no error either
             notes.append(f"plans are ranked by the time of an epoch. {e}")
-    findings, estimator = Findings(study), costs.Costs(context, compute=compute, fresh=fresh)
-    findings.decide(plans, _decider(context, notes, by_runs=by_runs, runs=by_runs or measure > 0))
-    seconds = seconds or (SECONDS if by_runs or goal is not None else math.inf)  # a model's work has its own limits
-    stages = Stages(context, findings, estimator, start + seconds, any_engine=by_runs and base.engine == AUTO)
+    findings, estimator = SearchState(study), costs.ModeledPlanCosts(context, compute=compute, fresh=fresh)
+    findings.decide(plans, _make_resolver(context, notes, by_runs=by_runs, runs=by_runs or measure > 0))
+    seconds = seconds or (
+        DEFAULT_SEARCH_S if by_runs or goal is not None else math.inf
+    )  # a model's work has its own limits
+    stages = SearchStages(context, findings, estimator, start + seconds, any_engine=by_runs and base.engine == AUTO)
 
     def answer(not_reached: str) -> Ranking:
         ranking = findings.ranking(machine.name, not_reached)
@@ -166,21 +170,27 @@ def search(
             target=str(goal) if goal is not None and ranking.by == "target" else None,
         )
 
-    work = itertools.chain(stages.by_runs(goal) if by_runs else stages.by_model(goal), stages.run_best(measure))
+    work = itertools.chain(
+        stages.search_by_runs(goal) if by_runs else stages.search_by_model(goal), stages.run_best(measure)
+    )
     try:
-        _announcing(work, lambda: answer("its turn has not come yet."), on_answer)
-        if stages.hurried:
+        _run_and_report(work, lambda: answer("its turn has not come yet."), on_answer)
+        if stages.ran_out_of_time:
             notes.append(
                 "the time was too short for all of the search; more seconds (--seconds) may find a better plan"
             )
-        return ranker.with_memory(answer("the search had no time left. Give it more seconds (--seconds)."), estimator)
+        return ranker.add_memory_estimates(
+            answer("the search had no time left. Give it more seconds (--seconds)."), estimator
+        )
     except KeyboardInterrupt as e:
         if isinstance(e, Terminated) or not findings.entries:
             raise
         return dataclasses.replace(answer("the search was interrupted."), interrupted=True)
 
 
-def _announcing(work: Iterable[None], answer: Callable[[], Ranking], report: Callable[[Ranking], None] | None) -> None:
+def _run_and_report(
+    work: Iterable[None], answer: Callable[[], Ranking], report: Callable[[Ranking], None] | None
+) -> None:
     """Run ``work``, and ``report`` the ranking whenever its best plan or its criterion changes."""
     reported, checked_at = None, -math.inf
     for _ in work:
@@ -192,24 +202,26 @@ def _announcing(work: Iterable[None], answer: Callable[[], Ranking], report: Cal
             report(ranking)
 
 
-def _decider(context: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
+def _make_resolver(
+    context: PredictionContext, notes: list[str], *, by_runs: bool, runs: bool
+) -> Callable[[Plan], PlanResolution]:
     """Return a function that resolves a plan as `train` would.
 
     ``by_runs``: leave the engine open, since runs will choose it. ``runs``: the plan may be run, so choose its
     fetchers.
     """
-    from manyhands.prediction.auto.engine_choice import choose
+    from manyhands.prediction.auto.engine_choice import choose_engine
 
     task = context.task
-    facts_for = functools.cache(lambda nodes: facts(task, nodes=nodes))
+    facts_for = functools.cache(lambda nodes: collect_plan_environment(task, nodes=nodes))
 
-    def decide(asked: Plan) -> Resolved:
-        resolved = resolve(asked, facts_for(None if context.here else context.cluster.nodes_for(asked.workers or 1)))
+    def decide(asked: Plan) -> PlanResolution:
+        resolved = resolve(asked, facts_for(None if context.here else context.cluster.count_nodes(asked.workers or 1)))
         if runs:
-            resolved = with_fetchers(resolved, task, context.splits)
+            resolved = resolve_fetchers(resolved, task, context.splits)
         if by_runs or resolved.plan.engine != AUTO:
             return resolved
-        choice = choose(context.model)
+        choice = choose_engine(context.model)
         if choice.note and choice.note not in notes:
             notes.append(choice.note)
         return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=choice.engine))
@@ -217,22 +229,22 @@ def _decider(context: Given, notes: list[str], *, by_runs: bool, runs: bool) -> 
     return decide
 
 
-def _checked(context: Given, target: Target) -> tuple[Given, Target]:
+def _check_target(context: PredictionContext, target: MetricTarget) -> tuple[PredictionContext, MetricTarget]:
     """Add the target's metric to the task and set its direction; raise `BadInput` if it cannot be simulated."""
-    task, metric, asked = with_best(context.task, target.figure), target.figure, f"target {target}"
-    if isinstance(context.splits.train, Stream):
+    task, metric, asked = add_best_metric(context.task, target.figure), target.figure, f"target {target}"
+    if isinstance(context.splits.train, SampleStream):
         raise BadInput(
             f"{asked} with data {context.splits.name}, a stream: learning is simulated on numbered samples. Use a data "
             "set that has them, or leave the target out."
         )
-    probe = judged(task, context.model, context.splits)
-    values = {"test_loss": 0.0, "test_accuracy": None if probe.no_accuracy else 0.0, **(probe.metrics or {})}
-    if probe.blind or values.get(metric, 0.0) is None:
-        reason = probe.blind or probe.no_accuracy or "its first samples gave none"
-        advice = "Give data=(train, test)" if probe.blind else "Use e.g. target loss=0.3"
+    probe = probe_metrics(task, context.model, context.splits)
+    values = {"test_loss": 0.0, "test_accuracy": None if probe.no_accuracy_reason else 0.0, **(probe.metrics or {})}
+    if probe.no_evaluation_reason or values.get(metric, 0.0) is None:
+        reason = probe.no_evaluation_reason or probe.no_accuracy_reason or "its first samples gave none"
+        advice = "Give data=(train, test)" if probe.no_evaluation_reason else "Use e.g. target loss=0.3"
         raise BadInput(f"{asked}: it is measured on the test set, and {reason}. {advice}, or leave the target out.")
-    if metric not in OWN and probe.metrics is not None and metric not in probe.metrics:
+    if metric not in BUILTIN_METRICS and probe.metrics is not None and metric not in probe.metrics:
         names = dict.fromkeys(("accuracy", "loss", *probe.metrics, *metric_functions))
         raise UnknownName("metric for a target", metric, names, also="Add others with metrics= (--metrics).")
-    higher = more_is_better(metric, metrics.build(task.metrics))
+    higher = is_higher_better(metric, metrics.build(task.metrics))
     return dataclasses.replace(context, task=task), dataclasses.replace(target, higher=higher)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
 from manyhands._internal.number_checks import check_memory, format_integer
-from manyhands.api.common.device_guard import borrowing
-from manyhands.api.common.metric_checks import judged, target_note
-from manyhands.api.common.resolve_plan import Decision, log
+from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.metric_checks import format_target_warning, probe_metrics
+from manyhands.api.common.resolve_plan import PlanResolver, log
 from manyhands.communication.topology import Mesh
-from manyhands.data.stream import Stream
-from manyhands.engines.native import end_native
+from manyhands.data.stream import SampleStream
+from manyhands.engines.native import stop_native_engine
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.plan import Plan
@@ -31,7 +31,7 @@ DEFAULT_CLUSTER = "ethernet_10g"
 _USE_SIZES = f"Use sizes=True (--sizes) for times and traffic of up to {MAX_WORKERS:,} workers."
 
 
-@borrowing
+@run_with_modules_on_cpu
 def simulate(
     task: Task,
     plan: Plan | None = None,
@@ -70,11 +70,11 @@ def simulate(
     """
     from manyhands.cluster import Cluster, load
     from manyhands.simulation import simulator
-    from manyhands.simulation.faults.failures import failures_from
+    from manyhands.simulation.faults.failures import parse_failures
 
-    options = simulator.Options(
-        simulator.kinds(stragglers),
-        None if failures is None else failures_from(failures),
+    options = simulator.SimulationOptions(
+        simulator.parse_straggler_list(stragglers),
+        None if failures is None else parse_failures(failures),
         compute_s,
         update_s,
         sizes,
@@ -87,12 +87,12 @@ def simulate(
     plan = plan or Plan()
     if not sizes:
         _check_worker_count(plan)
-    decision = Decision(task, plan, target)
+    decision = PlanResolver(task, plan, target)
     decision.build(data_dir)
     if not sizes:
         _check_replica_memory(decision)
     task, splits = decision.task, decision.splits
-    if isinstance(splits.train, Stream) and not sizes:
+    if isinstance(splits.train, SampleStream) and not sizes:
         raise BadInput(
             f"simulate with data {splits.name}, a stream: virtual workers read samples by number. Use a data set with "
             "numbered samples, or sizes=True (--sizes) if times and traffic are enough."
@@ -103,7 +103,7 @@ def simulate(
     for note in (
         *decision.notes,
         ema_note,
-        target_note(task, judged(task, decision.model, splits)) if needs_metrics else "",
+        format_target_warning(task, probe_metrics(task, decision.model, splits)) if needs_metrics else "",
     ):
         if note:
             log.warning("%s", note)
@@ -112,9 +112,9 @@ def simulate(
             "sizes with seconds or target_accuracy: a run without values needs a fixed length. Give steps or epochs."
         )
     try:
-        simulation = simulator.simulated(task, decision.plan, target, options, decision.model, splits)
+        simulation = simulator.run_simulation(task, decision.plan, target, options, decision.model, splits)
     finally:
-        end_native(decision.model)
+        stop_native_engine(decision.model)
     if trace is not None:
         assert simulation.trace is not None
         simulation.trace.write(Path(trace))
@@ -130,8 +130,8 @@ def _check_worker_count(plan: Plan) -> None:
         )
 
 
-def _check_replica_memory(decision: Decision) -> None:
+def _check_replica_memory(decision: PlanResolver) -> None:
     workers = decision.plan.workers
     size_B = workers * sum(p.numel() * p.element_size() for p in decision.model.parameters())
     what = f"simulate with values: the parameters of {workers:,} workers"
-    check_memory(what, size_B, _USE_SIZES, memory_B=environment.memory_B())
+    check_memory(what, size_B, _USE_SIZES, memory_B=environment.get_memory_B())

@@ -12,34 +12,41 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import cpus
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.api.common.add_worker import run_with_joins
-from manyhands.api.common.device_guard import borrowing
-from manyhands.api.common.metric_checks import Judged, check_best, check_figure, judged, target_note, with_best
+from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.metric_checks import (
+    MetricProbe,
+    add_best_metric,
+    check_keep_best,
+    check_metric_available,
+    format_target_warning,
+    probe_metrics,
+)
 from manyhands.api.common.request_check import adopt_outputs, check_same_request
-from manyhands.api.common.resolve_plan import Decision, log, log_notes
-from manyhands.api.common.run_workers import check_folder, holding, joined
-from manyhands.communication import transport_named
+from manyhands.api.common.resolve_plan import PlanResolver, log, log_notes
+from manyhands.api.common.run_workers import check_folder, lock_run_folder, run_under_launcher
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.data.loaders.random_state import seed_pythons
+from manyhands.data.loaders.random_state import seed_python_and_numpy
 from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, load_state
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
-from manyhands.models.multiple_inputs import as_it_was
-from manyhands.plan import Decided, Plan
+from manyhands.models.multiple_inputs import remove_unpack_hook
+from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.task import Task
-from manyhands.training.callbacks import check as check_callbacks
+from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
-from manyhands.training.evaluation.best import Best
+from manyhands.training.evaluation.best import BestEvaluation
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging import trackers
 from manyhands.training.results import RunOutcome
-from manyhands.training.run import Options
+from manyhands.training.run import RunOptions
 from manyhands.training.sampling import batchnorm_min_batch
-from manyhands.training.setup import signature
+from manyhands.training.setup import get_data_signature
 
 
 @dataclass(frozen=True)
@@ -53,7 +60,7 @@ class Result:
     out: Path | None
     notes: tuple[str, ...] = ()
     state: Mapping[str, Any] = field(default_factory=dict, repr=False)  # the final state_dict
-    best: Best | None = None  # the best evaluation, if ``keep_best`` or ``patience`` is given
+    best: BestEvaluation | None = None  # the best evaluation, if ``keep_best`` or ``patience`` is given
     ema: Mapping[str, Any] | None = field(default=None, repr=False)  # the averaged weights, as a state_dict
 
 
@@ -85,7 +92,7 @@ class LastCheckpointNotWritten(CheckpointNotWritten):
         )
 
 
-@borrowing
+@run_with_modules_on_cpu
 def train(
     task: Task,
     plan: Plan | None = None,
@@ -137,56 +144,56 @@ def train(
     _check_evaluation(evaluate, task)
     if resume and out is None:
         raise BadInput("resume without out: name the folder of the run to continue, e.g. out='runs/first' (--out).")
-    if checkpoint not in ("epoch", "end") and not is_whole(checkpoint, 1):
+    if checkpoint not in ("epoch", "end") and not is_int_at_least(checkpoint, 1):
         raise BadInput(f"checkpoint={checkpoint!r}: it is epoch, end, or a positive integer number of steps.")
-    if not is_whole(keep, 1):
+    if not is_int_at_least(keep, 1):
         raise BadInput(f"keep={keep!r}: the number of checkpoints to keep is a positive integer.")
-    check_best(keep_best, patience, evaluate, kept=out is not None)
-    task = with_best(task, keep_best)
+    check_keep_best(keep_best, patience, evaluate, kept=out is not None)
+    task = add_best_metric(task, keep_best)
     folder = None if out is None else Path(out)
     plan = plan or Plan()
     inherited: Defaults = {}
     if resume and folder is not None:
         task, plan, inherited = migrations.restore_request(task, plan, folder)
-    decision = Decision(task, plan, resumed=folder if resume else None)
-    started = environment.launched()
+    decision = PlanResolver(task, plan, resumed=folder if resume else None)
+    started = environment.detect_launcher()
     under_launcher = started is not None and started.size > 1
     if not under_launcher:
         check_folder(folder, resume)  # before anything is loaded; the folder is locked further below
-    tracker_names = trackers.named(log, kept=out is not None)
+    tracker_names = trackers.parse_trackers(log, kept=out is not None)
     check_callbacks(callbacks, "" if under_launcher else decision.plan.transport)
-    if not under_launcher and transport_named(decision.plan.transport).forked():
+    if not under_launcher and get_transport(decision.plan.transport).uses_fork_server():
         fork_server.start()  # in parallel to what this process does first
     if under_launcher:  # ranks compare their data, so a factory has to draw what it will draw in `prepare`
-        seed_pythons(task.seed)
+        seed_python_and_numpy(task.seed)
     decision.build(data_dir)
     task, model, splits = decision.task, decision.model, decision.splits
     if folder is not None:
         check_model_storable(model)
-    batchnorm_min_batch.check(task, model, splits)
+    batchnorm_min_batch.check_batch_sizes(task, model, splits)
     decision.complete(launched=under_launcher)
     for note in migrations.describe_restored(task, plan, inherited) if inherited else ():
         decision.note(note)
     best_metric = keep_best or ("test_loss" if patience else None)
     needs_metrics = best_metric is not None or task.metrics is not None or task.target_accuracy is not None
-    expected = judged(task, model, splits) if needs_metrics else Judged()
+    expected = probe_metrics(task, model, splits) if needs_metrics else MetricProbe()
     if best_metric is not None:
-        check_figure(best_metric, expected, averaged=task.ema is not None)
-    if warning := target_note(task, expected):
+        check_metric_available(best_metric, expected, averaged=task.ema is not None)
+    if warning := format_target_warning(task, expected):
         decision.note(warning)
     run_options: dict[str, Any] = {"evaluate": evaluate, "checkpoint": checkpoint, "keep": keep}
     optional = {"keep_best": keep_best, "patience": patience, "log": tracker_names}
     run_options |= {name: value for name, value in optional.items() if value is not None}
-    options = Options(
+    options = RunOptions(
         out=None if folder is None else str(folder),
         resume=resume,
         data_dir=None if data_dir is None else os.fspath(data_dir),
         **run_options,
         judge=best_metric,
         progress=progress,
-        described="" if folder is None else _plan_file(decision, run_options, inherited),
+        described="" if folder is None else _format_plan_file(decision, run_options, inherited),
         inherited=format_defaults(inherited),
-        data=signature(splits),
+        data=get_data_signature(splits),
         trace=None if trace is None else os.path.abspath(trace),
         warned=bool(warning),
     )
@@ -194,30 +201,30 @@ def train(
     log_notes(logged_notes)
 
     def plan_file() -> str:
-        return _plan_file(decision, run_options, inherited)
+        return _format_plan_file(decision, run_options, inherited)
 
     if not under_launcher:
-        with holding(folder, resume, trace):
+        with lock_run_folder(folder, resume, trace):
             outcome = run_with_joins(decision, options, callbacks=callbacks, plan_file=plan_file)
-            return _result(decision, folder, outcome)
+            return _build_result(decision, folder, outcome)
 
-    def compare(comm: Communicator) -> Options:
+    def compare(comm: Communicator) -> RunOptions:
         adopted = adopt_outputs(options, comm)
         check_same_request(decision, adopted, callbacks, comm)
         return adopted
 
-    def settle(comm: Communicator, adopted: Options) -> tuple[Decided, Options]:
+    def settle(comm: Communicator, adopted: RunOptions) -> tuple[ResolvedPlan, RunOptions]:
         """Resolve the options that the launcher's ranks have to measure together."""
         decision.complete(comm)
         log_notes([note for note in decision.notes if note not in logged_notes])
         return decision.plan, adopted if folder is None else dataclasses.replace(adopted, described=plan_file())
 
     request = TrainRequest(task, decision.plan, callbacks)
-    return _result(decision, folder, joined(request, options, compare=compare, settle=settle))
+    return _build_result(decision, folder, run_under_launcher(request, options, compare=compare, settle=settle))
 
 
 def _check_evaluation(evaluate: str | int, task: Task) -> None:
-    if evaluate not in ("epoch", "end", "never") and not is_whole(evaluate, 1):
+    if evaluate not in ("epoch", "end", "never") and not is_int_at_least(evaluate, 1):
         raise BadInput(f"evaluate={evaluate!r}: it is epoch, end, never, or a positive integer number of steps.")
     if task.target_accuracy is not None and evaluate in ("end", "never"):
         raise BadInput(
@@ -226,7 +233,7 @@ def _check_evaluation(evaluate: str | int, task: Task) -> None:
         )
 
 
-def _plan_file(decision: Decision, run_options: Mapping[str, Any], inherited: Defaults) -> str:
+def _format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], inherited: Defaults) -> str:
     """Return ``plan.toml``: the decided plan, and the requested options and defaults, which a resume has to keep."""
     import tomli_w
 
@@ -236,18 +243,18 @@ def _plan_file(decision: Decision, run_options: Mapping[str, Any], inherited: De
         "plan": decision.plan.as_table(),
         "asked": {k: v for k, v in decision.asked.as_table().items() if v != defaults.get(k)},
         "run": dict(run_options),
-        "machine": machine(),
+        "machine": describe_machine(),
     }
     left_out = format_defaults(migrations.collect_defaults(tables, inherited))
     return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})
 
 
-def machine() -> dict[str, Any]:
+def describe_machine() -> dict[str, Any]:
     """Return ``[machine]`` of ``plan.toml``: where the run took place."""
     import platform
 
     return {
-        "cores": cpus.cores(),
+        "cores": cpus.count_usable_cores(),
         "processor": platform.machine(),
         "system": platform.platform(),
         "python": platform.python_version(),
@@ -255,13 +262,13 @@ def machine() -> dict[str, Any]:
     }
 
 
-def _result(decision: Decision, folder: Path | None, outcome: RunOutcome | None) -> Result:
+def _build_result(decision: PlanResolver, folder: Path | None, outcome: RunOutcome | None) -> Result:
     plan, notes, model = decision.plan, decision.notes, decision.model
     if outcome is None:  # under a launcher, on a rank other than 0
         return Result(model=None, plan=plan, summary=None, history=[], out=folder, notes=notes)
     summary = Measurement.from_dict(outcome.summary)
     load_state(model, outcome.model)
-    as_it_was(model)
+    remove_unpack_hook(model)
     result = Result(
         model=model,
         plan=plan,

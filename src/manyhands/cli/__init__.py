@@ -18,9 +18,9 @@ from collections.abc import Sequence
 
 from manyhands.cli import options, output
 from manyhands.cli.commands import COMMANDS
-from manyhands.cli.output import INTERRUPTED
+from manyhands.cli.output import EXIT_INTERRUPTED
 from manyhands.errors import ManyhandsError
-from manyhands.launch.interruption import terminating
+from manyhands.launch.interruption import interrupt_on_sigterm
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -33,19 +33,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
             reconfigure(errors="replace")  # print ? for characters that the terminal cannot encode
     try:
         args = None
-        with terminating():
+        with interrupt_on_sigterm():
             args = options.parse(sys.argv[1:] if arguments is None else arguments)
-            with output.logging_to_stderr(verbose="verbose" in args), output.only_result_on_stdout("json" in args):
+            with output.log_to_stderr(verbose="verbose" in args), output.redirect_stdout_to_stderr("json" in args):
                 answer = COMMANDS[args.command].module.execute(args)
-            output.print_answer(answer, as_json="json" in args)
+            output.print_result(answer, as_json="json" in args)
             return answer.status
     except ManyhandsError as error:
-        output.complain(error)
+        output.print_error(error)
         return error.exit_code
     except KeyboardInterrupt:
-        output.to_stderr("manyhands: interrupted")
+        output.print_to_stderr("manyhands: interrupted")
         output.print_how_to_continue(args)
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     except BrokenPipeError:  # the reader closed the pipe; the flush at exit must not fail
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 0

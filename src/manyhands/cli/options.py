@@ -13,8 +13,8 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from manyhands.cli.arguments.parser import Completion, Parser, Version, format_commands
-from manyhands.cli.commands import COMMANDS, GROUPS
+from manyhands.cli.arguments.parser import CompletionAction, Parser, VersionAction, format_commands
+from manyhands.cli.commands import COMMAND_GROUPS, COMMANDS
 from manyhands.errors import BadInput, UnknownName
 
 EPILOG = """\
@@ -26,7 +26,7 @@ Exit status: 0 done, 1 the run failed, 2 bad input found before any work, 130 in
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command and its options; raises `BadInput`, with the nearest known name for an unknown one."""
-    parser, commands = declare()
+    parser, commands = build_parsers()
     command = next((a for a in arguments if not a.startswith("-")), None)
     is_shell_name = command is not None and "--completion" in arguments[: arguments.index(command)]
     if command is not None and command not in commands and not is_shell_name:
@@ -46,24 +46,24 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def declare() -> tuple[Parser, dict[str, Parser]]:
+def build_parsers() -> tuple[Parser, dict[str, Parser]]:
     """Build the parser of the whole command line, and that of each command."""
     parser = Parser(
         prog="manyhands",
         description="Train a PyTorch model with many workers under every parallel-training scheme, and know the cost.",
         epilog=EPILOG,
     )
-    parser.add_argument("--version", action=Version, nargs=0, help="print the version")
+    parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version")
     command_parsers: dict[str, Parser] = {}
     parser.add_argument(
         "--completion",
-        action=Completion,
+        action=CompletionAction,
         const=command_parsers,
         choices=("bash", "zsh"),
         metavar="SHELL",
         help="print the tab completion script for bash or zsh",
     )
-    listing = format_commands({title: {c.name: c.summary for c in group} for title, group in GROUPS.items()})
+    listing = format_commands({title: {c.name: c.summary for c in group} for title, group in COMMAND_GROUPS.items()})
     commands = parser.add_subparsers(
         dest="command", metavar="COMMAND", parser_class=Parser, title="commands", description=listing
     )

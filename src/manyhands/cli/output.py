@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from manyhands.reports.document import Document
 
 #: The exit status after Ctrl-C, by the convention of shells.
-INTERRUPTED = 130
+EXIT_INTERRUPTED = 130
 
 
 @dataclass(frozen=True)
-class Answer:
+class CommandResult:
     """A command's result and its exit status. Without a document nothing is printed."""
 
     document: Document | None
     status: int = 0
 
 
-def print_answer(answer: Answer, *, as_json: bool) -> None:
+def print_result(answer: CommandResult, *, as_json: bool) -> None:
     """Write a result to standard output."""
     from manyhands.reports.json import render_json
     from manyhands.reports.terminal import render_text
@@ -52,42 +52,42 @@ def print_how_to_continue(args: argparse.Namespace | None) -> None:
         data_dir = getattr(args, "data_dir", None)  # the run's plan.toml does not hold it
         data = [] if data_dir is None else ["--data-dir", str(data_dir)]
         command = shlex.join(["manyhands", "train", "--resume", "--out", str(out), *data])
-        to_stderr(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
+        print_to_stderr(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
 
 
-def to_stderr(text: str) -> None:
+def print_to_stderr(text: str) -> None:
     """Write a line to standard error, if that is open."""
     with contextlib.suppress(OSError):
         sys.stderr.write(escape_controls(text) + "\n")
         sys.stderr.flush()
 
 
-def note(text: str) -> None:
+def print_note(text: str) -> None:
     """Print a message for the user to standard error, prefixed with ``manyhands:``."""
-    to_stderr(f"manyhands: {text}")
+    print_to_stderr(f"manyhands: {text}")
 
 
-def complain(error: ManyhandsError) -> None:
+def print_error(error: ManyhandsError) -> None:
     """Print the error. Under a launcher all ranks find the same bad input, so only rank 0 reports that."""
-    launched = environment.launched()
+    launched = environment.detect_launcher()
     if launched is not None and launched.rank > 0:
         if isinstance(error, InvalidPlan | UnknownName):
             return
-        to_stderr(f"manyhands (rank {launched.rank}): {error}")
+        print_to_stderr(f"manyhands (rank {launched.rank}): {error}")
     else:
-        to_stderr(f"manyhands: {error}")
+        print_to_stderr(f"manyhands: {error}")
     if isinstance(error, WorkerFailed) and error.traceback:
         title = "Where it failed" if isinstance(error, FactoryFailed) else f"Where worker {error.rank} failed"
-        to_stderr(f"\n{title}:\n{error.traceback.rstrip()}")
+        print_to_stderr(f"\n{title}:\n{error.traceback.rstrip()}")
 
 
 @contextlib.contextmanager
-def logging_to_stderr(*, verbose: bool) -> Iterator[None]:
+def log_to_stderr(*, verbose: bool) -> Iterator[None]:
     """Send the library's log to standard error, without repeats; in a launched run only rank 0's warnings."""
-    launched = environment.launched()
+    launched = environment.detect_launcher()
     handler = _StderrHandler()
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
-    handler.addFilter(_Once())
+    handler.addFilter(_DuplicateFilter())
     logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.data")
     saved_level = logger.level
     saved_data_level = data.level
@@ -111,10 +111,10 @@ class _StderrHandler(logging.Handler):
     """Writes to whatever `sys.stderr` is at the time: a progress bar replaces it to keep lines above itself."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        to_stderr(self.format(record))
+        print_to_stderr(self.format(record))
 
 
-class _Once(logging.Filter):
+class _DuplicateFilter(logging.Filter):
     """Drops repeated messages: workers that are threads all log the same."""
 
     def __init__(self) -> None:
@@ -129,7 +129,7 @@ class _Once(logging.Filter):
 
 
 @contextlib.contextmanager
-def only_result_on_stdout(enabled: bool) -> Iterator[None]:
+def redirect_stdout_to_stderr(enabled: bool) -> Iterator[None]:
     """Redirect to standard error what this process and its children write to standard output inside the block."""
     if not enabled:
         yield

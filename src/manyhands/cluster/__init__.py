@@ -6,6 +6,6 @@
 
 from manyhands.cluster.file import clusters, load, read, write
 from manyhands.cluster.hardware import Cluster, Device, Link, Node
-from manyhands.cluster.quantity import Figure
+from manyhands.cluster.quantity import Quantity
 
-__all__ = ["Cluster", "Device", "Figure", "Link", "Node", "clusters", "load", "read", "write"]
+__all__ = ["Cluster", "Device", "Link", "Node", "Quantity", "clusters", "load", "read", "write"]

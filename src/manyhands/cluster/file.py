@@ -30,18 +30,18 @@ from typing import Any
 import tomli_w
 
 from manyhands._internal import files
-from manyhands._internal.registry import Catalogue
-from manyhands.cluster.file_location import Location
-from manyhands.cluster.hardware import LEVELS, Cluster, Device, Link, Node, plausible
-from manyhands.cluster.measured_tables import measured_from, measured_text
-from manyhands.cluster.quantity import Figure, Plausible
+from manyhands._internal.registry import Registry
+from manyhands.cluster.file_location import EntryLocation
+from manyhands.cluster.hardware import LINK_LEVELS, Cluster, Device, Link, Node, get_plausible_ranges
+from manyhands.cluster.measured_tables import format_measurements, parse_measurements
+from manyhands.cluster.quantity import PlausibleRange, Quantity
 from manyhands.errors import BadInput, UnknownName
 
-_READY = sorted((Path(__file__).parent / "presets").glob("*.toml"))
-clusters = Catalogue("cluster", {file.stem: f"manyhands.cluster.presets:{file.stem}" for file in _READY})
+_PRESET_FILES = sorted((Path(__file__).parent / "presets").glob("*.toml"))
+clusters = Registry("cluster", {file.stem: f"manyhands.cluster.presets:{file.stem}" for file in _PRESET_FILES})
 
-KINDS = ("cpu", "cuda")
-_FIGURE = ("value", "unit", "source", "spread")
+DEVICE_KINDS = ("cpu", "cuda")
+_QUANTITY_KEYS = ("value", "unit", "source", "spread")
 
 
 def load(name: str | os.PathLike[str]) -> Cluster:
@@ -74,13 +74,13 @@ def parse(text: str, *, name: str = "(text)") -> Cluster:
         table = files.parse_toml(text)
     except ValueError as e:
         raise BadInput(f"cluster file {name}: it is not valid TOML: {e}.") from None
-    return _cluster(table, Location(name, text))
+    return _parse_cluster(table, EntryLocation(name, text))
 
 
 def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
     """Write a file that `read` reads back as an equal `Cluster`. The file is written completely or not at all."""
     try:
-        with files.replacing(Path(os.path.realpath(path))) as file:
+        with files.open_atomic(Path(os.path.realpath(path))) as file:
             file.write(dumps(cluster))
     except OSError as e:
         raise BadInput(f"cluster file {os.fspath(path)}: it cannot be written: {e.strerror}.") from None
@@ -88,110 +88,123 @@ def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
 
 def dumps(cluster: Cluster) -> str:
     """Serialize a cluster as TOML."""
-    table = dataclasses.asdict(dataclasses.replace(cluster, measured=None), dict_factory=_without_empty)
+    table = dataclasses.asdict(dataclasses.replace(cluster, measured=None), dict_factory=_drop_empty_entries)
     table["link"] = table.pop("links")
-    return tomli_w.dumps(table) + ("" if cluster.measured is None else "\n" + measured_text(cluster.measured))
+    return tomli_w.dumps(table) + ("" if cluster.measured is None else "\n" + format_measurements(cluster.measured))
 
 
-def _without_empty(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+def _drop_empty_entries(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     return {name: value for name, value in entries if value is not None and value != {}}
 
 
-def _cluster(table: Mapping[str, Any], location: Location) -> Cluster:
-    location.table(
+def _parse_cluster(table: Mapping[str, Any], location: EntryLocation) -> Cluster:
+    location.check_table(
         table, ("name", "about", "nodes", "nodes_per_site", "device", "node", "link", "versions", "measured")
     )
-    links = (location / "link").table(table.get("link", {}), LEVELS)
-    versions = (location / "versions").table(table.get("versions", {}))
+    links = (location / "link").check_table(table.get("link", {}), LINK_LEVELS)
+    versions = (location / "versions").check_table(table.get("versions", {}))
     if bad_key := next((k for k, v in versions.items() if not isinstance(v, str)), None):
-        (location / "versions" / bad_key).refuse(f'a version must be text, e.g. {bad_key} = "1.0".')
+        (location / "versions" / bad_key).reject(f'a version must be text, e.g. {bad_key} = "1.0".')
     for section in ("device", "node"):
         if section not in table:
-            location.refuse(f"there is no [{section}]; a cluster file has [device], [node] and [link.within].")
-    rules = plausible(Cluster)
-    counts = {name: _figure(table[name], rule, location / name) for name, rule in rules.items() if name in table}
+            location.reject(f"there is no [{section}]; a cluster file has [device], [node] and [link.within].")
+    rules = get_plausible_ranges(Cluster)
+    counts = {
+        name: _parse_quantity_entry(table[name], rule, location / name) for name, rule in rules.items() if name in table
+    }
     if "sites" in links and "nodes_per_site" not in counts:
-        example = _example("nodes_per_site", rules["nodes_per_site"])
-        (location / "link" / "sites").refuse(
+        example = _format_example("nodes_per_site", rules["nodes_per_site"])
+        (location / "link" / "sites").reject(
             f"it needs the size of a site; above the first table, write e.g. {example}."
         )
     if "nodes_per_site" in counts and "sites" not in links:
-        (location / "nodes_per_site").refuse("sites need a link; add [link.sites] with kind, latency and bandwidth.")
+        (location / "nodes_per_site").reject("sites need a link; add [link.sites] with kind, latency and bandwidth.")
     if isinstance(links.get("sites"), dict) and "shared_by" in links["sites"]:
-        (location / "link" / "sites" / "shared_by").refuse(
+        (location / "link" / "sites" / "shared_by").reject(
             "all workers of a site share this link; leave shared_by out."
         )
     return Cluster(
-        name=_text(table, "name", location),
-        about=_text(table, "about", location),
+        name=_parse_text(table, "name", location),
+        about=_parse_text(table, "about", location),
         nodes=counts.get("nodes"),
         nodes_per_site=counts.get("nodes_per_site"),
-        device=_part(Device, table["device"], location / "device"),
-        node=_part(Node, table["node"], location / "node"),
-        links={level: _part(Link, links[level], location / "link" / level) for level in LEVELS if level in links},
+        device=_parse_component(Device, table["device"], location / "device"),
+        node=_parse_component(Node, table["node"], location / "node"),
+        links={
+            level: _parse_component(Link, links[level], location / "link" / level)
+            for level in LINK_LEVELS
+            if level in links
+        },
         versions=versions,
-        measured=measured_from(table["measured"], location / "measured") if "measured" in table else None,
+        measured=parse_measurements(table["measured"], location / "measured") if "measured" in table else None,
     )
 
 
-def _part(kind: type[Any], entry: Any, location: Location) -> Any:
+def _parse_component(kind: type[Any], entry: Any, location: EntryLocation) -> Any:
     """Read a `Device`, a `Node` or a `Link`."""
     defaults = {f.name: f.default for f in dataclasses.fields(kind)}
-    table = location.table(entry, defaults)
-    rules = plausible(kind)
+    table = location.check_table(entry, defaults)
+    rules = get_plausible_ranges(kind)
     values: dict[str, Any] = {}
     for name, default in defaults.items():
         if name not in table:
             if default is dataclasses.MISSING:
-                location.refuse(_missing(name, rules.get(name)))
+                location.reject(_format_missing_entry(name, rules.get(name)))
         elif name == "peak":
-            peaks = (location / name).table(table[name])
+            peaks = (location / name).check_table(table[name])
             if not peaks:
-                (location / name).refuse(_missing("float32", rules[name]))
-            values[name] = {dtype: _figure(peak, rules[name], location / name / dtype) for dtype, peak in peaks.items()}
+                (location / name).reject(_format_missing_entry("float32", rules[name]))
+            values[name] = {
+                dtype: _parse_quantity_entry(peak, rules[name], location / name / dtype)
+                for dtype, peak in peaks.items()
+            }
         elif name in rules:
-            values[name] = _figure(table[name], rules[name], location / name)
+            values[name] = _parse_quantity_entry(table[name], rules[name], location / name)
         else:
-            values[name] = _text(table, name, location)
-    if kind is Device and values["kind"] not in KINDS:
-        (location / "kind").refuse(f"{values['kind']!r} is not a kind of device; use {' or '.join(KINDS)}.")
+            values[name] = _parse_text(table, name, location)
+    if kind is Device and values["kind"] not in DEVICE_KINDS:
+        (location / "kind").reject(f"{values['kind']!r} is not a kind of device; use {' or '.join(DEVICE_KINDS)}.")
     return kind(**values)
 
 
-def _figure(entry: Any, rule: Plausible, location: Location) -> Figure:
-    example = _example(location.keys[-1], rule)
-    location.table(entry, _FIGURE, rule=f"a quantity has value, unit and source; e.g. {example}.")
+def _parse_quantity_entry(entry: Any, rule: PlausibleRange, location: EntryLocation) -> Quantity:
+    example = _format_example(location.keys[-1], rule)
+    location.check_table(entry, _QUANTITY_KEYS, rule=f"a quantity has value, unit and source; e.g. {example}.")
     for key in ("value", "unit", "source"):
         if key not in entry:
-            location.refuse(f"its {key} is missing; e.g. {example}.")
+            location.reject(f"its {key} is missing; e.g. {example}.")
     value = entry["value"]
     unit = entry["unit"]
     source = entry["source"]
     if type(value) not in (int, float):
-        (location / "value").refuse(f"{value!r} is not a number; write {rule.about} as e.g. {rule.example}.")
+        (location / "value").reject(f"{value!r} is not a number; write {rule.description} as e.g. {rule.example}.")
     if not isinstance(source, str) or not source.strip():
-        (location / "source").refuse("the source is empty: state where the value is from, or that it is assumed.")
+        (location / "source").reject("the source is empty: state where the value is from, or that it is assumed.")
     (location / "spread").check_spread(entry.get("spread", 0))
-    if error := rule.complaint(value, unit):
-        (location if isinstance(unit, str) else location / "unit").refuse(error)
-    if rule.measures == "number" and value != int(value):
-        location.refuse(f"{value:g} is not an integer.")
-    return Figure(**entry)
+    if error := rule.find_error(value, unit):
+        (location if isinstance(unit, str) else location / "unit").reject(error)
+    if rule.dimension == "number" and value != int(value):
+        location.reject(f"{value:g} is not an integer.")
+    return Quantity(**entry)
 
 
-def _text(table: Mapping[str, Any], name: str, location: Location) -> str:
+def _parse_text(table: Mapping[str, Any], name: str, location: EntryLocation) -> str:
     value = table.get(name)
     if not isinstance(value, str) or not value.strip():
-        (location / name).refuse(f'it is missing or empty; write text, e.g. {name} = "…".')
+        (location / name).reject(f'it is missing or empty; write text, e.g. {name} = "…".')
     return value
 
 
-def _missing(name: str, rule: Plausible | None) -> str:
-    example = f'{name} = "…"' if rule is None else _example(name, rule)
-    range_hint = "" if rule is None else f" {rule.about[0].upper()}{rule.about[1:]} lies between {rule.range()}."
+def _format_missing_entry(name: str, rule: PlausibleRange | None) -> str:
+    example = f'{name} = "…"' if rule is None else _format_example(name, rule)
+    range_hint = (
+        ""
+        if rule is None
+        else f" {rule.description[0].upper()}{rule.description[1:]} lies between {rule.format_range()}."
+    )
     return f"{name} is missing; e.g. {example}.{range_hint}"
 
 
-def _example(name: str, rule: Plausible) -> str:
+def _format_example(name: str, rule: PlausibleRange) -> str:
     value, unit = rule.example.split(" ")
     return f'{name} = {{ value = {value}, unit = "{unit}", source = "…" }}'

@@ -11,40 +11,40 @@ from manyhands.errors import BadInput, UnknownName
 
 
 @dataclass(frozen=True)
-class Location:
+class EntryLocation:
     """The entry under ``keys`` in the file ``name`` with content ``text``; ``location / key`` is a child entry."""
 
     name: str
     text: str
     keys: tuple[str, ...] = ()
 
-    def __truediv__(self, key: str) -> Location:
-        return Location(self.name, self.text, (*self.keys, key))
+    def __truediv__(self, key: str) -> EntryLocation:
+        return EntryLocation(self.name, self.text, (*self.keys, key))
 
-    def refuse(self, reason: str) -> NoReturn:
+    def reject(self, reason: str) -> NoReturn:
         """Raise `BadInput` for this entry."""
         entry = f": {'.'.join(self.keys)}" if self.keys else ""
-        raise BadInput(f"{self._file_and_line()}{entry}: {reason}")
+        raise BadInput(f"{self._format_file_and_line()}{entry}: {reason}")
 
-    def table(self, value: Any, names: Collection[str] | None = None, *, rule: str = "") -> Mapping[str, Any]:
+    def check_table(self, value: Any, names: Collection[str] | None = None, *, rule: str = "") -> Mapping[str, Any]:
         """Check that ``value`` is a table with keys among ``names``, and return it; ``rule`` overrides the error."""
         dotted = ".".join(self.keys)
         if not isinstance(value, dict):
-            self.refuse(rule or f"it must be a table, with its entries below [{dotted}].")
+            self.reject(rule or f"it must be a table, with its entries below [{dotted}].")
         for key in value:
             if names is not None and key not in names:
-                where = (self / key)._file_and_line()
+                where = (self / key)._format_file_and_line()
                 raise UnknownName(f"entry of {dotted or 'a cluster file'} ({where})", key, names)
         return value
 
     def check_spread(self, spread: Any) -> None:
         """Reject a value that cannot be the relative spread of a measurement."""
         if type(spread) not in (int, float) or not 0 <= spread < 10:
-            self.refuse(f"{spread!r} is not a spread; write it as a fraction of the value, 0.02 for ±2 %.")
+            self.reject(f"{spread!r} is not a spread; write it as a fraction of the value, 0.02 for ±2 %.")
 
-    def _file_and_line(self) -> str:
+    def _format_file_and_line(self) -> str:
         """Format the file name and line. A missing entry gets the line of the innermost enclosing table."""
-        lines = _lines(self.text)
+        lines = _find_entry_lines(self.text)
         keys = self.keys
         while keys and keys not in lines:
             keys = keys[:-1]
@@ -55,7 +55,7 @@ _HEADER = re.compile(r"^\s*\[\s*([^\[\]]+?)\s*\]")
 _ENTRY = re.compile(r"^\s*([A-Za-z0-9_.\-\"' ]+?)\s*=")
 
 
-def _lines(text: str) -> dict[tuple[str, ...], int]:
+def _find_entry_lines(text: str) -> dict[tuple[str, ...], int]:
     """Map each entry to its line (tomllib does not report it) by scanning for headers and keys at line starts.
 
     Rows of an array of arrays that begin on their own line are numbered from 0.
@@ -69,11 +69,11 @@ def _lines(text: str) -> dict[tuple[str, ...], int]:
             lines[*rows, str(count)] = number
             count += 1
         elif header := _HEADER.match(line):
-            table = _path(header.group(1))
+            table = _split_dotted_key(header.group(1))
             rows = None
             lines.setdefault(table, number)
         elif entry := _ENTRY.match(line):
-            keys = _path(entry.group(1))
+            keys = _split_dotted_key(entry.group(1))
             for i in range(len(keys)):
                 lines.setdefault((*table, *keys[: i + 1]), number)
             entry_keys = (*table, *keys)
@@ -83,5 +83,5 @@ def _lines(text: str) -> dict[tuple[str, ...], int]:
     return lines
 
 
-def _path(dotted: str) -> tuple[str, ...]:
+def _split_dotted_key(dotted: str) -> tuple[str, ...]:
     return tuple(part.strip().strip("\"'") for part in dotted.split("."))

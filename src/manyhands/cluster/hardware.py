@@ -16,29 +16,33 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, get_origin, get_type_hints
 
-from manyhands.cluster.measured import Measured
-from manyhands.cluster.quantity import Figure, Plausible
+from manyhands._internal.renamed import keep_old_names
+from manyhands.cluster.measured import Measurements
+from manyhands.cluster.quantity import PlausibleRange, Quantity
 from manyhands.errors import BadInput
 
 #: The levels of links, from a device outwards.
-LEVELS = ("host", "within", "between", "sites")
+LINK_LEVELS = ("host", "within", "between", "sites")
 
-_Efficiency = Annotated[Figure | None, Plausible("an efficiency", "share", 1e-4, 1.0, "0.8 ratio")]
-_Jitter = Annotated[Figure | None, Plausible("a jitter", "share", 0.0, 10.0, "0.02 ratio")]
+_Efficiency = Annotated[Quantity | None, PlausibleRange("an efficiency", "share", 1e-4, 1.0, "0.8 ratio")]
+_Jitter = Annotated[Quantity | None, PlausibleRange("a jitter", "share", 0.0, 10.0, "0.02 ratio")]
 
 
+@keep_old_names(peak_of="get_peak_flops")
 @dataclass(frozen=True, kw_only=True)
 class Device:
     """What one worker computes on: a GPU, or a core of a processor."""
 
     name: str
     kind: str  # cuda or cpu
-    memory: Annotated[Figure, Plausible("a device's memory", "size", 1e6, 1e13, "80 GB")]
-    memory_bandwidth: Annotated[Figure, Plausible("a device's memory bandwidth", "rate", 1e8, 1e14, "2039 GB/s")]
+    memory: Annotated[Quantity, PlausibleRange("a device's memory", "size", 1e6, 1e13, "80 GB")]
+    memory_bandwidth: Annotated[Quantity, PlausibleRange("a device's memory bandwidth", "rate", 1e8, 1e14, "2039 GB/s")]
     #: Peak operations by dtype, as torch names them. A dtype that is missing cannot be estimated.
-    peak: Annotated[Mapping[str, Figure], Plausible("a device's peak", "operations", 1e7, 1e17, "19.5 TFLOP/s")]
+    peak: Annotated[Mapping[str, Quantity], PlausibleRange("a device's peak", "operations", 1e7, 1e17, "19.5 TFLOP/s")]
     #: Time from the call of an operator to its start, when no other work overlaps it.
-    dispatch: Annotated[Figure | None, Plausible("the dispatch of an operator", "time", 1e-8, 1e-2, "5 us")] = None
+    dispatch: Annotated[Quantity | None, PlausibleRange("the dispatch of an operator", "time", 1e-8, 1e-2, "5 us")] = (
+        None
+    )
     #: The fraction of the peak that a large matrix product reaches.
     efficiency: _Efficiency = None
     #: The fraction of the memory bandwidth that a stream reaches.
@@ -46,7 +50,7 @@ class Device:
     #: Standard deviation over mean of the time for the same work.
     jitter: _Jitter = None
 
-    def peak_of(self, dtype: str) -> float:
+    def get_peak_flops(self, dtype: str) -> float:
         """Return the peak operations per second for ``dtype``, e.g. ``"float32"``."""
         if dtype not in self.peak:
             raise BadInput(
@@ -60,22 +64,25 @@ class Device:
 class Node:
     """A machine: its number of devices, and what they share."""
 
-    devices: Annotated[Figure, Plausible("the devices of a node", "number", 1, 4096, "8 count")]
-    cores: Annotated[Figure | None, Plausible("the cores of a node", "number", 1, 4096, "64 count")] = None
-    memory: Annotated[Figure | None, Plausible("a node's memory", "size", 1e6, 1e14, "1 TB")] = None
+    devices: Annotated[Quantity, PlausibleRange("the devices of a node", "number", 1, 4096, "8 count")]
+    cores: Annotated[Quantity | None, PlausibleRange("the cores of a node", "number", 1, 4096, "64 count")] = None
+    memory: Annotated[Quantity | None, PlausibleRange("a node's memory", "size", 1e6, 1e14, "1 TB")] = None
     memory_bandwidth: Annotated[
-        Figure | None, Plausible("a node's memory bandwidth", "rate", 1e8, 1e13, "204.8 GB/s")
+        Quantity | None, PlausibleRange("a node's memory bandwidth", "rate", 1e8, 1e13, "204.8 GB/s")
     ] = None
 
 
+@keep_old_names(seconds="transfer_time_s")
 @dataclass(frozen=True, kw_only=True)
 class Link:
     """One level of links between devices."""
 
     kind: str
-    latency: Annotated[Figure, Plausible("a link's latency", "time", 1e-8, 5.0, "2 us")]
-    bandwidth: Annotated[Figure, Plausible("a link's bandwidth in one direction", "rate", 1e3, 1e13, "300 GB/s")]
-    shared_by: Annotated[Figure | None, Plausible("the devices that share a port", "number", 1, 4096, "8 count")] = None
+    latency: Annotated[Quantity, PlausibleRange("a link's latency", "time", 1e-8, 5.0, "2 us")]
+    bandwidth: Annotated[Quantity, PlausibleRange("a link's bandwidth in one direction", "rate", 1e3, 1e13, "300 GB/s")]
+    shared_by: Annotated[
+        Quantity | None, PlausibleRange("the devices that share a port", "number", 1, 4096, "8 count")
+    ] = None
     efficiency: _Efficiency = None
     jitter: _Jitter = None
 
@@ -85,11 +92,12 @@ class Link:
         efficiency = 1.0 if self.efficiency is None else self.efficiency.si
         return self.bandwidth.si * efficiency / max(1.0, min(sharing, users))
 
-    def seconds(self, size_B: float, users: int = 1) -> float:
+    def transfer_time_s(self, size_B: float, users: int = 1) -> float:
         """Return α + βn, the time to send ``size_B`` bytes while ``users`` devices of a node send at once."""
         return self.latency.si + size_B / self.bandwidth_Bps(users)
 
 
+@keep_old_names(level="get_link_level", link="get_link", nodes_for="count_nodes", sites_for="count_sites")
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
     """A complete description of the hardware: ``clusters.load("dgx_a100")()`` or ``cluster.load("mine.toml")``."""
@@ -101,13 +109,15 @@ class Cluster:
     #: Links by level: ``host``, ``within``, ``between``, ``sites``; one may be missing if there is nothing to link.
     links: Mapping[str, Link]
     #: Number of nodes; None: unlimited.
-    nodes: Annotated[Figure | None, Plausible("the nodes of a cluster", "number", 1, 1e6, "16 count")] = None
+    nodes: Annotated[Quantity | None, PlausibleRange("the nodes of a cluster", "number", 1, 1e6, "16 count")] = None
     #: Versions of the programs that measured the values, if they were measured.
     versions: Mapping[str, str] = field(default_factory=dict)
     #: Tables of measurements, if `manyhands calibrate` made the file.
-    measured: Measured | None = None
+    measured: Measurements | None = None
     #: Workers fill one site after the other; None: there is one site.
-    nodes_per_site: Annotated[Figure | None, Plausible("the nodes of a site", "number", 1, 1e6, "16 count")] = None
+    nodes_per_site: Annotated[Quantity | None, PlausibleRange("the nodes of a site", "number", 1, 1e6, "16 count")] = (
+        None
+    )
 
     @property
     def devices_per_node(self) -> int:
@@ -124,11 +134,11 @@ class Cluster:
         """The number of devices of a site; None: there is one site."""
         return None if self.nodes_per_site is None else int(self.nodes_per_site.si) * self.devices_per_node
 
-    def sites_for(self, workers: int) -> int:
+    def count_sites(self, workers: int) -> int:
         """Return the number of sites that ``workers`` occupy."""
         return -(-workers // (self.devices_per_site or workers))
 
-    def nodes_for(self, workers: int) -> int:
+    def count_nodes(self, workers: int) -> int:
         """Return the number of nodes that ``workers`` occupy, with one device each; raise if there are too few."""
         needed = -(-workers // self.devices_per_node)
         if self.nodes is not None and needed > self.nodes.si:
@@ -138,11 +148,11 @@ class Cluster:
             )
         return needed
 
-    def level(self, workers: int) -> str:
+    def get_link_level(self, workers: int) -> str:
         """Return the outermost level of links that ``workers`` use inside a site: ``within`` or ``between``."""
-        return "between" if self.nodes_for(workers) > 1 else "within"
+        return "between" if self.count_nodes(workers) > 1 else "within"
 
-    def link(self, level: str) -> Link:
+    def get_link(self, level: str) -> Link:
         """Return the link of a level; raise `BadInput` if the file does not describe it."""
         if level not in self.links:
             raise BadInput(
@@ -152,7 +162,7 @@ class Cluster:
         return self.links[level]
 
 
-def plausible(kind: type[Any]) -> dict[str, Plausible]:
+def get_plausible_ranges(kind: type[Any]) -> dict[str, PlausibleRange]:
     """Return the plausible range of each quantity of a hardware class, by field name."""
     hints = get_type_hints(kind, include_extras=True)
     return {name: hint.__metadata__[0] for name, hint in hints.items() if get_origin(hint) is Annotated}

@@ -15,18 +15,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-#: The names of `communication.transports.common.events.Operation`, and three more. Only shared memory has the first
+from manyhands._internal.renamed import keep_old_names
+
+#: The names of `communication.transports.common.events.CommOperation`, and three more. Only shared memory has the first
 #: two: an all-gather of one copy, and the extra cost of reading there what another core has written. The third is the
 #: delay from the release of a lock until a waiting rank continues.
-COMMON_GATHER, REREAD, WOKEN = "all_gather_common", "reread", "woken"
+COMMON_GATHER, REREAD, WAKE_UP = "all_gather_common", "reread", "woken"
 OPERATIONS = (
     *("all_reduce", "reduce_scatter", "all_gather", "broadcast", "all_to_all", "barrier"),
-    *("send", "pull", "push", COMMON_GATHER, REREAD, WOKEN),
+    *("send", "pull", "push", COMMON_GATHER, REREAD, WAKE_UP),
 )
 
 
+@keep_old_names(at="interpolate_time_s", spread_at="get_spread")
 @dataclass(frozen=True, kw_only=True)
-class Curve:
+class OperationCurve:
     """One operation on ``ranks`` ranks of a transport: medians at increasing sizes, in bytes of one rank's tensor.
 
     ``operation`` is one of `OPERATIONS`. Only one or two ranks take part in ``send``, ``pull``, ``push`` and ``woken``;
@@ -45,7 +48,7 @@ class Curve:
     #: Half the round-trip time of a cache line between two cores, before and after: the state of the host.
     probe_s: tuple[float, ...] = ()
 
-    def at(self, size_B: float) -> float:
+    def interpolate_time_s(self, size_B: float) -> float:
         """Return the time for a size: log-log interpolation between measured sizes, linear in bytes beyond the last."""
         sizes, seconds = self.sizes_B, self.seconds
         if len(sizes) == 1 or size_B <= sizes[0]:
@@ -60,7 +63,7 @@ class Curve:
         fraction = math.log(size_B / sizes[i - 1]) / math.log(sizes[i] / sizes[i - 1])
         return low * math.exp(fraction * math.log(high / low))
 
-    def spread_at(self, size_B: float) -> float:
+    def get_spread(self, size_B: float) -> float:
         """Return the relative spread at the next larger measured size."""
         return self.spread[min(bisect.bisect_left(self.sizes_B, size_B), len(self.spread) - 1)]
 
@@ -91,19 +94,20 @@ class OperatorTime:
     spread: float
 
 
+@keep_old_names(curve="find_curve")
 @dataclass(frozen=True, kw_only=True)
-class Measured:
+class Measurements:
     """All measurements of one machine, and the conditions under which they were made."""
 
     when: str  # ISO 8601, UTC
-    curves: tuple[Curve, ...] = ()
+    curves: tuple[OperationCurve, ...] = ()
     operators: tuple[OperatorTime, ...] = ()
     #: Probes and settings: ping-pong before and after, allocator, threads, noise …; plain values.
     host: Mapping[str, Any] = field(default_factory=dict)
     #: Notes for the reader, e.g. about a noisy machine or widened error bars.
     notes: tuple[str, ...] = ()
 
-    def curve(self, transport: str, operation: str, ranks: int) -> Curve | None:
+    def find_curve(self, transport: str, operation: str, ranks: int) -> OperationCurve | None:
         """Return the curve for exactly this number of ranks, or None."""
         for curve in self.curves:
             if (curve.transport, curve.operation, curve.ranks) == (transport, operation, ranks):

@@ -1,7 +1,7 @@
 """A number with its unit and its source, and the range in which it is plausible.
 
 A quantity keeps the unit in which it was written, so that a file can be compared with its source. All calculations use
-`Figure.si`: bytes, seconds, bytes per second, operations per second.
+`Quantity.si`: bytes, seconds, bytes per second, operations per second.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ UNITS: dict[str, tuple[str, float]] = {
 
 
 @dataclass(frozen=True)
-class Figure:
-    """A value with unit and source: ``Figure(2039, "GB/s", "NVIDIA A100 datasheet")``.
+class Quantity:
+    """A value with unit and source: ``Quantity(2039, "GB/s", "NVIDIA A100 datasheet")``.
 
     ``spread`` is the relative spread of a measured value.
     """
@@ -69,38 +69,38 @@ class Figure:
 
 
 @dataclass(frozen=True)
-class Plausible:
+class PlausibleRange:
     """The description of a quantity and its plausible range, in SI units."""
 
-    about: str
-    measures: str
-    least: float
-    most: float
+    description: str
+    dimension: str
+    minimum: float
+    maximum: float
     example: str  # as written in a file
 
     @property
     def units(self) -> list[str]:
         """The units in which the quantity can be written."""
-        return [unit for unit, (measures, _) in UNITS.items() if measures == self.measures]
+        return [unit for unit, (measures, _) in UNITS.items() if measures == self.dimension]
 
-    def range(self) -> str:
+    def format_range(self) -> str:
         """Format both ends of the range in readable units, for an error message."""
-        return f"{_readable(self.least, self.measures)} and {_readable(self.most, self.measures)}"
+        return f"{_format_si_value(self.minimum, self.dimension)} and {_format_si_value(self.maximum, self.dimension)}"
 
-    def complaint(self, value: float, unit: Any) -> str | None:
+    def find_error(self, value: float, unit: Any) -> str | None:
         """Return an error message for a wrong unit or an implausible value, else None."""
         if unit not in self.units:
             known = isinstance(unit, str) and unit in UNITS
             reason = f"{unit!r} measures a {UNITS[unit][0]}" if known else f"{unit!r} is not a unit"
-            return f"{reason}; {self.about} is given in {', '.join(self.units)}."
+            return f"{reason}; {self.description} is given in {', '.join(self.units)}."
         if not math.isfinite(value):
             return f"{value} {unit} is not a finite number."
-        if not self.least <= value * UNITS[unit][1] <= self.most:
-            return f"{value:g} {unit} cannot be right: {self.about} lies between {self.range()}. Is the unit right?"
+        if not self.minimum <= value * UNITS[unit][1] <= self.maximum:
+            return f"{value:g} {unit} cannot be right: {self.description} lies between {self.format_range()}. Is the unit right?"
         return None
 
 
-def quantity(what: str, value: object, example: str) -> float:
+def parse_quantity(what: str, value: object, example: str) -> float:
     """Read text such as ``64MB`` or ``5 ms``, or a number in SI units. ``example`` shows the kind of unit."""
     measures = UNITS[example.lstrip("0123456789.")][0]
     units = {unit: factor for unit, (kind, factor) in UNITS.items() if kind == measures}
@@ -115,7 +115,7 @@ def quantity(what: str, value: object, example: str) -> float:
     raise BadInput(f"{what}={value!r}: it must be a number from 0 with a unit ({', '.join(units)}), e.g. {example}.")
 
 
-def _readable(si: float, measures: str) -> str:
+def _format_si_value(si: float, measures: str) -> str:
     """Format a value in the largest decimal unit in which it is at least 1, e.g. a rate of ``2e9`` as ``2 GB/s``."""
     units = [(u, f) for u, (m, f) in UNITS.items() if m == measures and "bit" not in u and "i" not in u and u != "%"]
     if measures in ("number", "share"):

@@ -6,6 +6,6 @@ reduces what is sent.
 
 # The table is defined in the package of the same name: importing that submodule would overwrite a variable defined
 # here.
-from manyhands.communication.transports import transport_named, transports
+from manyhands.communication.transports import get_transport, transports
 
-__all__ = ["transport_named", "transports"]
+__all__ = ["get_transport", "transports"]

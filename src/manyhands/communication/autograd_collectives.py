@@ -26,40 +26,40 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Communicator, Work
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 
 #: The tag that separates model-parallel messages from all others.
-TAG = 7201
+MODEL_PARALLEL_TAG = 7201
 
-Map = Callable[[Tensor], Tensor]
+TensorFunction = Callable[[Tensor], Tensor]
 
 
 def start_sum_(x: Tensor, group: Communicator) -> Work:
     """Begin ``x ← Σ_p x``; ``x`` is contiguous."""
-    with group.counting("cut"):
+    with group.count_as("cut"):
         return group.all_reduce(x)
 
 
 def _sum(x: Tensor, group: Communicator) -> Tensor:
     total = x.clone(memory_format=torch.contiguous_format)
-    with group.counting("cut"):
+    with group.count_as("cut"):
         group.all_reduce(total).wait()
     return total
 
 
-def part_lengths(count: int, size: int) -> list[int]:
-    """Return the lengths of ``size`` nearly equal shards of ``count`` items (see `topology.shares`)."""
-    return [hi - lo for lo, hi in shares(count, size)]
+def compute_shard_lengths(count: int, size: int) -> list[int]:
+    """Return the lengths of ``size`` nearly equal shards of ``count`` items (see `topology.split_evenly`)."""
+    return [hi - lo for lo, hi in split_evenly(count, size)]
 
 
-def join(part: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
+def all_gather_cat(part: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
     """Gather the shards of all ranks and concatenate them along ``dim``; rank p's has length ``lengths[p]``."""
     row = math.prod(n for d, n in enumerate(part.shape) if d != dim % part.dim())  # elements per unit of length
     bounds = list(itertools.pairwise(itertools.accumulate((length * row for length in lengths), initial=0)))
     flat = part.new_empty(sum(lengths) * row)
     lo, hi = bounds[group.rank]
     flat[lo:hi].copy_(part.reshape(-1))
-    with group.counting("cut"):
+    with group.count_as("cut"):
         group.all_gather(flat, bounds).wait()
     shape = list(part.shape)
     parts = []
@@ -71,10 +71,10 @@ def join(part: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) ->
 
 def send_and_receive(x: Tensor, to: int, into: Tensor, frm: int, group: Communicator) -> Tensor:
     """Send ``x`` to rank ``to`` while ``into`` is filled by rank ``frm``; empty tensors are not sent."""
-    with group.counting("cut"):
-        work = group.send(x, to, TAG) if x.numel() else DONE
+    with group.count_as("cut"):
+        work = group.send(x, to, MODEL_PARALLEL_TAG) if x.numel() else DONE
         if into.numel():
-            group.recv(into, frm, TAG)
+            group.recv(into, frm, MODEL_PARALLEL_TAG)
         work.wait()
     return into
 
@@ -89,7 +89,7 @@ def exchange_parts(parts: Sequence[Tensor], shapes: Sequence[Sequence[int]], gro
     return received
 
 
-def sum_part(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
+def reduce_scatter_uneven(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
     """Return this rank's shard along ``dim`` of ``Σ_p whole_p``, added in rank order.
 
     This is a reduce-scatter by messages, whose parts may have any lengths, including 0.
@@ -99,18 +99,18 @@ def sum_part(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int
     return torch.stack(summands).sum(0)
 
 
-def from_every_rank(values: Sequence[float], group: Communicator) -> Tensor:
+def all_gather_values(values: Sequence[float], group: Communicator) -> Tensor:
     """Gather every rank's ``values`` into a float64 matrix with a row per rank. Collective; counted as ``control``."""
     all_values = torch.zeros(group.size, len(values), dtype=torch.float64)
     all_values[group.rank] = torch.tensor(values, dtype=torch.float64)
-    with group.counting("control"):
+    with group.count_as("control"):
         group.all_gather(all_values, [(p * len(values), (p + 1) * len(values)) for p in range(group.size)]).wait()
     return all_values
 
 
 class _Conjugate(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, forward: Map, backward: Map) -> Tensor:
+    def forward(ctx: Any, x: Tensor, forward: TensorFunction, backward: TensorFunction) -> Tensor:
         ctx.map_gradient = backward
         return forward(x)
 
@@ -119,19 +119,19 @@ class _Conjugate(torch.autograd.Function):
         return ctx.map_gradient(grad), None, None
 
 
-def conjugate(x: Tensor, forward: Map, backward: Map) -> Tensor:
+def apply_conjugate(x: Tensor, forward: TensorFunction, backward: TensorFunction) -> Tensor:
     """Return ``forward(x)``, with ``backward`` as the function that maps its gradient to that of ``x``."""
     return _Conjugate.apply(x, forward, backward)  # type: ignore[no-untyped-call, no-any-return]
 
 
 def copy_to_ranks(x: Tensor, group: Communicator) -> Tensor:
     """Return ``x`` unchanged, and sum its gradient over the group in the backward pass."""
-    return x if group.size == 1 else conjugate(x, lambda x: x.view_as(x), lambda grad: _sum(grad, group))
+    return x if group.size == 1 else apply_conjugate(x, lambda x: x.view_as(x), lambda grad: _sum(grad, group))
 
 
 def sum_over_ranks(x: Tensor, group: Communicator) -> Tensor:
     """Sum ``x`` over the group; the gradient passes unchanged."""
-    return x if group.size == 1 else conjugate(x, lambda x: _sum(x, group), lambda grad: grad)
+    return x if group.size == 1 else apply_conjugate(x, lambda x: _sum(x, group), lambda grad: grad)
 
 
 def join_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
@@ -139,20 +139,28 @@ def join_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int])
     if group.size == 1:
         return x
     start, length = sum(lengths[: group.rank]), lengths[group.rank]
-    return conjugate(x, lambda x: join(x, group, dim, lengths), lambda grad: grad.narrow(dim, start, length))
+    return apply_conjugate(
+        x, lambda x: all_gather_cat(x, group, dim, lengths), lambda grad: grad.narrow(dim, start, length)
+    )
 
 
 def take_part(x: Tensor, group: Communicator, dim: int = -1) -> Tensor:
-    """Return this rank's shard of ``x`` along ``dim`` (see `topology.shares`); the gradient is gathered."""
+    """Return this rank's shard of ``x`` along ``dim`` (see `topology.split_evenly`); the gradient is gathered."""
     if group.size == 1:
         return x
-    lengths = part_lengths(x.shape[dim], group.size)
+    lengths = compute_shard_lengths(x.shape[dim], group.size)
     start, length = sum(lengths[: group.rank]), lengths[group.rank]
-    return conjugate(x, lambda x: x.narrow(dim, start, length).contiguous(), lambda g: join(g, group, dim, lengths))
+    return apply_conjugate(
+        x, lambda x: x.narrow(dim, start, length).contiguous(), lambda g: all_gather_cat(g, group, dim, lengths)
+    )
 
 
 def gather_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
     """Concatenate all ranks' shards, of these ``lengths``, along ``dim``; the gradient is summed over the group."""
     if group.size == 1:
         return x
-    return conjugate(x, lambda x: join(x, group, dim, lengths), lambda grad: sum_part(grad, group, dim, lengths))
+    return apply_conjugate(
+        x,
+        lambda x: all_gather_cat(x, group, dim, lengths),
+        lambda grad: reduce_scatter_uneven(grad, group, dim, lengths),
+    )

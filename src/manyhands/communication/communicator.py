@@ -20,16 +20,17 @@ from typing import ClassVar, Protocol
 import torch
 from torch import Tensor
 
-from manyhands.communication.counting import Context, Counters, reference_B
-from manyhands.communication.reduction import check_veto, slices
+from manyhands._internal.renamed import keep_old_names
+from manyhands.communication.counting import CommContext, CommCounters, compute_reference_bytes
+from manyhands.communication.reduction import check_veto, compute_slice_bounds
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, CommunicationError
 
 #: Dtypes that can be summed. Gather, broadcast and messages take every dtype that the transport's library knows.
-DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64)
+SUMMABLE_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64)
 
 #: The counter on a `Board` of a rank that has died: higher than any real counter.
-NEVER = 2**62
+FAILED_RANK_COUNTER = 2**62
 
 
 class Work(Protocol):
@@ -54,7 +55,7 @@ class Lock(Protocol):
 GatherRows = Callable[[bytes], bytes]
 
 
-class Bulletin(Protocol):
+class ProgressCounters(Protocol):
     """One increasing counter per rank. An update is visible soon, at the latest when its rank has called `read`."""
 
     def post(self, value: int) -> None:
@@ -64,7 +65,7 @@ class Bulletin(Protocol):
         """Return all counters, in rank order."""
 
 
-class Board(Bulletin, Protocol):
+class Board(ProgressCounters, Protocol):
     """Counters that all ranks see at once, and can wait for."""
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
@@ -78,30 +79,30 @@ class Board(Bulletin, Protocol):
 
 
 #: The position of a part in a window, in bytes from the window's beginning; for a matrix, the position of each row.
-At = int | Tensor
+WindowOffset = int | Tensor
 
 
-class Window(Protocol):
+class OneSidedWindow(Protocol):
     """Memory of each rank that the others read and write without its help (one-sided communication).
 
     When a call returns, all ranks see what it moved. The caller uses locks to decide who may write when.
     """
 
-    def get(self, frm: int, *parts: tuple[At, Tensor]) -> None:
+    def get(self, frm: int, *parts: tuple[WindowOffset, Tensor]) -> None:
         """Fill the tensors from the memory of rank ``frm``."""
 
-    def put(self, to: int, *parts: tuple[At, Tensor]) -> None:
+    def put(self, to: int, *parts: tuple[WindowOffset, Tensor]) -> None:
         """Write the tensors to the memory of rank ``to``."""
 
 
-class Done:
+class CompletedWork:
     """The `Work` of an operation that had finished when the call returned."""
 
     def wait(self) -> None:
         return
 
 
-DONE = Done()
+DONE = CompletedWork()
 
 
 @dataclass(frozen=True)
@@ -112,6 +113,24 @@ class Received:
     tensor: Tensor
 
 
+@keep_old_names(
+    access="record_access",
+    agree_on_lost="sync_failed_ranks",
+    apart="split_off_servers",
+    arranged="split_with_mesh",
+    arrived="has_message",
+    bulletin="open_progress_counters",
+    counting="count_as",
+    counts_moved="counts_moved_bytes",
+    gather_aside="gather_out_of_band",
+    gathers_aside="supports_out_of_band_gather",
+    goes_on_without="continues_without",
+    lost="get_failed_ranks",
+    over="get_axis_group",
+    serves_in_line="queues_server_accesses",
+    short_rows="open_small_gather",
+    without="exclude_ranks",
+)
 class Communicator(ABC):
     """One rank's handle on a group of ranks, like a process group in torch.distributed.
 
@@ -123,15 +142,15 @@ class Communicator(ABC):
     #: Whether `allocate` with ``common=True`` gives one copy that all ranks see, as HOGWILD and others need.
     shares_memory: ClassVar[bool] = False
     #: Whether accesses to a server queue without a lock, as in a simulation that uses tensor sizes only.
-    serves_in_line: bool = False
+    queues_server_accesses: bool = False
     #: Whether `window` works, with locks and boards to coordinate access to it.
     one_sided: ClassVar[bool] = False
     #: Whether the transport fills in ``counters.moved_B``.
-    counts_moved: ClassVar[bool] = False
+    counts_moved_bytes: ClassVar[bool] = False
     #: Whether operations that return `Work` continue while the caller computes, so that bucketed overlap can save time.
     overlaps: ClassVar[bool] = False
-    #: Whether `gather_aside` works.
-    gathers_aside: ClassVar[bool] = False
+    #: Whether `gather_out_of_band` works.
+    supports_out_of_band_gather: ClassVar[bool] = False
     #: Whether the group can still communicate. Some libraries end a group at its first failure.
     usable: bool = True
 
@@ -139,9 +158,9 @@ class Communicator(ABC):
         self.rank = rank
         self.size = size
         self.timeout_s = timeout_s
-        #: Where there are server ranks: the group of all ranks, workers first; see `apart`.
+        #: Where there are server ranks: the group of all ranks, workers first; see `split_off_servers`.
         self.servers: Communicator | None = None
-        self.context = Context()
+        self.context = CommContext()
         self._mesh = Mesh(data=size)
         self._groups: dict[frozenset[str], Communicator] | None = None  # groups of this mesh; None: not made yet
         self._open_groups: list[Communicator] = []  # groups to be closed, of this mesh or the last one
@@ -164,7 +183,7 @@ class Communicator(ABC):
         self._groups = None
 
     @property
-    def counters(self) -> Counters:
+    def counters(self) -> CommCounters:
         """What this rank has communicated, through this communicator and the groups split from it."""
         return self.context.counters
 
@@ -194,7 +213,7 @@ class Communicator(ABC):
         """Return whether ``x`` lies in memory that all ranks see as one copy."""
         return False
 
-    def window(self, size_B: int) -> Window:
+    def window(self, size_B: int) -> OneSidedWindow:
         """Allocate ``size_B`` zeroed bytes on this rank that all ranks can read and write. Collective.
 
         Only where `one_sided`. It is freed at the next `release`, or when this group is closed.
@@ -215,15 +234,15 @@ class Communicator(ABC):
         raise BadInput(f"transport={self.transport} has no memory that its workers share, so it has no board.")
 
     @contextlib.contextmanager
-    def bulletin(self) -> Iterator[Bulletin]:
+    def open_progress_counters(self) -> Iterator[ProgressCounters]:
         """Provide one counter per rank, all 0, also on transports without a `board`. Collective."""
         yield self.board()
 
-    def short_rows(self) -> contextlib.AbstractContextManager[GatherRows | None]:
+    def open_small_gather(self) -> contextlib.AbstractContextManager[GatherRows | None]:
         """Provide a function that gathers a few bytes faster than `all_gather`, or None. Collective."""
         return contextlib.nullcontext()
 
-    def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
+    def record_access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
         """Count ``x`` as payload read from (``pull``) or written to (``push``) an in-memory parameter server.
 
         Call it before touching the memory. In a simulation, virtual time advances by the cost of the access, ranks that
@@ -242,7 +261,7 @@ class Communicator(ABC):
         """Free the memory and the groups made since ``mark``. Collective; may be repeated for the same mark.
 
         For ranks that run one job after another. Memory on which some rank still has a tensor (or a group) stays until
-        a later release finds it unused. The mesh becomes ``data=size`` again, and groups from `over` end.
+        a later release finds it unused. The mesh becomes ``data=size`` again, and groups from `get_axis_group` end.
         """
         self.mesh = Mesh(data=self.size)
         if self.size > 1:
@@ -266,7 +285,7 @@ class Communicator(ABC):
         if self.size == 1:
             check_veto([weight])
             return DONE
-        return self._all_reduce(_flat(x), weight)
+        return self._all_reduce(_flatten(x), weight)
 
     def reduce_scatter(self, x: Tensor, *, weight: float | None = None) -> tuple[int, int]:
         """Reduce as `all_reduce` does, but only this rank's slice; return its bounds ``(lo, hi)`` in ``x.view(-1)``.
@@ -279,8 +298,8 @@ class Communicator(ABC):
         if self.size == 1:
             check_veto([weight])
             return 0, x.numel()
-        self._reduce_scatter(_flat(x), weight)
-        return slices(x.numel(), self.size)[self.rank]
+        self._reduce_scatter(_flatten(x), weight)
+        return compute_slice_bounds(x.numel(), self.size)[self.rank]
 
     def all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]] | None = None) -> Work:
         """Fill ``x`` in place: rank p contributes ``x[lo_p:hi_p]``. The default bounds are those of `reduce_scatter`.
@@ -292,7 +311,7 @@ class Communicator(ABC):
             raise BadInput(f"all_gather with {len(bounds)} bounds for {self.size} ranks: every rank needs one pair.")
         if self.size == 1:
             return DONE
-        return self._all_gather(_flat(x), slices(x.numel(), self.size) if bounds is None else bounds)
+        return self._all_gather(_flatten(x), compute_slice_bounds(x.numel(), self.size) if bounds is None else bounds)
 
     def all_to_all(self, x: Tensor) -> Tensor:
         """Send one of the P equal chunks of ``x`` to each rank; return the chunks for this rank, in rank order."""
@@ -302,13 +321,13 @@ class Communicator(ABC):
                 f"number of elements must be a multiple of {self.size}."
             )
         self._count("all_to_all", x, self.size - 1)
-        return x.clone() if self.size == 1 else self._all_to_all(_flat(x)).view(x.shape)
+        return x.clone() if self.size == 1 else self._all_to_all(_flatten(x)).view(x.shape)
 
     def broadcast(self, x: Tensor, root: int = 0) -> Work:
         """Copy the root's ``x`` into ``x`` on every rank."""
         self._check_rank(root)
         self._count("broadcast", x, 1, place=(self.rank - root) % self.size)
-        return DONE if self.size == 1 else self._broadcast(_flat(x), root)
+        return DONE if self.size == 1 else self._broadcast(_flatten(x), root)
 
     def barrier(self) -> None:
         """Block until every rank has called it."""
@@ -322,7 +341,7 @@ class Communicator(ABC):
         """Send ``x``, which must not change before ``wait()``. Messages with equal sender and tag arrive in order."""
         self._check_rank(to)
         self._count("send", x, 1)
-        return self._send(_flat(x), to, tag)
+        return self._send(_flatten(x), to, tag)
 
     def recv(self, like: Tensor, frm: int | None = None, tag: int = 0) -> Received:
         """Receive into ``like`` from rank ``frm``, or from any rank; the result names the sender.
@@ -331,9 +350,9 @@ class Communicator(ABC):
         """
         if frm is not None:
             self._check_rank(frm)
-        return Received(self._recv(_flat(like), frm, tag).source, like)
+        return Received(self._recv(_flatten(like), frm, tag).source, like)
 
-    def arrived(self, tag: int = 0) -> bool:
+    def has_message(self, tag: int = 0) -> bool:
         """Return whether a message with ``tag`` has arrived from any rank, so that `recv` would not wait.
 
         Use it to choose what to do first, never to end a wait: where a transport cannot tell (gloo, nccl) it is False.
@@ -345,11 +364,11 @@ class Communicator(ABC):
 
         Raises `PeerLost` when one of them fails. All calls on one rank use the same ``like`` and tag.
         """
-        return Received(self._listen(_flat(like), frm, tag).source, like)
+        return Received(self._listen(_flatten(like), frm, tag).source, like)
 
     # -- groups ----------------------------------------------------------------------------------------------------
 
-    def apart(self, servers: int) -> Communicator:
+    def split_off_servers(self, servers: int) -> Communicator:
         """Split off the last ``servers`` ranks: workers get the group of workers, servers the group of servers.
 
         The `servers` attribute of either group is this communicator. Collective. The group ends with this one, or at
@@ -366,14 +385,14 @@ class Communicator(ABC):
         group.context = self.context
         return group
 
-    def arranged(self, mesh: Mesh) -> Communicator:
+    def split_with_mesh(self, mesh: Mesh) -> Communicator:
         """Create a group of the same ranks with another mesh. Collective. The group ends with this one."""
         group = self.split(0)
         group.mesh = mesh
         self._open_groups.append(group)
         return group
 
-    def over(self, axes: frozenset[str]) -> Communicator:
+    def get_axis_group(self, axes: frozenset[str]) -> Communicator:
         """Return the group of ranks that differ from this one only along ``axes``; cached until the mesh changes.
 
         If the mesh has several axes, the first call after it was set is collective and makes all groups, so that later
@@ -409,33 +428,33 @@ class Communicator(ABC):
         while self._open_groups:
             self._open_groups.pop().close()
 
-    def lost(self) -> list[int]:
+    def get_failed_ranks(self) -> list[int]:
         """Return the ranks of this group that the launcher has reported dead so far, while the others continue.
 
-        See `Strategy.survives`. A message from or to one of them raises `PeerLost`.
+        See `Strategy.survives_worker_loss`. A message from or to one of them raises `PeerLost`.
         """
         return []
 
-    def goes_on_without(self, rank: int) -> bool:
+    def continues_without(self, rank: int) -> bool:
         """Wait for the launcher's decision, and return whether the job continues without the failed ``rank``."""
-        return rank in self.lost()
+        return rank in self.get_failed_ranks()
 
-    def agree_on_lost(self) -> list[int]:
-        """Return the same list of failed ranks on all survivors, to pass to `without`. Collective for them.
+    def sync_failed_ranks(self) -> list[int]:
+        """Return the same list of failed ranks on all survivors, to pass to `exclude_ranks`. Collective for them.
 
         Rank 0 is never in the list. Nor is a rank that dies after it has entered this call: the next operation with it
         raises `PeerLost`.
         """
         return []
 
-    def without(self, lost: Sequence[int]) -> Communicator:
+    def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
         """Create a group of the remaining ranks, in the same order. Collective for them."""
         raise BadInput(f"transport={self.transport} cannot continue when a rank is lost.")
 
-    def gather_aside(self, value: int, within_s: float) -> list[int]:
+    def gather_out_of_band(self, value: int, within_s: float) -> list[int]:
         """Gather every rank's ``value`` while another operation may be in progress; one thread at a time.
 
-        Only where `gathers_aside`. Raises RuntimeError if some rank has not answered within ``within_s``.
+        Only where `supports_out_of_band_gather`. Raises RuntimeError if some rank has not answered within ``within_s``.
         """
         raise BadInput(
             f"transport={self.transport} cannot exchange numbers outside its collectives. Use transport=gloo."
@@ -455,7 +474,7 @@ class Communicator(ABC):
     # -- counting --------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def counting(self, purpose: str) -> Iterator[None]:
+    def count_as(self, purpose: str) -> Iterator[None]:
         """Count the operations inside for ``purpose`` instead of ``step``; counting.py lists the purposes."""
         before, self.context.purpose = self.context.purpose, purpose
         try:
@@ -471,14 +490,14 @@ class Communicator(ABC):
         tally.calls += 1
         if size > 1:
             tally.messages += messages
-            tally.sent_B += reference_B(operation, x.nbytes, size, place)
+            tally.sent_B += compute_reference_bytes(operation, x.nbytes, size, place)
 
     def _check_rank(self, rank: int) -> None:
         if not 0 <= rank < self.size:
             raise BadInput(f"rank {rank}: this group has ranks 0 to {self.size - 1}.")
 
     @contextlib.contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def _count_wait_time(self) -> Iterator[None]:
         """Count the time spent inside as waiting for peers."""
         t0 = time.perf_counter()
         try:
@@ -536,7 +555,7 @@ class Communicator(ABC):
         """Return the group of this rank only, made without the others; also used where size is 1."""
 
 
-def wrong_length(rank: int, source: int, tag: int, sent_B: int, like: Tensor) -> CommunicationError:
+def make_length_error(rank: int, source: int, tag: int, sent_B: int, like: Tensor) -> CommunicationError:
     """Build the error for a message that does not fit ``like``; ``rank`` and ``source`` are world ranks."""
     return CommunicationError(
         f"rank {rank} received {sent_B} bytes from rank {source} (tag {tag}) into a tensor of {like.numel()} × "
@@ -545,8 +564,8 @@ def wrong_length(rank: int, source: int, tag: int, sent_B: int, like: Tensor) ->
 
 
 def _check_sum(x: Tensor, weight: float | None) -> None:
-    if x.dtype not in DTYPES:
-        known = ", ".join(str(d).removeprefix("torch.") for d in DTYPES)
+    if x.dtype not in SUMMABLE_DTYPES:
+        known = ", ".join(str(d).removeprefix("torch.") for d in SUMMABLE_DTYPES)
         raise BadInput(
             f"a sum of {x.dtype}: only {known} can be summed. Convert the tensor, or view complex numbers as real ones."
         )
@@ -554,7 +573,7 @@ def _check_sum(x: Tensor, weight: float | None) -> None:
         raise BadInput(f"a weighted mean of {x.dtype}: integers can only be summed. Leave the weight out.")
 
 
-def _flat(x: Tensor) -> Tensor:
+def _flatten(x: Tensor) -> Tensor:
     if not x.is_contiguous():
         raise BadInput(f"a tensor of shape {tuple(x.shape)} is not contiguous. Pass x.contiguous().")
     return x if x.dim() == 1 else x.view(-1)

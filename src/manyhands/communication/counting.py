@@ -1,7 +1,7 @@
 """What a rank has communicated, counted the same way on every transport.
 
 Payload bytes follow the *reference algorithm* of each operation (P ranks, n bytes of payload), whatever the transport
-really does. A transport that knows the real number reports it in ``Counters.moved_B``:
+really does. A transport that knows the real number reports it in ``CommCounters.moved_B``:
 
     all_reduce       ring                    2(P−1)/P · n   (Patarasu & Yuan 2009)
     reduce_scatter   ring                     (P−1)/P · n
@@ -11,7 +11,7 @@ really does. A transport that knows the real number reports it in ``Counters.mov
     send, pull, push                                  n   pull, push: between a rank and an in-memory parameter server
     get, put                                          n   of a `Window`; 0 to and from a rank's own memory
 
-Each operation is counted for a purpose (`Communicator.counting`):
+Each operation is counted for a purpose (`Communicator.count_as`):
 
     step                       a strategy's payload, as it declares it
     cut                        within forward and backward of a model that is split among workers
@@ -27,16 +27,16 @@ import functools
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from manyhands.communication.compression.common.meter import Meter
+from manyhands.communication.compression.common.meter import CompressionMeter
 
 #: Purposes that are not part of a step and take none of its time.
-LOOKING = frozenset({"consensus"})
+OFF_STEP_PURPOSES = frozenset({"consensus"})
 #: Those purposes and ``control``, in which ranks synchronize but send too few bytes to be worth measuring.
-ASIDE = LOOKING | {"control"}
+UNMEASURED_PURPOSES = OFF_STEP_PURPOSES | {"control"}
 
 
 @functools.lru_cache(maxsize=4096)
-def reference_B(operation: str, n_B: int, size: int, rank: int = 0, root: int = 0) -> int:
+def compute_reference_bytes(operation: str, n_B: int, size: int, rank: int = 0, root: int = 0) -> int:
     """Compute the payload bytes that ``rank`` sends in one operation on ``n_B`` bytes (table above), rounded down."""
     if size == 1:
         return 0
@@ -52,7 +52,7 @@ def reference_B(operation: str, n_B: int, size: int, rank: int = 0, root: int = 
 
 
 @dataclass
-class Tally:
+class OperationCount:
     """The count of one operation: calls, messages and payload bytes under the reference algorithm."""
 
     calls: int = 0
@@ -61,16 +61,18 @@ class Tally:
 
 
 @dataclass
-class Counters:
+class CommCounters:
     """One rank's communication statistics so far, by purpose (the table above) and operation."""
 
-    tallies: dict[str, dict[str, Tally]] = field(default_factory=lambda: defaultdict(lambda: defaultdict(Tally)))
+    tallies: dict[str, dict[str, OperationCount]] = field(
+        default_factory=lambda: defaultdict(lambda: defaultdict(OperationCount))
+    )
     #: Bytes really copied to where other ranks see them, or fetched from there, if the transport knows. Summands that
     #: are read in place are not moved.
     moved_B: int = 0
     wait_s: float = 0.0  # time spent waiting for peers
     communicate_s: float = 0.0  # time inside operations, waiting excluded
-    compression: Meter = field(default_factory=Meter)
+    compression: CompressionMeter = field(default_factory=CompressionMeter)
 
     def sent_B(self, purpose: str = "step") -> int:
         """Return the payload bytes sent for ``purpose``."""
@@ -82,10 +84,10 @@ class Counters:
 
 
 @dataclass
-class Context:
+class CommContext:
     """The state that a communicator shares with the groups split from it."""
 
-    counters: Counters = field(default_factory=Counters)
+    counters: CommCounters = field(default_factory=CommCounters)
     purpose: str = "step"  # see the table above
     step: int | None = None  # the training step, for error messages
     gpu: int | None = None  # the index of this worker's GPU, once it has taken one

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 
-def take_gpu(local_rank: int) -> int:
+def select_gpu(local_rank: int) -> int:
     """Return the index of the GPU for a rank of this host, and make it the current one: ``"cuda"`` then means it.
 
     GPUs are assigned round-robin. So a rank that sees only its own (``srun --gpus-per-task=1``) takes GPU 0.

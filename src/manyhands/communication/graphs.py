@@ -39,7 +39,7 @@ from manyhands.errors import BadInput
 
 
 @dataclass(frozen=True)
-class Mixing:
+class MixingRound:
     """One round: ``shares[p][q]`` is W_qp, the share of rank p's vector that rank q takes; also for q = p."""
 
     shares: tuple[Mapping[int, float], ...]
@@ -53,7 +53,7 @@ class Mixing:
         """Return the ranks to which ``rank`` sends, in rank order."""
         return tuple(sorted(q for q in self.shares[rank] if q != rank))
 
-    def taken(self, rank: int) -> dict[int, float]:
+    def get_incoming_weights(self, rank: int) -> dict[int, float]:
         """Return the non-zero entries of row ``rank`` of W by source rank, including ``rank`` itself."""
         return {p: receivers[rank] for p, receivers in enumerate(self.shares) if rank in receivers}
 
@@ -67,23 +67,23 @@ class Mixing:
 
 
 #: The rounds of a graph, used in turn.
-Graph = tuple[Mixing, ...]
+Graph = tuple[MixingRound, ...]
 
 
 # -- weights -----------------------------------------------------------------------------------------------------------
 
 
-def uniform(receivers: Sequence[Collection[int]]) -> Mixing:
+def make_uniform_weights(receivers: Sequence[Collection[int]]) -> MixingRound:
     """Give each rank and its d receivers equal weights of its vector, so that columns add up to 1.
 
     So do the rows if all ranks send to and receive from equally many.
     """
-    return Mixing(
+    return MixingRound(
         tuple(dict.fromkeys(sorted({p, *targets}), 1.0 / len({p, *targets})) for p, targets in enumerate(receivers))
     )
 
 
-def metropolis(neighbors: Sequence[Collection[int]]) -> Mixing:
+def make_metropolis_weights(neighbors: Sequence[Collection[int]]) -> MixingRound:
     """Compute Metropolis weights, which are doubly stochastic on any undirected graph.
 
     W_qp = 1 / (1 + max(d_p, d_q)) between neighbors, and a rank keeps the rest.
@@ -101,11 +101,11 @@ def metropolis(neighbors: Sequence[Collection[int]]) -> Mixing:
             )
         outgoing[p] = own + sum(own - share for share in outgoing.values())
         shares.append(dict(sorted(outgoing.items())))
-    return Mixing(tuple(shares))
+    return MixingRound(tuple(shares))
 
 
-def _circulant(size: int, hops: Collection[int]) -> Mixing:
-    return uniform([[(p + hop) % size for hop in hops] for p in range(size)])
+def _circulant(size: int, hops: Collection[int]) -> MixingRound:
+    return make_uniform_weights([[(p + hop) % size for hop in hops] for p in range(size)])
 
 
 # -- graphs: doubly stochastic -----------------------------------------------------------------------------------------
@@ -113,20 +113,20 @@ def _circulant(size: int, hops: Collection[int]) -> Mixing:
 
 def ring(size: int) -> Graph:
     """Build the graph in which each rank exchanges with the two ranks next to it."""
-    return (metropolis([{(p - 1) % size, (p + 1) % size} for p in range(size)]),)
+    return (make_metropolis_weights([{(p - 1) % size, (p + 1) % size} for p in range(size)]),)
 
 
 def torus(size: int) -> Graph:
     """Build a grid of a × b ranks that wraps around; each rank exchanges with its neighbors along both sides."""
-    a, b = sides(size)
+    a, b = compute_torus_sides(size)
     neighbors = []
     for p in range(size):
         y, x = divmod(p, b)
         neighbors.append({(y + 1) % a * b + x, (y - 1) % a * b + x, y * b + (x + 1) % b, y * b + (x - 1) % b})
-    return (metropolis(neighbors),)
+    return (make_metropolis_weights(neighbors),)
 
 
-def sides(size: int) -> tuple[int, int]:
+def compute_torus_sides(size: int) -> tuple[int, int]:
     """Factor ``size`` into a × b, with a ≤ b and as close to each other as possible."""
     a = max(a for a in range(1, size + 1) if size % a == 0 and a * a <= size)
     return a, size // a
@@ -134,7 +134,7 @@ def sides(size: int) -> tuple[int, int]:
 
 def complete(size: int) -> Graph:
     """Build the graph in which every rank exchanges with all others, so that one exchange gives the exact mean."""
-    return (metropolis([range(size)] * size),)
+    return (make_metropolis_weights([range(size)] * size),)
 
 
 def random_regular(size: int, degree: int, seed: int = 0) -> Graph:
@@ -146,15 +146,15 @@ def random_regular(size: int, degree: int, seed: int = 0) -> Graph:
     neighbors = [{(p + hop) % size for hop in _balanced_hops(size, degree)} for p in range(size)]
     edges = [(p, q) for p in range(size) for q in sorted(neighbors[p]) if p < q]
     while True:
-        for _ in range(SWAPS * len(edges)):
+        for _ in range(SWAPS_PER_EDGE * len(edges)):
             _swap_ends(edges, neighbors, rng)
-        graph = (metropolis(neighbors),)
-        if connected(graph):
+        graph = (make_metropolis_weights(neighbors),)
+        if is_connected(graph):
             return graph
 
 
 #: Swap attempts per edge: many times more than needed to forget the start (each attempt uses two edges). Not tuned.
-SWAPS = 10
+SWAPS_PER_EDGE = 10
 
 
 def _balanced_hops(size: int, degree: int) -> list[int]:
@@ -181,15 +181,15 @@ def _swap_ends(edges: list[tuple[int, int]], near: list[set[int]], rng: random.R
 
 def exponential(size: int) -> Graph:
     """Build the graph in which each rank sends to the ranks 1, 2, 4, 8 … after it."""
-    return (_circulant(size, _powers(size)),)
+    return (_circulant(size, _list_powers_of_two(size)),)
 
 
 def one_peer(size: int) -> Graph:
     """Build ⌈log₂P⌉ rounds; in round k each rank sends to the rank 2^k after it, so data reaches all ranks."""
-    return tuple(_circulant(size, [hop]) for hop in _powers(size)) or (_circulant(size, []),)
+    return tuple(_circulant(size, [hop]) for hop in _list_powers_of_two(size)) or (_circulant(size, []),)
 
 
-def _powers(size: int) -> list[int]:
+def _list_powers_of_two(size: int) -> list[int]:
     return [2**k for k in range((size - 1).bit_length())]
 
 
@@ -205,7 +205,7 @@ def matching(size: int, seed: int = 0) -> Graph:
         for a, b in pairs:
             neighbors[order[a]].add(order[b])
             neighbors[order[b]].add(order[a])
-        rounds.append(metropolis(neighbors))
+        rounds.append(make_metropolis_weights(neighbors))
     rng.shuffle(rounds)
     return tuple(rounds) or ring(size)
 
@@ -230,7 +230,7 @@ def random_directed(size: int, degree: int, seed: int = 0) -> Graph:
         following = trip[(i + 1) % size]
         others = [q for q in range(size) if q not in (p, following)]
         receivers[p] = [following, *rng.sample(others, degree - 1)]
-    return (uniform(receivers),)
+    return (make_uniform_weights(receivers),)
 
 
 #: All graphs by name. Each function takes the number of ranks, and degree and seed where it is random.
@@ -247,17 +247,17 @@ GRAPHS: dict[str, Callable[..., Graph]] = {
 }
 
 #: Graphs whose degree can be chosen.
-OF_A_DEGREE = ("random_regular", "random_directed")
+GRAPHS_WITH_DEGREE = ("random_regular", "random_directed")
 
 
 @functools.lru_cache(maxsize=256)
-def build(graph: str, size: int, degree: int | None = None, seed: int = 0) -> Graph:
-    """Build the named graph for ``size`` ranks; raise `BadInput` if `objection` finds a problem."""
-    reason = objection(graph, size, degree)
+def build_graph(graph: str, size: int, degree: int | None = None, seed: int = 0) -> Graph:
+    """Build the named graph for ``size`` ranks; raise `BadInput` if `find_graph_problem` finds a problem."""
+    reason = find_graph_problem(graph, size, degree)
     if reason is not None:
         raise BadInput(f"a graph {graph!r} over {size} ranks: {' '.join(reason)}")
     if size == 1:
-        return (uniform([[]]),)
+        return (make_uniform_weights([[]]),)
     options = {"degree": default_degree(graph, size) if degree is None else degree, "seed": seed}
     make = GRAPHS[graph]
     return make(size, **{name: options[name] for name in inspect.signature(make).parameters if name in options})
@@ -270,15 +270,15 @@ def default_degree(graph: str, size: int) -> int:
     return min(3 if size % 2 == 0 else 4, size - 1)
 
 
-def objection(graph: str, size: int, degree: int | None = None) -> tuple[str, str] | None:
+def find_graph_problem(graph: str, size: int, degree: int | None = None) -> tuple[str, str] | None:
     """Return the violated rule and a suggested fix if the graph does not exist, else None. One rank needs no graph."""
     if size == 1:
         return None
-    if graph == "torus" and sides(size)[0] == 1:
+    if graph == "torus" and compute_torus_sides(size)[0] == 1:
         return f"each side of a torus needs at least 2 ranks, and {size} is prime.", "Use graph='ring' or 'one_peer'."
     if graph == "matching" and size % 2:
         return f"{size} ranks cannot all be in pairs.", "Use graph='one_peer', or an even number of workers."
-    if graph not in OF_A_DEGREE or degree is None:
+    if graph not in GRAPHS_WITH_DEGREE or degree is None:
         return None
     if degree >= size:
         return f"a rank has only {size - 1} others to exchange with.", f"Use degree={size - 1} or less."
@@ -290,9 +290,9 @@ def objection(graph: str, size: int, degree: int | None = None) -> tuple[str, st
     return None
 
 
-def fits_any_size(graph: str, degree: int | None = None) -> bool:
+def supports_any_size(graph: str, degree: int | None = None) -> bool:
     """Return whether the graph exists forevery number of ranks, so that it can be drawn again when ranks are lost."""
-    return graph not in ("torus", "matching") and (graph not in OF_A_DEGREE or degree is None)
+    return graph not in ("torus", "matching") and (graph not in GRAPHS_WITH_DEGREE or degree is None)
 
 
 # -- how fast a graph mixes --------------------------------------------------------------------------------------------
@@ -307,21 +307,21 @@ def spectral_gap(graph: Graph) -> float:
     return max(0.0, 1.0 - float(moduli[1]))
 
 
-def reach(graph: Graph) -> int | None:
+def compute_diameter(graph: Graph) -> int | None:
     """Count the exchanges that data needs, at most, to get from any rank to all others, starting at any round.
 
     None if it never does, because the graph does not connect its ranks.
     """
     longest = 0
     for start in range(len(graph)):
-        count = _exchanges(graph, start)
+        count = _count_exchanges(graph, start)
         if count is None:
             return None
         longest = max(longest, count)
     return longest
 
 
-def _exchanges(graph: Graph, start: int) -> int | None:
+def _count_exchanges(graph: Graph, start: int) -> int | None:
     size = graph[0].size
     known = [1 << p for p in range(size)]
     all_ranks = (1 << size) - 1
@@ -342,6 +342,6 @@ def _exchanges(graph: Graph, start: int) -> int | None:
     return count
 
 
-def connected(graph: Graph) -> bool:
+def is_connected(graph: Graph) -> bool:
     """Return whether data from any rank eventually reaches all others."""
-    return reach(graph) is not None
+    return compute_diameter(graph) is not None

@@ -23,7 +23,7 @@ SLICE_QUANTUM = 64
 
 
 @functools.lru_cache(maxsize=1024)
-def slices(numel: int, size: int) -> tuple[tuple[int, int], ...]:
+def compute_slice_bounds(numel: int, size: int) -> tuple[tuple[int, int], ...]:
     """Split ``numel`` elements into ``size`` contiguous slices ``[lo, hi)``; the last ones may be shorter or empty."""
     chunk = -(-numel // (size * SLICE_QUANTUM)) * SLICE_QUANTUM
     return tuple((min(r * chunk, numel), min((r + 1) * chunk, numel)) for r in range(size))
@@ -36,7 +36,7 @@ def check_veto(weights: Sequence[float | None]) -> None:
             raise Vetoed(rank)
 
 
-def coefficients(weights: Sequence[float | None]) -> list[float] | None:
+def normalize_weights(weights: Sequence[float | None]) -> list[float] | None:
     """Return ``w_p / Σ w`` for each rank; None for a plain sum; all 0 if all weights are 0.
 
     Raises `Vetoed` as `check_veto` does.
@@ -60,12 +60,12 @@ def reduce_into(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] |
     """
     if factors is None:
         _add_into(out, parts)
-    elif _equal_powers_of_two(factors) and out.dtype not in _HALF:
+    elif _are_equal_powers_of_two(factors) and out.dtype not in _HALF:
         # Scaling by a power of two commutes with rounding (except at the ends of the exponent range), so scale only the
         # sum.
         _add_into(out, parts)
         if factors[0] != 1.0:
-            out.mul_(_constant(factors[0], out.dtype, out.device))
+            out.mul_(_get_scalar_tensor(factors[0], out.dtype, out.device))
     else:
         _add_scaled_into(out, [(p, f) for p, f in zip(parts, factors, strict=True) if f != 0.0])
 
@@ -74,12 +74,12 @@ _HALF = (torch.float16, torch.bfloat16)
 
 
 @functools.lru_cache(maxsize=256)
-def _constant(value: float, dtype: torch.dtype, device: torch.device) -> Tensor:
+def _get_scalar_tensor(value: float, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a cached 0-dim tensor: making one from a number takes torch 1 µs, longer than scaling a short slice."""
     return torch.tensor(value, dtype=dtype, device=device)
 
 
-def _equal_powers_of_two(factors: Sequence[float]) -> bool:
+def _are_equal_powers_of_two(factors: Sequence[float]) -> bool:
     first = factors[0]
     return math.frexp(first)[0] == 0.5 and all(f == first for f in factors)
 
@@ -114,15 +114,15 @@ def _add_scaled_into(out: Tensor, chosen: list[tuple[Tensor, float]]) -> None:
         return
     (second, f1), rest = rest[0], rest[1:]
     if f0 == 1.0:
-        torch.add(first, second, alpha=_scalar(f1, out), out=out)
+        torch.add(first, second, alpha=_cast_factor(f1, out), out=out)
     else:
         # f0·first must be rounded before the addition in every case, so that the result does not depend on which
         # summand ``out`` happens to be.
         scaled = torch.mul(first, f0) if second.data_ptr() == out.data_ptr() else torch.mul(first, f0, out=out)
-        torch.add(scaled, second, alpha=_scalar(f1, out), out=out)
+        torch.add(scaled, second, alpha=_cast_factor(f1, out), out=out)
     for part, factor in rest:
-        out.add_(part, alpha=_scalar(factor, out))
+        out.add_(part, alpha=_cast_factor(factor, out))
 
 
-def _scalar(factor: float, like: Tensor) -> float | int:
+def _cast_factor(factor: float, like: Tensor) -> float | int:
     return factor if like.dtype.is_floating_point else int(factor)

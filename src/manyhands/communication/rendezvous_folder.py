@@ -19,27 +19,27 @@ from manyhands._internal.host import file_lock
 from manyhands.communication.transport import Rendezvous
 
 PREFIX = "manyhands-"
-OWNER = "owner"
+LOCK_FILE = "owner"
 
 
-class TeamFolder(Rendezvous):
+class RendezvousFolder(Rendezvous):
     """A new folder at ``path``, owned by this process until it is closed. It holds the workers' file or socket.
 
     It lies in ``place``, by default the temporary directory.
     """
 
     def __init__(self, place: str | None = None) -> None:
-        for abandoned in _abandoned(Path(place or tempfile.gettempdir())):
+        for abandoned in _find_abandoned_folders(Path(place or tempfile.gettempdir())):
             shutil.rmtree(abandoned, ignore_errors=True)
         self.path = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getpid()}-", dir=place))
         self.folder = str(self.path)
         # The lock file gets its final name once it is locked: a process that cleans up meanwhile finds no file and
         # leaves the folder alone.
-        unnamed_lock = self.path / f".{OWNER}"
+        unnamed_lock = self.path / f".{LOCK_FILE}"
         self._lock = os.open(unnamed_lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         with contextlib.suppress(OSError):  # a file system without locks: then nobody can clean up either
             file_lock.lock(self._lock)
-            unnamed_lock.rename(self.path / OWNER)
+            unnamed_lock.rename(self.path / LOCK_FILE)
 
     def close(self) -> None:
         """Delete the folder."""
@@ -49,14 +49,16 @@ class TeamFolder(Rendezvous):
             self._lock = -1
 
 
-def _abandoned(place: Path) -> Iterator[Path]:
+def _find_abandoned_folders(place: Path) -> Iterator[Path]:
     """Yield this user's folders whose owners have ended, holding each folder's lock while the caller uses it."""
     own_folders: list[Path] = []
     with contextlib.suppress(OSError), os.scandir(place) as entries:
-        own_folders = [Path(entry.path) for entry in entries if entry.name.startswith(PREFIX) and _is_ours(entry)]
+        own_folders = [
+            Path(entry.path) for entry in entries if entry.name.startswith(PREFIX) and _is_owned_by_user(entry)
+        ]
     for folder in own_folders:
         with contextlib.suppress(OSError):
-            lock = os.open(folder / OWNER, os.O_RDWR | os.O_NOFOLLOW)
+            lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_NOFOLLOW)
             try:
                 file_lock.lock(lock)
                 yield folder
@@ -64,5 +66,5 @@ def _abandoned(place: Path) -> Iterator[Path]:
                 os.close(lock)
 
 
-def _is_ours(entry: os.DirEntry[str]) -> bool:
+def _is_owned_by_user(entry: os.DirEntry[str]) -> bool:
     return entry.is_dir(follow_symlinks=False) and entry.stat(follow_symlinks=False).st_uid == os.geteuid()

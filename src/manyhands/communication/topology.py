@@ -67,7 +67,7 @@ class Mesh:
         return [list(g) for _, g in itertools.groupby(by_color, key=lambda r: self.color(r, over))]
 
 
-def shares(count: int, size: int) -> list[tuple[int, int]]:
+def split_evenly(count: int, size: int) -> list[tuple[int, int]]:
     """Return the bounds of ``size`` contiguous shards of ``count`` items; the first shards take the remainder.
 
     >>> shares(10, 4)
@@ -78,7 +78,7 @@ def shares(count: int, size: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise(bounds))
 
 
-def name_ranks(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """Format ranks for a message, as ``rank 3`` or ``ranks 0, 2``."""
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(str(r) for r in ranks)}"
 

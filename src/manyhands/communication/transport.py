@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, Problem
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from manyhands.communication.transports.common.world import World
 
 
-class Start(Enum):
+class StartMethod(Enum):
     """How workers are started on this machine."""
 
     CALLER = "the caller's own process is the one worker"
@@ -31,7 +32,7 @@ class Start(Enum):
     MPIEXEC = "processes of mpiexec, which receive only text"
 
 
-class Missing(NamedTuple):
+class UnavailableReason(NamedTuple):
     """The reason why a transport cannot run on this machine, and a suggested fix."""
 
     reason: str
@@ -42,7 +43,7 @@ class Missing(NamedTuple):
         return f"{self.reason}: {self.cure}" if self.cure else self.reason
 
 
-class Seat(NamedTuple):
+class WorkerSlot(NamedTuple):
     """What a locally started worker needs to join its group: rank, size, timeout and rendezvous."""
 
     rank: int
@@ -52,6 +53,7 @@ class Seat(NamedTuple):
     memory_fd: int = -1
 
 
+@keep_old_names(lose="report_lost_rank", step_of="get_step")
 class Rendezvous:
     """The launcher's side of the rendezvous, through which forked workers find each other.
 
@@ -63,14 +65,14 @@ class Rendezvous:
     #: A file descriptor that every worker gets a copy of.
     memory_fd: int = -1
 
-    def lose(self, rank: int) -> bool:
+    def report_lost_rank(self, rank: int) -> bool:
         """Notify the other workers that ``rank`` has died and they continue; return False if that is impossible."""
         return False
 
     def fail(self, rank: int) -> None:
         """Notify the other workers, where possible, that ``rank`` has died and the job has failed."""
 
-    def step_of(self, rank: int) -> int | None:
+    def get_step(self, rank: int) -> int | None:
         """Return the training step that ``rank`` was in, if others can see it."""
         return None
 
@@ -78,11 +80,25 @@ class Rendezvous:
         """Free the rendezvous, once all workers have ended."""
 
 
+@keep_old_names(
+    alone="is_single_worker",
+    forked="uses_fork_server",
+    hears_anyone="supports_recv_from_any",
+    in_caller="runs_in_caller",
+    missing="get_unavailable_reason",
+    own_process="has_process_per_worker",
+    problem="find_problem",
+    races="has_concurrent_threads",
+    servers_in_memory="has_in_memory_servers",
+    serves="supports_server_ranks",
+    takes_objects="accepts_live_objects",
+    unstartable="get_unsupported_os_reason",
+)
 class Transport(ABC):
     """One way to move bytes between workers. Only the class is used; it has no state."""
 
     name: ClassVar[str]
-    start: ClassVar[Start]
+    start: ClassVar[StartMethod]
     #: Devices whose tensors it moves. Workers compute on the first one by default.
     devices: ClassVar[tuple[str, ...]] = ("cpu",)
     #: Workers share one copy of data that is equal on all of them.
@@ -92,9 +108,9 @@ class Transport(ABC):
     #: Operations continue while the caller computes, so that bucketed overlap can save time.
     overlaps: ClassVar[bool] = False
     #: A rank can serve others as long as they live (`Communicator.listen`), so it can be a parameter server.
-    serves: ClassVar[bool] = False
+    supports_server_ranks: ClassVar[bool] = False
     #: A worker can wait for a message from any rank.
-    hears_anyone: ClassVar[bool] = True
+    supports_recv_from_any: ClassVar[bool] = True
     #: Averaging needs buffers in a worker's memory: for its own gradient, and for parts of the others'.
     copies_gradients: ClassVar[bool] = False
     #: The clock is virtual: for simulations and tests, not for training.
@@ -109,59 +125,61 @@ class Transport(ABC):
     # -- derived properties ----------------------------------------------------------------------------------------
 
     @classmethod
-    def servers_in_memory(cls) -> bool:
+    def has_in_memory_servers(cls) -> bool:
         """Return whether a parameter server is just memory, common or accessed one-sidedly, and needs no rank."""
         return cls.shares_memory or cls.one_sided
 
     @classmethod
-    def alone(cls) -> bool:
+    def is_single_worker(cls) -> bool:
         """Return whether the only worker is the process that starts it."""
-        return cls.start is Start.CALLER
+        return cls.start is StartMethod.CALLER
 
     @classmethod
-    def in_caller(cls) -> bool:
+    def runs_in_caller(cls) -> bool:
         """Return whether workers run inside the process that starts them."""
-        return cls.start in (Start.CALLER, Start.THREADS)
+        return cls.start in (StartMethod.CALLER, StartMethod.THREADS)
 
     @classmethod
-    def forked(cls) -> bool:
+    def uses_fork_server(cls) -> bool:
         """Return whether workers come from the fork server, which takes seconds to start."""
-        return cls.start is Start.FORKED
+        return cls.start is StartMethod.FORKED
 
     @classmethod
-    def own_process(cls) -> bool:
+    def has_process_per_worker(cls) -> bool:
         """Return whether each worker has its own process, and so its own random generators of Python and NumPy."""
-        return cls.start is not Start.THREADS
+        return cls.start is not StartMethod.THREADS
 
     @classmethod
-    def races(cls) -> bool:
+    def has_concurrent_threads(cls) -> bool:
         """Return whether workers are concurrent threads, which share torch's random generator and open files."""
-        return cls.start is Start.THREADS and not cls.virtual
+        return cls.start is StartMethod.THREADS and not cls.virtual
 
     @classmethod
     def may_fork(cls) -> bool:
         """Return whether workers may start processes of their own, to load samples."""
-        return cls.start in (Start.CALLER, Start.FORKED)
+        return cls.start in (StartMethod.CALLER, StartMethod.FORKED)
 
     @classmethod
-    def takes_objects(cls) -> bool:
+    def accepts_live_objects(cls) -> bool:
         """Return whether live models, data and callbacks can be passed to the workers."""
-        return cls.start is not Start.MPIEXEC
+        return cls.start is not StartMethod.MPIEXEC
 
     # -- questions asked while planning ----------------------------------------------------------------------------
 
     @classmethod
-    def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
+    def find_problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
         """Return why such a machine cannot start ``workers`` workers, or None if it can."""
-        missing = cls.unstartable()
+        missing = cls.get_unsupported_os_reason()
         return None if missing is None else Problem(f"transport={cls.name}", f"{missing.reason}.", f"{missing.cure}.")
 
     @classmethod
-    def unstartable(cls) -> Missing | None:
+    def get_unsupported_os_reason(cls) -> UnavailableReason | None:
         """Return why this operating system cannot start the transport's workers, or None if it can."""
-        if cls.in_caller() or hasattr(os, "fork"):
+        if cls.runs_in_caller() or hasattr(os, "fork"):
             return None
-        return Missing("starting worker processes needs Linux or macOS", "Use WSL 2, or train with transport=threads")
+        return UnavailableReason(
+            "starting worker processes needs Linux or macOS", "Use WSL 2, or train with transport=threads"
+        )
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:
@@ -169,7 +187,7 @@ class Transport(ABC):
         return iter(())
 
     @classmethod
-    def missing(cls) -> Missing | None:
+    def get_unavailable_reason(cls) -> UnavailableReason | None:
         """Return why the transport cannot run on this machine, or None if it seems to work."""
         return None
 
@@ -186,7 +204,7 @@ class Transport(ABC):
         return Rendezvous()
 
     @classmethod
-    def join(cls, seat: Seat) -> Communicator:
+    def join(cls, seat: WorkerSlot) -> Communicator:
         """Create this process's communicator, in a worker that manyhands has started."""
         raise NotImplementedError(f"{cls.name} starts no processes")
 
@@ -196,13 +214,13 @@ class Transport(ABC):
         raise BadInput(f"transport {cls.name}: a launcher cannot start its workers. Start without a launcher.")
 
 
-def checked(transport: Any, name: str) -> type[Transport]:
+def validate_transport(transport: Any, name: str) -> type[Transport]:
     """Return ``kind`` if it is a transport that can start workers, else raise `BadInput`."""
     if not (isinstance(transport, type) and issubclass(transport, Transport)):
         raise BadInput(f"transport {name}: it must be a subclass of manyhands.extend.Transport, not {transport!r}.")
-    if not isinstance(getattr(transport, "start", None), Start):
+    if not isinstance(getattr(transport, "start", None), StartMethod):
         raise BadInput(f"transport {name}: it must say how workers are started, for instance start = Start.FORKED.")
-    needed = "world" if transport.in_caller() else "join"
+    needed = "world" if transport.runs_in_caller() else "join"
     if getattr(transport, needed).__func__ is getattr(Transport, needed).__func__:
         raise BadInput(f"transport {name}: its workers are {transport.start.value}, so it must define {needed}().")
     return transport

@@ -7,7 +7,7 @@ Nothing here imports torch until data is loaded.
 
 from typing import TYPE_CHECKING, Any
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
 if TYPE_CHECKING:
     from manyhands.data.dataset import Arrays as Arrays
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from manyhands.data.dataset import Splits as Splits
     from manyhands.data.loading import load as load
 
-datasets = Catalogue(
+datasets = Registry(
     "data set",
     {
         "digits": "manyhands.data.built_in.digits:digits",

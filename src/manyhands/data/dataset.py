@@ -16,13 +16,13 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from manyhands._internal.torch_compat import tree_leaves, tree_map
-from manyhands.data.loaders.open_handles import fresh, lock_of
+from manyhands.data.loaders.open_handles import copy_dataset, get_read_lock
 from manyhands.errors import BadInput
 
 
 @runtime_checkable
 class Dataset(Protocol):
-    """An indexed data set, such as `Arrays` or `Collated`. Your own class with these methods is used directly."""
+    """An indexed data set, such as `Arrays` or `CollatedDataset`. Your own class with these methods is used directly."""
 
     def __len__(self) -> int: ...
 
@@ -62,14 +62,14 @@ def map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
     )
 
 
-def tensors(tree: Any) -> list[Tensor]:
+def list_tensors(tree: Any) -> list[Tensor]:
     """Return the tensors of a pytree, in order."""
     leaves: list[Tensor] = []
     map_tensors(leaves.append, tree)
     return leaves
 
 
-def _on_host(x: Tensor) -> Tensor:
+def _to_host(x: Tensor) -> Tensor:
     return (x.cpu() if x.is_cuda else x).contiguous()
 
 
@@ -83,13 +83,13 @@ class Arrays:
     _stored: tuple[str, ...] = ("inputs", "target")  # the attributes that `rows` reads
 
     def __init__(self, inputs: Any, target: Any) -> None:
-        lengths = [t.shape[0] if t.dim() else None for t in (*tensors(inputs), *tensors(target))]
+        lengths = [t.shape[0] if t.dim() else None for t in (*list_tensors(inputs), *list_tensors(target))]
         if not lengths or None in lengths or len(set(lengths)) != 1:
             raise BadInput(
                 f"inputs and target hold {', '.join(map(str, lengths)) or 'no'} samples; every tensor must have one "
                 "row for each sample."
             )
-        self.inputs, self.target = (map_tensors(_on_host, tree) for tree in (inputs, target))
+        self.inputs, self.target = (map_tensors(_to_host, tree) for tree in (inputs, target))
         self._length = int(lengths[0] or 0)
         self._is_tensor_pair = isinstance(inputs, Tensor) and isinstance(target, Tensor)
 
@@ -111,7 +111,7 @@ class Arrays:
     @property
     def size_B(self) -> int:
         """The memory that the samples take."""
-        return sum(x.nbytes for name in self._stored for x in tensors(getattr(self, name)))
+        return sum(x.nbytes for name in self._stored for x in list_tensors(getattr(self, name)))
 
     def to(self, device: str) -> Arrays:
         """Return a copy whose `rows` takes and returns tensors on ``device``."""
@@ -121,7 +121,7 @@ class Arrays:
         return moved
 
 
-def pair_of(batch: Any) -> tuple[Any, Any]:
+def unpack_batch(batch: Any) -> tuple[Any, Any]:
     """Return ``(inputs, target)`` of a collated batch. A mapping has inputs only, for a model that returns its own
     loss.
     """
@@ -133,14 +133,14 @@ def pair_of(batch: Any) -> tuple[Any, Any]:
     raise BadInput(f"data: a batch is a {what}; it must be a pair (inputs, target) or a mapping.")
 
 
-def rows_between(tree: Any, first: int, last: int) -> Any:
+def slice_rows(tree: Any, first: int, last: int) -> Any:
     """Return samples ``[first, last)`` of a pytree of tensors, as views; other leaves are unchanged."""
     if isinstance(tree, Tensor):  # the usual case, for which a search of the pytree would take longer than the slice
         return tree[first:last]
     return tree_map(lambda x: x[first:last] if isinstance(x, Tensor) else x, tree)
 
 
-def rows_in(tree: Any) -> int:
+def count_batch_rows(tree: Any) -> int:
     """Return the number of rows of a pytree's tensors."""
     first = next((x for x in tree_leaves(tree) if isinstance(x, Tensor) and x.dim()), None)
     if first is None:
@@ -148,33 +148,33 @@ def rows_in(tree: Any) -> int:
     return len(first)
 
 
-class Collated:
+class CollatedDataset:
     """A map-style torch data set, or a sequence, of ``(inputs, target)`` items, batched by ``collate``.
 
     Items are fetched one by one, or a whole batch at once if the data set has ``__getitems__``. Access from several
-    threads is serialized if the data set holds an open resource, such as a file (see `lock_of`).
+    threads is serialized if the data set holds an open resource, such as a file (see `get_read_lock`).
     """
 
     def __init__(self, items: Any, collate: Callable[[Any], Any] = default_collate) -> None:
         self.items = items
         self.collate = collate
-        self._lock = lock_of(items)
-        self._unopened = fresh(items)
+        self._lock = get_read_lock(items)
+        self._unopened = copy_dataset(items)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.items, self.collate)
 
-    def apart(self) -> Collated:
+    def copy_unopened(self) -> CollatedDataset:
         """Return the same samples for another process, from a copy made before the first item was fetched."""
-        return Collated(self._unopened, self.collate)
+        return CollatedDataset(self._unopened, self.collate)
 
     def __len__(self) -> int:
         return len(self.items)
 
     def __getitem__(self, index: int, /) -> tuple[Any, Any]:
-        return pair_of(self.item(index))
+        return unpack_batch(self.get_raw_item(index))
 
-    def item(self, index: int) -> Any:
+    def get_raw_item(self, index: int) -> Any:
         """Return a sample as the data set returns it."""
         with self._lock:
             return self.items[index]
@@ -184,11 +184,11 @@ class Collated:
         keys = indices.tolist() if isinstance(indices, Tensor) else indices
         if not keys:
             inputs, target = self.rows([0])
-            return rows_between(inputs, 0, 0), rows_between(target, 0, 0)
+            return slice_rows(inputs, 0, 0), slice_rows(target, 0, 0)
         fetch_batch = getattr(self.items, "__getitems__", None)
         with self._lock:
             items = fetch_batch(keys) if fetch_batch else [self.items[i] for i in keys]
-        return pair_of(self.collate(items))
+        return unpack_batch(self.collate(items))
 
 
 @dataclass(frozen=True, eq=False)
@@ -208,7 +208,7 @@ class Splits:
     source: str  # one line about the origin of the data
 
 
-def count_under_limit(name: str, limit: int | None, available: int) -> int:
+def apply_sample_limit(name: str, limit: int | None, available: int) -> int:
     """Return the number of training samples under the option ``limit=`` of data sets, which keeps the first ones."""
     if limit is None:
         return available

@@ -19,24 +19,24 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from manyhands._internal.factories import call
+from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.data import datasets
 from manyhands.data.built_in import mnist
-from manyhands.data.built_in.digits import TRAIN, digits
-from manyhands.data.dataset import Arrays, Collated, Dataset, Splits, has_rows
+from manyhands.data.built_in.digits import NUM_TRAIN_SAMPLES, digits
+from manyhands.data.dataset import Arrays, CollatedDataset, Dataset, Splits, has_rows
 from manyhands.data.loaders import data_loader
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.data.loaders.open_handles import fresh
-from manyhands.data.stream import UNKNOWN, Restarting, Stream
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.loaders.open_handles import copy_dataset
+from manyhands.data.stream import UNKNOWN_LENGTH, GeneratorDataset, SampleStream
 from manyhands.errors import BadInput, UnknownName
 
 log = logging.getLogger(__name__)
 
 DataSpec = str | Callable[..., Any] | Splits | tuple[Any, Any] | Dataset
 
-_ACCEPTED = (
+_ACCEPTED_FORMS = (
     "What works: manyhands.data.Splits; (train, test), each a data set of (inputs, target) items; one such data set, "
     "or a DataLoader over it; or tensors (x, y)."
 )
@@ -74,7 +74,9 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
         return spec.splits
     samples, name = _resolve(spec, folder)
     if hasattr(samples, "__next__"):  # a generator: each call of its function begins again
-        samples = Restarting(lambda: _resolve(spec, folder)[0]) if isinstance(spec, str) or callable(spec) else samples
+        samples = (
+            GeneratorDataset(lambda: _resolve(spec, folder)[0]) if isinstance(spec, str) or callable(spec) else samples
+        )
     splits = _as_splits(samples, name)
     log.info("data: %s", splits.source)
     return splits
@@ -85,16 +87,16 @@ def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
     if isinstance(spec, str):
         _reject_path(spec)
         parsed = parse_call(spec, kind="data")
-        factory = _factory(parsed.name)
+        factory = _load_factory(parsed.name)
         options = dict(parsed.kwargs)
         if not callable(factory) or _is_dataset(factory):
             return factory, parsed.name
         if isinstance(options.get("folder"), str):  # a path in text: mnist(folder='data')
             options["folder"] = Path(options["folder"])
-        return call("data", parsed.name, factory, parsed.args, options, offered={"folder": folder}), parsed.name
+        return call_factory("data", parsed.name, factory, parsed.args, options, offered={"folder": folder}), parsed.name
     if callable(spec) and not _is_dataset(spec):
         name = getattr(spec, "__qualname__", type(spec).__name__)
-        return call("data", name, spec, offered={"folder": folder}), name
+        return call_factory("data", name, spec, offered={"folder": folder}), name
     return spec, "given"
 
 
@@ -108,39 +110,39 @@ def _reject_path(spec: str) -> None:
     )
 
 
-def opened_anew(spec: DataSpec) -> DataSpec:
+def reopen_data(spec: DataSpec) -> DataSpec:
     """Return ``spec`` for another reader in this process; live data sets are copied, so each opens its files."""
     if isinstance(spec, Splits):
         return dataclasses.replace(spec, train=_reopen(spec.train), test=_reopen(spec.test))
-    if isinstance(spec, tuple) and not _is_samples(spec):
+    if isinstance(spec, tuple) and not _is_input_target_pair(spec):
         return tuple(map(_reopen, spec))  # their number is checked later
     return _reopen(spec) if _is_stream(spec) or _is_dataset(spec) else spec
 
 
 def _reopen(items: Any) -> Any:
-    if isinstance(items, Loaded):
-        return Loaded(fresh(items.loader))
-    if isinstance(items, Collated):
-        return Collated(fresh(items.items), items.collate)
-    if isinstance(items, Stream):
-        return Stream(fresh(items.source))
-    return items if isinstance(items, Arrays) or _is_samples(items) or items is None else fresh(items)
+    if isinstance(items, LoaderDataset):
+        return LoaderDataset(copy_dataset(items.loader))
+    if isinstance(items, CollatedDataset):
+        return CollatedDataset(copy_dataset(items.items), items.collate)
+    if isinstance(items, SampleStream):
+        return SampleStream(copy_dataset(items.source))
+    return items if isinstance(items, Arrays) or _is_input_target_pair(items) or items is None else copy_dataset(items)
 
 
-def auto(*, folder: Path | None = None, limit: int | None = None) -> Splits:
+def load_default_dataset(*, folder: Path | None = None, limit: int | None = None) -> Splits:
     """Load MNIST if its files are available locally, else the embedded digits; ``source`` records which and why.
 
     If a data set has fewer samples than ``limit``, all are used.
     """
-    if mnist.at_hand(folder) is not None:
+    if mnist.find_local_folder(folder) is not None:
         return mnist.mnist(folder=folder, limit=limit)
-    splits = digits(limit=limit if limit is None else min(limit, TRAIN))
+    splits = digits(limit=limit if limit is None else min(limit, NUM_TRAIN_SAMPLES))
     return dataclasses.replace(splits, source=f"{splits.source}, because MNIST was not found")
 
 
-def _factory(name: str) -> Any:
+def _load_factory(name: str) -> Any:
     if name == "auto":
-        return auto
+        return load_default_dataset
     if ":" not in name and name not in datasets:
         raise UnknownName("data set", name, [*datasets, "auto"], also="Your own is reached as my_pkg.module:factory.")
     return datasets.load(name)
@@ -148,63 +150,67 @@ def _factory(name: str) -> Any:
 
 def _as_splits(source: Any, name: str) -> Splits:
     if isinstance(source, Splits):
-        test = None if source.test is None else as_test(source.test, name)
+        test = None if source.test is None else as_test_dataset(source.test, name)
         return dataclasses.replace(source, train=as_dataset(source.train, name), test=test)
-    if isinstance(source, tuple) and len(source) == 2 and not _is_samples(source):
+    if isinstance(source, tuple) and len(source) == 2 and not _is_input_target_pair(source):
         train = as_dataset(source[0], name)
-        test = None if source[1] is None else as_test(source[1], name)
+        test = None if source[1] is None else as_test_dataset(source[1], name)
     else:
         train = as_dataset(source, name)
         test = None
-    is_unsized = isinstance(train, Stream) and len(train) == UNKNOWN
+    is_unsized = isinstance(train, SampleStream) and len(train) == UNKNOWN_LENGTH
     sizes = ("a stream" if is_unsized else f"{len(train):,}") + (f" + {len(test):,}" if test is not None else "")
-    return Splits(train, test, _shape(train), _classes(source, train, test), name, f"{name}: {sizes} samples")
+    return Splits(
+        train, test, _get_sample_shape(train), _count_classes(source, train, test), name, f"{name}: {sizes} samples"
+    )
 
 
 def as_dataset(source: Any, name: str = "given") -> Dataset:
     """Convert ``given`` to a `Dataset`. Its first item is read, so that a wrong format is reported at once."""
     if isinstance(source, TensorDataset) and len(source.tensors) == 2:
         source = source.tensors
-    if _is_samples(source):
+    if _is_input_target_pair(source):
         source = Arrays(_as_tensors(source[0]), _as_tensors(source[1]))
     if _is_stream(source):
         return _from_stream(source, name)
     if isinstance(source, DataLoader):
         return _from_loader(source, name)
     if not _is_dataset(source):
-        raise BadInput(f"data {name} is a {_describe(source)}, which is not a data set. {_ACCEPTED}")
+        raise BadInput(f"data {name} is a {_describe(source)}, which is not a data set. {_ACCEPTED_FORMS}")
     if len(source) == 0:
         raise BadInput(f"data {name}: a data set is empty; there is nothing to learn from.")
     if has_rows(source):
         samples: Dataset = source
         return samples
-    collated = Collated(source)
-    item = collated.item(0)
+    collated = CollatedDataset(source)
+    item = collated.get_raw_item(0)
     if not isinstance(item, Mapping) and (not isinstance(item, tuple | list) or len(item) != 2):
-        raise BadInput(f"data {name}: an item is a {_describe(item)}; it must be a pair (inputs, target). {_ACCEPTED}")
+        raise BadInput(
+            f"data {name}: an item is a {_describe(item)}; it must be a pair (inputs, target). {_ACCEPTED_FORMS}"
+        )
     return collated
 
 
-def _from_loader(loader: DataLoader[Any], name: str) -> Loaded:
-    data_loader.check(loader, name)
+def _from_loader(loader: DataLoader[Any], name: str) -> LoaderDataset:
+    data_loader.check_loader(loader, name)
     if len(loader.dataset) == 0:  # type: ignore[arg-type]
         raise BadInput(f"data {name}: the DataLoader's data set is empty; there is nothing to learn from.")
-    data = Loaded(loader)
+    data = LoaderDataset(loader)
     data.rows([0])  # checks that its collate_fn returns a pair
     return data
 
 
-def as_test(source: Any, name: str = "given") -> Dataset:
+def as_test_dataset(source: Any, name: str = "given") -> Dataset:
     """Like `as_dataset`, but for test data, which is read in order; a loader contributes the samples of one pass."""
     train = as_dataset(source, name)
-    if isinstance(train, Stream):
-        return train.tested()
-    return data_loader.one_pass(train.loader) if isinstance(train, Loaded) else train
+    if isinstance(train, SampleStream):
+        return train.read_test_set()
+    return data_loader.index_single_pass(train.loader) if isinstance(train, LoaderDataset) else train
 
 
 def _is_stream(source: Any) -> bool:
     """Return whether ``given`` yields samples one after the other, or batches that it has collated itself."""
-    if isinstance(source, Stream | IterableDataset):
+    if isinstance(source, SampleStream | IterableDataset):
         return True
     if isinstance(source, DataLoader):
         return isinstance(source.dataset, IterableDataset) or source.batch_sampler is None
@@ -212,19 +218,19 @@ def _is_stream(source: Any) -> bool:
     return not plain and hasattr(source, "__iter__") and not hasattr(source, "__getitem__")
 
 
-def _from_stream(source: Any, name: str) -> Stream:
+def _from_stream(source: Any, name: str) -> SampleStream:
     if hasattr(source, "__next__"):
         raise BadInput(
             f"data {name} is a {type(source).__name__}, which can be read only once, and every worker has to read it. "
             "Give an object whose __iter__ begins anew (a torch.utils.data.IterableDataset), or a function that "
             "makes one."
         )
-    stream = source if isinstance(source, Stream) else Stream(source)
+    stream = source if isinstance(source, SampleStream) else SampleStream(source)
     stream.rows(torch.tensor([0]))
     return stream
 
 
-def _is_samples(source: Any) -> bool:
+def _is_input_target_pair(source: Any) -> bool:
     """Return whether ``given`` is ``(x, y)`` and not ``(train, test)``: one is a tensor or array, or x is a mapping."""
     if not isinstance(source, tuple) or len(source) != 2:
         return False
@@ -249,12 +255,12 @@ def _as_tensors(tree: Any) -> Any:
     return [_as_tensors(v) for v in tree] if isinstance(tree, list) else tree
 
 
-def _shape(dataset: Dataset) -> tuple[int, ...] | None:
+def _get_sample_shape(dataset: Dataset) -> tuple[int, ...] | None:
     inputs, _ = dataset.rows(torch.tensor([0]))
     return tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else None
 
 
-def _classes(source: Any, *parts: Dataset | None) -> int | None:
+def _count_classes(source: Any, *parts: Dataset | None) -> int | None:
     """Infer the number of classes from integer targets in memory, or from torchvision's attribute ``classes``."""
     first = source[0] if isinstance(source, tuple) else source
     class_names = getattr(first.dataset if isinstance(first, DataLoader) else first, "classes", None)
@@ -264,7 +270,7 @@ def _classes(source: Any, *parts: Dataset | None) -> int | None:
     for part in parts:
         if part is None:
             continue
-        data = part.arrays if isinstance(part, Loaded) else part
+        data = part.arrays if isinstance(part, LoaderDataset) else part
         target = data.target if isinstance(data, Arrays) else None
         if not isinstance(target, Tensor) or target.is_floating_point() or target.dtype is torch.bool:
             return None

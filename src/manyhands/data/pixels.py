@@ -15,19 +15,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.data.dataset import Arrays, Splits, count_under_limit
+from manyhands.data.dataset import Arrays, Splits, apply_sample_limit
 from manyhands.data.files.idx import IdxFile, find_files
 
 #: The mean and the deviation to normalize by, if any.
-Scale = tuple[float, float] | None
+Normalization = tuple[float, float] | None
 
 
-class Pixels(Arrays):
+class ByteImages(Arrays):
     """Image samples: bytes / 255 as float32, normalized if ``scale`` has a mean and a deviation."""
 
     _stored = ("_pixels", "_white", "target")
 
-    def __init__(self, pixels: Tensor, target: Tensor, scale: Scale = None) -> None:
+    def __init__(self, pixels: Tensor, target: Tensor, scale: Normalization = None) -> None:
         super().__init__(pixels, target)
         self._pixels: Tensor = vars(self).pop("inputs")  # in `Arrays` this name is for the converted images
         self._scale = scale
@@ -36,17 +36,17 @@ class Pixels(Arrays):
     @functools.cached_property
     def inputs(self) -> Tensor:
         """All images in floating point, which then stay in memory."""
-        return self._numbers(self._pixels)
+        return self._to_float(self._pixels)
 
     def __getitem__(self, index: int, /) -> tuple[Tensor, Tensor]:
         if not -len(self) <= index < len(self):
             raise IndexError(f"there is no sample {index}; the data set has {len(self)}")
-        return self._numbers(self._pixels[index]), self.target[index]
+        return self._to_float(self._pixels[index]), self.target[index]
 
     def rows(self, indices: Tensor) -> tuple[Tensor, Tensor]:
-        return self._numbers(self._pixels.index_select(0, indices)), self.target.index_select(0, indices)
+        return self._to_float(self._pixels.index_select(0, indices)), self.target.index_select(0, indices)
 
-    def _numbers(self, pixels: Tensor) -> Tensor:
+    def _to_float(self, pixels: Tensor) -> Tensor:
         images = torch.div(pixels, self._white)  # dividing by a tensor takes one pass, by a Python number two
         if self._scale is not None:
             mean, deviation = self._scale
@@ -54,18 +54,20 @@ class Pixels(Arrays):
         return images
 
 
-def read(
-    name: str, place: Path, files: Sequence[IdxFile], limit: int | None, scale: Scale, *, test_every: int = 1
+def read_image_splits(
+    name: str, place: Path, files: Sequence[IdxFile], limit: int | None, scale: Normalization, *, test_every: int = 1
 ) -> Splits:
     """Read grayscale images in ten classes; ``files`` are the training images and labels, then the test ones."""
     paths = find_files(place, files) or ()
-    images, labels, test_images, test_labels = (file.elements(path) for file, path in zip(files, paths, strict=True))
+    images, labels, test_images, test_labels = (
+        file.read_elements(path) for file, path in zip(files, paths, strict=True)
+    )
     test_images = test_images[::test_every]
     test_labels = test_labels[::test_every]
-    train = count_under_limit(name, limit, len(images))
+    train = apply_sample_limit(name, limit, len(images))
     return Splits(
-        _pixels(images[:train], labels[:train], scale),
-        _pixels(test_images, test_labels, scale),
+        _make_byte_images(images[:train], labels[:train], scale),
+        _make_byte_images(test_images, test_labels, scale),
         inputs=(1, *images.shape[1:]),
         classes=10,
         name=name,
@@ -73,6 +75,6 @@ def read(
     )
 
 
-def _pixels(pixels: NDArray[np.uint8], labels: NDArray[np.uint8], scale: Scale) -> Pixels:
+def _make_byte_images(pixels: NDArray[np.uint8], labels: NDArray[np.uint8], scale: Normalization) -> ByteImages:
     x = torch.from_numpy(pixels.copy()).unsqueeze(1)  # a copy, because torch warns about read-only memory
-    return Pixels(x, torch.from_numpy(labels.astype(np.int64)), scale)
+    return ByteImages(x, torch.from_numpy(labels.astype(np.int64)), scale)

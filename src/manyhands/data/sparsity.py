@@ -16,19 +16,19 @@ import torch
 from torch import Tensor
 
 
-def omega(indices: Tensor) -> int:
+def compute_omega(indices: Tensor) -> int:
     """Compute the size of the largest support."""
-    return int(_first_occurrences(indices.sort(dim=1).values).sum(dim=1).max())
+    return int(_mask_first_occurrences(indices.sort(dim=1).values).sum(dim=1).max())
 
 
-def delta(indices: Tensor) -> float:
+def compute_delta(indices: Tensor) -> float:
     """Compute the largest fraction of samples that use one coordinate."""
-    return int(_distinct_pairs(indices)[1].bincount().max()) / len(indices)
+    return int(_find_distinct_pairs(indices)[1].bincount().max()) / len(indices)
 
 
-def rho(indices: Tensor) -> float:
+def compute_rho(indices: Tensor) -> float:
     """Compute the largest fraction of samples that conflict with one; about 20 µs a sample, more if less sparse."""
-    samples, coordinates = _distinct_pairs(indices)
+    samples, coordinates = _find_distinct_pairs(indices)
     samples_by_coordinate = samples[coordinates.argsort(stable=True)].tensor_split(
         coordinates.bincount().cumsum(0)[:-1].cpu()
     )
@@ -36,14 +36,14 @@ def rho(indices: Tensor) -> float:
     return float(max(conflicts)) / len(indices)
 
 
-def _distinct_pairs(indices: Tensor) -> tuple[Tensor, Tensor]:
+def _find_distinct_pairs(indices: Tensor) -> tuple[Tensor, Tensor]:
     """Return each (sample, coordinate) pair once, as two vectors."""
     ordered = indices.sort(dim=1).values
-    firsts = _first_occurrences(ordered)
+    firsts = _mask_first_occurrences(ordered)
     return firsts.nonzero()[:, 0], ordered[firsts]
 
 
-def _first_occurrences(ordered: Tensor) -> Tensor:
+def _mask_first_occurrences(ordered: Tensor) -> Tensor:
     """Return a mask of the first occurrence of each number in sorted rows."""
     firsts = torch.ones_like(ordered, dtype=torch.bool)
     firsts[:, 1:] = ordered[:, 1:] != ordered[:, :-1]

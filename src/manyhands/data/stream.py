@@ -20,36 +20,36 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from manyhands._internal.torch_compat import tree_map
-from manyhands.data.dataset import Collated, pair_of, rows_between, rows_in
-from manyhands.data.loaders.open_handles import fresh
-from manyhands.data.loaders.processes import METHOD, Begin, running
-from manyhands.data.loaders.random_state import Apart
+from manyhands.data.dataset import CollatedDataset, count_batch_rows, slice_rows, unpack_batch
+from manyhands.data.loaders.open_handles import copy_dataset
+from manyhands.data.loaders.processes import START_METHOD, LoaderProcessInit, open_loader
+from manyhands.data.loaders.random_state import SeededScope
 from manyhands.errors import BadInput
 
 #: The assumed length of a stream that has none: neither small nor infinite.
-UNKNOWN = 2**20
+UNKNOWN_LENGTH = 2**20
 #: A test set is read once and kept in memory; a stream with more samples than this is assumed to be infinite.
-MOST_TESTED = 10**6
+MAX_TEST_SAMPLES = 10**6
 
 #: Maps a number of samples to ``(first, last)`` of this worker's shard.
-PartOf = Callable[[int], tuple[int, int]]
+ShardRangeFn = Callable[[int], tuple[int, int]]
 
 
 @dataclass(frozen=True, eq=False)
-class Part:
+class BatchShard:
     """A worker's rows of a batch that has been read."""
 
     inputs: Any
     target: Any
     count: int
-    of: int  # the number of samples in the whole batch
+    global_count: int  # the number of samples in the whole batch
 
     def __len__(self) -> int:
         return self.count
 
 
-class Stream:
-    """A stream as a `Dataset`, from which callers can get examples; training reads `batches`.
+class SampleStream:
+    """A stream as a `Dataset`, from which callers can get examples; training reads `iter_batches`.
 
     ``source`` is an iterable that begins again at every ``iter``, or a `DataLoader` without indexed samples.
     """
@@ -69,42 +69,42 @@ class Stream:
         return None if self._loader is None else self._loader.batch_size
 
     @property
-    def keeps_place(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether the stream can save and restore its position. False if another process reads it."""
         processes = 0 if self._loader is None else self._loader.num_workers
         return not processes and all(hasattr(self.items, name) for name in ("state_dict", "load_state_dict"))
 
-    def place(self) -> Any:
+    def get_position(self) -> Any:
         """Return a copy of the stream's ``state_dict``."""
         return copy.deepcopy(self.items.state_dict())
 
     def __len__(self) -> int:
-        """Return the length that the stream states, or `UNKNOWN`."""
+        """Return the length that the stream states, or `UNKNOWN_LENGTH`."""
         try:
-            return len(self.items) or UNKNOWN
+            return len(self.items) or UNKNOWN_LENGTH
         except TypeError:
-            return UNKNOWN
+            return UNKNOWN_LENGTH
 
     def __getitem__(self, index: int, /) -> tuple[Any, Any]:
-        return pair_of(self._example(0))
+        return unpack_batch(self._get_example(0))
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
-        """Return the rows of a `Part`; for sample indices, return as many example samples from the stream's start."""
-        if isinstance(indices, Part):
+        """Return the rows of a `BatchShard`; for sample indices, return as many example samples from the stream's start."""
+        if isinstance(indices, BatchShard):
             return indices.inputs, indices.target
         numbers = indices.tolist()
-        inputs, target = pair_of(self._join([self._example(i) for i in range(len(numbers) or 1)]))
-        return (inputs, target) if numbers else (rows_between(inputs, 0, 0), rows_between(target, 0, 0))
+        inputs, target = unpack_batch(self._collate_fn([self._get_example(i) for i in range(len(numbers) or 1)]))
+        return (inputs, target) if numbers else (slice_rows(inputs, 0, 0), slice_rows(target, 0, 0))
 
     @property
-    def _join(self) -> Callable[[list[Any]], Any]:
+    def _collate_fn(self) -> Callable[[list[Any]], Any]:
         """The function that collates items into a batch."""
         loader = self._loader
         return default_collate if loader is None or loader.batch_size is None else loader.collate_fn
 
-    def _example(self, index: int) -> Any:
+    def _get_example(self, index: int) -> Any:
         if index >= len(self._examples):
-            with Apart(0):
+            with SeededScope(0):
                 self._examples = list(islice(self._read_all(), index + 1))
         if not self._examples:
             raise BadInput("data: a stream gives no sample; there is nothing to learn from.")
@@ -113,28 +113,28 @@ class Stream:
     def _read_all(self) -> Iterator[Any]:
         """Yield all samples from the start. A copy is read, so that the stream's position does not change."""
         if self._loader is None or self._loader.batch_size is not None:
-            yield from fresh(self.items)
+            yield from copy_dataset(self.items)
             return
         join = self._loader.collate_fn
-        for batch in DataLoader(fresh(self.items), None, sampler=_sampler(self._loader), collate_fn=join):
-            inputs, target = pair_of(batch)
-            for i in range(rows_in(inputs)):
-                yield tuple(_single_row(rows_between(x, i, i + 1)) for x in (inputs, target))
+        for batch in DataLoader(copy_dataset(self.items), None, sampler=_get_sampler(self._loader), collate_fn=join):
+            inputs, target = unpack_batch(batch)
+            for i in range(count_batch_rows(inputs)):
+                yield tuple(_take_first_row(slice_rows(x, i, i + 1)) for x in (inputs, target))
 
-    def tested(self) -> Collated:
+    def read_test_set(self) -> CollatedDataset:
         """Read all samples into an indexed data set in memory."""
-        with Apart(0):
-            samples = list(islice(self._read_all(), MOST_TESTED + 1))
-        if len(samples) > MOST_TESTED:
+        with SeededScope(0):
+            samples = list(islice(self._read_all(), MAX_TEST_SAMPLES + 1))
+        if len(samples) > MAX_TEST_SAMPLES:
             raise BadInput(
-                f"data: a stream of test samples has more than {MOST_TESTED}; an evaluation reads the whole test "
+                f"data: a stream of test samples has more than {MAX_TEST_SAMPLES}; an evaluation reads the whole test "
                 "set, so it must end. Give fewer, or a data set with numbered samples."
             )
-        return Collated(samples, self._join)
+        return CollatedDataset(samples, self._collate_fn)
 
-    def batches(
-        self, size: int, part_of: PartOf, *, seed: int, place: Any = None, passed: int = 0, processes: int = 0
-    ) -> Iterator[Part]:
+    def iter_batches(
+        self, size: int, part_of: ShardRangeFn, *, seed: int, place: Any = None, passed: int = 0, processes: int = 0
+    ) -> Iterator[BatchShard]:
         """Yield this worker's shard of every batch of ``size``, from the position ``place`` or from the start.
 
         The first ``passed`` samples are skipped. ``seed`` is for draws from the shared generators, and equal on all
@@ -142,50 +142,50 @@ class Stream:
         """
         template = self._loader
         if template is None:
-            items = Restarting(partial(islice, self.items, passed, None))
+            items = GeneratorDataset(partial(islice, self.items, passed, None))
             passed = 0
             template = DataLoader(items, size, num_workers=min(processes, 1))  # each would read the whole stream
-        loader = self._reader(template, part_of, seed)
+        loader = self._make_shard_loader(template, part_of, seed)
         if place is not None:
             self.items.load_state_dict(place)
-        apart = Apart(seed)
+        apart = SeededScope(seed)
         if loader.num_workers:
-            with running(loader) as shards:
+            with open_loader(loader) as shards:
                 yield from _skip_samples(passed, shards)
             return
         with apart:
             shards = iter(loader)
-        yield from _skip_samples(passed, _fetch_within(apart, shards))
+        yield from _skip_samples(passed, _fetch_with_isolated_rng(apart, shards))
 
-    def _reader(self, template: DataLoader[Any], part_of: PartOf, seed: int) -> DataLoader[Any]:
+    def _make_shard_loader(self, template: DataLoader[Any], part_of: ShardRangeFn, seed: int) -> DataLoader[Any]:
         """Build a loader like ``template`` that collates only this worker's shard."""
-        take_shard = _cut_part if template.batch_size is None else _join_part
+        take_shard = _slice_shard if template.batch_size is None else _collate_shard
         return DataLoader(
             template.dataset,
             batch_size=template.batch_size,
-            sampler=_sampler(template),
+            sampler=_get_sampler(template),
             drop_last=template.drop_last,
             collate_fn=partial(take_shard, template.collate_fn, part_of),
             num_workers=template.num_workers,
-            worker_init_fn=Begin(self.items, template.worker_init_fn),
+            worker_init_fn=LoaderProcessInit(self.items, template.worker_init_fn),
             timeout=template.timeout,
             prefetch_factor=template.prefetch_factor,
-            multiprocessing_context=METHOD if template.num_workers else None,
+            multiprocessing_context=START_METHOD if template.num_workers else None,
             generator=torch.Generator().manual_seed(seed),
         )
 
 
-def _sampler(loader: DataLoader[Any]) -> Any:
+def _get_sampler(loader: DataLoader[Any]) -> Any:
     """Return the sampler of a loader whose indexed items are whole batches, else None."""
     return None if isinstance(loader.dataset, IterableDataset) else loader.sampler
 
 
-def _single_row(tree: Any) -> Any:
+def _take_first_row(tree: Any) -> Any:
     """Return the single row of a pytree of tensors."""
     return tree_map(lambda x: x[0] if isinstance(x, Tensor) else x, tree)
 
 
-def _fetch_within(apart: Apart, shards: Iterator[Part]) -> Iterator[Part]:
+def _fetch_with_isolated_rng(apart: SeededScope, shards: Iterator[BatchShard]) -> Iterator[BatchShard]:
     """Fetch each batch with the random state of ``apart``."""
     while True:
         with apart:
@@ -195,15 +195,15 @@ def _fetch_within(apart: Apart, shards: Iterator[Part]) -> Iterator[Part]:
         yield shard
 
 
-def _skip_samples(passed: int, shards: Iterator[Part]) -> Iterator[Part]:
+def _skip_samples(passed: int, shards: Iterator[BatchShard]) -> Iterator[BatchShard]:
     """Skip the batches that hold the first ``passed`` samples."""
     for shard in shards:
         if passed <= 0:
             yield shard
-        passed -= shard.of
+        passed -= shard.global_count
 
 
-class Restarting(IterableDataset[Any]):
+class GeneratorDataset(IterableDataset[Any]):
     """The samples of a generator function, which is called each time the stream begins."""
 
     def __init__(self, make: Callable[[], Iterator[Any]]) -> None:
@@ -213,18 +213,18 @@ class Restarting(IterableDataset[Any]):
         return self._make()
 
 
-def _join_part(collate: Callable[[Any], Any], part_of: PartOf, items: list[Any]) -> Part:
+def _collate_shard(collate: Callable[[Any], Any], part_of: ShardRangeFn, items: list[Any]) -> BatchShard:
     """Collate one worker's shard of a batch's items."""
     first, last = part_of(len(items))
-    inputs, target = pair_of(collate(items[first:last] or items[:1]))
+    inputs, target = unpack_batch(collate(items[first:last] or items[:1]))
     if first == last:
-        inputs, target = rows_between(inputs, 0, 0), rows_between(target, 0, 0)
-    return Part(inputs, target, last - first, len(items))
+        inputs, target = slice_rows(inputs, 0, 0), slice_rows(target, 0, 0)
+    return BatchShard(inputs, target, last - first, len(items))
 
 
-def _cut_part(collate: Callable[[Any], Any], part_of: PartOf, batch: Any) -> Part:
+def _slice_shard(collate: Callable[[Any], Any], part_of: ShardRangeFn, batch: Any) -> BatchShard:
     """Slice one worker's shard out of a batch that the data set has collated itself."""
-    inputs, target = pair_of(collate(batch))
-    total = rows_in(inputs)
+    inputs, target = unpack_batch(collate(batch))
+    total = count_batch_rows(inputs)
     first, last = part_of(total)
-    return Part(rows_between(inputs, first, last), rows_between(target, first, last), last - first, total)
+    return BatchShard(slice_rows(inputs, first, last), slice_rows(target, first, last), last - first, total)

@@ -20,33 +20,33 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import cpus, futex, memory_file
-from manyhands._internal.host.quota import cpu_quota, memory_limit_B, shm_room, usable_memory_B
+from manyhands._internal.host.quota import get_shm_space, get_usable_memory_B, read_cpu_quota, read_memory_limit_B
 from manyhands._internal.records import to_plain
-from manyhands.communication import transport_named
-from manyhands.communication.transports import default, processes, transports
+from manyhands.communication import get_transport
+from manyhands.communication.transports import choose_default_transport, list_process_transports, transports
 from manyhands.communication.transports.mpi import mpiexec
 from manyhands.data.built_in import mnist
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.smoke_job import SUM_RANKS
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.operators.bindings import library
 from manyhands.version import VERSION
 
 #: A transport that takes longer than this for one sum, which needs microseconds, is broken.
 DEADLINE_S = 20.0
 #: File descriptors that a host with a worker on each core may need: a pipe, a sentinel and torch's own for each.
-DESCRIPTORS = 1024
+MIN_OPEN_FILES = 1024
 #: A /dev/shm up to this size is probably the default of a container, 64 MiB.
 SMALL_SHM_B = 2**27
 
-SYSTEMS = {
+PLATFORM_DESCRIPTIONS = {
     "linux": "Linux",
     "darwin": "macOS: workers are processes over gloo; the shared transport and the native library need Linux",
     "win32": "Windows: one worker, or several threads; all that starts worker processes needs WSL 2",
 }
 
 #: By module: the package to install, and what is missing without it.
-EXTRAS = {
+OPTIONAL_PACKAGES = {
     "mpi4py": ("mpi4py", "the mpi transport"),
     "tensorboard": ("tensorboard", "event files for TensorBoard in a run's folder"),
     "wandb": ("wandb", "--log wandb"),
@@ -55,7 +55,7 @@ EXTRAS = {
 
 
 @dataclass(frozen=True)
-class Finding:
+class DoctorFinding:
     """The result of one check by ``manyhands doctor``. ``ok`` is None for plain information; ``cure`` is the fix."""
 
     name: str
@@ -68,7 +68,7 @@ class Finding:
 class Diagnosis:
     """All findings of ``manyhands doctor``, by section."""
 
-    sections: dict[str, list[Finding]]
+    sections: dict[str, list[DoctorFinding]]
     default_transport: str
 
     @property
@@ -81,36 +81,36 @@ class Diagnosis:
         return {"works": self.works, "default_transport": self.default_transport, **to_plain(self.sections)}
 
 
-def examine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
+def diagnose_machine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
     """Run all checks; with ``quick`` no workers are started."""
     sections = {
-        "versions": list(_versions()),
-        "machine": list(_machine()),
-        "transports": [_transport(name, quick=quick) for name in transports],
-        "data": list(_data(data_dir)),
+        "versions": list(_check_versions()),
+        "machine": list(_check_machine()),
+        "transports": [_check_transport(name, quick=quick) for name in transports],
+        "data": list(_check_datasets(data_dir)),
     }
-    return Diagnosis(sections, default())
+    return Diagnosis(sections, choose_default_transport())
 
 
 # -- versions ----------------------------------------------------------------------------------------------------------
 
 
-def _versions() -> Iterator[Finding]:
+def _check_versions() -> Iterator[DoctorFinding]:
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    yield Finding("manyhands", VERSION)
-    yield Finding("Python", platform.python_version() + ("" if has_gil else ", free-threaded"))
-    yield Finding("torch", torch.__version__)
-    yield Finding("numpy", importlib.metadata.version("numpy"))
-    for package, (distribution, feature) in EXTRAS.items():
+    yield DoctorFinding("manyhands", VERSION)
+    yield DoctorFinding("Python", platform.python_version() + ("" if has_gil else ", free-threaded"))
+    yield DoctorFinding("torch", torch.__version__)
+    yield DoctorFinding("numpy", importlib.metadata.version("numpy"))
+    for package, (distribution, feature) in OPTIONAL_PACKAGES.items():
         if importlib.util.find_spec(package) is None:
-            yield Finding(package, f"not installed: no {feature}", cure=f"pip install {distribution}")
+            yield DoctorFinding(package, f"not installed: no {feature}", cure=f"pip install {distribution}")
         else:
-            yield Finding(package, _version(package))
-    yield _mpi()
-    yield _native()
+            yield DoctorFinding(package, _get_package_version(package))
+    yield _check_mpiexec()
+    yield _check_native_library()
 
 
-def _version(package: str) -> str:
+def _get_package_version(package: str) -> str:
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
@@ -118,97 +118,102 @@ def _version(package: str) -> str:
         return importlib.metadata.version(importlib.metadata.packages_distributions().get(package, [package])[0])
 
 
-def _mpi() -> Finding:
+def _check_mpiexec() -> DoctorFinding:
     try:
         program = mpiexec(1)[0]
     except BadInput:
-        return Finding("mpiexec", "none found", cure="pip install mpich")
+        return DoctorFinding("mpiexec", "none found", cure="pip install mpich")
     try:
         answer = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=10, check=False)
     except (OSError, subprocess.TimeoutExpired) as e:
-        return Finding("mpiexec", f"{program} does not run: {e}", ok=False, cure="pip install mpich")
+        return DoctorFinding("mpiexec", f"{program} does not run: {e}", ok=False, cure="pip install mpich")
     version_lines = answer.stdout.strip().splitlines() or ["unknown version"]
     if version_lines[0].startswith("HYDRA"):
         version = next((x.split(":")[1].strip() for x in version_lines if "Version:" in x), "unknown version")
-        return Finding("mpiexec", f"MPICH {version}: {program}")
-    return Finding("mpiexec", f"{version_lines[0]}: {program}")
+        return DoctorFinding("mpiexec", f"MPICH {version}: {program}")
+    return DoctorFinding("mpiexec", f"{version_lines[0]}: {program}")
 
 
-def _native() -> Finding:
+def _check_native_library() -> DoctorFinding:
     native = library.search()
     if native.library is None:
-        return Finding("native library", f"none: {native.reason}", cure=native.cure)
-    return Finding("native library", f"the build for {native.name}", ok=True)
+        return DoctorFinding("native library", f"none: {native.reason}", cure=native.cure)
+    return DoctorFinding("native library", f"the build for {native.name}", ok=True)
 
 
 # -- machine -----------------------------------------------------------------------------------------------------------
 
 
-def _machine() -> Iterator[Finding]:
-    yield Finding("system", SYSTEMS.get(sys.platform, sys.platform))
-    cores = cpus.affinity()
+def _check_machine() -> Iterator[DoctorFinding]:
+    yield DoctorFinding("system", PLATFORM_DESCRIPTIONS.get(sys.platform, sys.platform))
+    cores = cpus.count_allowed_cores()
     all_cores = os.cpu_count() or 1
     rest = f" of {all_cores}" if cores != all_cores else ""
-    yield Finding("cores", f"{cores}{rest} for this process ({platform.machine()})")
-    quota = cpu_quota()
+    yield DoctorFinding("cores", f"{cores}{rest} for this process ({platform.machine()})")
+    quota = read_cpu_quota()
     if quota is not None:
         too_small = quota < cores
-        yield Finding(
+        yield DoctorFinding(
             "CPU quota",
             f"{quota:.3g} cores by the control group",
             ok=not too_small,
             cure=f"--workers {max(1, int(quota))}: more would share the same CPU time" if too_small else "",
         )
-    yield from _memory()
-    yield _memfd()
+    yield from _check_memory()
+    yield _check_memfd()
     if futex.AVAILABLE:
-        yield Finding("futex", "available", ok=True)
+        yield DoctorFinding("futex", "available", ok=True)
     else:
-        cure = f"the shared transport is for Linux on x86-64; {default()} is used instead"
-        yield Finding("futex", f"not used on {sys.platform} {platform.machine()}", ok=False, cure=cure)
+        cure = f"the shared transport is for Linux on x86-64; {choose_default_transport()} is used instead"
+        yield DoctorFinding("futex", f"not used on {sys.platform} {platform.machine()}", ok=False, cure=cure)
     if sys.platform != "win32":
-        yield _open_files()
+        yield _check_open_file_limit()
     gpus = (
         [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if torch.cuda.is_available() else []
     )
-    yield Finding("GPUs", ", ".join(gpus) if gpus else "torch finds none")
+    yield DoctorFinding("GPUs", ", ".join(gpus) if gpus else "torch finds none")
 
 
-def _memory() -> Iterator[Finding]:
-    total_B, free_B = memory()
+def _check_memory() -> Iterator[DoctorFinding]:
+    total_B, free_B = read_system_memory()
     if total_B:
-        yield Finding("memory", f"{_gb(free_B)} free of {_gb(total_B)}")
-    elif usable_B := usable_memory_B():
-        yield Finding("memory", _gb(usable_B))
-    if limit_B := memory_limit_B():
-        yield Finding("memory limit", f"{_gb(limit_B)} by the control group")
-    if room := shm_room():
+        yield DoctorFinding("memory", f"{_format_gb(free_B)} free of {_format_gb(total_B)}")
+    elif usable_B := get_usable_memory_B():
+        yield DoctorFinding("memory", _format_gb(usable_B))
+    if limit_B := read_memory_limit_B():
+        yield DoctorFinding("memory limit", f"{_format_gb(limit_B)} by the control group")
+    if room := get_shm_space():
         cure = "if you use them in a container: docker run --shm-size 1g" if room.total_B <= SMALL_SHM_B else ""
-        yield Finding("/dev/shm", f"{_gb(room.free_B)} free, for MPI and for processes that fetch samples", cure=cure)
+        yield DoctorFinding(
+            "/dev/shm", f"{_format_gb(room.free_B)} free, for MPI and for processes that fetch samples", cure=cure
+        )
 
 
-def _open_files() -> Finding:
+def _check_open_file_limit() -> DoctorFinding:
     import resource
 
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    too_few = soft != resource.RLIM_INFINITY and soft < DESCRIPTORS
-    return Finding(
+    too_few = soft != resource.RLIM_INFINITY and soft < MIN_OPEN_FILES
+    return DoctorFinding(
         "open files",
         "no limit" if soft == resource.RLIM_INFINITY else f"at most {soft}",
         ok=not too_few,
-        cure=f"ulimit -n {DESCRIPTORS}" if too_few else "",
+        cure=f"ulimit -n {MIN_OPEN_FILES}" if too_few else "",
     )
 
 
-def _memfd() -> Finding:
-    if reason := memory_file.refusal():
-        return Finding(
-            "memfd", reason, ok=False, cure=f"only the shared transport needs it; {default()} is used instead"
+def _check_memfd() -> DoctorFinding:
+    if reason := memory_file.find_memfd_error():
+        return DoctorFinding(
+            "memfd",
+            reason,
+            ok=False,
+            cure=f"only the shared transport needs it; {choose_default_transport()} is used instead",
         )
-    return Finding("memfd", "available", ok=True)
+    return DoctorFinding("memfd", "available", ok=True)
 
 
-def memory() -> tuple[int, int]:
+def read_system_memory() -> tuple[int, int]:
     """Read the total and the available memory in bytes; both are 0 if the system does not report them."""
     try:
         lines = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
@@ -217,36 +222,40 @@ def memory() -> tuple[int, int]:
         return 0, 0
 
 
-def _gb(value: float) -> str:
+def _format_gb(value: float) -> str:
     return f"{value / 1e9:.3g} GB"
 
 
 # -- transports --------------------------------------------------------------------------------------------------------
 
 
-def _transport(name: str, *, quick: bool) -> Finding:
-    transport_class = transport_named(name)
-    missing = transport_class.unstartable() or transport_class.missing()
+def _check_transport(name: str, *, quick: bool) -> DoctorFinding:
+    transport_class = get_transport(name)
+    missing = transport_class.get_unsupported_os_reason() or transport_class.get_unavailable_reason()
     if missing is not None:
-        return Finding(name, missing.reason, ok=False if missing.broken else None, cure=missing.cure)
+        return DoctorFinding(name, missing.reason, ok=False if missing.broken else None, cure=missing.cure)
     if quick:
-        return Finding(name, "seems to work; not tried (--quick)")
+        return DoctorFinding(name, "seems to work; not tried (--quick)")
     workers = (
-        1 if transport_class.alone() else 2 if "cpu" in transport_class.devices else min(2, torch.cuda.device_count())
+        1
+        if transport_class.is_single_worker()
+        else 2
+        if "cpu" in transport_class.devices
+        else min(2, torch.cuda.device_count())
     )
-    cure = f"--transport {next(other for other in processes() if other != name)}"
+    cure = f"--transport {next(other for other in list_process_transports() if other != name)}"
     start_s = time.perf_counter()
     try:
-        with team(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as group:
+        with start_worker_group(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as group:
             sums = group.run(SUM_RANKS, deadline_s=DEADLINE_S)
     except (ManyhandsError, OSError) as e:
         reason = str(e).splitlines()[0]
-        return Finding(name, f"does not work: {reason}", ok=False, cure=cure)
+        return DoctorFinding(name, f"does not work: {reason}", ok=False, cure=cure)
     is_correct = sums == [workers * (workers + 1) / 2] * workers
     message = (
         f"{workers} worker{'s' * (workers > 1)} started and summed a vector in {time.perf_counter() - start_s:.1f} s"
     )
-    return Finding(
+    return DoctorFinding(
         name, message if is_correct else f"wrong sums: {sums}", ok=is_correct, cure="" if is_correct else cure
     )
 
@@ -254,15 +263,15 @@ def _transport(name: str, *, quick: bool) -> Finding:
 # -- data --------------------------------------------------------------------------------------------------------------
 
 
-def _data(data_dir: Path | None) -> Iterator[Finding]:
-    folder = mnist.at_hand(data_dir)
+def _check_datasets(data_dir: Path | None) -> Iterator[DoctorFinding]:
+    folder = mnist.find_local_folder(data_dir)
     if folder is not None:
-        yield Finding("mnist", f"in {folder}", ok=True)
+        yield DoctorFinding("mnist", f"in {folder}", ok=True)
     else:
-        searched = ", ".join(map(str, mnist.places(data_dir)))
-        yield Finding(
+        searched = ", ".join(map(str, mnist.iter_search_folders(data_dir)))
+        yield DoctorFinding(
             "mnist",
             f"not found in {searched}",
             cure="--data mnist downloads it; or give its folder by --data-dir or MANYHANDS_DATA",
         )
-    yield Finding("digits", "1,797 scans of 8×8 pixels come with manyhands", ok=True)
+    yield DoctorFinding("digits", "1,797 scans of 8×8 pixels come with manyhands", ok=True)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 from manyhands.cluster import Cluster, clusters
 from manyhands.communication.compression import compressors
 from manyhands.communication.transports import transports
@@ -30,8 +30,8 @@ from manyhands.simulation.faults.registry import failures, stragglers
 from manyhands.strategies import strategies
 from manyhands.strategies.robust import aggregations
 
-KINDS: Mapping[str, Catalogue] = {
-    "strategies": Catalogue("strategy", {**strategies, **cut_strategies}),
+REGISTRIES_BY_KIND: Mapping[str, Registry] = {
+    "strategies": Registry("strategy", {**strategies, **cut_strategies}),
     "aggregations": aggregations,
     "compressors": compressors,
     "transports": transports,
@@ -53,8 +53,18 @@ KINDS: Mapping[str, Catalogue] = {
 }
 
 #: Parameters that users do not write: the data set, the run or the command line fills them in.
-FILLED = ("params", "optimizer", "folder", "last_epoch", "model", "group", "ranks", "micro_batches", "asked")
-NOTES = {
+IMPLICIT_PARAMETERS = (
+    "params",
+    "optimizer",
+    "folder",
+    "last_epoch",
+    "model",
+    "group",
+    "ranks",
+    "micro_batches",
+    "asked",
+)
+NOTES_BY_KIND = {
     "strategies": "n: the number of parameters. What is sent is the payload of one worker, a mean over many steps.",
     "compressors": "Give one by --compress, e.g. --compress 'top_k(ratio=0.01)'. n: the number of parameters. Bytes "
     "are those of one worker for a layer of 1024 × 1024 in float32. Recommended settings lost least in "
@@ -80,11 +90,11 @@ NOTES = {
 
 
 #: Numbers of workers for which a compressor's route is listed.
-WORKERS = (2, 3, 4, 6, 8, 16, 32, 64, 128, 256)
+ROUTE_WORKER_COUNTS = (2, 3, 4, 6, 8, 16, 32, 64, 128, 256)
 
 
 @dataclass(frozen=True)
-class Entry:
+class EntryDetails:
     """What ``manyhands list KIND`` shows of one registry entry, such as a strategy or a model."""
 
     name: str
@@ -103,31 +113,31 @@ class Entry:
         return {**dataclasses.asdict(self), "parameters": parameters}
 
 
-def names() -> dict[str, list[str]]:
+def list_names_by_kind() -> dict[str, list[str]]:
     """Return the names of all registry entries, by kind."""
-    return {kind: list(registry) for kind, registry in KINDS.items()}
+    return {kind: list(registry) for kind, registry in REGISTRIES_BY_KIND.items()}
 
 
-def details(kind: str) -> list[Entry]:
+def describe_entries(kind: str) -> list[EntryDetails]:
     """Describe all entries of one kind, in the registry's order."""
-    if kind not in KINDS:
-        raise UnknownName("kind of entry", kind, KINDS)
-    return [_entry(kind, name, KINDS[kind].load(name)) for name in KINDS[kind]]
+    if kind not in REGISTRIES_BY_KIND:
+        raise UnknownName("kind of entry", kind, REGISTRIES_BY_KIND)
+    return [_describe_entry(kind, name, REGISTRIES_BY_KIND[kind].load(name)) for name in REGISTRIES_BY_KIND[kind]]
 
 
-def _entry(kind: str, name: str, loaded: Any) -> Entry:
+def _describe_entry(kind: str, name: str, loaded: Any) -> EntryDetails:
     paper = getattr(loaded, "paper", None)
-    return Entry(
+    return EntryDetails(
         name,
-        _about(kind, name, loaded),
-        {} if kind in ("transports", "partitions", "formulas", "metrics") else _parameters(loaded),
-        _facts(kind, name, loaded),
+        _get_summary(kind, name, loaded),
+        {} if kind in ("transports", "partitions", "formulas", "metrics") else _get_parameter_defaults(loaded),
+        _collect_facts(kind, name, loaded),
         str(paper) if paper is not None else "",
         paper.survey if paper is not None else "",
     )
 
 
-def _about(kind: str, name: str, loaded: Any) -> str:
+def _get_summary(kind: str, name: str, loaded: Any) -> str:
     # These are described by their file's docstring, not their class's: a transport's class is only one end of it, a
     # partition's says what a strategy sees, and a schedule's file says what it is for. Two engines share a file.
     own_file = kind in ("partitions", "pipelines", "engines") or (
@@ -137,51 +147,54 @@ def _about(kind: str, name: str, loaded: Any) -> str:
     return " ".join(text.split("\n\n")[0].split()).replace("``", "`")
 
 
-def _parameters(loaded: Any) -> dict[str, Any]:
+def _get_parameter_defaults(loaded: Any) -> dict[str, Any]:
     parameters = {}
     for p in inspect.signature(loaded).parameters.values():
-        is_filled = p.name in FILLED or (p.name in ("inputs", "classes") and p.default is p.empty)
+        is_filled = p.name in IMPLICIT_PARAMETERS or (p.name in ("inputs", "classes") and p.default is p.empty)
         if not is_filled and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
             parameters[p.name] = ... if p.default is p.empty else p.default
     return parameters
 
 
-def _facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
+def _collect_facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
     if kind == "strategies":
         strategy = loaded()
         return {
-            **_guarantees(loaded),
+            **_describe_guarantees(loaded),
             "replicas": "none: its workers own parts of one model"
-            if not strategy.scheduled
+            if not strategy.follows_schedule
             else "bit-identical"
             if strategy.identical
             else "may differ",
             "results": "repeat bit for bit" if strategy.deterministic else "differ from run to run",
-            "sends": "what passes between its nodes or stages" if strategy.updates_within else _sends(strategy),
+            "sends": "what passes between its nodes or stages"
+            if strategy.updates_during_passes
+            else _describe_traffic(strategy),
         }
     if kind == "operators":
-        return _algorithms(getattr(loaded, "algorithms", ()))
+        return _describe_algorithms(getattr(loaded, "algorithms", ()))
     if kind == "pipelines":
-        return _pipeline(name, loaded)
+        return _describe_pipeline_schedule(name, loaded)
     if kind == "aggregations":
         rule = loaded()
-        return {"needs": rule.needs, "bears": f"{rule.bears(5)} of 5 workers by default"}
+        return {"needs": rule.requirement, "bears": f"{rule.count_tolerated(5)} of 5 workers by default"}
     if kind == "compressors":
-        return _compression(name, loaded())
+        return _describe_compressor(name, loaded())
     if kind == "transports":
         return {
-            "shares memory": _yes(loaded.shares_memory),
-            "one-sided memory": _yes(loaded.one_sided),  # holds the parameters that servers hold otherwise
-            "communicates beside compute": _yes(loaded.overlaps),
+            "shares memory": _format_yes_no(loaded.shares_memory),
+            "one-sided memory": _format_yes_no(loaded.one_sided),  # holds the parameters that servers hold otherwise
+            "communicates beside compute": _format_yes_no(loaded.overlaps),
         }
     if kind == "optimizers":
         from manyhands.optim.optimizers import ELEMENTWISE
 
         return {
-            "element by element": _yes(loaded in ELEMENTWISE) + ("" if loaded in ELEMENTWISE else ", never sharded")
+            "element by element": _format_yes_no(loaded in ELEMENTWISE)
+            + ("" if loaded in ELEMENTWISE else ", never sharded")
         }
     if kind == "clusters":
-        return _hardware(loaded())
+        return _describe_hardware(loaded())
     if kind == "metrics":
         return {"better": "more" if loaded.higher_is_better else "less"}
     if kind == "losses":
@@ -189,29 +202,29 @@ def _facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
     return {}
 
 
-def _algorithms(algorithms: Catalogue | Sequence[str]) -> dict[str, Any]:
+def _describe_algorithms(algorithms: Registry | Sequence[str]) -> dict[str, Any]:
     """Describe an operator's algorithms, with one line for each if they have their own registry."""
-    if not isinstance(algorithms, Catalogue):
+    if not isinstance(algorithms, Registry):
         return {"algorithms": ", ".join(algorithms)} if algorithms else {}
     classes = {name: algorithms.load(name) for name in algorithms}
     return {
-        f"algorithm {name}": f"{_about('algorithms', name, cls)} {cls.paper.authors} ({cls.paper.year})"
+        f"algorithm {name}": f"{_get_summary('algorithms', name, cls)} {cls.paper.authors} ({cls.paper.year})"
         for name, cls in classes.items()
     }
 
 
-def _compression(name: str, compressor: Any) -> dict[str, Any]:
-    from manyhands.communication.compression.common.layout import Layout
-    from manyhands.literature.compression_study.settings import recommended
+def _describe_compressor(name: str, compressor: Any) -> dict[str, Any]:
+    from manyhands.communication.compression.common.layout import VectorLayout
+    from manyhands.literature.compression_study.settings import get_recommended_settings
 
     n = 2**20
-    layout = Layout(((1024, 1024),))
+    layout = VectorLayout(((1024, 1024),))
     traffic = []
     for workers in (2, 8):
         cost = compressor.cost(layout, workers)
         traffic.append(f"{cost.sent_B / n:.3g} n bytes with {workers} workers ({cost.route})")
     routes: dict[str, int] = {}
-    for workers in () if compressor.variable else WORKERS:
+    for workers in () if compressor.variable else ROUTE_WORKER_COUNTS:
         routes.setdefault(compressor.cost(layout, workers).route, workers)
     first, *others = routes.items() or [("gather, or dense in steps where that sends less", 2)]
     contraction, variance = compressor.contraction(n), compressor.variance(n)
@@ -227,11 +240,13 @@ def _compression(name: str, compressor: Any) -> dict[str, Any]:
         "payloads": "added by an all-reduce" if compressor.summable else "decoded by every worker",
         "route": ", ".join([first[0], *(f"{route} from {workers} workers" for route, workers in others)]),
         "promises": "; ".join(filter(None, promises)) or "nothing about a single step",
-        "recommended": "; ".join(f"{s.compress} with {s.optimizer} on {task}" for task, s in recommended(name)),
+        "recommended": "; ".join(
+            f"{s.compress} with {s.optimizer} on {task}" for task, s in get_recommended_settings(name)
+        ),
     }
 
 
-def _hardware(cluster: Cluster) -> dict[str, Any]:
+def _describe_hardware(cluster: Cluster) -> dict[str, Any]:
     device = cluster.device
     devices_per_node = cluster.devices_per_node
     peaks = ", ".join(f"{dtype} {peak}" for dtype, peak in device.peak.items())
@@ -246,48 +261,48 @@ def _hardware(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _pipeline(name: str, schedule: Any) -> dict[str, Any]:
+def _describe_pipeline_schedule(name: str, schedule: Any) -> dict[str, Any]:
     """Describe the bubble and the micro-batches in flight for four equally fast stages and eight micro-batches."""
-    from manyhands.parallelism.pipeline.scheduling.schedule import bubble, in_flight
+    from manyhands.parallelism.pipeline.scheduling.schedule import compute_bubble_fraction, count_peak_in_flight
 
     if name == "written":
         return {}
     order = schedule(4, 8)
     return {
-        "bubble": f"{bubble(order):.3f} with 4 ranks and 8 micro-batches",
-        "in flight": f"{', '.join(map(str, in_flight(order)))} there, by rank",
+        "bubble": f"{compute_bubble_fraction(order):.3f} with 4 ranks and 8 micro-batches",
+        "in flight": f"{', '.join(map(str, count_peak_in_flight(order)))} there, by rank",
     }
 
 
-def _yes(value: bool) -> str:
+def _format_yes_no(value: bool) -> str:
     return "yes" if value else "no"
 
 
-def _sends(strategy: Any) -> str:
+def _describe_traffic(strategy: Any) -> str:
     """Describe the bytes that a strategy sends per step with 2 and with 8 workers."""
     n = 2**20
     with_2, with_8 = (strategy.traffic(n, workers, 1).sent_B_per_step / n for workers in (2, 8))
     if not with_8:
         return "nothing in a step"
     change = f" with 2 workers, {with_8:.3g} n with 8" if with_8 != with_2 else ""
-    return f"{'at most ' if strategy.sends_at_most else ''}{with_2:.3g} n a step{change}"
+    return f"{'at most ' if strategy.traffic_is_upper_bound else ''}{with_2:.3g} n a step{change}"
 
 
-def _guarantees(cls: Any) -> dict[str, str]:
-    from manyhands.diagnostics.verify import variants
+def _describe_guarantees(cls: Any) -> dict[str, str]:
+    from manyhands.diagnostics.verify import iter_strategy_variants
 
-    strategy_variants = [cls()] if cls().updates_within else variants([cls.name])
-    texts = {str(s): guarantee(s) for s in strategy_variants}
+    strategy_variants = [cls()] if cls().updates_during_passes else iter_strategy_variants([cls.name])
+    texts = {str(s): describe_guarantee(s) for s in strategy_variants}
     first, *others = dict.fromkeys(texts.values())
     return {f"guarantee of {text}": value for text, value in texts.items()} if others else {"guarantee": first}
 
 
-def guarantee(strategy: Any) -> str:
+def describe_guarantee(strategy: Any) -> str:
     """Describe how closely N workers under the strategy match one process that trains on the global batch."""
     from manyhands.communication.transports.shared import Shared
-    from manyhands.interfaces import Setting
+    from manyhands.interfaces import PlanContext
 
-    setting = Setting(workers=2, transport=Shared.name, shares_memory=True, elementwise=True, stateless=True)
+    setting = PlanContext(workers=2, transport=Shared.name, shares_memory=True, elementwise=True, stateless=True)
     if strategy.exact(dataclasses.replace(setting, stateless=False)):
         return "exact: N workers equal one on the joined batch, up to summation order"
     if strategy.exact(setting):

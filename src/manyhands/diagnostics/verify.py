@@ -1,6 +1,6 @@
 """Verify on this machine that many workers train as one process does, under each strategy.
 
-A small float64 model learns from batches that no number of workers divides evenly: once with torch alone (`plain`), and
+A small float64 model learns from batches that no number of workers divides evenly: once with torch alone (`train_reference_model`), and
 once on all workers with the strategy. Three promises are checked:
 
     exact       parameters equal the plain ones to 1e-12, with one worker bit for bit
@@ -24,30 +24,30 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands import api
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.records import JsonRecord
-from manyhands.api.common.resolve_plan import machine_facts
-from manyhands.communication import transport_named
+from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports import transports as known_transports
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError
-from manyhands.interfaces import Batch, Setting, Strategy
+from manyhands.interfaces import Batch, PlanContext, Strategy
 from manyhands.launch import environment
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.optim import optimizers
-from manyhands.optim.update_rules import served
-from manyhands.plan import Decided, Plan, strategy_from
-from manyhands.plan.context import Problems
-from manyhands.plan.placement import check_room
+from manyhands.optim.update_rules import is_supported_by_server
+from manyhands.plan import Plan, ResolvedPlan, parse_strategy
+from manyhands.plan.context import ProblemList
+from manyhands.plan.placement import check_worker_memory
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies import strategies as known_strategies
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.task import Task
 
 STEPS = 6
-BATCH = 13
+BATCH_SIZE = 13
 #: Float64 rounds at 1e-16; six steps of sums in another order differ by far less than this.
 TOLERANCE = 1e-12
 #: The job takes milliseconds; after this time something hangs.
@@ -55,7 +55,7 @@ DEADLINE_S = 60.0
 
 
 @dataclass(frozen=True)
-class Row(JsonRecord):
+class StrategyCheck(JsonRecord):
     """The result of checking one strategy on one transport."""
 
     strategy: str
@@ -78,11 +78,11 @@ class Row(JsonRecord):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class VerificationReport:
     """The results of ``manyhands verify`` for all strategies and transports."""
 
     optimizer: str
-    rows: tuple[Row, ...]
+    rows: tuple[StrategyCheck, ...]
 
     @property
     def passed(self) -> bool:
@@ -101,42 +101,49 @@ def verify(
     transports: Sequence[str] | None = None,
     strategies: Sequence[str] | None = None,
     optimizer: str = "sgd(lr=0.1)",
-) -> Verdict | None:
+) -> VerificationReport | None:
     """Check ``strategies`` (default: all, in every variant) on ``transports``; returns None on ranks other than 0.
 
     Under torchrun or mpirun the ranks that they started are the workers.
     """
-    strategy_specs = [str(strategy_from(s)) for s in strategies] if strategies else [str(s) for s in variants()]
-    optimizers.trial(optimizer)
-    if workers is not None and not is_whole(workers, 1):
+    strategy_specs = (
+        [str(parse_strategy(s)) for s in strategies] if strategies else [str(s) for s in iter_strategy_variants()]
+    )
+    optimizers.build_probe(optimizer)
+    if workers is not None and not is_int_at_least(workers, 1):
         raise BadInput(f"workers={workers}: it must be a positive integer, e.g. --workers 2.")
-    if environment.launched() is not None:
+    if environment.detect_launcher() is not None:
         transport = (transports or ["auto"])[0]
-        return _check_launched(
-            api.resolved(Task(), Plan(transport=transport, workers=workers)).plan, strategy_specs, optimizer
+        return _check_under_launcher(
+            api.resolve_for_machine(Task(), Plan(transport=transport, workers=workers)).plan, strategy_specs, optimizer
         )
-    counts = {name: 1 if transport_named(name).alone() else workers or 3 for name in transports or _local_transports()}
+    counts = {
+        name: 1 if get_transport(name).is_single_worker() else workers or 3
+        for name in transports or _list_local_transports()
+    }
     for name, count in counts.items():
-        problems = Problems()
-        check_room(Plan(transport=name), count, machine_facts(), problems)
+        problems = ProblemList()
+        check_worker_memory(Plan(transport=name), count, collect_machine_environment(), problems)
         if problems:
             raise InvalidPlan(problems)
-    rows: list[Row] = []
+    rows: list[StrategyCheck] = []
     for name, count in counts.items():
-        rows += _check_on(name, count, strategy_specs, optimizer)
-    return Verdict(optimizer, tuple(rows))
+        rows += _check_on_transport(name, count, strategy_specs, optimizer)
+    return VerificationReport(optimizer, tuple(rows))
 
 
-def _local_transports() -> list[str]:
+def _list_local_transports() -> list[str]:
     """List the transports that work here and need only this machine's CPUs."""
-    kinds = {name: transport_named(name) for name in known_transports}
-    usable = {name: kind for name, kind in kinds.items() if kind.takes_objects() and not kind.virtual}
+    kinds = {name: get_transport(name) for name in known_transports}
+    usable = {name: kind for name, kind in kinds.items() if kind.accepts_live_objects() and not kind.virtual}
     return [
-        name for name, kind in usable.items() if "cpu" in kind.devices and not (kind.unstartable() or kind.missing())
+        name
+        for name, kind in usable.items()
+        if "cpu" in kind.devices and not (kind.get_unsupported_os_reason() or kind.get_unavailable_reason())
     ]
 
 
-def variants(names: Iterable[str] = known_strategies) -> Iterator[Strategy]:
+def iter_strategy_variants(names: Iterable[str] = known_strategies) -> Iterator[Strategy]:
     """Yield the named strategies with every combination of their ``Literal`` options, except ``auto``."""
     for name in names:
         cls = known_strategies.load(name)
@@ -150,63 +157,73 @@ def variants(names: Iterable[str] = known_strategies) -> Iterator[Strategy]:
             yield cls(**dict(zip(choices, values, strict=True)))
 
 
-def _check_on(transport: str, workers: int, strategy_specs: Sequence[str], optimizer: str) -> list[Row]:
+def _check_on_transport(
+    transport: str, workers: int, strategy_specs: Sequence[str], optimizer: str
+) -> list[StrategyCheck]:
     try:
         counts = [
-            strategy_from(t).server_ranks(in_memory=transport_named(transport).servers_in_memory())
+            parse_strategy(t).count_server_ranks(in_memory=get_transport(transport).has_in_memory_servers())
             for t in strategy_specs
         ]
         servers = max(counts, default=0)
-        with team(transport, workers + servers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as group:
-            results = group.run(f"{__name__}:job", list(strategy_specs), optimizer, servers, deadline_s=DEADLINE_S)[0]
+        with start_worker_group(
+            transport, workers + servers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain"
+        ) as group:
+            results = group.run(
+                f"{__name__}:run_checks_on_worker", list(strategy_specs), optimizer, servers, deadline_s=DEADLINE_S
+            )[0]
     except BadInput:
         raise
     except ManyhandsError as e:  # a broken transport is a result; the next one is still checked
-        return [Row("all of them", transport, workers, problem=str(e))]
-    return [Row(**r) for r in results]
+        return [StrategyCheck("all of them", transport, workers, problem=str(e))]
+    return [StrategyCheck(**r) for r in results]
 
 
-def _check_launched(plan: Decided, strategy_specs: Sequence[str], optimizer: str) -> Verdict | None:
-    if transport_named(plan.transport).alone():
-        return Verdict(optimizer, tuple(_check_on(plan.transport, 1, strategy_specs, optimizer)))
+def _check_under_launcher(
+    plan: ResolvedPlan, strategy_specs: Sequence[str], optimizer: str
+) -> VerificationReport | None:
+    if get_transport(plan.transport).is_single_worker():
+        return VerificationReport(optimizer, tuple(_check_on_transport(plan.transport, 1, strategy_specs, optimizer)))
     comm = api.join_launcher(plan)
     try:
-        rows = [check(comm, strategy_from(text), optimizer) for text in strategy_specs]
+        rows = [verify_strategy(comm, parse_strategy(text), optimizer) for text in strategy_specs]
     except BaseException:
         comm.fail()
         raise
     finally:
         comm.close()
-    return Verdict(optimizer, tuple(rows)) if comm.rank == 0 else None
+    return VerificationReport(optimizer, tuple(rows)) if comm.rank == 0 else None
 
 
-def job(member: Member, strategy_specs: list[str], optimizer: str, servers: int) -> list[dict[str, Any]]:
+def run_checks_on_worker(
+    member: WorkerContext, strategy_specs: list[str], optimizer: str, servers: int
+) -> list[dict[str, Any]]:
     """Check all strategies on this worker, one after the other."""
-    with serving(member.comm, servers) as comm:
+    with run_servers(member.comm, servers) as comm:
         if comm is None:
             return []
-        return [dataclasses.asdict(check(comm, strategy_from(text), optimizer)) for text in strategy_specs]
+        return [dataclasses.asdict(verify_strategy(comm, parse_strategy(text), optimizer)) for text in strategy_specs]
 
 
-def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
-    """Compare one strategy with `plain`. Collective; every rank gets the row, with its own bytes."""
-    trial = optimizers.trial(optimizer)
-    setting = Setting(
+def verify_strategy(comm: Communicator, strategy: Strategy, optimizer: str) -> StrategyCheck:
+    """Compare one strategy with `train_reference_model`. Collective; every rank gets the row, with its own bytes."""
+    trial = optimizers.build_probe(optimizer)
+    setting = PlanContext(
         workers=comm.size,
         transport=comm.transport,
-        shares_memory=transport_named(comm.transport).shares_memory,
+        shares_memory=get_transport(comm.transport).shares_memory,
         elementwise=optimizers.is_elementwise(trial),
         stateless=optimizers.is_stateless(trial),
-        served=served(trial),
+        served=is_supported_by_server(trial),
         one_sided=comm.one_sided,
     )
-    row = Row(str(strategy), comm.transport, comm.size)
-    n_servers = strategy.server_ranks(in_memory=setting.servers_in_memory)
+    row = StrategyCheck(str(strategy), comm.transport, comm.size)
+    n_servers = strategy.count_server_ranks(in_memory=setting.servers_in_memory)
     if strategy.problems(setting) or (n_servers and comm.servers is None):  # `train` also rejects it, with the reason
         return dataclasses.replace(row, promise="refused here")
     resolved_strategy = strategy.resolve(setting)
-    device = "cpu" if "cpu" in transport_named(comm.transport).devices else "cuda"  # the transport has chosen which
-    model = small_model().to(device)
+    device = "cpu" if "cpu" in get_transport(comm.transport).devices else "cuda"  # the transport has chosen which
+    model = build_small_model().to(device)
     replica = DataReplica(
         model,
         optimizers.build(optimizer, model.parameters()),
@@ -214,28 +231,36 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
         comm,
         common=resolved_strategy.parameters == "common",
     )
-    with comm.counting("control"):
+    with comm.count_as("control"):
         worker = resolved_strategy.start(replica, comm)
     before_B = comm.counters.sent_B("step")
-    inputs, target = (x.to(device) for x in samples())
-    for step, batch in enumerate(batches()):
+    inputs, target = (x.to(device) for x in generate_samples())
+    for step, batch in enumerate(list_batch_slices()):
         comm.step = step
-        lo, hi = (0, BATCH) if resolved_strategy.whole_batch else shares(BATCH, comm.size)[comm.rank]
+        lo, hi = (
+            (0, BATCH_SIZE) if resolved_strategy.uses_whole_batch else split_evenly(BATCH_SIZE, comm.size)[comm.rank]
+        )
         own_samples = slice(batch.start + lo, batch.start + hi)
-        worker.step(Batch(inputs[own_samples], target[own_samples], hi - lo, BATCH))
+        worker.step(Batch(inputs[own_samples], target[own_samples], hi - lo, BATCH_SIZE))
     counted_B = (comm.counters.sent_B("step") - before_B) / STEPS
     declared = [
-        resolved_strategy.traffic_of(p.shapes, comm.over(p.replicated_over).size, p.flat.element_size())
+        resolved_strategy.traffic_for_shapes(
+            p.shapes, comm.get_axis_group(p.replicated_over).size, p.flat.element_size()
+        )
         for p in replica.pieces
     ]
     declared_B = sum(traffic.sent_B_in(STEPS) for traffic in declared) / STEPS
-    worker.meet()
+    worker.synchronize()
     replicas = gather_parameters(model, comm)
     identical = all(torch.equal(replicas[0], r) for r in replicas) if resolved_strategy.identical else None
-    with comm.counting("consensus"):
+    with comm.count_as("consensus"):
         worker.finish()
     exact = resolved_strategy.exact(setting)
-    difference = float((gather_parameters(model, comm) - flat(plain(optimizer, device)).cpu()).abs().max())
+    difference = float(
+        (gather_parameters(model, comm) - flatten_parameters(train_reference_model(optimizer, device)).cpu())
+        .abs()
+        .max()
+    )
     comm.step = None
     row = dataclasses.replace(
         row,
@@ -244,12 +269,12 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
         identical=identical,
         counted_B=counted_B,
         declared_B=declared_B,
-        sends_at_most=resolved_strategy.sends_at_most,
+        sends_at_most=resolved_strategy.traffic_is_upper_bound,
     )
-    return dataclasses.replace(row, problem=_problem(row))
+    return dataclasses.replace(row, problem=_describe_violations(row))
 
 
-def _problem(row: Row) -> str:
+def _describe_violations(row: StrategyCheck) -> str:
     problems = []
     limit = TOLERANCE if row.workers > 1 else 0.0
     if row.promise == "exact" and not row.difference <= limit:  # not >: a NaN is a failure
@@ -261,12 +286,12 @@ def _problem(row: Row) -> str:
     return "; ".join(problems)
 
 
-def plain(optimizer: str, device: str = "cpu") -> nn.Module:
+def train_reference_model(optimizer: str, device: str = "cpu") -> nn.Module:
     """Train the reference model with a plain PyTorch loop in one process."""
-    inputs, target = (x.to(device) for x in samples())
-    model = small_model().to(device)
+    inputs, target = (x.to(device) for x in generate_samples())
+    model = build_small_model().to(device)
     update = optimizers.build(optimizer, model.parameters())
-    for batch in batches():
+    for batch in list_batch_slices():
 
         def gradients(batch: slice = batch) -> float:
             update.zero_grad()
@@ -278,7 +303,7 @@ def plain(optimizer: str, device: str = "cpu") -> nn.Module:
     return model
 
 
-def small_model() -> nn.Module:
+def build_small_model() -> nn.Module:
     """Build a fixed model of 99 parameters whose weights do not depend on torch's global generator, which threads
     share.
     """
@@ -290,29 +315,29 @@ def small_model() -> nn.Module:
     return model
 
 
-def samples() -> tuple[Tensor, Tensor]:
+def generate_samples() -> tuple[Tensor, Tensor]:
     """Generate the inputs and labels of all steps from a fixed seed."""
     generator = torch.Generator().manual_seed(2)
-    inputs = torch.randn(STEPS * BATCH, 7, generator=generator, dtype=torch.float64)
-    return inputs, torch.randint(3, (STEPS * BATCH,), generator=generator)
+    inputs = torch.randn(STEPS * BATCH_SIZE, 7, generator=generator, dtype=torch.float64)
+    return inputs, torch.randint(3, (STEPS * BATCH_SIZE,), generator=generator)
 
 
-def batches() -> list[slice]:
+def list_batch_slices() -> list[slice]:
     """Return the slice of samples in each step's global batch."""
-    return [slice(i * BATCH, (i + 1) * BATCH) for i in range(STEPS)]
+    return [slice(i * BATCH_SIZE, (i + 1) * BATCH_SIZE) for i in range(STEPS)]
 
 
-def flat(model: nn.Module) -> Tensor:
+def flatten_parameters(model: nn.Module) -> Tensor:
     """Concatenate all parameters into one vector."""
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def gather_parameters(model: nn.Module, comm: Communicator) -> Tensor:
     """Gather the parameters of all ranks, one row each. This is a collective, counted as ``consensus``."""
-    own = flat(model)
+    own = flatten_parameters(model)
     n = own.numel()
     rows = torch.zeros(comm.size, n, dtype=own.dtype)
     rows[comm.rank] = own
-    with comm.counting("consensus"):
+    with comm.count_as("consensus"):
         comm.all_gather(rows, [(p * n, (p + 1) * n) for p in range(comm.size)]).wait()
     return rows

@@ -4,14 +4,14 @@ An engine only computes `replica.gradients`, so every strategy, compressor and t
 The interface is in `engine`. A new engine is one file and one line in the registry `engines`.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-engines = Catalogue(
+engines = Registry(
     "engine",
     {
-        "eager": "manyhands.engines.eager:Eager",
-        "native": "manyhands.engines.native:Native",
-        "compiled": "manyhands.engines.compiled:Compiled",
-        "graph": "manyhands.engines.cuda_graph:Graph",
+        "eager": "manyhands.engines.eager:EagerEngine",
+        "native": "manyhands.engines.native:NativeEngine",
+        "compiled": "manyhands.engines.compiled:CompiledEngine",
+        "graph": "manyhands.engines.cuda_graph:CudaGraphEngine",
     },
 )

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from manyhands.engines.patches.clipping import native_clipping
-from manyhands.engines.patches.operators import native_operators
-from manyhands.engines.patches.optimizer_step import NativeUpdate, native_update
+from manyhands.engines.patches.clipping import use_native_clipping
+from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.optimizer_step import NativeUpdate, use_native_update
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.engines.tape.follower import Follower
@@ -46,7 +46,7 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
 
 
 @dataclass(frozen=True)
-class Report:
+class AccelerationReport:
     """What ran natively, what did not, and why. ``print`` gives it as text."""
 
     #: Backward passes, with their forward passes, that a program has computed.
@@ -95,25 +95,25 @@ class Acceleration:
         enter = self._stack.enter_context
         self._follower = follower = Follower()
         self._stack.callback(follower.close)
-        enter(native_clipping())
+        enter(use_native_clipping())
         for x in objects:
             if isinstance(x, nn.Module):
-                enter(native_operators(x))
+                enter(use_native_operators(x))
                 enter(follow_model(follower, x))
             else:
-                self._updates.append(enter(native_update(x)))
+                self._updates.append(enter(use_native_update(x)))
                 enter(follow_optimizer(follower, x))
         follower.owner = self
 
-    def report(self) -> Report:
+    def report(self) -> AccelerationReport:
         """Return what has run natively so far, what has not, and why."""
         if self._follower is None:
-            return Report(0, {self._obstacle: 0}, 0, 0, {}, 0, {})
+            return AccelerationReport(0, {self._obstacle: 0}, 0, 0, {}, 0, {})
         statistics = self._follower.statistics
         torch_updates: collections.Counter[str] = collections.Counter()
         for update in self._updates:
             torch_updates[update.reason] += update.torch_steps
-        return Report(
+        return AccelerationReport(
             native_steps=statistics.native_steps,
             torch_steps=dict(statistics.torch_steps.most_common()),
             programs=statistics.programs,

@@ -23,25 +23,25 @@ from manyhands._internal.torch_compat import find_cpp_compiler, guarding_module_
 from manyhands.engines.engine import Engine, Program
 
 #: A program for testing the compiler. Torch's programs include Python's headers, so these must be installed.
-PROGRAM = "#include <Python.h>\nint main() { return 0; }\n"
+COMPILER_TEST_SOURCE = "#include <Python.h>\nint main() { return 0; }\n"
 #: The oldest compute capability for which torch writes Triton kernels (torch/utils/_triton.py).
-OLDEST_GPU = (7, 0)
+MIN_COMPUTE_CAPABILITY = (7, 0)
 
 
-class Compiled(Engine):
+class CompiledEngine(Engine):
     """Computes with `torch.compile`; pays off in long runs, because compiling takes tens of seconds."""
 
     name: ClassVar[str] = "compiled"
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Return why the model cannot be compiled: its forward pass communicates, or no C++ compiler works."""
         if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
             return "SyncBatchNorm looks at all workers' samples, which is no part of a program for one"
-        return compiler_problem()
+        return find_compiler_problem()
 
-    def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
+    def find_obstacle_on_device(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
         """Check also that torch can compile for the GPUs."""
-        return (gpu_problem() if device == "cuda" else "") or self.refusal(model, loss, inputs)
+        return (find_gpu_problem() if device == "cuda" else "") or self.find_obstacle(model, loss, inputs)
 
     def start(self, model: nn.Module, loss: Any) -> Program:
         """Compile the model; the result shares the parameters and buffers of ``model``."""
@@ -59,11 +59,11 @@ def compile_call(call: Callable[..., Any]) -> Callable[..., Any]:
     return call_compiled
 
 
-def gpu_problem() -> str:
+def find_gpu_problem() -> str:
     """Return why torch can compile for none of this machine's GPUs; empty if it can, or if there are none."""
     capabilities = [torch.cuda.get_device_capability(gpu) for gpu in range(torch.cuda.device_count())]
-    if capabilities and max(capabilities) < OLDEST_GPU:
-        needed, newest = (f"{major}.{minor}" for major, minor in (OLDEST_GPU, max(capabilities)))
+    if capabilities and max(capabilities) < MIN_COMPUTE_CAPABILITY:
+        needed, newest = (f"{major}.{minor}" for major, minor in (MIN_COMPUTE_CAPABILITY, max(capabilities)))
         return f"torch.compile needs a GPU of compute capability {needed} or more, and this one has {newest}"
     if capabilities and importlib.util.find_spec("triton") is None:
         return "torch.compile needs Triton on a GPU, which is not installed (pip install triton)"
@@ -71,7 +71,7 @@ def gpu_problem() -> str:
 
 
 @functools.cache
-def compiler_problem() -> str:
+def find_compiler_problem() -> str:
     """Return why torch cannot compile here; empty if a small program compiles."""
     try:
         compiler = find_cpp_compiler()
@@ -79,7 +79,7 @@ def compiler_problem() -> str:
         return f"torch.compile finds no C++ compiler ({' '.join(str(e).split()) or type(e).__name__})"
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder) / "tried.cpp"
-        source.write_text(PROGRAM, encoding="utf-8")
+        source.write_text(COMPILER_TEST_SOURCE, encoding="utf-8")
         headers = sysconfig.get_path("include")
         command = [compiler, f"-I{headers}", "-c", str(source), "-o", str(source.with_suffix(".o"))]
         try:

@@ -4,7 +4,7 @@ Each shape of batch gets one graph for forward with the loss, and one for backwa
 the loss as it always does, so uneven shares, micro-batches and loss scaling need no second implementation. The kernels
 are those of ``eager``. Updates and evaluations are not captured, and gradients are sent only after backward.
 
-Torch computes the first batch of each shape, shapes beyond `MOST_SHAPES`, and steps that use ``mh.gather``. A
+Torch computes the first batch of each shape, shapes beyond `MAX_CAPTURED_SHAPES`, and steps that use ``mh.gather``. A
 changed attribute of a module, such as a dropout rate, leads to a new capture. Other Python values that the model
 reads stay as they were at capture.
 
@@ -31,50 +31,50 @@ from manyhands._internal.torch_compat import (
     tree_map_only,
     tree_unflatten,
 )
-from manyhands.engines.chain.snapshot import Snapshot
-from manyhands.engines.chain.torch_functions import Unfit
-from manyhands.engines.cuda_graph_checks import model_problem, pass_problem, undone
-from manyhands.engines.engine import Engine, Forward, Program
+from manyhands.engines.chain.snapshot import ModuleSnapshot
+from manyhands.engines.chain.torch_functions import UnsupportedModel
+from manyhands.engines.cuda_graph_checks import find_forward_problem, find_model_problem, preserve_model_and_rng
+from manyhands.engines.engine import Engine, ForwardWithLoss, Program
 from manyhands.errors import ManyhandsError
-from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
+from manyhands.models.loss_terms import LossTerms, UserLoss, get_model_loss
 
 log = logging.getLogger(__name__)
 
 #: Full and last batches, each in micro-batches of two sizes, make four; data padded to a few lengths makes more.
-MOST_SHAPES = 8
+MAX_CAPTURED_SHAPES = 8
 #: How many shapes are remembered; a shape is captured when it occurs a second time.
-MOST_SEEN = 1024
+MAX_SEEN_SHAPES = 1024
 #: Passes before a capture, in which cuDNN and cuBLAS set themselves up; as in `torch.cuda.make_graphed_callables`.
-WARM_UP = 3
+WARMUP_PASSES = 3
 
 
-class Graph(Engine):
+class CudaGraphEngine(Engine):
     """Replays forward and backward as CUDA graphs; for small models on a GPU, whose kernels are quicker than Python."""
 
     name: ClassVar[str] = "graph"
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Return why one of the modules cannot be captured."""
-        return model_problem(model)
+        return find_model_problem(model)
 
-    def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
+    def find_obstacle_on_device(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
         """Check a forward pass as well. It runs on the model's current device, so that the launcher occupies no GPU."""
         model_device = next(model.parameters()).device
         loss = copy.deepcopy(loss).to(model_device) if isinstance(loss, nn.Module) else loss
-        terms = loss.terms if isinstance(loss, UsersLoss) else Terms()
+        terms = loss.terms if isinstance(loss, UserLoss) else LossTerms()
         terms.keeps = True
 
         def forward(inputs: Any, target: Any) -> Any:
             if loss is not None:
                 return loss(model(inputs), target)
-            return own_loss(model(inputs) if target is None else model(inputs, target), target, terms)
+            return get_model_loss(model(inputs) if target is None else model(inputs, target), target, terms)
 
         batch = tree_map_only(Tensor, lambda x: x.to(model_device, copy=True), (inputs, target))
-        with undone(model, model_device):
+        with preserve_model_and_rng(model, model_device):
             forward(*batch)  # a first pass may fill caches; in a run it is not captured either
             if terms.sums:
                 return "the loss has named terms, which Python adds up in every step"
-            return model_problem(model) or pass_problem(forward, batch, model, loss)
+            return find_model_problem(model) or find_forward_problem(forward, batch, model, loss)
 
     def start(self, model: nn.Module, loss: Any) -> Program:
         """Return the program for ``model``; graphs are captured as batches arrive."""
@@ -89,17 +89,17 @@ class GraphedForward:
     graphs can share their memory.
     """
 
-    def __init__(self, model: nn.Module, loss: Any, forward: Forward) -> None:
+    def __init__(self, model: nn.Module, loss: Any, forward: ForwardWithLoss) -> None:
         self._model = model
         self._loss = loss
         self._forward = forward
         self._modules = list(model.modules())
         self._with_buffers: list[nn.Module] = []
         self._addresses: list[int] = []
-        self._snapshot = Snapshot(())
-        self._captures: dict[Any, Capture] = {}
+        self._snapshot = ModuleSnapshot(())
+        self._captures: dict[Any, CapturedGraphs] = {}
         self._seen: set[Any] = set()
-        self._captures_left = MOST_SHAPES
+        self._captures_left = MAX_CAPTURED_SHAPES
         self._stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
         self._warned = False
 
@@ -113,27 +113,27 @@ class GraphedForward:
         if not plain and not all(map(_is_static, leaves)):
             self._warn("torch computes batches that hold more than dense tensors, numbers and text")
             return self._forward(inputs, target)
-        if self._buffer_addresses() != self._addresses or not self._snapshot.has_same_attributes():
+        if self._get_buffer_addresses() != self._addresses or not self._snapshot.has_same_attributes():
             self._captures.clear()  # they use the old buffers and settings
         key = (str(structure), *shapes, *(module.training for module in self._modules))
         capture = self._captures.get(key) or self._capture(key, (inputs, target))
         return self._forward(inputs, target) if capture is None else capture(leaves)
 
-    def _capture(self, key: Any, batch: tuple[Any, Any]) -> Capture | None:
+    def _capture(self, key: Any, batch: tuple[Any, Any]) -> CapturedGraphs | None:
         if key not in self._seen:
-            if len(self._seen) == MOST_SEEN:
+            if len(self._seen) == MAX_SEEN_SHAPES:
                 self._seen.clear()
             self._seen.add(key)
             return None
         if not self._captures_left:
             self._warn(
-                f"torch computes batches of further shapes or settings, since at most {MOST_SHAPES} are captured"
+                f"torch computes batches of further shapes or settings, since at most {MAX_CAPTURED_SHAPES} are captured"
             )
             return None
         pool = next((capture.forward.pool() for capture in self._captures.values()), None)
         try:
-            self._captures[key] = Capture(self._forward, batch, self._model, self._loss, self._stream, pool)
-        except Unfit as e:
+            self._captures[key] = CapturedGraphs(self._forward, batch, self._model, self._loss, self._stream, pool)
+        except UnsupportedModel as e:
             self._warn(f"torch computes this model, since {e}")
             self._captures_left = 0
             return None
@@ -142,11 +142,11 @@ class GraphedForward:
             raise ManyhandsError(f"engine=graph: the model cannot be captured ({cause}). Use engine=eager.") from e
         self._captures_left -= 1
         self._with_buffers = [module for module in self._modules if own_buffers(module)]
-        self._addresses = self._buffer_addresses()
-        self._snapshot = Snapshot(self._model.modules())
+        self._addresses = self._get_buffer_addresses()
+        self._snapshot = ModuleSnapshot(self._model.modules())
         return self._captures[key]
 
-    def _buffer_addresses(self) -> list[int]:
+    def _get_buffer_addresses(self) -> list[int]:
         return [b.data_ptr() for module in self._with_buffers for b in own_buffers(module).values() if b is not None]
 
     def _warn(self, message: str) -> None:
@@ -162,14 +162,14 @@ def _is_static(leaf: Any) -> bool:
     return leaf is None or isinstance(leaf, int | float | str)
 
 
-class Capture:
+class CapturedGraphs:
     """The forward and backward graphs for batches of one shape.
 
-    Capturing changes no gradient, buffer or random generator. Raises `Unfit`.
+    Capturing changes no gradient, buffer or random generator. Raises `UnsupportedModel`.
     """
 
     def __init__(
-        self, forward: Forward, batch: tuple[Any, Any], model: nn.Module, loss: Any, stream: Any, pool: Any
+        self, forward: ForwardWithLoss, batch: tuple[Any, Any], model: nn.Module, loss: Any, stream: Any, pool: Any
     ) -> None:
         leaves, structure = tree_flatten(batch)
         self._inputs = [x.detach().clone() if isinstance(x, Tensor) else x for x in leaves]
@@ -179,57 +179,59 @@ class Capture:
         capturing = functools.partial(torch.cuda.graph, stream=stream, capture_error_mode="thread_local")
         trained = [p for p in model.parameters() if p.requires_grad and p.grad is not None]
         addresses = [p.data_ptr() for p in trained]
-        with undone(model, trained[0].device):
-            if problem := model_problem(model) or pass_problem(forward, static(), model, loss):
-                raise Unfit(problem)
+        with preserve_model_and_rng(model, trained[0].device):
+            if problem := find_model_problem(model) or find_forward_problem(forward, static(), model, loss):
+                raise UnsupportedModel(problem)
             if addresses != [p.data_ptr() for p in trained]:
-                raise Unfit("its forward pass moves parameters, as flatten_parameters() does")
+                raise UnsupportedModel("its forward pass moves parameters, as flatten_parameters() does")
             gc.collect()  # freeing an earlier run's graphs in the middle of a capture would break it
-            for _ in range(WARM_UP):
-                self._fill(leaves)  # a model may overwrite its input
+            for _ in range(WARMUP_PASSES):
+                self._copy_inputs(leaves)  # a model may overwrite its input
                 torch.cuda.synchronize()
                 with torch.cuda.stream(stream):
-                    self.parameters = _reached(_parts(forward(*static()))[0], trained)
+                    self.parameters = _find_used_parameters(_unpack_loss(forward(*static()))[0], trained)
                 torch.cuda.synchronize()
             with capturing(self.forward, pool=pool):
-                value, *count = _parts(forward(*static()))
+                value, *count = _unpack_loss(forward(*static()))
             self.value: Tensor = value.detach()
             self.scale = torch.ones_like(value)
             with capturing(self.backward, pool=self.forward.pool()):
                 gradients = torch.autograd.grad(value, self.parameters, self.scale)
                 foreach_add_([p.grad for p in self.parameters if p.grad is not None], gradients)
         self._count = [x.detach() if isinstance(x, Tensor) else x for x in count]
-        self._leaf = torch.zeros_like(self.value).requires_grad_()  # makes autograd call `_Replay.backward`
+        self._leaf = torch.zeros_like(
+            self.value
+        ).requires_grad_()  # makes autograd call `_GraphReplayFunction.backward`
 
     def __call__(self, leaves: Sequence[Any]) -> Any:
         """Replay forward on a flattened batch. Results are copies, since the next replay overwrites the graph's own."""
-        self._fill(leaves)
+        self._copy_inputs(leaves)
         self.forward.replay()
-        value = _Replay.apply(self._leaf, self)  # type: ignore[no-untyped-call]
+        value = _GraphReplayFunction.apply(self._leaf, self)  # type: ignore[no-untyped-call]
         return (value, *(x.clone() if isinstance(x, Tensor) else x for x in self._count)) if self._count else value
 
-    def _fill(self, leaves: Sequence[Any]) -> None:
+    def _copy_inputs(self, leaves: Sequence[Any]) -> None:
         for static, leaf in zip(self._inputs, leaves, strict=True):
             if isinstance(static, Tensor):
                 static.data.copy_(leaf)
 
 
-def _parts(result: Any) -> Sequence[Any]:
+def _unpack_loss(result: Any) -> Sequence[Any]:
     """Return a loss's result as ``(mean,)`` or ``(total, count)``."""
     return (result,) if isinstance(result, Tensor) else result
 
 
-def _reached(value: Tensor, parameters: Sequence[Tensor]) -> list[Tensor]:
+def _find_used_parameters(value: Tensor, parameters: Sequence[Tensor]) -> list[Tensor]:
     """Run backward without changing any ``grad``; return the parameters that get a gradient."""
     gradients: Sequence[Tensor | None] = torch.autograd.grad(value, parameters, allow_unused=True)
     return [p for p, gradient in zip(parameters, gradients, strict=True) if gradient is not None]
 
 
-class _Replay(torch.autograd.Function):
+class _GraphReplayFunction(torch.autograd.Function):
     """The loss of a replayed forward pass; its backward replays the other graph."""
 
     @staticmethod
-    def forward(ctx: Any, leaf: Tensor, capture: Capture) -> Tensor:
+    def forward(ctx: Any, leaf: Tensor, capture: CapturedGraphs) -> Tensor:
         ctx.capture = capture
         return capture.value.clone()
 

@@ -21,33 +21,35 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.torch_compat import BUFFER_TABLE, TorchDispatchMode, gradient_hooks, own_buffers, tree_leaves
 from manyhands.data.loaders import random_state
-from manyhands.engines.chain.lowering import has_hooks, restoring
-from manyhands.engines.engine import Forward
-from manyhands.models.loss_terms import UsersLoss
+from manyhands.engines.chain.lowering import has_hooks, preserve_buffers_and_rng
+from manyhands.engines.engine import ForwardWithLoss
+from manyhands.models.loss_terms import UserLoss
 from manyhands.operators.common.user_code import find_user_method
 
 #: Functions that give a tensor's values to the host, or whose result's shape depends on the values.
-_READS = frozenset({
+_HOST_READ_FUNCTIONS = frozenset({
     "item", "tolist", "numpy", "cpu", "equal", "allclose", "is_nonzero", "__bool__", "__int__", "__float__",
     "__index__", "__array__", "__contains__", "nonzero", "argwhere", "masked_select", "unique", "unique_consecutive",
     "bincount",
 })  # fmt: skip
-_INDEXING = frozenset({"__getitem__", "__setitem__"})
-_DRAWS = "the forward pass draws random numbers on the host, which a CUDA graph would draw only once"
+_INDEXING_METHODS = frozenset({"__getitem__", "__setitem__"})
+_HOST_RNG_PROBLEM = "the forward pass draws random numbers on the host, which a CUDA graph would draw only once"
 #: Forward and backward are two graphs. A generator state that one saves means nothing in the other, so a checkpoint
 #: would recompute other dropout masks.
-_SAVES = "it uses activation checkpointing or other hooks on saved tensors, whose backward cannot be captured"
+_SAVED_TENSOR_HOOKS_PROBLEM = (
+    "it uses activation checkpointing or other hooks on saved tensors, whose backward cannot be captured"
+)
 
 
 @contextlib.contextmanager
-def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
+def preserve_model_and_rng(model: nn.Module, device: torch.device) -> Iterator[None]:
     """Restore all random generators and the modules' parameters, buffers and attributes on exit."""
     generators = random_state.capture(str(device), own_process=True)
     tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), own_buffers(module))]
     may_edit = any(map(find_user_method, model.modules()))  # a user's forward may clip or mask its weights
     parameters = [(p, p.detach().clone()) for p in model.parameters() if may_edit]
     try:
-        with restoring(model):
+        with preserve_buffers_and_rng(model):
             yield
     finally:
         random_state.restore(generators, str(device), own_process=True)
@@ -57,7 +59,7 @@ def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
             table.update(before)
 
 
-def model_problem(model: nn.Module) -> str:
+def find_model_problem(model: nn.Module) -> str:
     """Return why one of the modules cannot be captured, as far as is known without a forward pass; else an empty
     string.
     """
@@ -75,52 +77,52 @@ def model_problem(model: nn.Module) -> str:
     return ""
 
 
-def pass_problem(forward: Forward, batch: tuple[Any, Any], model: nn.Module, loss: Any) -> str:
+def find_forward_problem(forward: ForwardWithLoss, batch: tuple[Any, Any], model: nn.Module, loss: Any) -> str:
     """Run ``forward`` on the CPU or a GPU; return why a replay would not do the same, or an empty string."""
-    if isinstance(loss, UsersLoss):
+    if isinstance(loss, UserLoss):
         loss.stop_reading_labels()
         loss = loss.loss
     holders = [*model.modules(), *(loss.modules() if isinstance(loss, nn.Module) else [loss])]
-    before = [_attributes(holder) for holder in holders]
-    generators = _host_generators(before)
+    before = [_flatten_attributes(holder) for holder in holders]
+    generators = _get_host_rng_states(before)
     modules = [holder for holder in holders if isinstance(holder, nn.Module)]
     tensors = [x for module in modules for x in (*module.parameters(recurse=False), *module.buffers(recurse=False))]
-    watch = _Watch([*tree_leaves(batch), *tensors])
+    watch = _HostAccessDetector([*tree_leaves(batch), *tensors])
     try:
-        with torch.autograd.graph.disable_saved_tensors_hooks(_SAVES), watch:
+        with torch.autograd.graph.disable_saved_tensors_hooks(_SAVED_TENSOR_HOOKS_PROBLEM), watch:
             result = forward(*batch)
     except RuntimeError as e:
-        if _SAVES in str(e):
-            return _SAVES
+        if _SAVED_TENSOR_HOOKS_PROBLEM in str(e):
+            return _SAVED_TENSOR_HOOKS_PROBLEM
         raise
     if watch.problem:
         return watch.problem
-    if _host_generators(before) != generators:
-        return _DRAWS
+    if _get_host_rng_states(before) != generators:
+        return _HOST_RNG_PROBLEM
     for holder, old in zip(holders, before, strict=True):
-        for name, value in _attributes(holder).items():
-            if not _same(value, old.get(name, [])):
+        for name, value in _flatten_attributes(holder).items():
+            if not _are_same_values(value, old.get(name, [])):
                 return f"{type(holder).__name__} sets its attribute {name} in every pass, which a CUDA graph would not"
     if _has_reentrant_checkpoint(tree_leaves(result)[0]):
         return "it has a checkpoint with use_reentrant=True, whose gradients cannot be captured"
     return ""
 
 
-def _attributes(holder: Any) -> dict[str, list[Any]]:
+def _flatten_attributes(holder: Any) -> dict[str, list[Any]]:
     attributes = {**getattr(holder, "__dict__", {}), **getattr(holder, BUFFER_TABLE, {})}
     return {name: tree_leaves(value) for name, value in attributes.items() if name != BUFFER_TABLE}
 
 
-def _same(new: list[Any], old: list[Any]) -> bool:
+def _are_same_values(new: list[Any], old: list[Any]) -> bool:
     return len(new) == len(old) and all(
         a is b or (isinstance(a, int | float | str | torch.Size | torch.device) and type(a) is type(b) and a == b)
         for a, b in zip(new, old, strict=True)
     )
 
 
-def _host_generators(attributes: list[dict[str, list[Any]]]) -> str:
+def _get_host_rng_states(attributes: list[dict[str, list[Any]]]) -> str:
     """Return the states of Python's and NumPy's generators, and of those among ``attributes``, in a comparable form."""
-    states: list[Any] = [*random_state.states()[1:]]
+    states: list[Any] = [*random_state.get_states()[1:]]
     for value in tree_leaves(attributes):
         if isinstance(value, random.SystemRandom):
             continue
@@ -144,7 +146,7 @@ def _has_reentrant_checkpoint(value: Tensor) -> bool:
     return any(node.name() == "CheckpointFunctionBackward" for node in nodes)
 
 
-class _Watch(TorchFunctionMode):
+class _HostAccessDetector(TorchFunctionMode):
     """Tracks the tensors that are on the GPU, or would be in a run, and finds the first call that uses the host."""
 
     def __init__(self, on_gpu: list[Any]) -> None:
@@ -156,10 +158,10 @@ class _Watch(TorchFunctionMode):
         kwargs = kwargs or {}
         name = getattr(func, "__name__", "")
         generator = torch.get_rng_state()
-        with _Reads() as reads:  # type: ignore[no-untyped-call]
+        with _ValueReadDetector() as reads:  # type: ignore[no-untyped-call]
             result = func(*args, **kwargs)
-        operands = _tensors((args, kwargs))
-        results = _tensors(result)
+        operands = _list_tensors((args, kwargs))
+        results = _list_tensors(result)
         has_device_argument = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
         problem = ""
         if has_device_argument or any(map(self._is_on_gpu, (*operands, *results))):
@@ -167,19 +169,19 @@ class _Watch(TorchFunctionMode):
             has_classes = name == "one_hot" and kwargs.get("num_classes", args[1] if args[1:] else -1) != -1
             masks = name == "__getitem__" and any(x.dtype == torch.bool for x in operands[1:])
             uploads = name in ("to", "cuda", "type_as") and operands[0].is_cpu and results[0].is_cuda
-            if name in _READS or masks or (reads.found and not has_classes):
+            if name in _HOST_READ_FUNCTIONS or masks or (reads.found and not has_classes):
                 how = "indexing by a mask" if masks else name.strip("_")
                 problem = f"the forward pass reads a tensor's values on the host ({how}), which a CUDA graph cannot"
             elif uploads or name == "new_tensor" or (name in ("tensor", "as_tensor") and not operands):
                 problem = f"the forward pass copies values to the GPU ({name}), which a CUDA graph cannot"
-            elif name in _INDEXING and self._has_host_index(args[1]):
+            elif name in _INDEXING_METHODS and self._has_host_index(args[1]):
                 problem = "the forward pass indexes by a list or a tensor on the host, which a CUDA graph cannot"
             elif name == "copy_" and not all(map(self._is_on_gpu, operands)):
                 problem = "the forward pass copies values to or from the GPU (copy_), which a CUDA graph cannot"
             for x in results:
                 self._on_gpu[x] = True
         elif kwargs.get("generator") is not None or not torch.equal(generator, torch.get_rng_state()):
-            problem = _DRAWS
+            problem = _HOST_RNG_PROBLEM
         self.problem = self.problem or problem
         return result
 
@@ -196,7 +198,7 @@ class _Watch(TorchFunctionMode):
         )
 
 
-class _Reads(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class _ValueReadDetector(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Finds reads of values inside a torch function, such as the check of ``gaussian_nll_loss``."""
 
     found = False
@@ -207,5 +209,5 @@ class _Reads(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return func(*args, **(kwargs or {}))
 
 
-def _tensors(tree: Any) -> list[Tensor]:
+def _list_tensors(tree: Any) -> list[Tensor]:
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]

@@ -9,12 +9,12 @@ from torch import nn
 from manyhands.engines.engine import Engine, Program
 
 
-class Eager(Engine):
+class EagerEngine(Engine):
     """Works for every model; the other engines are checked against it."""
 
     name: ClassVar[str] = "eager"
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         return ""
 
     def start(self, model: nn.Module, loss: Any) -> Program:

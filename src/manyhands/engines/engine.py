@@ -9,14 +9,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from torch import Tensor, nn
 
+from manyhands._internal.renamed import keep_old_names
+
 if TYPE_CHECKING:
     from manyhands.engines.tape.follower import Follower
 
 #: Model and loss in one call: from inputs and target to what the loss returns.
-Forward = Callable[[Any, Any], Any]
+ForwardWithLoss = Callable[[Any, Any], Any]
 
 
-class Remark(str):
+class InformationalReason(str):
     """A reason from `WholeStep.prepare` that deserves no warning, because the engine can speed the step up in another
     way.
     """
@@ -53,26 +55,27 @@ class Program:
     #: Replaces the model in evaluations, if set.
     answers: nn.Module | None = None
     #: Makes a replacement for the replica's forward pass, for steps in which that pass does not communicate.
-    wrap: Callable[[Forward], Forward] | None = None
+    wrap: Callable[[ForwardWithLoss], ForwardWithLoss] | None = None
     #: Records and replays the passes that `step` does not take.
     follower: Follower | None = None
 
 
+@keep_old_names(refusal="find_obstacle", refusal_on="find_obstacle_on_device")
 class Engine(ABC):
-    """A way to compute one worker's gradients. `refusal` can be called before any worker starts."""
+    """A way to compute one worker's gradients. `find_obstacle` can be called before any worker starts."""
 
     name: ClassVar[str]
 
     @abstractmethod
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Return why this engine cannot compute this model with this loss, or an empty string.
 
         ``inputs`` are some samples; without them an engine may miss a reason.
         """
 
-    def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """Extend `refusal` with checks that need the plan's device or the target. ``model`` may be elsewhere."""
-        return self.refusal(model, loss, inputs)
+    def find_obstacle_on_device(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
+        """Extend `find_obstacle` with checks that need the plan's device or the target. ``model`` may be elsewhere."""
+        return self.find_obstacle(model, loss, inputs)
 
     @abstractmethod
     def start(self, model: nn.Module, loss: Any) -> Program:

@@ -22,64 +22,64 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import is_compiled_wrapper
-from manyhands.engines.chain.evaluation import GROUP, NativeOutputs
-from manyhands.engines.chain.loss import NativeLoss, list_loss_modules, native_loss
-from manyhands.engines.chain.lowering import Lowered, has_gradient_hooks, lower
-from manyhands.engines.chain.pipeline_stage import end_native_stages
-from manyhands.engines.chain.snapshot import Snapshot
+from manyhands.engines.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
+from manyhands.engines.chain.loss import NativeLoss, list_loss_modules, lower_loss
+from manyhands.engines.chain.lowering import LoweredModel, has_gradient_hooks, lower_model
+from manyhands.engines.chain.pipeline_stage import stop_native_stages
+from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.engines.chain.speedup import estimate_chain_gain
-from manyhands.engines.chain.torch_functions import Unfit
-from manyhands.engines.engine import Engine, Program, Remark
-from manyhands.engines.patches.operators import native_operators
+from manyhands.engines.chain.torch_functions import UnsupportedModel
+from manyhands.engines.engine import Engine, InformationalReason, Program
+from manyhands.engines.patches.operators import use_native_operators
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.chain import Chain, addresses, draw_dropout
-from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLayer, Layer
+from manyhands.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array
+from manyhands.operators.bindings.chain_layers import BatchNormLayer, ChainLayer, DropoutLayer
 
 log = logging.getLogger(__name__)
 
 #: The library adds losses in float64, and torch raises rather than round a larger number to float32.
-LARGEST = torch.finfo(torch.float32).max
+MAX_FLOAT32 = torch.finfo(torch.float32).max
 
-#: For each started model, what `end_native` undoes.
+#: For each started model, what `stop_native_engine` undoes.
 _CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 
-class Native(Engine):
+class NativeEngine(Engine):
     """Replays the recorded step of any float32 model on compiled kernels; torch computes operators without one."""
 
     name: ClassVar[str] = "native"
 
-    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
         """Return why no step of ``model`` can be native."""
         if library.load() is None:
-            return f"there is no native library: {library.missing()}"
+            return f"there is no native library: {library.explain_missing()}"
         other = next((p.dtype for p in model.parameters() if p.requires_grad and p.dtype is not torch.float32), None)
         return "" if other is None else f"it has parameters of {other}, and this engine computes in float32"
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """Return the program for ``model``; its layers are read at the first batch. `end_native` undoes this."""
+        """Return the program for ``model``; its layers are read at the first batch. `stop_native_engine` undoes this."""
         if library.load() is None:
             return Program(model)
-        end_native(model)
+        stop_native_engine(model)
         cleanup = _CLEANUPS[model] = contextlib.ExitStack()
-        evaluator = NativeOutputs(model)
+        evaluator = NativeEvaluator(model)
         step = NativeStep(model, loss, evaluator, cleanup)
         if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
             log.warning("engine=native: steps are not recorded, since %s", obstacle)
             return Program(model, step, evaluator)
         views = {p: p.grad for p in model.parameters()}
-        follower = Follower(GradientHomes(views.get), on_reason=_log_reason)
+        follower = Follower(GradientBuffers(views.get), on_reason=_log_reason)
         cleanup.callback(follower.close)
         return Program(model, step, evaluator, follower=follower)
 
 
-def end_native(model: nn.Module) -> None:
-    """Undo `Native.start`, and free the recorded programs."""
-    end_native_stages(model)
+def stop_native_engine(model: nn.Module) -> None:
+    """Undo `NativeEngine.start`, and free the recorded programs."""
+    stop_native_stages(model)
     if (cleanup := _CLEANUPS.pop(model, None)) is not None:
         cleanup.close()
 
@@ -92,13 +92,13 @@ def has_compiled_module(model: nn.Module) -> bool:
     )
 
 
-def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[Lowered, NativeLoss]:
-    """Translate a model and its loss into a chain, with some samples ``inputs``. Raises `Unfit`."""
+def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[LoweredModel, NativeLoss]:
+    """Translate a model and its loss into a chain, with some samples ``inputs``. Raises `UnsupportedModel`."""
     try:
-        lowered = lower(model, inputs)
-        return lowered, native_loss(loss, logarithms=lowered.logarithms)
+        lowered = lower_model(model, inputs)
+        return lowered, lower_loss(loss, logarithms=lowered.logarithms)
     except (TypeError, ValueError) as error:
-        raise Unfit(str(error)) from error
+        raise UnsupportedModel(str(error)) from error
 
 
 def _log_reason(reason: str) -> None:
@@ -108,7 +108,7 @@ def _log_reason(reason: str) -> None:
 class NativeStep:
     """Forward, loss and backward of ``model`` in one call of the library, for batches on which that is fastest."""
 
-    def __init__(self, model: nn.Module, loss: Any, evaluator: NativeOutputs, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, model: nn.Module, loss: Any, evaluator: NativeEvaluator, cleanup: contextlib.ExitStack) -> None:
         self.written: frozenset[int] = frozenset()
         self.draws = False
         self.changes: Sequence[Tensor] = ()
@@ -116,15 +116,15 @@ class NativeStep:
         self._loss = loss
         self._evaluator = evaluator
         self._cleanup = cleanup
-        self._layers: Sequence[Layer] = ()
-        self._chain: Chain | None = None
+        self._layers: Sequence[ChainLayer] = ()
+        self._chain: NativeChain | None = None
         self._shape: tuple[int, ...] = ()
         self._signature: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
         self._outputs = 0
         self._min_samples = 1  # samples in a batch
         self._dropouts: list[DropoutLayer] = []
         self._rule: NativeLoss
-        self._snapshot = Snapshot(())
+        self._snapshot = ModuleSnapshot(())
         self._parameters: list[Tensor] = []
         self._has_warned = False
 
@@ -132,14 +132,14 @@ class NativeStep:
         """Translate the model into a chain of layers; return why that is impossible, or an empty string."""
         try:
             lowered, self._rule = lower_step(self._model, self._loss, inputs)
-            self._chain = Chain(lowered.layers, lowered.shape)
-        except (Unfit, ValueError) as e:
-            self._cleanup.enter_context(native_operators(self._model))
-            return Remark(f"it is no plain chain of layers: {e}")
+            self._chain = NativeChain(lowered.layers, lowered.shape)
+        except (UnsupportedModel, ValueError) as e:
+            self._cleanup.enter_context(use_native_operators(self._model))
+            return InformationalReason(f"it is no plain chain of layers: {e}")
         self._shape = tuple(inputs.shape[1:])
         self._outputs = lowered.outputs[0]
         self._layers = lowered.layers
-        if self._is_faster(GROUP):
+        if self._is_faster(EVAL_CHUNK_SIZE):
             self._evaluator.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if isinstance(layer, DropoutLayer)]
         self.draws = bool(self._dropouts)
@@ -148,7 +148,7 @@ class NativeStep:
         self.changes = [buffer for norm in norms for buffer in norm.buffers]
         self._parameters = [p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None]
         self.written = frozenset(id(p) for p in self._parameters if p.grad is not None)
-        self._snapshot = Snapshot([*self._model.modules(), *list_loss_modules(self._loss)])
+        self._snapshot = ModuleSnapshot([*self._model.modules(), *list_loss_modules(self._loss)])
         return ""
 
     def __call__(self, inputs: Any, target: Any, *, part: float, add: bool) -> Tensor | None:
@@ -161,7 +161,7 @@ class NativeStep:
             return None
         signature = inputs.shape, target.shape, inputs.dtype, target.dtype
         if signature != self._signature:  # only an epoch's last batch differs from the others
-            if not self._takes(inputs, target):
+            if not self._supports_batch(inputs, target):
                 return None
             self._signature = signature
         assert self._chain is not None
@@ -177,19 +177,19 @@ class NativeStep:
             signature[3] is torch.int64,
             weight * part,
             add,
-            addresses(dropout_factors),
+            make_pointer_array(dropout_factors),
         )
         if total is None:
             return None
         loss = total * weight
-        return torch.scalar_tensor(math.inf if loss > LARGEST else loss)
+        return torch.scalar_tensor(math.inf if loss > MAX_FLOAT32 else loss)
 
     def _is_faster(self, samples: int) -> bool:
         return estimate_chain_gain(self._layers, samples, torch.get_num_threads()) > 1
 
-    def _takes(self, inputs: Tensor, target: Tensor) -> bool:
+    def _supports_batch(self, inputs: Tensor, target: Tensor) -> bool:
         samples = len(inputs)
         shape = tuple(inputs.shape[1:])
         fits = shape == self._shape and inputs.dtype is torch.float32 and inputs.is_cpu and target.is_cpu
         fits = fits and samples >= self._min_samples and self._is_faster(samples)
-        return self._chain is not None and fits and self._rule.takes(target, samples, self._outputs)
+        return self._chain is not None and fits and self._rule.supports_target(target, samples, self._outputs)

@@ -29,22 +29,22 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torchmetrics import Metric
 
-from manyhands._internal.patching import around_method, replaced
+from manyhands._internal.patching import patch_attribute, wrap_method
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
-from manyhands.integrations.lightning_workers import OnWorkers
+from manyhands.integrations.lightning_workers import WorkerStrategyMixin
 from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
-from manyhands.user_loop.coordination.random_streams import draw_alike
-from manyhands.user_loop.coordination.replica_checks import copy_parameters
-from manyhands.user_loop.loading.batch_tracker import DividedLoader, Share, is_divided
-from manyhands.user_loop.loading.prepared_loader import passes_of
+from manyhands.user_loop.coordination.random_streams import broadcast_random_state
+from manyhands.user_loop.coordination.replica_checks import broadcast_parameters
+from manyhands.user_loop.loading.batch_tracker import DividedLoader, LoaderShare, is_divided
+from manyhands.user_loop.loading.prepared_loader import get_passes
 
 __all__ = ["ManyhandsFabricStrategy", "ManyhandsStrategy"]
 
 
-class ManyhandsStrategy(OnWorkers, ParallelStrategy):
+class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
     """Runs a Trainer on the script's workers. The arguments are those of `mh.join`.
 
     Creating it joins the workers, so do that before the script splits data at random, or seed the script.
@@ -58,9 +58,9 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         super().__init__(plan, **options)
         self._hooks = contextlib.ExitStack()  # from `setup_environment` to `teardown`
         self._divides = True  # the user's use_distributed_sampler
-        self._loaders: dict[DividedLoader, list[Share]] = {}  # for training, each with its two newest shares
-        self._share: Share | None = None  # of the batch that is trained on
-        self._logged_share: Share | None = None  # the same, while a metric of that batch is logged
+        self._loaders: dict[DividedLoader, list[LoaderShare]] = {}  # for training, each with its two newest shares
+        self._share: LoaderShare | None = None  # of the batch that is trained on
+        self._logged_share: LoaderShare | None = None  # the same, while a metric of that batch is logged
         self._metrics: list[Metric] = []  # of the module
         self._partial: dict[int, bool] = {}  # by a metric's id: whether it has seen only this worker's samples
 
@@ -69,16 +69,16 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         self._trainer = self.lightning_module.trainer
-        self._check(self._trainer)
+        self._check_trainer(self._trainer)
         connector = self._trainer._accelerator_connector
         self._divides = connector.use_distributed_sampler
-        self._hooks.enter_context(replaced(connector, "use_distributed_sampler", False))
+        self._hooks.enter_context(patch_attribute(connector, "use_distributed_sampler", False))
         if self._trainer.state.fn == "fit":
             self._loaders.clear()
             if self.worker.coordinator.models:
-                self.worker.start_over()
+                self.worker.reset()
 
-    def _check(self, trainer: Trainer) -> None:
+    def _check_trainer(self, trainer: Trainer) -> None:
         plan = self.worker.plan
         several = self.worker.size > 1
         if self.worker.coordinator.split:
@@ -103,11 +103,16 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
             )
 
     def setup(self, trainer: Trainer) -> None:
-        trainer.callbacks = [_GoesFirst(), *(x for x in trainer.callbacks if not isinstance(x, _GoesFirst))]
+        trainer.callbacks = [
+            _SynchronizationCallback(),
+            *(x for x in trainer.callbacks if not isinstance(x, _SynchronizationCallback)),
+        ]
         self._metrics = [x for x in self.model.modules() if isinstance(x, Metric)]
         self._partial = {}
-        self._hooks.enter_context(self._joining_metrics(lambda x: self._partial.get(id(x), self._samples_differ())))
-        self._hooks.enter_context(around_method(trainer.fit_loop.epoch_loop._results, "update_metrics", self._log))
+        self._hooks.enter_context(
+            self._patch_metric_sync(lambda x: self._partial.get(id(x), self._has_different_samples()))
+        )
+        self._hooks.enter_context(wrap_method(trainer.fit_loop.epoch_loop._results, "update_metrics", self._log))
         super().setup(trainer)
 
     def model_to_device(self) -> None:
@@ -131,11 +136,11 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
                     optimizer.load_state_dict(state)
 
     def on_train_end(self) -> None:
-        self.worker.agree()
+        self.worker.synchronize()
         self.worker.barrier()
         for learner in self.worker.coordinator.learners:  # a callback may have put in its average of own weights
-            copy_parameters(learner)
-        draw_alike(self.worker.coordinator.comm, str(self.root_device))  # the script may split data again
+            broadcast_parameters(learner)
+        broadcast_random_state(self.worker.coordinator.comm, str(self.root_device))  # the script may split data again
 
     def teardown(self) -> None:
         self._hooks.close()
@@ -144,7 +149,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
     def barrier(self, name: str | None = None) -> None:
         super().barrier()
         if name == "pre_setup":  # only worker 0 has run prepare_data(), and setup() may split data at random
-            draw_alike(self.worker.coordinator.comm, str(self.root_device))
+            broadcast_random_state(self.worker.coordinator.comm, str(self.root_device))
         elif name == "train_dataloader()":  # new loaders replace the old ones
             while self._loaders:
                 self.worker.forget(self._loaders.popitem()[0])
@@ -155,34 +160,34 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
 
     def lightning_module_state_dict(self) -> Any:
         if not self._trainer.interrupted:
-            self.worker.agree()
+            self.worker.synchronize()
         return super().lightning_module_state_dict()
 
     # -- training --------------------------------------------------------------------------------------------------
 
     def process_dataloader(self, dataloader: Any) -> Any:
         if isinstance(dataloader, DividedLoader):  # Lightning has put it into the user's CombinedLoader
-            dataloader = passes_of(dataloader).loader
+            dataloader = get_passes(dataloader).loader
         if not (self._trainer.training and self._divides):
             return dataloader
-        divided = self._divide(dataloader, "pass Trainer(use_distributed_sampler=False)")
+        divided = self._prepare_loader(dataloader, "pass Trainer(use_distributed_sampler=False)")
         if divided is not dataloader:
             self._loaders[divided] = []
         return divided
 
     def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
         if self._trainer is not None and self._trainer.training:
-            self._share = self.worker.coordinator.loaders.training = self._share_of_batch()
+            self._share = self.worker.coordinator.loaders.training = self._find_batch_share()
         return super().batch_to_device(batch, device, dataloader_idx)
 
-    def _share_of_batch(self) -> Share | None:
+    def _find_batch_share(self) -> LoaderShare | None:
         """Return this worker's share of the current batch. Lightning prefetches one batch from a loader without a
         length.
         """
         ahead = bool(getattr(self._trainer.fit_loop._data_fetcher, "batches", ()))
         for loader, newest in self._loaders.items():
-            newest[:] = [*newest, *passes_of(loader).shares][-2:]
-            passes_of(loader).shares.clear()  # or an endless stream would fill it
+            newest[:] = [*newest, *get_passes(loader).shares][-2:]
+            get_passes(loader).shares.clear()  # or an endless stream would fill it
         shares = [newest[0 if ahead else -1] for newest in self._loaders.values() if newest]
         if len({share.own / share.total for share in shares}) > 1:
             self.worker.coordinator.warn_once(
@@ -193,9 +198,9 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         return max(shares, key=lambda share: share.total, default=None)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        self._notice_new_groups()
+        self._register_new_param_groups()
         is_filler = self._share is not None and not self._share.own
-        with self._noting_metrics(), _unchanged(self._metrics if is_filler else []):
+        with self._track_metric_updates(), _preserve_metric_states(self._metrics if is_filler else []):
             return super().training_step(*args, **kwargs)
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
@@ -210,12 +215,12 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
 
     # -- metrics ---------------------------------------------------------------------------------------------------
 
-    def _samples_differ(self) -> bool:
+    def _has_different_samples(self) -> bool:
         """Return whether the workers have different samples in the current stage, so that their metrics must be
         reduced.
         """
         trainer = self._trainer
-        if self._is_alone() or self.worker.plan.strategy.whole_batch:
+        if self._is_alone() or self.worker.plan.strategy.uses_whole_batch:
             return False
         if trainer is None or not (trainer.evaluating or trainer.sanity_checking or trainer.predicting):
             return True
@@ -224,21 +229,21 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         return not self._divides or any(map(is_divided, loaders))
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        with self._noting_metrics():
+        with self._track_metric_updates():
             return super().validation_step(*args, **kwargs)
 
     @contextlib.contextmanager
-    def _noting_metrics(self) -> Iterator[None]:
+    def _track_metric_updates(self) -> Iterator[None]:
         """Record for each metric updated inside whether it is partial; a hook of another stage may compute it."""
         counts = [metric.update_count for metric in self._metrics]
         yield
         for metric, count in zip(self._metrics, counts, strict=True):
             if metric.update_count != count:
-                self._partial[id(metric)] = self._samples_differ()
+                self._partial[id(metric)] = self._has_different_samples()
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         rows = super().all_gather(tensor, group, sync_grads)
-        return rows if self._samples_differ() else rows[:1]
+        return rows if self._has_different_samples() else rows[:1]
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         if self._logged_share is None or reduce_op != "mean":
@@ -262,7 +267,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
             self._logged_share = None
 
 
-class _GoesFirst(Callback):
+class _SynchronizationCallback(Callback):
     """Synchronizes the workers before the user's hooks run, which a strategy cannot do.
 
     It is needed because Lightning does not read a loader to its end.
@@ -270,7 +275,7 @@ class _GoesFirst(Callback):
 
     def on_validation_start(self, trainer: Trainer, module: LightningModule) -> None:
         if isinstance(trainer.strategy, ManyhandsStrategy):  # a script may hand its callbacks to another trainer
-            trainer.strategy.worker.agree()
+            trainer.strategy.worker.synchronize()
 
     on_train_epoch_end = on_validation_start
 
@@ -280,7 +285,7 @@ class _GoesFirst(Callback):
 
 
 @contextlib.contextmanager
-def _unchanged(metrics: list[Metric]) -> Iterator[None]:
+def _preserve_metric_states(metrics: list[Metric]) -> Iterator[None]:
     """Restore the states of ``metrics`` on exit."""
     states = [tree_map_only(Tensor, torch.clone, metric.metric_state) for metric in metrics]
     yield

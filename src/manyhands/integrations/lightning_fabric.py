@@ -19,22 +19,22 @@ from lightning.fabric.strategies import ParallelStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import replaced
-from manyhands.integrations.lightning_workers import OnWorkers
+from manyhands._internal.patching import patch_attribute
+from manyhands.integrations.lightning_workers import WorkerStrategyMixin
 from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
 
 
-class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
+class ManyhandsFabricStrategy(WorkerStrategyMixin, ParallelStrategy):
     """Runs Fabric on the script's workers. The arguments are those of `mh.join`, and `prepare`'s ``example``."""
 
     def __init__(self, plan: Plan | Strategy | str | None = None, *, example: Any = None, **options: Any) -> None:
         super().__init__(plan, **options)
         self._example = example
         self._backward_sync_control = self
-        self.worker.until_close(self._joining_metrics(lambda _: not self._is_alone()))
+        self.worker.until_close(self._patch_metric_sync(lambda _: not self._is_alone()))
         # fabric.rank_zero_first() does not ask its strategy, and without torch.distributed it would not wait.
-        self.worker.until_close(replaced(fabric_module, "_InfiniteBarrier", self._barriers))
+        self.worker.until_close(patch_attribute(fabric_module, "_InfiniteBarrier", self._barriers))
 
     @contextlib.contextmanager
     def _barriers(self) -> Iterator[Callable[[], None]]:
@@ -51,13 +51,13 @@ class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
         return self.worker.prepare(optimizer, example=self._example)
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        return self._divide(dataloader, "do not pass it to fabric.setup_dataloaders()")
+        return self._prepare_loader(dataloader, "do not pass it to fabric.setup_dataloaders()")
 
     def no_backward_sync(self, module: nn.Module, enabled: bool) -> contextlib.AbstractContextManager[None]:
         return self.worker.accumulate(enabled)
 
     def backward(self, tensor: Tensor, module: nn.Module | None, *args: Any, **kwargs: Any) -> None:
-        self._notice_new_groups()
+        self._register_new_param_groups()
         super().backward(tensor, module, *args, **kwargs)
 
     def clip_gradients_value(self, module: nn.Module, optimizer: Optimizer, clip_val: float) -> None:
@@ -66,7 +66,7 @@ class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
         nn.utils.clip_grad_value_(self.precision.main_params(optimizer), clip_val)
 
     def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self.worker.agree()
+        self.worker.synchronize()
         super().save_checkpoint(*args, **kwargs)
 
     def load_module_state_dict(self, module: nn.Module, state_dict: dict[str, Any], strict: bool = True) -> None:
@@ -74,7 +74,7 @@ class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
         coordinator = self.worker.coordinator
         parameters = set(module.parameters())
         learners = [x for x in coordinator.learners if not parameters.isdisjoint(x.gradients.parameters)]
-        if self.worker.plan.strategy.joins_gradients or not learners:
+        if self.worker.plan.strategy.aggregates_gradients or not learners:
             module.load_state_dict(state_dict, strict=strict)
             return
         self.barrier()
@@ -82,4 +82,4 @@ class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
             module.load_state_dict(state_dict, strict=strict)
             coordinator.comm.barrier()
             for learner in learners:
-                learner.worker.rebase()
+                learner.worker.reset_derived_state()

@@ -21,17 +21,17 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torchmetrics import Metric
 
-from manyhands._internal.patching import replaced
+from manyhands._internal.patching import patch_attribute
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
-from manyhands.training.json_collectives import from_first, gather
+from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.user_loop.coordination.messages import Event
-from manyhands.user_loop.join import join, joined
+from manyhands.user_loop.join import get_open_worker, join
 from manyhands.user_loop.worker import LoopWorker
 
 #: What each worker has joined with. A script may create a strategy with the same arguments for each of its trainers.
-_arguments: weakref.WeakKeyDictionary[LoopWorker, object] = weakref.WeakKeyDictionary()
+_join_arguments: weakref.WeakKeyDictionary[LoopWorker, object] = weakref.WeakKeyDictionary()
 
 _REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "mean": lambda rows: rows.sum(0) / len(rows),
@@ -51,7 +51,7 @@ def _reject_our_strategies(initialize: Callable[..., None], package: str) -> Cal
 
     @functools.wraps(initialize)
     def check_and_initialize(*args: Any, **kwargs: Any) -> None:
-        if isinstance(strategy := kwargs.get("strategy"), OnWorkers):
+        if isinstance(strategy := kwargs.get("strategy"), WorkerStrategyMixin):
             raise BadInput(
                 f"{type(strategy).__name__} with the package {package}: it works only with the package lightning, "
                 f"whose classes are separate. Import lightning.{package.replace('lightning', '').strip('_')} in place "
@@ -62,7 +62,7 @@ def _reject_our_strategies(initialize: Callable[..., None], package: str) -> Cal
     return check_and_initialize
 
 
-class _Ranks(LightningEnvironment):
+class _WorkerClusterEnvironment(LightningEnvironment):
     """Provides Lightning with this worker's ranks, given the host of each worker."""
 
     creates_processes_externally = True
@@ -84,7 +84,7 @@ class _Ranks(LightningEnvironment):
         """Leave the launcher's variables as they are."""
 
 
-class OnWorkers:
+class WorkerStrategyMixin:
     """A mixin that runs a Lightning strategy on manyhands workers. It precedes ``ParallelStrategy`` among the bases."""
 
     distributed_sampler_kwargs = None  # each batch is divided instead
@@ -92,18 +92,18 @@ class OnWorkers:
 
     def __init__(self, plan: Plan | Strategy | str | None = None, **options: Any) -> None:
         super().__init__()
-        worker = joined()
-        if worker is None or _arguments.get(worker) != (plan, options):
+        worker = get_open_worker()
+        if worker is None or _join_arguments.get(worker) != (plan, options):
             worker = join(plan, **options)
-        if worker not in _arguments:
-            _arguments[worker] = plan, options
-            worker.until_close(replaced(rank_zero_only, "rank", worker.rank))
+        if worker not in _join_arguments:
+            _join_arguments[worker] = plan, options
+            worker.until_close(patch_attribute(rank_zero_only, "rank", worker.rank))
             for package, name in _STANDALONE_CLASSES:
                 if (kind := getattr(sys.modules.get(package), name, None)) is not None:
                     worker.until_close(patch.object(kind, "__init__", _reject_our_strategies(kind.__init__, package)))
         #: What `mh.join` has returned.
         self.worker = worker
-        self.cluster_environment = _Ranks(worker.rank, self._of_all(socket.gethostname()))
+        self.cluster_environment = _WorkerClusterEnvironment(worker.rank, self._all_gather_object(socket.gethostname()))
         self._group_counts: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
 
     @property
@@ -133,20 +133,20 @@ class OnWorkers:
         """Return whether there is no other worker to synchronize with."""
         return self.worker.size == 1
 
-    def _of_all(self, value: Any) -> list[Any]:
+    def _all_gather_object(self, value: Any) -> list[Any]:
         """Return every worker's ``value``, in rank order. Collective."""
         if self._is_alone():
             return [value]
         if self.worker.closed:
             raise BadInput("A strategy is used after its worker was closed. Create a new strategy.")
-        self.worker.coordinator.meet(Event.GATHER_OBJECTS)
+        self.worker.coordinator.announce(Event.GATHER_OBJECTS)
         comm = self.worker.coordinator.comm
-        return list(from_first(comm, gather(comm, value)))
+        return list(broadcast_value(comm, gather(comm, value)))
 
-    def _tensors_of_all(self, tensor: Tensor, group: Any = None) -> list[Tensor]:
+    def _all_gather_tensors(self, tensor: Tensor, group: Any = None) -> list[Tensor]:
         if group is not None and group is not torch.distributed.group.WORLD:
             raise BadInput("A collective with a process group: these workers have only one group. Leave it out.")
-        return [x.to(tensor.device) for x in self._of_all(tensor.detach())]
+        return [x.to(tensor.device) for x in self._all_gather_object(tensor.detach())]
 
     def barrier(self, name: str | None = None) -> None:
         if not self._is_alone():
@@ -158,7 +158,7 @@ class OnWorkers:
         is_path = isinstance(obj, Path)
         try:
             own = [is_path, str(obj) if is_path else obj] if self.worker.rank == src else None
-            is_path, value = self._of_all(own)[src]
+            is_path, value = self._all_gather_object(own)[src]
         except TypeError as e:
             raise BadInput(
                 f"broadcast() of a {type(obj).__name__}: workers send no pickles. Send a path, or numbers, text and "
@@ -179,7 +179,7 @@ class OnWorkers:
                 "all_gather(sync_grads=True): here gradients do not flow to other workers' samples. Leave sync_grads "
                 "out, or use mh.train with mh.gather."
             )
-        tensors = self._tensors_of_all(tensor, group)
+        tensors = self._all_gather_tensors(tensor, group)
         if len(shapes := {tuple(x.shape) for x in tensors}) > 1:
             raise BadInput(
                 f"A collective of tensors with the shapes {sorted(shapes)}: it needs one shape, but batches may divide "
@@ -194,7 +194,7 @@ class OnWorkers:
         return _REDUCTIONS[name](self.all_gather(tensor, group)) if isinstance(tensor, Tensor) else tensor
 
     @contextlib.contextmanager
-    def _joining_metrics(self, is_partial: Callable[[Metric], bool]) -> Iterator[None]:
+    def _patch_metric_sync(self, is_partial: Callable[[Metric], bool]) -> Iterator[None]:
         """Make torchmetrics reduce the workers' states inside the context; by itself it supports only
         torch.distributed.
         """
@@ -208,14 +208,14 @@ class OnWorkers:
             distributed_available: Any = None,
         ) -> None:
             available = distributed_available or functools.partial(is_partial, metric)
-            plain(metric, dist_sync_fn or self._tensors_of_all, process_group, should_sync, available)
+            plain(metric, dist_sync_fn or self._all_gather_tensors, process_group, should_sync, available)
 
         with patch.object(Metric, "sync", sync):
             yield
 
     # -- loaders and optimizers ------------------------------------------------------------------------------------
 
-    def _divide(self, loader: Any, alternative: str) -> Any:
+    def _prepare_loader(self, loader: Any, alternative: str) -> Any:
         """Prepare ``loader``. ``alternative`` is an error message's advice on how to leave a loader unprepared."""
         if hasattr(loader, "state_dict"):
             if self.worker.size == 1:
@@ -231,7 +231,7 @@ class OnWorkers:
             loader.worker_init_fn = functools.partial(pl_worker_init_function, rank=0)
         return self.worker.prepare(loader)
 
-    def _notice_new_groups(self) -> None:
+    def _register_new_param_groups(self) -> None:
         """Register parameter groups that Lightning's optimizer wrappers have added without calling the prepared
         optimizer.
         """
@@ -246,4 +246,4 @@ class OnWorkers:
     def _exchange_gradients(self, optimizer: Optimizer) -> None:
         """Make a compressed or sliced exchange now, as clipping by norm does, so that values are clipped after it."""
         gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
-        self.worker.coordinator.norm_of(gradients, 2.0)
+        self.worker.coordinator.prepare_clipping(gradients, 2.0)

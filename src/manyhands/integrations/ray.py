@@ -26,17 +26,17 @@ import torch.distributed as dist
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from manyhands._internal.number_checks import is_positive, whole
-from manyhands.communication.transports.torch_distributed.rendezvous import arrivals
+from manyhands._internal.number_checks import check_integer, is_positive
+from manyhands.communication.transports.torch_distributed.rendezvous import count_arrivals
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
 from manyhands.interfaces import Strategy
 from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
-from manyhands.plan import strategy_from
+from manyhands.plan import parse_strategy
 from manyhands.user_loop import join
 from manyhands.user_loop.run import script
 
 #: How long to wait for the failure that caused it, after a rank has reported a lost peer.
-PATIENCE_S = 10.0
+ROOT_CAUSE_TIMEOUT_S = 10.0
 
 
 def run(
@@ -60,11 +60,11 @@ def run(
 
     The first rank that fails or dies ends all, and its error is raised here.
     """
-    options: dict[str, Any] = {"workers": whole("workers", workers), "threads": whole("cpus", cpus)}
+    options: dict[str, Any] = {"workers": check_integer("workers", workers), "threads": check_integer("cpus", cpus)}
     size = workers
     if strategy is not None:
         options["strategy"] = strategy
-        size += strategy_from(strategy).server_ranks(in_memory=False)
+        size += parse_strategy(strategy).count_server_ranks(in_memory=False)
     if isinstance(args, str):
         raise BadInput(f"args={args!r}: it is a list with one entry for each argument, e.g. {args.split()}.")
     if not is_positive(wait_s):
@@ -74,14 +74,16 @@ def run(
     folder = None if ray.get_runtime_context().runtime_env.get("working_dir") else os.getcwd()
     with contextlib.ExitStack() as closing:
         needs = {"CPU": cpus, **({"GPU": 1} if gpu else {}), **(resources or {})}
-        ranks = _start(needs, workers, size, wait_s, closing)
+        ranks = _start_actors(needs, workers, size, wait_s, closing)
         try:
-            places = _answers([rank.place.remote() for rank in ranks])
+            places = _collect_results([rank.place.remote() for rank in ranks])
             host = "127.0.0.1" if len({place.node for place in places}) == 1 else places[0].address
-            [port] = _answers([ranks[0].open_store.remote(host)])
-            _answers([rank.set_variables.remote(_variables(i, places, host, port)) for i, rank in enumerate(ranks)])
+            [port] = _collect_results([ranks[0].open_store.remote(host)])
+            _collect_results(
+                [rank.set_variables.remote(_make_environment(i, places, host, port)) for i, rank in enumerate(ranks)]
+            )
             calls = [rank.run.remote(target, args, options, folder) for rank in ranks]
-            results = _answers(calls, is_missed=lambda i: ray.get(ranks[i].is_missed.remote()))
+            results = _collect_results(calls, is_missed=lambda i: ray.get(ranks[i].is_missed.remote()))
         except WorkerFailed as e:
             if e.rank >= workers:
                 e.args = (f"server {e.rank - workers} (rank {e.rank}) failed: {e.reason}",)
@@ -90,7 +92,9 @@ def run(
     return results[:workers]
 
 
-def _start(needs: dict[str, float], workers: int, size: int, wait_s: float, closing: contextlib.ExitStack) -> list[Any]:
+def _start_actors(
+    needs: dict[str, float], workers: int, size: int, wait_s: float, closing: contextlib.ExitStack
+) -> list[Any]:
     """Reserve ``needs`` for all ranks or for none, on as few nodes as possible, and start their processes."""
     group = ray.util.placement_group([needs] * size, strategy="PACK")
     closing.callback(ray.util.remove_placement_group, group)
@@ -107,7 +111,9 @@ def _start(needs: dict[str, float], workers: int, size: int, wait_s: float, clos
             "to fit on one node. Ask for less, add nodes, or wait longer with wait_s."
         )
     custom = {name: amount for name, amount in needs.items() if name not in ("CPU", "GPU")}
-    actor = ray.remote(num_cpus=needs["CPU"], num_gpus=needs.get("GPU", 0), resources=custom, max_restarts=0)(_Rank)
+    actor = ray.remote(num_cpus=needs["CPU"], num_gpus=needs.get("GPU", 0), resources=custom, max_restarts=0)(
+        _RankActor
+    )
     ranks = []
     for i in range(size):
         ranks.append(actor.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group, i)).remote())
@@ -123,7 +129,7 @@ class _Placement(NamedTuple):
     gpus: list[str]
 
 
-def _variables(rank: int, places: Sequence[_Placement], host: str, port: int) -> dict[str, str]:
+def _make_environment(rank: int, places: Sequence[_Placement], host: str, port: int) -> dict[str, str]:
     """Return the environment variables that torchrun would set for this rank; ``places`` has every rank's placement."""
     local_ranks = [i for i, place in enumerate(places) if place.node == places[rank].node]
     return {
@@ -139,7 +145,7 @@ def _variables(rank: int, places: Sequence[_Placement], host: str, port: int) ->
     }
 
 
-def _answers(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda rank: False) -> list[Any]:
+def _collect_results(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda rank: False) -> list[Any]:
     """Wait for one call of each rank, and return their results; raise the first cause if any fails."""
     pending = list(calls)
     results: dict[int, Any] = {}
@@ -148,10 +154,10 @@ def _answers(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda ran
     while pending and time.monotonic() < deadline and all(report.peer_lost for report in failures):
         ready, pending = ray.wait(pending, timeout=1.0)
         for rank in map(calls.index, ready):
-            kind, value = _answer(rank, calls[rank])
+            kind, value = _get_reply(rank, calls[rank])
             if kind == "failed":
                 failures.append(value)
-                deadline = min(deadline, time.monotonic() + PATIENCE_S)
+                deadline = min(deadline, time.monotonic() + ROOT_CAUSE_TIMEOUT_S)
             else:
                 results[rank] = value
         for rank in () if ready or failures else results:
@@ -163,7 +169,7 @@ def _answers(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda ran
     return [results[rank] for rank in range(len(calls))]
 
 
-def _answer(rank: int, call: Any) -> Any:
+def _get_reply(rank: int, call: Any) -> Any:
     try:
         return ray.get(call)
     except ray.exceptions.RayError as e:
@@ -173,7 +179,7 @@ def _answer(rank: int, call: Any) -> Any:
         return "failed", replace(report, traceback=str(e))
 
 
-class _Rank:
+class _RankActor:
     """The Ray actor that is one rank."""
 
     _store: TCPStore | None = None
@@ -209,11 +215,11 @@ class _Rank:
         atexit._clear()  # Ray's own, which would disconnect this process before it has answered
         try:
             self._store = self._store or TCPStore(variables["MASTER_ADDR"], int(variables["MASTER_PORT"]))
-            with join.seated(None, options):
+            with join.script_context(None, options):
                 try:
-                    return "result", _call(target, args)
+                    return "result", _run_target(target, args)
                 finally:
-                    step = None if (worker := join.joined()) is None else worker.step
+                    step = None if (worker := join.get_open_worker()) is None else worker.step
         except BaseException as e:
             if isinstance(e, InvalidPlan) and "under torchrun" in str(e):
                 text = str(e).replace("under torchrun", "on Ray")
@@ -228,16 +234,16 @@ class _Rank:
     def is_missed(self) -> bool:
         """Return whether another rank has joined more often than this one."""
         assert self._store is not None
-        joins = [arrivals(self._store, rank) for rank in range(self._size)]
+        joins = [count_arrivals(self._store, rank) for rank in range(self._size)]
         return joins[self._rank] < max(joins)
 
 
-def _call(target: Any, args: Sequence[Any]) -> Any:
+def _run_target(target: Any, args: Sequence[Any]) -> Any:
     try:
         if callable(target):
             return target(*args)
         script.check_script(Path(target))
-        sys.exit(script.execute(os.fspath(target), list(map(str, args))))
+        sys.exit(script.execute_script(os.fspath(target), list(map(str, args))))
     except SystemExit as e:  # a server leaves `mh.join` this way, too
         if e.code:
             raise

@@ -24,20 +24,20 @@ import transformers
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import Tensor, nn
 
-from manyhands._internal.patching import around_method
+from manyhands._internal.patching import wrap_method
 from manyhands.errors import BadInput, InvalidPlan, Problem
-from manyhands.integrations.transformers_evaluation import divided_evaluation, from_all
+from manyhands.integrations.transformers_evaluation import distribute_evaluation, gather_from_workers
 from manyhands.interfaces import Partners
-from manyhands.user_loop.join import join, joined
-from manyhands.user_loop.loading.batch_tracker import Share
-from manyhands.user_loop.loading.prepared_loader import passes_of
+from manyhands.user_loop.join import get_open_worker, join
+from manyhands.user_loop.loading.batch_tracker import LoaderShare
+from manyhands.user_loop.loading.prepared_loader import get_passes
 from manyhands.user_loop.worker import LoopWorker
 
 #: The folder within a checkpoint that `LoopWorker.save` writes.
-STATE = "manyhands"
+STATE_FOLDER = "manyhands"
 
 #: Training arguments that cannot work, each with the rule and what would work.
-_REFUSED = {
+_UNSUPPORTED_ARGUMENTS = {
     "deepspeed": ("manyhands divides the work itself.", "Leave it out, and use --shard 1, 2 or 3."),
     "fsdp": ("manyhands divides the model itself.", "Leave it out, and use --shard 3."),
     "parallelism_config": ("manyhands divides the model itself.", "Leave it out, and use --mesh."),
@@ -59,11 +59,11 @@ class Trainer(transformers.Trainer):
 
     def __init__(self, model: nn.Module | None = None, args: Any = None, *more: Any, **options: Any) -> None:
         args = transformers.TrainingArguments(output_dir="tmp_trainer") if args is None else args
-        if problems := list(_problems(args)):
+        if problems := list(_find_argument_problems(args)):
             raise InvalidPlan(problems)
         self._worker = _open_worker()
-        _tell_rank_and_device(args, self._worker)
-        self._shares: deque[Share] = deque()  # of the batches that were read ahead
+        _set_rank_and_device(args, self._worker)
+        self._shares: deque[LoaderShare] = deque()  # of the batches that were read ahead
         self._filler = False  # whether the current batch has only other workers' samples
         self._tokens = 0  # that this worker has seen since the workers last added theirs
         super().__init__(model, args, *more, **options)
@@ -71,12 +71,12 @@ class Trainer(transformers.Trainer):
     @property
     def worker(self) -> LoopWorker:
         """This process's worker."""
-        return joined() or self._worker
+        return get_open_worker() or self._worker
 
     def train(self, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **options: Any) -> Any:
         """Train as the stock Trainer does; afterwards the model has the synchronized weights."""
-        worker = self._worker = _unused_worker()
-        replicas = 1 if worker.plan.strategy.whole_batch else worker.coordinator.replicas.size
+        worker = self._worker = _open_fresh_worker()
+        replicas = 1 if worker.plan.strategy.uses_whole_batch else worker.coordinator.replicas.size
         if trial is not None and worker.size > 1:
             raise BadInput(
                 "hyperparameter_search() on several workers: each would draw other trials. Start a run for each trial."
@@ -98,7 +98,7 @@ class Trainer(transformers.Trainer):
                 "gathered only in a call of the whole model. Use shard=1."
             )
         # Wrapped rather than overridden, because a subclass may replace this method without calling ours.
-        with around_method(self, "training_step", self._step_on_share):
+        with wrap_method(self, "training_step", self._step_on_share):
             return super().train(resume_from_checkpoint, trial, *more, **options)
 
     def _prepare_for_training(self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any) -> Any:
@@ -110,7 +110,7 @@ class Trainer(transformers.Trainer):
         loader = worker.prepare(getattr(train_dataloader, "base_dataloader", train_dataloader))
         if hasattr(train_dataloader, "set_epoch"):
             loader.set_epoch = train_dataloader.set_epoch
-        example = self._prepare_inputs(dict(passes_of(loader).first_batch())) if worker.coordinator.split else None
+        example = self._prepare_inputs(dict(get_passes(loader).first_batch())) if worker.coordinator.split else None
         worker.prepare(self.model, optimizer, example=example)
         prepared = super()._prepare_for_training(max_steps, loader, resume_from_checkpoint)
         worker.prepare(self.lr_scheduler, self.accelerator.scaler)
@@ -138,8 +138,8 @@ class Trainer(transformers.Trainer):
             return batches, None
         own = [batch for batch, share in zip(batches, shares, strict=True) if share.own]
         count = float(self._get_num_items_in_batch(own, device) or 0)
-        if self.worker.plan.strategy.joins_gradients:
-            count = self._sum(count, "begins a step")
+        if self.worker.plan.strategy.aggregates_gradients:
+            count = self._sum_over_workers(count, "begins a step")
         else:
             count = max(count, 1) * sum(s.total for s in shares) / max(sum(s.own for s in shares), 1)
         return batches, torch.tensor(count, device=device)
@@ -162,26 +162,26 @@ class Trainer(transformers.Trainer):
             coordinator.losses.constants.append(self.current_gradient_accumulation_steps)  # as the Trainer divides
         with worker.accumulate(bool(self._shares)):
             loss = step(model, inputs, labels)
-        if worker.plan.strategy.joins_gradients:
-            return coordinator.whole_loss(loss)
+        if worker.plan.strategy.aggregates_gradients:
+            return coordinator.reduce_loss(loss)
         return torch.zeros_like(loss) if self._filler else loss if coordinator.has_summed else loss * fraction
 
     # -- metrics ---------------------------------------------------------------------------------------------------
 
-    def _sum(self, value: float, activity: str) -> float:
+    def _sum_over_workers(self, value: float, activity: str) -> float:
         """Return the sum over the workers that divide a batch. Collective."""
-        values: list[float] = from_all(self.worker, value, activity)
-        if self.worker.plan.strategy.whole_batch:
+        values: list[float] = gather_from_workers(self.worker, value, activity)
+        if self.worker.plan.strategy.uses_whole_batch:
             return values[0]
         return sum(values) * self.worker.coordinator.replicas.size / len(values)  # ranks of a replica have one value
 
-    def _add_losses(self) -> None:
-        if not self.worker.plan.strategy.joins_gradients:
-            self._tr_loss.fill_(self._sum(self._tr_loss.item(), "logs the loss"))
+    def _reduce_logged_loss(self) -> None:
+        if not self.worker.plan.strategy.aggregates_gradients:
+            self._tr_loss.fill_(self._sum_over_workers(self._tr_loss.item(), "logs the loss"))
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         if self.control.should_log and self.state.global_step > self._globalstep_last_logged:
-            self._add_losses()
+            self._reduce_logged_loss()
         super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
@@ -196,31 +196,31 @@ class Trainer(transformers.Trainer):
 
     def store_flos(self) -> None:
         """Add all workers' operations and tokens to the state, before it is logged or saved. Collective."""
-        self.current_flos: float = self._sum(self.current_flos, "logs or saves")
-        self.state.num_input_tokens_seen += round(self._sum(self._tokens, "logs or saves"))
+        self.current_flos: float = self._sum_over_workers(self.current_flos, "logs or saves")
+        self.state.num_input_tokens_seen += round(self._sum_over_workers(self._tokens, "logs or saves"))
         self._tokens = 0
         super().store_flos()
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        best = from_all(self.worker, self.state.best_model_checkpoint, "ends the training")
+        best = gather_from_workers(self.worker, self.state.best_model_checkpoint, "ends the training")
         if self.args.load_best_model_at_end and len(set(best)) > 1:
             raise BadInput(
                 f"load_best_model_at_end, but not all workers see {best[0]}. Use an output_dir that all nodes see."
             )
-        self.worker.agree()
-        self._add_losses()
+        self.worker.synchronize()
+        self._reduce_logged_loss()
         return super()._finalize_training(*args, **kwargs)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the synchronized weights; every worker gets the whole result. Collective."""
         if self.worker.closed:
             return super().evaluation_loop(dataloader, *args, **kwargs)
-        with divided_evaluation(self, dataloader, self.worker) as batches:
+        with distribute_evaluation(self, dataloader, self.worker) as batches:
             output = super().evaluation_loop(batches, *args, **kwargs)
         self.store_flos()
         # All workers have to choose the same best model and stop together, also if a metric is random.
         numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
-        output.metrics.update(from_all(self.worker, numbers, "ends an evaluation")[0])
+        output.metrics.update(gather_from_workers(self.worker, numbers, "ends an evaluation")[0])
         return output
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
@@ -228,20 +228,20 @@ class Trainer(transformers.Trainer):
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Let worker 0 write the synchronized weights."""
         if not self.worker.closed:
-            self.worker.agree()
+            self.worker.synchronize()
         super().save_model(output_dir, _internal_call)
 
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
         folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
-        if self.worker.main:
-            shutil.rmtree(folder / STATE, ignore_errors=True)  # of an earlier run
+        if self.worker.is_main:
+            shutil.rmtree(folder / STATE_FOLDER, ignore_errors=True)  # of an earlier run
             folder.mkdir(parents=True, exist_ok=True)  # every worker looks for it, if it is the best so far
-        from_all(self.worker, None, "begins a checkpoint")
+        gather_from_workers(self.worker, None, "begins a checkpoint")
         super()._save_checkpoint(model, trial)
-        from_all(self.worker, None, "ends a checkpoint")
+        gather_from_workers(self.worker, None, "ends a checkpoint")
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        self.worker.save(Path(output_dir, STATE))
+        self.worker.save(Path(output_dir, STATE_FOLDER))
 
     def _save_scaler(self, output_dir: str) -> None:
         """Do nothing: the scaler is saved with the optimizer."""
@@ -252,9 +252,9 @@ class Trainer(transformers.Trainer):
     def _load_optimizer_and_scheduler(self, checkpoint: str) -> None:
         worker = self.worker
         strategy = worker.plan.strategy
-        if Path(checkpoint, STATE).is_dir():
+        if Path(checkpoint, STATE_FOLDER).is_dir():
             worker.prepare(self.lr_scheduler, self.accelerator.scaler)
-            worker.load(Path(checkpoint, STATE))
+            worker.load(Path(checkpoint, STATE_FOLDER))
         elif strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND):
             raise BadInput(
                 f"Resuming {checkpoint} under {strategy}: it has no state for parameter servers. Resume it under "
@@ -264,14 +264,14 @@ class Trainer(transformers.Trainer):
             super()._load_optimizer_and_scheduler(checkpoint)
 
     def _load_rng_state(self, checkpoint: str) -> None:
-        if not Path(checkpoint, STATE).is_dir():
+        if not Path(checkpoint, STATE_FOLDER).is_dir():
             super()._load_rng_state(checkpoint)
             self.worker.coordinator.random.separate(self.state.global_step)
 
     def _run_epoch(self, **kwargs: Any) -> None:
         if kwargs["resume_from_checkpoint"] is not None and kwargs["epoch"] == kwargs["epochs_trained"]:
             # The Trainer's position is used: it stops before a loader has ended, and may be set to skip nothing.
-            passes = passes_of(kwargs["train_dataloader"])
+            passes = get_passes(kwargs["train_dataloader"])
             done = kwargs["steps_trained_in_current_epoch"]
             place = {"epoch": kwargs["epoch"] if done else kwargs["epoch"] - 1, "position": done, "ended": not done}
             passes.load_state_dict(passes.state_dict() | place)
@@ -286,12 +286,12 @@ class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):
     """`transformers.Seq2SeqTrainer` on the workers of `mh.join`; see `Trainer`."""
 
 
-def _problems(args: Any) -> Iterator[Problem]:
+def _find_argument_problems(args: Any) -> Iterator[Problem]:
     hooks = "_prepare_for_training", "_run_epoch", "_finalize_training", "get_resumed_dataloader"
     if not all(hasattr(transformers.Trainer, name) for name in hooks):  # or the workers would train apart, unnoticed
         rule = "its Trainer lacks methods that manyhands overrides."
         yield Problem(f"transformers {transformers.__version__}", rule, "Install transformers 5.27.")
-    for name, (rule, remedy) in _REFUSED.items():
+    for name, (rule, remedy) in _UNSUPPORTED_ARGUMENTS.items():
         if getattr(args, name, None):
             yield Problem(f"TrainingArguments with {name}", rule, remedy)
     if (optim := getattr(args.optim, "value", args.optim)).endswith(("lomo", "layerwise")):
@@ -304,7 +304,7 @@ def _problems(args: Any) -> Iterator[Problem]:
         )
 
 
-def _tell_rank_and_device(args: Any, worker: LoopWorker) -> None:
+def _set_rank_and_device(args: Any, worker: LoopWorker) -> None:
     """Let only worker 0 write and report. For accelerate, which shares the original state, each process stays alone."""
     if worker.size > 1 and args.device.type != worker.device.type:
         raise BadInput(
@@ -314,18 +314,18 @@ def _tell_rank_and_device(args: Any, worker: LoopWorker) -> None:
     if args.device.type == worker.device.type == "cuda":  # TrainingArguments takes all GPUs, beginning with the first
         vars(args).update(_setup_devices=worker.device, _n_gpu=1)
         torch.cuda.set_device(worker.device)
-    if not worker.main:
+    if not worker.is_main:
         state = args.distributed_state = copy.copy(args.distributed_state)
         state.process_index = state.local_process_index = worker.rank
 
 
 def _open_worker() -> LoopWorker:
-    if (worker := joined()) is None:
+    if (worker := get_open_worker()) is None:
         _opened_by_trainers.add(worker := join())
     return worker
 
 
-def _unused_worker() -> LoopWorker:
+def _open_fresh_worker() -> LoopWorker:
     """Return a worker without an optimizer: a strategy's state and a checkpoint belong to a single training."""
     worker = _open_worker()
     coordinator = worker.coordinator

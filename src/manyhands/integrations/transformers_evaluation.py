@@ -12,20 +12,20 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands._internal.patching import replaced
+from manyhands._internal.patching import patch_attribute
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.data.loaders import random_state
 from manyhands.errors import OutOfStep
-from manyhands.training.json_collectives import from_first, gather
-from manyhands.user_loop.loading.batch_order import CommonDraws
+from manyhands.training.json_collectives import broadcast_value, gather
+from manyhands.user_loop.loading.batch_order import SharedScope
 from manyhands.user_loop.worker import LoopWorker
 
 
-def from_all(worker: LoopWorker, value: Any, activity: str) -> list[Any]:
+def gather_from_workers(worker: LoopWorker, value: Any, activity: str) -> list[Any]:
     """Return every worker's ``value``; raise `OutOfStep` unless all report the same ``activity``. Collective."""
     comm = worker.coordinator.comm
     worker.barrier()
-    activities, values = zip(*from_first(comm, gather(comm, [activity, value])), strict=True)
+    activities, values = zip(*broadcast_value(comm, gather(comm, [activity, value])), strict=True)
     for rank, other in enumerate(activities):
         if other != activities[0]:
             raise OutOfStep(
@@ -37,22 +37,25 @@ def from_all(worker: LoopWorker, value: Any, activity: str) -> list[Any]:
 
 
 @contextlib.contextmanager
-def divided_evaluation(trainer: Any, loader: Any, worker: LoopWorker) -> Iterator[Any]:
+def distribute_evaluation(trainer: Any, loader: Any, worker: LoopWorker) -> Iterator[Any]:
     """Synchronize the weights, and yield what the trainer's evaluation loop reads for ``loader``. Collective."""
-    states = from_all(worker, random_state.capture("cpu", own_process=True), "begins an evaluation")
-    worker.agree()
+    states = gather_from_workers(worker, random_state.capture("cpu", own_process=True), "begins an evaluation")
+    worker.synchronize()
     if worker.size == 1:
         yield loader
         return
-    rounds = _Rounds(trainer, loader, worker, CommonDraws(states[0]))
-    with replaced(trainer, "prediction_step", rounds.predict), replaced(trainer, "preprocess_logits_for_metrics", None):
+    rounds = _EvaluationRounds(trainer, loader, worker, SharedScope(states[0]))
+    with (
+        patch_attribute(trainer, "prediction_step", rounds.predict),
+        patch_attribute(trainer, "preprocess_logits_for_metrics", None),
+    ):
         yield rounds
 
 
-class _Rounds:
+class _EvaluationRounds:
     """Wraps an evaluation loader, and prefetches one batch for each worker."""
 
-    def __init__(self, trainer: Any, loader: Any, worker: LoopWorker, draws: CommonDraws) -> None:
+    def __init__(self, trainer: Any, loader: Any, worker: LoopWorker, draws: SharedScope) -> None:
         self._loader = loader
         self._worker = worker
         self._draws = draws
@@ -69,11 +72,11 @@ class _Rounds:
 
     def __iter__(self) -> Iterator[Any]:
         size = 1 if self._worker.coordinator.split else self._worker.size
-        for batch in self._draws.of(self._loader, 1):
+        for batch in self._draws.iterate(self._loader, 1):
             self._batches.append(batch)
             if getattr(self._loader, "end_of_dataloader", False):
                 # While this flag of its loader is set, accelerate truncates results to the length of the last batch.
-                with replaced(self._loader, "end_of_dataloader", False):
+                with patch_attribute(self._loader, "end_of_dataloader", False):
                     yield from self._batches[:-1]
                 yield batch
                 self._batches = []
@@ -96,5 +99,5 @@ class _Rounds:
             return compute(inputs)
         if not self._results:
             own = compute(self._batches[worker.rank]) if worker.rank < len(self._batches) else None
-            self._results = from_all(worker, own, "evaluates")[: len(self._batches)]
+            self._results = gather_from_workers(worker, own, "evaluates")[: len(self._batches)]
         return tree_map_only(Tensor, lambda x: x.to(worker.device), self._results.pop(0))

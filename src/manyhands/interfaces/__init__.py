@@ -6,42 +6,49 @@ replicas are synchronized: it takes a replica and a communicator, and creates a 
 
 from manyhands._internal.registry import Reference
 from manyhands.interfaces.block import Block
-from manyhands.interfaces.buffer import OWN_STREAM, Buffer, Kept, buffers_of, load_state, takes
+from manyhands.interfaces.buffer import (
+    RANK_RNG_BUFFER,
+    BufferRef,
+    BufferSnapshot,
+    can_copy_into,
+    find_buffer_refs,
+    load_state,
+)
 from manyhands.interfaces.measurement import Measurement, Spread, StepParts
-from manyhands.interfaces.replica import BUCKET_B, Batch, Piece, Ready, Replica, StateSlice
+from manyhands.interfaces.replica import BUCKET_B, Batch, GradientReadyHook, Piece, Replica, StateSlice
 from manyhands.interfaces.strategy import Parameters, Strategy, Worker
-from manyhands.interfaces.tensors import carried, is_finite, put_down, rows_of
+from manyhands.interfaces.tensors import from_wire, is_finite, slice_samples, to_wire
 from manyhands.interfaces.traffic import Traffic
 from manyhands.interfaces.traits.pattern import Exchange, Partners
-from manyhands.interfaces.traits.planning import Setting
+from manyhands.interfaces.traits.planning import PlanContext
 
 __all__ = [
     "BUCKET_B",
-    "OWN_STREAM",
+    "RANK_RNG_BUFFER",
     "Batch",
     "Block",
-    "Buffer",
+    "BufferRef",
+    "BufferSnapshot",
     "Exchange",
-    "Kept",
+    "GradientReadyHook",
     "Measurement",
     "Parameters",
     "Partners",
     "Piece",
-    "Ready",
+    "PlanContext",
     "Reference",
     "Replica",
-    "Setting",
     "Spread",
     "StateSlice",
     "StepParts",
     "Strategy",
     "Traffic",
     "Worker",
-    "buffers_of",
-    "carried",
+    "can_copy_into",
+    "find_buffer_refs",
+    "from_wire",
     "is_finite",
     "load_state",
-    "put_down",
-    "rows_of",
-    "takes",
+    "slice_samples",
+    "to_wire",
 ]

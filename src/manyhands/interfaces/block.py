@@ -18,12 +18,15 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
+
 Ranges = tuple[tuple[int, int], ...]
 
 #: Used in place of a dim: the ranges then count all elements in memory order.
 FLAT = -1
 
 
+@keep_old_names(of="from_ranges", own="owned_numel", places="compute_flat_indices", run="from_flat_range")
 @dataclass(frozen=True)
 class Block:
     """The part of a tensor that a worker holds: ranges ``[lo, hi)`` along some dims; other dims are whole.
@@ -45,24 +48,24 @@ class Block:
     order: tuple[int, ...] = field(default=(), kw_only=True)
 
     @classmethod
-    def of(cls, whole: Tensor, dim: int, ranges: Sequence[tuple[int, int]]) -> Block:
+    def from_ranges(cls, whole: Tensor, dim: int, ranges: Sequence[tuple[int, int]]) -> Block:
         """Return the block of these ranges along one dim."""
-        return cls(tuple(whole.shape), ((dim, tuple((lo, hi) for lo, hi in ranges)),), order=_order(whole))
+        return cls(tuple(whole.shape), ((dim, tuple((lo, hi) for lo, hi in ranges)),), order=_get_memory_order(whole))
 
     @classmethod
-    def run(cls, whole: Tensor, lo: int, hi: int, *, axis: str) -> Block:
+    def from_flat_range(cls, whole: Tensor, lo: int, hi: int, *, axis: str) -> Block:
         """Return the block of elements ``[lo, hi)`` in memory order."""
-        return cls(tuple(whole.shape), ((FLAT, ((lo, hi),)),), axis=axis, order=_order(whole))
+        return cls(tuple(whole.shape), ((FLAT, ((lo, hi),)),), axis=axis, order=_get_memory_order(whole))
 
     @property
-    def own(self) -> int:
+    def owned_numel(self) -> int:
         """The number of elements that are not copies; they come first."""
         return self._count(self.ranges)
 
     @property
     def numel(self) -> int:
         """The number of elements, copies included."""
-        return self.own + (self._count(self.copies) if self.copies else 0)
+        return self.owned_numel + (self._count(self.copies) if self.copies else 0)
 
     def _count(self, by_dim: tuple[tuple[int, Ranges], ...]) -> int:
         lengths = {d: sum(hi - lo for lo, hi in ranges) for d, ranges in by_dim}
@@ -75,27 +78,27 @@ class Block:
             part = (whole.permute(self.order) if self.order else whole).reshape(-1)[lo:hi].clone()
             return part.view(()) if not self.shape and hi > lo else part
         if not self.copies:
-            return _selected(whole, self.ranges)
-        copies = _selected(whole, self.copies)
-        return torch.cat([_selected(whole, self.ranges).view(-1), copies.view(-1)]) if self.own else copies
+            return _select_ranges(whole, self.ranges)
+        copies = _select_ranges(whole, self.copies)
+        return torch.cat([_select_ranges(whole, self.ranges).view(-1), copies.view(-1)]) if self.owned_numel else copies
 
     def put(self, part: Tensor, whole: Tensor) -> None:
         """Write ``part`` to its place in ``whole``, leaving out the copies."""
         places = self.take(torch.arange(math.prod(self.shape)).view(self.shape)).view(-1)
-        whole.view(-1)[places[: self.own]] = part.reshape(-1)[: self.own]
+        whole.view(-1)[places[: self.owned_numel]] = part.reshape(-1)[: self.owned_numel]
 
     def whole_like(self) -> Tensor:
         """Return a meta tensor with the shape and memory order of the whole tensor."""
         return torch.empty_permuted(self.shape, self.order or tuple(range(len(self.shape))), device="meta")
 
-    def places(self) -> Tensor:
+    def compute_flat_indices(self) -> Tensor:
         """Return the index in the whole tensor's memory of each element, in the part's memory order: ``(numel,)``."""
         order = self.order or tuple(range(len(self.shape)))
         in_memory = torch.arange(math.prod(self.shape)).view([self.shape[d] for d in order])
         return self.take(in_memory.permute([order.index(d) for d in range(len(order))])).view(-1)
 
 
-def _order(whole: Tensor) -> tuple[int, ...]:
+def _get_memory_order(whole: Tensor) -> tuple[int, ...]:
     """Compute `Block.order`; empty for memory with gaps or overlaps, because a replica changes that layout."""
     if whole.is_contiguous():
         return ()
@@ -103,7 +106,7 @@ def _order(whole: Tensor) -> tuple[int, ...]:
     return tuple(order) if whole.permute(order).is_contiguous() else ()
 
 
-def _selected(whole: Tensor, by_dim: tuple[tuple[int, Ranges], ...]) -> Tensor:
+def _select_ranges(whole: Tensor, by_dim: tuple[tuple[int, Ranges], ...]) -> Tensor:
     part = whole
     for dim, ranges in by_dim:
         part = (

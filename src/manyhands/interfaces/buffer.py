@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import EXTRA_STATE_KEY, NormBase, foreach_copy_, own_buffers
 
 #: How a buffer is used.
@@ -16,19 +17,19 @@ from manyhands._internal.torch_compat import EXTRA_STATE_KEY, NormBase, foreach_
 #: - ``common``: the same, from the samples of all workers.
 #: - ``own``: a stream of random numbers that only this rank uses.
 #: - ``state``: anything else; a forward may read and change it.
-Use = Literal["statistic", "common", "own", "state"]
+BufferRole = Literal["statistic", "common", "own", "state"]
 #: The last part of the name of a buffer that holds a rank's own stream of random numbers.
-OWN_STREAM = "random_state_of_rank"
+RANK_RNG_BUFFER = "random_state_of_rank"
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class Buffer:
+class BufferRef:
     """A reference to a module's buffer by name, whichever tensor it currently holds."""
 
     name: str  # as in the model's `named_buffers`
     holder: dict[str, Any]  # the module's dict of buffers
     key: str
-    use: Use
+    use: BufferRole
 
     @property
     def tensor(self) -> Tensor | None:
@@ -39,14 +40,14 @@ class Buffer:
         """Set the buffer to ``value``: in place if the current tensor can hold it, else as a new tensor."""
         current = self.tensor
         with torch.no_grad():
-            if current is not None and takes(current, value):
+            if current is not None and can_copy_into(current, value):
                 current.copy_(value)
             else:
                 device = value.device if current is None else current.device
                 self.holder[self.key] = value.detach().to(device, copy=True)
 
 
-def buffers_of(model: nn.Module) -> list[Buffer]:
+def find_buffer_refs(model: nn.Module) -> list[BufferRef]:
     """Return references to all buffers of ``model``, including those that are None; a shared tensor is listed once.
 
     The order is that of `named_buffers`, which omits those that are None.
@@ -54,21 +55,21 @@ def buffers_of(model: nn.Module) -> list[Buffer]:
     seen: set[int] = set()
     result = []
     for path, module in model.named_modules():
-        use: Use = "state"
+        use: BufferRole = "state"
         if isinstance(module, NormBase):
             use = "common" if isinstance(module, nn.SyncBatchNorm) else "statistic"
         for key, tensor in own_buffers(module).items():
             if tensor is None or id(tensor) not in seen:
                 seen.add(id(tensor))
                 name = f"{path}.{key}".removeprefix(".")
-                result.append(Buffer(name, own_buffers(module), key, "own" if key == OWN_STREAM else use))
+                result.append(BufferRef(name, own_buffers(module), key, "own" if key == RANK_RNG_BUFFER else use))
     return result
 
 
 def load_state(model: nn.Module, values: Mapping[str, Tensor]) -> None:
     """Call `load_state_dict` on a model whose buffers training may have resized or created."""
     modules = dict(model.named_modules())
-    places = {b.name: b for b in buffers_of(model)}
+    places = {b.name: b for b in find_buffer_refs(model)}
     for name, value in values.items():
         path, _, key = name.rpartition(".")
         if name in places and getattr(places[name].tensor, "shape", None) != value.shape:
@@ -78,16 +79,17 @@ def load_state(model: nn.Module, values: Mapping[str, Tensor]) -> None:
     model.load_state_dict(values)
 
 
-class Kept:
+@keep_old_names(put_back="restore", take="capture")
+class BufferSnapshot:
     """A snapshot of the buffers' values that reuses its memory from step to step."""
 
     def __init__(self) -> None:
-        self._places: Sequence[Buffer] = ()
+        self._places: Sequence[BufferRef] = ()
         self._statistics: list[tuple[dict[str, Any], str]] = []  # the places, if all belong to normalizations
-        self._buffers: list[Buffer] = []
+        self._buffers: list[BufferRef] = []
         self._values: list[Tensor] = []
 
-    def take(self, places: Sequence[Buffer]) -> None:
+    def capture(self, places: Sequence[BufferRef]) -> None:
         """Copy the buffers' present values."""
         if places is self._places and self._statistics:  # their shapes never change; every step comes here
             foreach_copy_(self._values, [holder[key] for holder, key in self._statistics])
@@ -102,13 +104,13 @@ class Kept:
         plain = all(b.use != "state" for b in places)
         self._statistics = [(b.holder, b.key) for b in self._buffers] if plain else []
 
-    def put_back(self) -> None:
+    def restore(self) -> None:
         """Restore the copied values; buffers created since then stay."""
         for buffer, value in zip(self._buffers, self._values, strict=True):
             buffer.put(value)
 
 
-def takes(own: Tensor, value: Tensor) -> bool:
+def can_copy_into(own: Tensor, value: Tensor) -> bool:
     """Return whether ``value`` can be copied into ``own``: equal shape, dtype and layout, no overlapping elements."""
     same_form = own.shape == value.shape and own.dtype == value.dtype and own.layout == value.layout
     if not same_form or own.is_inference():

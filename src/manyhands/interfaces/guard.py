@@ -17,16 +17,16 @@ from torch import Tensor
 from manyhands._internal.torch_compat import check_finite_and_unscale_, update_scale_
 
 #: The defaults of `torch.amp.GradScaler`.
-FIRST_SCALE, GROWTH, BACKOFF, GROWTH_INTERVAL = 2.0**16, 2.0, 0.5, 2000
+INITIAL_SCALE, GROWTH_FACTOR, BACKOFF_FACTOR, GROWTH_INTERVAL = 2.0**16, 2.0, 0.5, 2000
 #: float16's smallest normal number. If gradients are not finite even at this scale, the step fails.
-LEAST_SCALE = 2.0**-14
+MIN_SCALE = 2.0**-14
 
 
 class LossScale:
     """The factor of the loss that keeps float16 gradients from rounding to zero."""
 
     def __init__(self, device: torch.device) -> None:
-        self.factor = torch.full((), FIRST_SCALE, dtype=torch.float32, device=device)
+        self.factor = torch.full((), INITIAL_SCALE, dtype=torch.float32, device=device)
         self._good_steps = torch.zeros((), dtype=torch.int32, device=device)
 
     def unscale_(self, gradients: list[Tensor], overflow: Tensor) -> None:
@@ -36,7 +36,7 @@ class LossScale:
     def update(self, overflow: Tensor, *, unless: Tensor) -> None:
         """Lower the factor after an overflow, and raise it after `GROWTH_INTERVAL` steps without one."""
         factor, good_steps = self.factor.clone(), self._good_steps.clone()
-        update_scale_(factor, good_steps, overflow, GROWTH, BACKOFF, GROWTH_INTERVAL)
+        update_scale_(factor, good_steps, overflow, GROWTH_FACTOR, BACKOFF_FACTOR, GROWTH_INTERVAL)
         self.factor = torch.where(unless, self.factor, factor)
         self._good_steps = torch.where(unless, self._good_steps, good_steps)
 
@@ -50,7 +50,7 @@ class LossScale:
         self._good_steps.fill_(state[1])
 
 
-class Guard:
+class StepGuard:
     """Device-side flags, each 0 or 1 in float32, that stop the current step's update; ``skips`` steps in a row may
     fail.
     """
@@ -72,7 +72,7 @@ class Guard:
             self.failed.copy_(self._in_a_row > self._skips)
         if self._scale is not None:
             self._scale.unscale_(gradients, self.found_inf)
-            self.failed.clamp_(min=self.found_inf * (self._scale.factor <= LEAST_SCALE))
+            self.failed.clamp_(min=self.found_inf * (self._scale.factor <= MIN_SCALE))
 
     def check_norm(self, norm: Tensor) -> None:
         """Fail if the gradients' ``norm`` is not finite, unless they have overflowed."""

@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands._internal.records import JsonRecord
+from manyhands._internal.renamed import keep_old_names
 
 
+@keep_old_names(of="from_values")
 @dataclass(frozen=True)
 class Spread:
     """Median with the tenth and ninetieth percentile, in seconds."""
@@ -19,7 +21,7 @@ class Spread:
     p90: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
+    def from_values(cls, values: Sequence[float]) -> Spread:
         """Return the spread of ``values``; all zero if there are none."""
         if not values:
             return cls(0.0, 0.0, 0.0)

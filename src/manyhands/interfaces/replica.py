@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.interfaces.block import Block
-from manyhands.interfaces.buffer import Buffer
+from manyhands.interfaces.buffer import BufferRef
 
 #: ``ready(i, lo, hi, loss, count)``; see `Replica.gradients`.
-Ready = Callable[[int, int, int, Tensor, float], None]
+GradientReadyHook = Callable[[int, int, int, Tensor, float], None]
 #: Minimum number of bytes that a call of ``ready`` covers. Li et al. (2020, §5.2) found 10 to 25 MB best for NCCL and 5
 #: MB for gloo.
 BUCKET_B = 4 * 2**20
@@ -87,7 +87,7 @@ class Replica(Protocol):
 
     pieces: list[Piece]
     #: A reference to each of the model's buffers.
-    places: list[Buffer]
+    places: list[BufferRef]
     #: For each tensor that is split among workers, by name: the part that is here.
     blocks: dict[str, Block]
     #: The user's optimizer, with the hyperparameters that the schedule has reached.
@@ -115,7 +115,7 @@ class Replica(Protocol):
         """
         ...
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         """Compute forward and backward over one share; the gradients overwrite those in the flat buffers. Local.
 
         Returns ``(loss, count)``: the local mean loss (0-dim, detached) and the weight with which loss and gradient
@@ -186,7 +186,7 @@ class Replica(Protocol):
         """Return the 2-norm of all gradients of this replica. Collective among the ranks that hold parts of it."""
         ...
 
-    def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
+    def coded(self, compressor: Compressor, layout: VectorLayout, encoded: float, decoded: float) -> None:
         """Account for the simulated time to compress ``encoded`` vectors and decompress ``decoded`` ones."""
         ...
 

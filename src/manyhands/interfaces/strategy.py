@@ -15,7 +15,8 @@ from typing import Any, ClassVar
 from torch import Tensor
 
 from manyhands._internal.grammar import format_description
-from manyhands._internal.registry import Reference, name_of
+from manyhands._internal.registry import Reference, get_registry_name
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces.replica import Batch, Replica
 from manyhands.interfaces.traffic import Traffic
@@ -30,6 +31,7 @@ from manyhands.interfaces.traits.servers import ServerRequirements
 Parameters = tuple[Tensor, ...]
 
 
+@keep_old_names(traffic_of="traffic_for_shapes")
 @dataclass(frozen=True)
 class Strategy(Capabilities, Guarantees, ServerRequirements, MessageHints, PlanHooks, ABC):
     """When and how replicas are synchronized. A subclass is a frozen dataclass whose fields are its options.
@@ -42,7 +44,7 @@ class Strategy(Capabilities, Guarantees, ServerRequirements, MessageHints, PlanH
     paper: ClassVar[Reference]
 
     def __str__(self) -> str:
-        return format_description(name_of(self), self)
+        return format_description(get_registry_name(self), self)
 
     @abstractmethod
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -52,7 +54,7 @@ class Strategy(Capabilities, Guarantees, ServerRequirements, MessageHints, PlanH
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Compute what one of ``size`` ranks sends in a step for a flat buffer of ``numel`` elements."""
 
-    def traffic_of(self, shapes: Sequence[tuple[int, ...]], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[tuple[int, ...]], size: int, itemsize: int = 4) -> Traffic:
         """Compute `traffic` for a flat buffer of tensors of these ``shapes``; override it if the shapes matter."""
         return self.traffic(sum(map(math.prod, shapes)), size, itemsize)
 
@@ -71,7 +73,7 @@ class Worker(RecoveryHooks, ABC):
 
         Calls ``replica.gradients`` exactly once. Workers that apply identical updates then synchronize which parameters
         received a gradient. A non-finite loss raises `NonFiniteLoss` on all workers: at once in lockstep strategies,
-        otherwise at their next exchange or `meet`.
+        otherwise at their next exchange or `synchronize`.
         """
 
     def consensus(self) -> Parameters:

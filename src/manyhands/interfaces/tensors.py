@@ -11,19 +11,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.data.dataset import rows_between
+from manyhands.data.dataset import slice_rows
 from manyhands.errors import BadInput
 
 #: What every transport sends unchanged.
-_FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
-_WHOLE = (
+_FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+_INTEGER_DTYPES = (
     *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
     *(torch.uint16, torch.uint32, torch.uint64),
 )
 
 
-def carried(x: Tensor, name: str = "a buffer") -> Tensor:
-    """Return a contiguous copy of ``x`` in a dtype that every transport can send; `put_down` reverses it.
+def to_wire(x: Tensor, name: str = "a buffer") -> Tensor:
+    """Return a contiguous copy of ``x`` in a dtype that every transport can send; `from_wire` reverses it.
 
     The result is floating point only if averaging makes sense: a complex number becomes its two parts, and 8-bit floats
     become float32.
@@ -33,21 +33,21 @@ def carried(x: Tensor, name: str = "a buffer") -> Tensor:
         raise BadInput(f"{name} is {kind} in {x.layout} layout: workers can share dense tensors only. Use to_dense().")
     if x.is_complex():
         return torch.view_as_real(x.detach().resolve_conj()).clone(memory_format=torch.contiguous_format)
-    if x.dtype in _FLOATS:
+    if x.dtype in _FLOAT_DTYPES:
         return x.detach().clone(memory_format=torch.contiguous_format)
     if kind.startswith("float8"):
         return x.detach().to(torch.float32).contiguous()
-    if x.dtype in _WHOLE:
+    if x.dtype in _INTEGER_DTYPES:
         return x.detach().to(torch.int64, copy=True).contiguous()
     raise BadInput(f"{name} is {kind}: workers can share floating-point, complex, integer and boolean tensors only.")
 
 
-def put_down(x: Tensor, like: Tensor) -> Tensor:
-    """Convert a result of `carried` back to the dtype and shape of ``like``."""
+def from_wire(x: Tensor, like: Tensor) -> Tensor:
+    """Convert a result of `to_wire` back to the dtype and shape of ``like``."""
     return torch.view_as_complex(x) if like.is_complex() else x.to(like.dtype).view(like.shape)
 
 
-def rows_of(
+def slice_samples(
     tree: Any, lo: int | None = None, hi: int | None = None, *, first: int | None = None, last: int | None = None
 ) -> Any:
     """Return samples ``[lo, hi)`` of a pytree of tensors, as views; ``first`` and ``last`` are aliases."""
@@ -55,7 +55,7 @@ def rows_of(
     stop = last if hi is None else hi
     if start is None or stop is None or (lo is not None and first is not None) or (hi is not None and last is not None):
         raise TypeError("rows_of() takes each bound once: lo or first, and hi or last")
-    return rows_between(tree, start, stop)
+    return slice_rows(tree, start, stop)
 
 
 def is_finite(x: Tensor) -> bool:

@@ -24,16 +24,16 @@ from manyhands.errors import BadInput, ManyhandsError
 
 log = logging.getLogger(__name__)
 
-FOLDER, REFUSAL = ".join", "refusal"
+INBOX_FOLDER, REFUSAL_FILE = ".join", "refusal"
 #: How often the command looks for its answer.
 POLL_S = 0.02
 #: How long a launcher may take from locking its folder to opening its inbox, which is the next thing that it does.
-OPENING_S = 1.0
-ENDED = "the run ended before the worker could start."
-MAY_JOIN = "so the worker may still join: see worker_joined in events.jsonl."
+INBOX_OPEN_TIMEOUT_S = 1.0
+RUN_ENDED_MESSAGE = "the run ended before the worker could start."
+MAY_JOIN_MESSAGE = "so the worker may still join: see worker_joined in events.jsonl."
 
 
-class Inbox:
+class JoinRequestInbox:
     """The launcher's queue of join requests, which it takes one at a time, oldest first."""
 
     def __init__(self, folder: Path) -> None:
@@ -60,19 +60,19 @@ class Inbox:
 
 
 @contextlib.contextmanager
-def open_inbox(out: Path, refusal: str) -> Iterator[Inbox]:
+def open_inbox(out: Path, refusal: str) -> Iterator[JoinRequestInbox]:
     """Open the inbox of the run that has locked ``out``; a non-empty ``refusal`` is why it rejects all requests."""
-    folder = out / FOLDER
-    inbox = Inbox(folder)
+    folder = out / INBOX_FOLDER
+    inbox = JoinRequestInbox(folder)
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was killed
     with contextlib.suppress(OSError):  # a full disk does not stop training
         folder.mkdir()
         if refusal:
-            (folder / REFUSAL).write_text(refusal, encoding="utf-8")
+            (folder / REFUSAL_FILE).write_text(refusal, encoding="utf-8")
     try:
         yield inbox
     finally:
-        inbox.answer(failed=ENDED)
+        inbox.answer(failed=RUN_ENDED_MESSAGE)
         shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -83,14 +83,14 @@ def request_worker(out: Path, *, timeout_s: float = 120.0) -> dict[str, Any]:
     """
     if not is_positive(timeout_s):
         raise BadInput(f"--timeout {timeout_s:g}: a deadline is a positive number of seconds, e.g. --timeout 120.")
-    path = _inbox_of(out) / f"{time.time_ns()}-{uuid.uuid4().hex[:8]}.request"
+    path = _find_inbox(out) / f"{time.time_ns()}-{uuid.uuid4().hex[:8]}.request"
     try:
         with open(path, "x+b", buffering=0) as file:
             try:
                 answer = _wait_for_answer(out, path, file, timeout_s)
             except KeyboardInterrupt:
                 if not _withdraw(path):
-                    log.warning("the run has already taken the request, %s", MAY_JOIN)
+                    log.warning("the run has already taken the request, %s", MAY_JOIN_MESSAGE)
                 raise
     except OSError as e:
         raise BadInput(
@@ -106,11 +106,11 @@ def request_worker(out: Path, *, timeout_s: float = 120.0) -> dict[str, Any]:
     return answer
 
 
-def _inbox_of(out: Path) -> Path:
-    deadline = time.monotonic() + OPENING_S
-    while _is_going(out):
-        if (out / FOLDER).is_dir():
-            return out / FOLDER
+def _find_inbox(out: Path) -> Path:
+    deadline = time.monotonic() + INBOX_OPEN_TIMEOUT_S
+    while _is_running(out):
+        if (out / INBOX_FOLDER).is_dir():
+            return out / INBOX_FOLDER
         if time.monotonic() > deadline:
             raise BadInput(
                 f"join {out}: only a run whose workers `manyhands train` or `mh.train` has started can be joined, not "
@@ -126,20 +126,20 @@ def _inbox_of(out: Path) -> Path:
 def _wait_for_answer(out: Path, path: Path, file: BinaryIO, timeout_s: float) -> dict[str, Any]:
     deadline, line = time.monotonic() + timeout_s, b""
     while True:
-        is_running = _is_going(out)  # before reading: a run answers first and ends then
+        is_running = _is_running(out)  # before reading: a run answers first and ends then
         line += file.read()
         if line.endswith(b"\n"):
             return dict(json.loads(line))
         with contextlib.suppress(FileNotFoundError):
-            if refusal := path.with_name(REFUSAL).read_text(encoding="utf-8"):
+            if refusal := path.with_name(REFUSAL_FILE).read_text(encoding="utf-8"):
                 return {"refused": refusal}
         if not is_running:
-            return {"failed": ENDED}
+            return {"failed": RUN_ENDED_MESSAGE}
         if time.monotonic() > deadline:
             state = (
                 "The request is withdrawn; try again with a longer --timeout."
                 if _withdraw(path)
-                else f"It has taken the request, {MAY_JOIN}"
+                else f"It has taken the request, {MAY_JOIN_MESSAGE}"
             )
             return {"failed": f"the run has not answered within {timeout_s:g} s. {state}"}
         time.sleep(POLL_S)
@@ -153,7 +153,7 @@ def _withdraw(path: Path) -> bool:
     return True
 
 
-def _is_going(out: Path) -> bool:
+def _is_running(out: Path) -> bool:
     try:
         check_free(out, "the run's")
     except BadInput:

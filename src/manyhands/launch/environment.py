@@ -16,7 +16,7 @@ from manyhands._internal.host import cpus, quota
 
 
 @dataclass(frozen=True)
-class Launched:
+class LauncherEnvironment:
     """The rank and world size that an external launcher has assigned to this process."""
 
     launcher: str  # "torchrun", "mpi" or "slurm"
@@ -28,7 +28,7 @@ class Launched:
 
 #: Variables with rank, size, local rank and local size, by launcher. Inside an allocation torchrun and mpirun may run
 #: under srun, so they are checked first.
-_VARIABLES = (
+_LAUNCHER_VARIABLES = (
     ("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"),
     ("mpi", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
     ("mpi", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
@@ -36,45 +36,51 @@ _VARIABLES = (
     ("slurm", "SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID", "SLURM_TASKS_PER_NODE"),
 )
 #: Step numbers from here on stand for a batch script or the shell of salloc (SLURM_MAX_NORMAL_STEP_ID).
-_SPECIAL_STEPS = 0xFFFFFFF0
+_FIRST_SPECIAL_STEP_ID = 0xFFFFFFF0
 
 
-def launched() -> Launched | None:
+def detect_launcher() -> LauncherEnvironment | None:
     """Return this process's rank as set by an external launcher; None if there is no launcher."""
     env = os.environ
-    for launcher, rank, size, local, local_size in _VARIABLES:
+    for launcher, rank, size, local, local_size in _LAUNCHER_VARIABLES:
         if rank not in env or size not in env:
             continue
         if launcher == "torchrun" and "MASTER_ADDR" not in env:
             continue
-        if launcher == "slurm" and not _started_by_srun():
+        if launcher == "slurm" and not _is_started_by_srun():
             continue
         if launcher == "mpi" and local not in env and "SLURM_STEP_ID" in env:
             continue  # srun itself sets PMI_RANK on some clusters, whether or not Python has an MPI
-        ranks_here = _tasks_of_this_node(env.get(local_size, "")) if launcher == "slurm" else _count(local_size)
-        return Launched(launcher, int(env[rank]), int(env[size]), int(env.get(local, env[rank])), ranks_here)
+        ranks_here = (
+            _parse_local_task_count(env.get(local_size, "")) if launcher == "slurm" else _read_positive_int(local_size)
+        )
+        return LauncherEnvironment(launcher, int(env[rank]), int(env[size]), int(env.get(local, env[rank])), ranks_here)
     return None
 
 
-def host_cores(rank: Launched) -> int:
+def count_host_cores(rank: LauncherEnvironment) -> int:
     """Return how many cores the ranks on this host have together.
 
     A rank may be bound to a part of them. Slurm reports how many it gave; another launcher is an ancestor of this
     process, and may run on all of them.
     """
-    cores = cpus.cores()
+    cores = cpus.count_usable_cores()
     if rank.launcher == "slurm":
-        per_task = _count("SLURM_CPUS_PER_TASK")
-        cores = per_task * rank.local_size if per_task and rank.local_size else _count("SLURM_CPUS_ON_NODE") or cores
+        per_task = _read_positive_int("SLURM_CPUS_PER_TASK")
+        cores = (
+            per_task * rank.local_size
+            if per_task and rank.local_size
+            else _read_positive_int("SLURM_CPUS_ON_NODE") or cores
+        )
     else:
         with contextlib.suppress(AttributeError, OSError):  # only available on Linux
-            cores = max(cores, len(os.sched_getaffinity(_launcher_pid(rank))))
-    return min(cores, math.ceil(quota.own_quota() or cores))
+            cores = max(cores, len(os.sched_getaffinity(_find_launcher_pid(rank))))
+    return min(cores, math.ceil(quota.get_cpu_quota() or cores))
 
 
-def _launcher_pid(rank: Launched) -> int:
+def _find_launcher_pid(rank: LauncherEnvironment) -> int:
     """Return the nearest ancestor that was not started as this rank, as a shell script in between was."""
-    names = [name for launcher, *names in _VARIABLES if launcher == rank.launcher for name in names]
+    names = [name for launcher, *names in _LAUNCHER_VARIABLES if launcher == rank.launcher for name in names]
     marks = {f"{name}={os.environ[name]}".encode() for name in names if name in os.environ}
     pid = os.getppid()
     with contextlib.suppress(OSError):
@@ -83,15 +89,15 @@ def _launcher_pid(rank: Launched) -> int:
     return pid
 
 
-def _count(variable: str) -> int | None:
+def _read_positive_int(variable: str) -> int | None:
     """Return an environment variable's value if it is a positive integer, else None."""
     value = os.environ.get(variable, "")
     return (int(value) or None) if value.isdecimal() else None
 
 
-def _tasks_of_this_node(counts: str) -> int | None:
+def _parse_local_task_count(counts: str) -> int | None:
     """Read Slurm's list of tasks per node, in which ``4(x2),3`` stands for 4, 4, 3."""
-    node = _count("SLURM_NODEID") or 0
+    node = _read_positive_int("SLURM_NODEID") or 0
     for tasks, repeats in re.findall(r"(\d+)(?:\(x(\d+)\))?", counts):
         node -= int(repeats or 1)
         if node < 0:
@@ -99,11 +105,11 @@ def _tasks_of_this_node(counts: str) -> int | None:
     return None
 
 
-def _started_by_srun() -> bool:
+def _is_started_by_srun() -> bool:
     """Return whether srun started this process as a rank, as opposed to a bare allocation or a shell within one."""
     env = os.environ
     step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))
-    return step.isdecimal() and int(step) < _SPECIAL_STEPS and tasks != "1" and not _is_in_pty_shell()
+    return step.isdecimal() and int(step) < _FIRST_SPECIAL_STEP_ID and tasks != "1" and not _is_in_pty_shell()
 
 
 def _is_in_pty_shell() -> bool:
@@ -115,7 +121,7 @@ def _is_in_pty_shell() -> bool:
     env = os.environ
     if "SLURM_PTY_PORT" not in env or env["SLURM_PROCID"] != "0":
         return False
-    if (task := _count("SLURM_TASK_PID")) is None:
+    if (task := _read_positive_int("SLURM_TASK_PID")) is None:
         return True
     try:
         _, _, group, _, terminal = Path(f"/proc/{task}/stat").read_bytes().rpartition(b")")[2].split()[:5]
@@ -124,6 +130,6 @@ def _is_in_pty_shell() -> bool:
     return int(terminal) != 0 and int(group) != os.getpgrp()
 
 
-def memory_B() -> int | None:
+def get_memory_B() -> int | None:
     """Return the machine's memory, or the lower limit of a container or job; None if it is unknown."""
-    return quota.usable_memory_B()
+    return quota.get_usable_memory_B()

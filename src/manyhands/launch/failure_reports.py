@@ -54,13 +54,13 @@ def describe_failure(rank: int, step: int | None, error: BaseException) -> Failu
         step=step,
         reason=str(error) if isinstance(error, ManyhandsError) else f"{type(error).__name__}: {error}",
         peer_lost=isinstance(error, PeerLost),
-        kind=family(error),
+        kind=get_error_class_name(error),
         details=error.details() if isinstance(error, ManyhandsError) else {},
-        traceback=own_traceback(error),
+        traceback=format_user_traceback(error),
     )
 
 
-def own_traceback(error: BaseException) -> str:
+def format_user_traceback(error: BaseException) -> str:
     """Return the traceback of ``error`` without frames of our files that only pass the call on."""
     passing_files = {str(Path(__file__).parents[1] / name) for name in _FORWARDING_FILES}
     passing_files |= {"<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>"}
@@ -69,7 +69,7 @@ def own_traceback(error: BaseException) -> str:
     return "".join(frames.format())
 
 
-def ended(exitcode: int) -> str:
+def describe_exit_code(exitcode: int) -> str:
     """Describe a process's exit code, such as "was killed by SIGKILL"."""
     if exitcode < 0:
         with contextlib.suppress(ValueError):
@@ -86,13 +86,13 @@ def raise_cause(failures: Sequence[FailureReport]) -> None:
         # A killed worker cannot say where it was; its peers can.
         step = next((f.step for f in failures if f.step is not None), None)
     if cause.kind is not None and not cause.peer_lost:
-        error = rebuilt(cause.kind, cause.reason)
+        error = rebuild_error(cause.kind, cause.reason)
         error.__dict__.update(cause.details)
         raise error
     raise WorkerFailed(cause.rank, step, cause.reason, cause.traceback)
 
 
-def family(error: BaseException) -> str | None:
+def get_error_class_name(error: BaseException) -> str | None:
     """Return the name of the class in `errors` that ``error`` is or descends from; None if it is not ours.
 
     A user's class that only has the same name as one of ours does not count.
@@ -100,7 +100,7 @@ def family(error: BaseException) -> str | None:
     return next((c.__name__ for c in type(error).__mro__ if getattr(errors, c.__name__, None) is c), None)
 
 
-def rebuilt(kind: str, message: str) -> ManyhandsError:
+def rebuild_error(kind: str, message: str) -> ManyhandsError:
     """Rebuild an error that was received from another process from its class name and message."""
     error_class: type[ManyhandsError] = getattr(errors, kind)
     error = error_class.__new__(error_class)

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 #: How long a run that is asked to halt may take to its last step; then it is ended where it is. Job schedulers kill
 #: some 10 to 30 s after their SIGTERM, and the checkpoint has to be written by then, too.
-PATIENCE_S = 5.0
+HALT_TIMEOUT_S = 5.0
 
 
 class Terminated(KeyboardInterrupt):
@@ -27,7 +27,7 @@ class Terminated(KeyboardInterrupt):
 
 
 @contextlib.contextmanager
-def terminating() -> Iterator[None]:
+def interrupt_on_sigterm() -> Iterator[None]:
     """Make SIGTERM raise `KeyboardInterrupt` inside; without effect off the main thread, which alone gets signals."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -44,10 +44,10 @@ def terminating() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callable[[], None]]:
+def halt_on_signal(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callable[[], None]]:
     """Make the first SIGTERM or Ctrl-C inside call ``halt``, and the second raise `KeyboardInterrupt`.
 
-    The first raises it too if ``halt`` returns False, or if the run does not reach its last step within `PATIENCE_S`;
+    The first raises it too if ``halt`` returns False, or if the run does not reach its last step within `HALT_TIMEOUT_S`;
     the run reports that step by calling what this yields. Signals within ``once_s`` of the first count as one. After
     the first, the block always ends with `KeyboardInterrupt`, however the run ends. Without effect off the main thread.
     """
@@ -61,7 +61,7 @@ def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callab
 
     def wait(number: int) -> None:
         log.warning("the run ends with a checkpoint; another Ctrl-C or SIGTERM ends it at once")
-        if arrived.wait(PATIENCE_S) or main.ident is None:
+        if arrived.wait(HALT_TIMEOUT_S) or main.ident is None:
             return
         if hasattr(signal, "pthread_kill"):
             signal.pthread_kill(main.ident, number)  # a real signal: it ends whatever the main thread waits in
@@ -98,13 +98,13 @@ def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callab
         raise KeyboardInterrupt
 
 
-#: The value of `Halt.begun` before the first step.
-NONE = -1
+#: The value of `HaltState.begun` before the first step.
+NO_STEP_BEGUN = -1
 #: A step that no run reaches: if one worker has done all steps, the others go on to the end.
-NEVER = 2**62
+UNREACHABLE_STEP = 2**62
 
 
-class Halt:
+class HaltState:
     """One worker's state in the protocol that stops all workers at the same step.
 
     The run's loop calls `due`; another thread or a signal handler calls `ask` and then `settle`. ``begun`` is the last
@@ -112,7 +112,7 @@ class Halt:
     """
 
     def __init__(self) -> None:
-        self.begun = NONE
+        self.begun = NO_STEP_BEGUN
         self.pauses = False
         self._asked = False
         self._step = 0
@@ -133,20 +133,20 @@ class Halt:
         return self.begun
 
     def settle(self, step: int, *, pauses: bool = False) -> None:
-        """End the run before ``step``; after `NEVER`, this worker may be asked again."""
+        """End the run before ``step``; after `UNREACHABLE_STEP`, this worker may be asked again."""
         self._step, self.pauses = step, pauses
         self._settled.set()
 
 
-def halt_together(workers: Sequence[Halt]) -> bool:
+def halt_together(workers: Sequence[HaltState]) -> bool:
     """End the run of workers inside this process; False if none has begun a step."""
-    step = agreed([worker.ask() for worker in workers])
+    step = find_halt_step([worker.ask() for worker in workers])
     for worker in workers:
         worker.settle(0 if step is None else step)
     return step is not None
 
 
-def agreed(begun: Iterable[int]) -> int | None:
+def find_halt_step(begun: Iterable[int]) -> int | None:
     """Return the first step that no worker has begun, given the last step of each; None if none has begun any."""
     last = max(begun)
-    return None if last == NONE else last + 1
+    return None if last == NO_STEP_BEGUN else last + 1

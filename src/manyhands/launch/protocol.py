@@ -75,12 +75,12 @@ class JobFailed:
     """A job, or the worker's start, has raised an exception."""
 
     report: FailureReport
-    is_final: bool = True  # False: sent early by `Member.failing`, while the job still cleans up
+    is_final: bool = True  # False: sent early by `Member.report_failure`, while the job still cleans up
 
 
 @message_type
 @dataclass(frozen=True)
 class StepBegun:
-    """The last step that the worker has begun (`Halt.ask`)."""
+    """The last step that the worker has begun (`HaltState.ask`)."""
 
     step: int

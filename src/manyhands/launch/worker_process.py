@@ -1,6 +1,6 @@
 """A worker process: it joins the group, runs the launcher's jobs, reports their results, and exits with the launcher.
 
-It is started by `team` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as a program. A
+It is started by `start_worker_group` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as a program. A
 job is ``module:function`` with arguments that can be sent as `messages`; the function is called as
 ``function(member, *arguments)``.
 """
@@ -22,13 +22,13 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal.host.process_memory import Allocator, tune
+from manyhands._internal.host.process_memory import Allocator, tune_allocator
 from manyhands._internal.registry import import_object
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.transport import Seat
+from manyhands.communication.transport import WorkerSlot
 from manyhands.launch.failure_reports import describe_failure
-from manyhands.launch.interruption import Halt
+from manyhands.launch.interruption import HaltState
 from manyhands.launch.protocol import (
     HALT,
     PAUSE,
@@ -43,25 +43,25 @@ from manyhands.launch.protocol import (
 from manyhands.launch.transfer.messages import decode, encode, message_type
 
 #: Exit status of a worker whose launcher is gone.
-ABANDONED = 71
+ORPHAN_EXIT_CODE = 71
 
 
 @dataclass
-class Member:
+class WorkerContext:
     """The context that a job receives: the communicator, live objects, and ways to report and to halt."""
 
     comm: Communicator
     live: Any = None  # objects handed over when the worker was started
     report: Callable[[Any], None] = field(default=lambda _: None)  # send a value to the launcher at any time
     allocator: str = "plain"  # the one that this process really uses
-    halt: Halt = field(default_factory=Halt)  # by which the launcher ends a run early
+    halt: HaltState = field(default_factory=HaltState)  # by which the launcher ends a run early
     #: Report the error that the job is about to raise, before a clean-up that may be slow.
-    failing: Callable[[BaseException], None] = field(default=lambda _: None)
+    report_failure: Callable[[BaseException], None] = field(default=lambda _: None)
 
 
 @message_type
 @dataclass(frozen=True)
-class Setup:
+class WorkerSetup:
     """The settings that a worker needs to join its group; plain values only."""
 
     transport: str
@@ -75,7 +75,7 @@ class Setup:
     environment: Mapping[str, str] | None = None  # the launcher's; None: this process has it already
 
 
-class LauncherLine:
+class LauncherConnection:
     """The connection to the launcher; ``team_folder`` is removed if the launcher is gone.
 
     A thread reads, so that the launcher gets an answer whatever the worker is doing, and so that the worker notices
@@ -83,7 +83,7 @@ class LauncherLine:
     """
 
     def __init__(self, connection: Connection, team_folder: str) -> None:
-        self.halt = Halt()
+        self.halt = HaltState()
         self._connection, self._team_folder = connection, team_folder
         self._inbox: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._sending = threading.Lock()  # a long message goes out in parts
@@ -128,24 +128,24 @@ class LauncherLine:
             shutil.rmtree(self._team_folder, ignore_errors=True)
         if os.getpgrp() == os.getpid():  # a terminal that closes does not reach the children in this group
             os.killpg(0, signal.SIGHUP)
-        os._exit(ABANDONED)
+        os._exit(ORPHAN_EXIT_CODE)
 
 
-def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any = None) -> None:
+def serve(setup: WorkerSetup, connection: Connection, memory_fd: int = -1, live: Any = None) -> None:
     """Work as rank ``setup.rank`` until the launcher ends this worker or is gone."""
     prepare_process(setup)
-    line = LauncherLine(connection, setup.team_folder)
-    allocator = "tuned" if setup.allocator == "tuned" and tune() else "plain"
+    line = LauncherConnection(connection, setup.team_folder)
+    allocator = "tuned" if setup.allocator == "tuned" and tune_allocator() else "plain"
     comm: Communicator | None = None
     try:
         import torch
 
         torch.set_num_threads(setup.threads)
-        seat = Seat(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
-        comm = transport_named(setup.transport).join(seat)
-        member = Member(comm, live, allocator=allocator, halt=line.halt)
+        seat = WorkerSlot(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
+        comm = get_transport(setup.transport).join(seat)
+        member = WorkerContext(comm, live, allocator=allocator, halt=line.halt)
         member.report = lambda value: line.send(JobReport(value))
-        member.failing = lambda error: line.send(
+        member.report_failure = lambda error: line.send(
             JobFailed(describe_failure(setup.rank, member.comm.step, error), is_final=False)
         )
         line.send(WorkerReady())
@@ -177,7 +177,7 @@ def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any =
     line.close()
 
 
-def prepare_process(setup: Setup) -> None:
+def prepare_process(setup: WorkerSetup) -> None:
     """Set this worker's working directory, environment variables and signal handlers."""
     faulthandler.enable()
     if setup.environment is not None:
@@ -200,5 +200,5 @@ def main(folder: str) -> None:
     rank, size = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
     connection = Client(str(path / "socket"), "AF_UNIX", authkey=(path / "key").read_bytes())
     connection.send_bytes(encode(WorkerHello(rank, os.getpid())))
-    setup: Setup = decode((path / "setup").read_bytes())
+    setup: WorkerSetup = decode((path / "setup").read_bytes())
     serve(replace(setup, rank=rank, size=size), connection)

@@ -21,7 +21,7 @@ Sizes that q does not divide are padded with zeros for the product only, so that
 Payload per rank:
 
 - each product: (q−1)(|L| + |R|) for the shifts, and |L| or |R| for the skew of each block that has to move, with |L|,
-  |R| the sizes of the padded blocks: `cannon_B`
+  |R| the sizes of the padded blocks: `cannon_traffic_B`
 - biases: 2(P−1)/P · outputs, as they are whole on all ranks and their gradients are summed over the grid
 - last layer: (P−1)/P · n to gather its outputs
 
@@ -40,71 +40,71 @@ from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
 from manyhands.communication.autograd_collectives import (
+    compute_shard_lengths,
     copy_to_ranks,
     join_parts,
-    part_lengths,
     send_and_receive,
     take_part,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import Mesh, shares
+from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.errors import BadInput
 from manyhands.interfaces import Block
-from manyhands.parallelism.tensor.layers import CutLayer, as_autocast
-from manyhands.parallelism.tensor.modules import CutModules, replace
-from manyhands.parallelism.tensor.sequence import perceptron
+from manyhands.parallelism.tensor.layers import ParallelLayer, cast_for_autocast
+from manyhands.parallelism.tensor.modules import PartitionedModules, replace_module
+from manyhands.parallelism.tensor.sequence import get_perceptron_layers
 
-Place = tuple[int, int]
+GridPosition = tuple[int, int]
 
 
-class Skew(NamedTuple):
+class BlockRoute(NamedTuple):
     """The rank to which the skew sends a rank's stored block, and the rank from which the needed one comes."""
 
-    to: Place
-    frm: Place
+    destination: GridPosition
+    source: GridPosition
 
 
-def skew_left(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
+def compute_left_skew(i: int, j: int, q: int, *, transposed: bool = False) -> BlockRoute:
     """Return the skew of L, after which rank (i, j) has L(i, i+j); ``transposed``: L(i, j) is stored on rank (j, i)."""
     if transposed:
-        return Skew((j, (i - j) % q), ((i + j) % q, i))
-    return Skew((i, (j - i) % q), (i, (i + j) % q))
+        return BlockRoute((j, (i - j) % q), ((i + j) % q, i))
+    return BlockRoute((i, (j - i) % q), (i, (i + j) % q))
 
 
-def skew_right(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
+def compute_right_skew(i: int, j: int, q: int, *, transposed: bool = False) -> BlockRoute:
     """Return the skew of R, after which rank (i, j) has R(i+j, j); ``transposed``: R(i, j) is stored on rank (j, i)."""
     if transposed:
-        return Skew(((j - i) % q, i), (j, (i + j) % q))
-    return Skew(((i - j) % q, j), ((i + j) % q, j))
+        return BlockRoute(((j - i) % q, i), (j, (i + j) % q))
+    return BlockRoute(((i - j) % q, j), ((i + j) % q, j))
 
 
-def cannon_B(
-    sizes: tuple[int, int, int], place: Place, q: int, itemsize: int, *, left: bool = False, right: bool = False
+def cannon_traffic_B(
+    sizes: tuple[int, int, int], place: GridPosition, q: int, itemsize: int, *, left: bool = False, right: bool = False
 ) -> int:
     """Return the bytes that a rank sends to multiply m × k by k × n; ``left``, ``right`` mark transposed operands."""
     m, k, n = (-(-size // q) for size in sizes)
     shifts = (q - 1) * (m * k + k * n)
-    skews = (skew_left(*place, q, transposed=left).to != place) * m * k
-    skews += (skew_right(*place, q, transposed=right).to != place) * k * n
+    skews = (compute_left_skew(*place, q, transposed=left).destination != place) * m * k
+    skews += (compute_right_skew(*place, q, transposed=right).destination != place) * k * n
     return (shifts + skews) * itemsize
 
 
-class Grid:
+class CannonGrid:
     """The ranks of a group in a grid of q × q, for one partitioned model."""
 
     def __init__(self, group: Communicator, q: int) -> None:
         self.group = group
         self.q = q
-        self.place: Place = divmod(group.rank, q)
-        arranged = group.arranged(Mesh(row=q, column=q))
-        self.along_rows, self.along_columns = (arranged.over(frozenset({axis})) for axis in ("row", "column"))
+        self.place: GridPosition = divmod(group.rank, q)
+        arranged = group.split_with_mesh(Mesh(row=q, column=q))
+        self.along_rows, self.along_columns = (arranged.get_axis_group(frozenset({axis})) for axis in ("row", "column"))
         #: The shape of the first layer's current input, without its last dim.
-        self.leading: Sequence[int] = ()
+        self.batch_shape: Sequence[int] = ()
 
     @property
     def samples(self) -> int:
         """The number of samples on all ranks."""
-        return math.prod(self.leading)
+        return math.prod(self.batch_shape)
 
     def pad(self, block: Tensor, rows: int, columns: int) -> Tensor:
         """Pad ``block`` of a ``rows`` × ``columns`` matrix with zeros to the size of the matrix's largest block."""
@@ -118,27 +118,27 @@ class Grid:
         """
         i, j = self.place
         q = self.q
-        left = self._move(left, skew_left(i, j, q, transposed=transposed[0]))
-        right = self._move(right, skew_right(i, j, q, transposed=transposed[1]))
+        left = self._exchange_block(left, compute_left_skew(i, j, q, transposed=transposed[0]))
+        right = self._exchange_block(right, compute_right_skew(i, j, q, transposed=transposed[1]))
         product = left @ right
         for _ in range(q - 1):
-            left = self._move(left, Skew((i, (j - 1) % q), (i, (j + 1) % q)))
-            right = self._move(right, Skew(((i - 1) % q, j), ((i + 1) % q, j)))
+            left = self._exchange_block(left, BlockRoute((i, (j - 1) % q), (i, (j + 1) % q)))
+            right = self._exchange_block(right, BlockRoute(((i - 1) % q, j), ((i + 1) % q, j)))
             product.addmm_(left, right)
         return product
 
-    def _move(self, block: Tensor, route: Skew) -> Tensor:
-        if route.to == self.place:
+    def _exchange_block(self, block: Tensor, route: BlockRoute) -> Tensor:
+        if route.destination == self.place:
             return block
         to, frm = (row * self.q + column for row, column in route)
         return send_and_receive(block, to, torch.empty_like(block), frm, self.group)
 
 
-class _Cannon(torch.autograd.Function):
+class _CannonLinearFunction(torch.autograd.Function):
     """A linear layer's three products by Cannon's algorithm. Blocks have a sample per row: those of Aᵀ, Zᵀ and W."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, grid: Grid, sizes: tuple[int, int]) -> Tensor:
+    def forward(ctx: Any, x: Tensor, weight: Tensor, grid: CannonGrid, sizes: tuple[int, int]) -> Tensor:
         m, k, n = *sizes, grid.samples
         ctx.save_for_backward(x, weight)
         ctx.grid = grid
@@ -162,39 +162,39 @@ class _Cannon(torch.autograd.Function):
         return grad_x, grad_weight, None, None
 
 
-class CannonLinear(CutLayer):
+class CannonLinear(ParallelLayer):
     """A linear layer with one block of the weight on each rank; samples and neurons are split over the grid, too."""
 
     def __init__(
-        self, weight: Tensor, bias: Tensor | None, grid: Grid, sizes: tuple[int, int], *, first: bool, last: bool
+        self, weight: Tensor, bias: Tensor | None, grid: CannonGrid, sizes: tuple[int, int], *, first: bool, last: bool
     ) -> None:
         super().__init__(weight, bias, grid.group)
         self._grid = grid
         self._sizes = sizes
         self._first = first
         self._last = last
-        self._outputs = shares(sizes[0], grid.q)
+        self._outputs = split_evenly(sizes[0], grid.q)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map this rank's block of inputs to its block of outputs; the first layer takes all, the last returns all."""
         grid = self._grid
         if self._first:
-            grid.leading = x.shape[:-1]
+            grid.batch_shape = x.shape[:-1]
             x = take_part(x.reshape(-1, x.shape[-1]), grid.along_rows, -1)
             x = take_part(x, grid.along_columns, 0)
-        x, weight = as_autocast(x, self.weight)  # type: ignore[assignment]
-        y: Tensor = _Cannon.apply(x, weight, grid, self._sizes)  # type: ignore[no-untyped-call]
+        x, weight = cast_for_autocast(x, self.weight)  # type: ignore[assignment]
+        y: Tensor = _CannonLinearFunction.apply(x, weight, grid, self._sizes)  # type: ignore[no-untyped-call]
         if self.bias is not None:
             lo, hi = self._outputs[grid.place[0]]
             y = y + copy_to_ranks(self.bias, grid.group)[lo:hi].to(y.dtype)
         if not self._last:
             return y
-        y = join_parts(y, grid.along_columns, 0, part_lengths(grid.samples, grid.q))
+        y = join_parts(y, grid.along_columns, 0, compute_shard_lengths(grid.samples, grid.q))
         y = join_parts(y, grid.along_rows, -1, [hi - lo for lo, hi in self._outputs])
-        return y.view(*grid.leading, -1)
+        return y.view(*grid.batch_shape, -1)
 
 
-def cannon(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
+def partition_cannon(model: nn.Module, group: Communicator, inputs: Any) -> PartitionedModules:
     """Partition a perceptron for Cannon's algorithm on a square grid of ranks, each with a block of every matrix."""
     q = math.isqrt(group.size)
     if q * q != group.size:
@@ -202,8 +202,8 @@ def cannon(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
             f"tensor=cannon on {group.size} ranks: the ranks must form a square grid. Use --mesh tensor={q * q} or "
             f"tensor={(q + 1) ** 2}, or rotate or redundant(copies=dual), which take any number."
         )
-    result = CutModules()
-    layers = perceptron(model, "cannon", q)
+    result = PartitionedModules()
+    layers = get_perceptron_layers(model, "cannon", q)
     if q == 1:
         return result
     if layers[0][1].in_features < q:
@@ -211,20 +211,20 @@ def cannon(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
             f"tensor=cannon: {layers[0][0]} has {layers[0][1].in_features} inputs, too few for {q} parts. Use fewer "
             "ranks."
         )
-    grid = Grid(group, q)
+    grid = CannonGrid(group, q)
     i, j = grid.place
     for path, linear in layers:
         m, k = linear.out_features, linear.in_features
-        block = Block((m, k), ((0, (shares(m, q)[i],)), (1, (shares(k, q)[j],))))
+        block = Block((m, k), ((0, (split_evenly(m, q)[i],)), (1, (split_evenly(k, q)[j],))))
         weight = block.take(linear.weight.detach())
         bias = linear.bias.detach().clone() if "bias" in dict(linear.named_parameters()) else None
         new = CannonLinear(weight, bias, grid, (m, k), first=path == layers[0][0], last=path == layers[-1][0])
         change = f"block {'×'.join(map(str, weight.shape))} of {m}×{k} on a grid of {q}×{q}"
-        replace(model, path, new, {"weight": block}, change, result)
+        replace_module(model, path, new, {"weight": block}, change, result)
     return result
 
 
-vars(cannon)["paper"] = Reference(
+vars(partition_cannon)["paper"] = Reference(
     "L. Ericson & R. Mbuvha",
     "On the performance of network parallel training in artificial neural networks",
     2017,

@@ -38,92 +38,92 @@ from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
 from manyhands.communication.autograd_collectives import (
+    all_gather_cat,
     copy_to_ranks,
     gather_parts,
-    join,
     join_parts,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import Mesh, shares
+from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.errors import BadInput, UnknownName
 from manyhands.interfaces import Block
-from manyhands.parallelism.tensor.layers import ColumnLinear, CutLayer, CutLinear, as_autocast
-from manyhands.parallelism.tensor.modules import CutModules, replace
-from manyhands.parallelism.tensor.sequence import parts, perceptron
+from manyhands.parallelism.tensor.layers import ColumnLinear, ParallelLayer, ParallelLinear, cast_for_autocast
+from manyhands.parallelism.tensor.modules import PartitionedModules, replace_module
+from manyhands.parallelism.tensor.sequence import get_perceptron_layers, shard_linear
 
-COPIES = ("halo", "dual")
+COPY_MODES = ("halo", "dual")
 
 Ranges = tuple[tuple[int, int], ...]
-Ranged = tuple[tuple[int, Ranges], ...]
+DimRanges = tuple[tuple[int, Ranges], ...]
 #: Every rank's number of inputs, and of outputs.
 Sizes = tuple[Sequence[int], Sequence[int]]
 
 
-def of_halo(count: int, rank: int, size: int) -> Ranges:
-    """Return the neurons of a rank: its own block of `shares` and the next; the last block is followed by the first."""
-    blocks = shares(count, size)
+def get_halo_ranges(count: int, rank: int, size: int) -> Ranges:
+    """Return the neurons of a rank: its own block of `split_evenly` and the next; the last block is followed by the first."""
+    blocks = split_evenly(count, size)
     return blocks[rank], blocks[(rank + 1) % size]
 
 
-def halo_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
+def halo_traffic_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
     """Return the bytes that a rank sends forward and backward for a layer of ``count`` inputs that is not the first.
 
     With equal blocks each is (P−2)/P · rows · count elements. Forward is the mean over ranks of what a gather sends.
     """
     half = size // 2
     whole = rows * count * itemsize
-    own = sum(hi - lo for lo, hi in of_halo(count, rank, size))
+    own = sum(hi - lo for lo, hi in get_halo_ranges(count, rank, size))
     return (half - 1) * whole // half, rows * (count - own) * itemsize
 
 
-def dual_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
+def dual_traffic_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
     """Return the bytes that a rank sends for a layer that is not the first: activations forward and deltas backward."""
     sent = [(size - 1) * rows * count * itemsize // size for count in (inputs, outputs)]
     return sent[0], sent[1]
 
 
-def redundant(model: nn.Module, group: Communicator, inputs: Any, copies: str = "halo") -> CutModules:
+def partition_redundant(model: nn.Module, group: Communicator, inputs: Any, copies: str = "halo") -> PartitionedModules:
     """Partition a perceptron with neurons (halo) or weights (dual) duplicated on two ranks, to save communication."""
-    if copies not in COPIES:
-        raise UnknownName("kind of redundant(copies=)", copies, COPIES)
+    if copies not in COPY_MODES:
+        raise UnknownName("kind of redundant(copies=)", copies, COPY_MODES)
     scheme = f"redundant(copies={copies})"
     size = group.size
     if copies == "halo" and size % 2:
         if size == 1:
-            return CutModules()
+            return PartitionedModules()
         raise BadInput(
             f"tensor={scheme} on {size} ranks: the even ranks hold every layer once and the odd ranks again, so the "
             f"number of ranks must be even. Use tensor={size - 1}, tensor={size + 1} or redundant(copies=dual)."
         )
-    layers = perceptron(model, scheme, size, draws=copies == "dual")
+    layers = get_perceptron_layers(model, scheme, size, allow_dropout=copies == "dual")
     if size == 1:
-        return CutModules()
-    return _halo(model, group, layers) if copies == "halo" else _dual(model, group, layers)
+        return PartitionedModules()
+    return _partition_halo(model, group, layers) if copies == "halo" else _partition_dual(model, group, layers)
 
 
 # -- halo ----------------------------------------------------------------------------------------------------------
 
 
-class _Halves:
+class _ParityLayout:
     """The layout of a layer's neurons on the ranks of one parity."""
 
     def __init__(self, count: int, rank: int, size: int) -> None:
-        halves = [of_halo(count, r, size) for r in range(rank % 2, size, 2)]
+        halves = [get_halo_ranges(count, r, size) for r in range(rank % 2, size, 2)]
         self.lengths = [sum(hi - lo for lo, hi in blocks) for blocks in halves]
         self._first = halves[0][0][0]
 
-    def in_order(self, x: Tensor) -> Tensor:
+    def restore_order(self, x: Tensor) -> Tensor:
         """Reorder neurons that were joined in the order of ranks: on odd ranks block 0 comes last."""
         return x.roll(self._first, -1) if self._first else x
 
 
-class HaloLinear(CutLinear):
+class HaloLinear(ParallelLinear):
     """A linear layer with two blocks of inputs and two blocks of outputs, among ranks of one parity.
 
     ``inputs`` is None if each rank has all inputs, ``outputs`` is None if the outputs are not joined.
     """
 
-    def __init__(self, *arguments: Any, inputs: _Halves | None, outputs: _Halves | None) -> None:
+    def __init__(self, *arguments: Any, inputs: _ParityLayout | None, outputs: _ParityLayout | None) -> None:
         super().__init__(*arguments)
         self._inputs, self._outputs = inputs, outputs
 
@@ -132,34 +132,36 @@ class HaloLinear(CutLinear):
         if self._inputs is None:
             x = copy_to_ranks(x, self._group)
         else:
-            x = self._inputs.in_order(gather_parts(x, self._group, -1, self._inputs.lengths))
+            x = self._inputs.restore_order(gather_parts(x, self._group, -1, self._inputs.lengths))
         y = F.linear(x, self.weight, self.bias)
         if self._outputs is None:
             return y
-        return self._outputs.in_order(join_parts(y, self._group, -1, self._outputs.lengths))
+        return self._outputs.restore_order(join_parts(y, self._group, -1, self._outputs.lengths))
 
 
-def _halo(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
+def _partition_halo(
+    model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]
+) -> PartitionedModules:
     rank, size = group.rank, group.size
-    result = CutModules()
-    same_parity = group.arranged(Mesh(pair=size // 2, parity=2)).over(frozenset({"pair"}))
+    result = PartitionedModules()
+    same_parity = group.split_with_mesh(Mesh(pair=size // 2, parity=2)).get_axis_group(frozenset({"pair"}))
     for path, linear in layers:
         count = linear.out_features
-        own_rows: Ranged = ((0, of_halo(count, rank, size)),)
+        own_rows: DimRanges = ((0, get_halo_ranges(count, rank, size)),)
         ranges, copies = (own_rows, ()) if rank % 2 == 0 else (((0, ()),), own_rows)
         shape = tuple(linear.weight.shape)
-        weight, bias, blocks = parts(linear, Block(shape, ranges, copies), Block((count,), ranges, copies))
-        inputs = None if path == layers[0][0] else _Halves(linear.in_features, rank, size)
-        outputs = _Halves(count, rank, size) if path == layers[-1][0] else None
+        weight, bias, blocks = shard_linear(linear, Block(shape, ranges, copies), Block((count,), ranges, copies))
+        inputs = None if path == layers[0][0] else _ParityLayout(linear.in_features, rank, size)
+        outputs = _ParityLayout(count, rank, size) if path == layers[-1][0] else None
         new = HaloLinear(weight, bias, same_parity, inputs=inputs, outputs=outputs)
-        replace(model, path, new, blocks, f"rows {count} → {len(weight)}, each on two ranks", result)
+        replace_module(model, path, new, blocks, f"rows {count} → {len(weight)}, each on two ranks", result)
     return result
 
 
 # -- dual ----------------------------------------------------------------------------------------------------------
 
 
-class _Dual(torch.autograd.Function):
+class _DualLinearFunction(torch.autograd.Function):
     """``z_p = W[p, :] a``, whose backward pass uses ``W[:, p]``; ``weight`` holds both, end to end."""
 
     @staticmethod
@@ -167,7 +169,7 @@ class _Dual(torch.autograd.Function):
         ctx.group = group
         ctx.sizes = sizes
         inputs, outputs = sizes
-        whole = join(x, group, 1, inputs)
+        whole = all_gather_cat(x, group, 1, inputs)
         ctx.save_for_backward(whole, weight)
         receptive = weight[: outputs[group.rank] * sum(inputs)].view(-1, sum(inputs))
         return F.linear(whole, receptive, bias)
@@ -179,7 +181,7 @@ class _Dual(torch.autograd.Function):
         inputs, outputs = ctx.sizes
         rank = group.rank
         receptive_numel = outputs[group.rank] * sum(inputs)
-        deltas = join(grad, group, 1, outputs)
+        deltas = all_gather_cat(grad, group, 1, outputs)
         grad_x = deltas @ weight[receptive_numel:].view(sum(outputs), -1)
         # Multiply block by block and from contiguous copies, exactly as the rank that has the other copy does.
         a = [part.contiguous() for part in torch.split(whole, inputs, 1)]
@@ -196,7 +198,7 @@ class _Dual(torch.autograd.Function):
         return grad_x, grad_weight, grad.sum(0) if ctx.needs_input_grad[2] else None, None, None
 
 
-class DualLinear(CutLayer):
+class DualLinear(ParallelLayer):
     """A linear layer with receptive and projective weights, of which each rank has some inputs and outputs.
 
     ``weight`` is flat: first ``own outputs × in``, then ``out × own inputs``.
@@ -208,21 +210,23 @@ class DualLinear(CutLayer):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map ``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
-        rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y: Tensor = _Dual.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
-        return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
+        rows, weight, bias = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
+        y: Tensor = _DualLinearFunction.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
+        return self._gather_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 
-def _dual(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
-    result = CutModules()
-    input_bounds = shares(layers[0][1].in_features, group.size)
+def _partition_dual(
+    model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]
+) -> PartitionedModules:
+    result = PartitionedModules()
+    input_bounds = split_evenly(layers[0][1].in_features, group.size)
     for path, linear in layers:
         first, last = path == layers[0][0], path == layers[-1][0]
-        bounds = shares(linear.out_features, group.size)
-        rows: Ranged = ((0, (bounds[group.rank],)),)
-        columns: Ranged = () if first else ((1, (input_bounds[group.rank],)),)
+        bounds = split_evenly(linear.out_features, group.size)
+        rows: DimRanges = ((0, (bounds[group.rank],)),)
+        columns: DimRanges = () if first else ((1, (input_bounds[group.rank],)),)
         lengths = [hi - lo for lo, hi in bounds]
-        weight, bias, blocks = parts(
+        weight, bias, blocks = shard_linear(
             linear, Block(tuple(linear.weight.shape), rows, columns), Block((linear.out_features,), rows)
         )
         part = weight, bias, group, lengths if last else None
@@ -230,12 +234,12 @@ def _dual(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.
         change = f"rows {linear.out_features} → {lengths[group.rank]}"
         if not first:
             change += f" and columns {linear.in_features} → {input_bounds[group.rank][1] - input_bounds[group.rank][0]}"
-        replace(model, path, new, blocks, change, result)
+        replace_module(model, path, new, blocks, change, result)
         input_bounds = bounds
     return result
 
 
-vars(redundant)["paper"] = Reference(
+vars(partition_redundant)["paper"] = Reference(
     "U. A. Müller & A. Gunzinger",
     "Neural net simulation on parallel computers",
     1994,

@@ -11,7 +11,7 @@ X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz (1989), "An efficient implemen
 on the Connection Machine CM-2", Advances in Neural Information Processing Systems 2. Their other grid axis, on which
 copies of the network see other patterns, is the mesh's ``data``.
 
-Messages go only to the right neighbor, with P−1 block shifts per product: `shifted_B`. The samples are on every rank,
+Messages go only to the right neighbor, with P−1 block shifts per product: `rotation_traffic_B`. The samples are on every rank,
 so the first layer shifts nothing; the last layer's outputs are joined on all ranks, (P−1)/P · n elements.
 Guarantee: equal to the whole network, up to the order of summation. Weights, gradients and activations take 1/P of the
 memory.
@@ -30,55 +30,57 @@ from manyhands.communication.autograd_collectives import (
     send_and_receive,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.interfaces import Block
-from manyhands.parallelism.tensor.layers import ColumnLinear, CutLinear, as_autocast
-from manyhands.parallelism.tensor.modules import CutModules, replace
-from manyhands.parallelism.tensor.sequence import parts, perceptron
+from manyhands.parallelism.tensor.layers import ColumnLinear, ParallelLinear, cast_for_autocast
+from manyhands.parallelism.tensor.modules import PartitionedModules, replace_module
+from manyhands.parallelism.tensor.sequence import get_perceptron_layers, shard_linear
 
 
-def at_hand(rank: int, shift: int, size: int) -> int:
+def get_block_owner(rank: int, shift: int, size: int) -> int:
     """Return the owner of the activations that ``rank`` has after ``shift`` shifts to the right."""
     return (rank - shift) % size
 
 
-def shifted_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
+def rotation_traffic_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
     """Return the bytes that a rank sends for the three products of a layer whose inputs lie in blocks of ``widths``.
 
     In the order of the formulas above; ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows ·
     inputs elements.
     """
     size = len(widths)
-    activations = sum(widths[at_hand(rank, shift, size)] for shift in range(size - 1))
+    activations = sum(widths[get_block_owner(rank, shift, size)] for shift in range(size - 1))
     sums = sum(widths) - widths[rank]  # the rank's own sum ends here and is not sent
     return tuple(rows * itemsize * n for n in (activations, sums, activations))  # type: ignore[return-value]
 
 
-def _shift(block: Tensor, width: int, group: Communicator) -> Tensor:
+def _shift_right(block: Tensor, width: int, group: Communicator) -> Tensor:
     """Send ``block`` to the right neighbor and return the left neighbor's, which has ``width`` units."""
     right, left = (group.rank + 1) % group.size, (group.rank - 1) % group.size
     return send_and_receive(block, right, block.new_empty(len(block), width), left, group)
 
 
-def _round(block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator) -> Iterator[tuple[slice, Tensor]]:
+def _rotate_blocks(
+    block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator
+) -> Iterator[tuple[slice, Tensor]]:
     """Rotate the blocks and yield each with its place among the inputs, beginning with this rank's own."""
     for shift in range(group.size):
-        lo, hi = bounds[at_hand(group.rank, shift, group.size)]
+        lo, hi = bounds[get_block_owner(group.rank, shift, group.size)]
         if shift:
-            block = _shift(block, hi - lo, group)
+            block = _shift_right(block, hi - lo, group)
         yield slice(lo, hi), block
 
 
-class _Rotating(torch.autograd.Function):
+class _RotatingLinearFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
         x = x.contiguous()
-        bounds = shares(weight.shape[1], group.size)
+        bounds = split_evenly(weight.shape[1], group.size)
         ctx.save_for_backward(x, weight)
         ctx.group = group
         ctx.bounds = bounds
         y = x.new_zeros(len(x), len(weight)) if bias is None else bias.repeat(len(x), 1)
-        for inputs, block in _round(x, bounds, group):
+        for inputs, block in _rotate_blocks(x, bounds, group):
             y.addmm_(block, weight[:, inputs].t())
         return y
 
@@ -91,48 +93,48 @@ class _Rotating(torch.autograd.Function):
         sums = grad_weight = None
         if wants_x:
             for shift in range(group.size):  # this rank's own sum comes last, after passing all other ranks
-                lo, hi = bounds[at_hand(group.rank, shift + 1, group.size)]
+                lo, hi = bounds[get_block_owner(group.rank, shift + 1, group.size)]
                 if sums is None:
                     sums = grad @ weight[:, lo:hi]
                 else:
-                    sums = _shift(sums, hi - lo, group).addmm_(grad, weight[:, lo:hi])
+                    sums = _shift_right(sums, hi - lo, group).addmm_(grad, weight[:, lo:hi])
         if wants_weight:
             grad_weight = torch.empty_like(weight)
-            for inputs, block in _round(x, bounds, group):
+            for inputs, block in _rotate_blocks(x, bounds, group):
                 grad_weight[:, inputs] = grad.t() @ block
         return sums, grad_weight, grad.sum(0) if wants_bias else None, None
 
 
-class RotatingLinear(CutLinear):
+class RotatingLinear(ParallelLinear):
     """A linear layer of which each rank has some inputs and outputs."""
 
     def forward(self, x: Tensor) -> Tensor:
         """Map ``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
-        rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y: Tensor = _Rotating.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
-        return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
+        rows, weight, bias = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
+        y: Tensor = _RotatingLinearFunction.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
+        return self._gather_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 
-def rotate(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
+def partition_rotate(model: nn.Module, group: Communicator, inputs: Any) -> PartitionedModules:
     """Partition a perceptron's units over a ring of ranks, around which activations and partial sums rotate."""
-    result = CutModules()
-    layers = perceptron(model, "rotate", group.size)
+    result = PartitionedModules()
+    layers = get_perceptron_layers(model, "rotate", group.size)
     for path, linear in layers if group.size > 1 else ():
-        bounds = shares(linear.out_features, group.size)
+        bounds = split_evenly(linear.out_features, group.size)
         own = bounds[group.rank]
         rows = ((0, (own,)),)
-        weight, bias, blocks = parts(
+        weight, bias, blocks = shard_linear(
             linear, Block(tuple(linear.weight.shape), rows), Block((linear.out_features,), rows)
         )
         lengths = [hi - lo for lo, hi in bounds] if path == layers[-1][0] else None
         kind = ColumnLinear if path == layers[0][0] else RotatingLinear
         new = kind(weight, bias, group, lengths)
         change = f"rows {linear.out_features} → {own[1] - own[0]}, {'in place' if kind is ColumnLinear else 'rotating'}"
-        replace(model, path, new, blocks, change, result)
+        replace_module(model, path, new, blocks, change, result)
     return result
 
 
-vars(rotate)["paper"] = Reference(
+vars(partition_rotate)["paper"] = Reference(
     "X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz",
     "An efficient implementation of the back-propagation algorithm on the Connection Machine CM-2",
     1989,

@@ -14,7 +14,7 @@ A. Coates, B. Huval, T. Wang, D. J. Wu, A. Y. Ng & B. Catanzaro (2013), "Deep le
 Payload:
 
 - halo: (r − s) · W · C · n elements per layer, direction and border between two tiles, for n images of C channels and W
-  columns, which is 2 · halo · W · C · n at stride 1: `halo_B`. The images are on every rank, so the first layer sends
+  columns, which is 2 · halo · W · C · n at stride 1: `halo_traffic_B`. The images are on every rank, so the first layer sends
   nothing
 - outputs: (P−1)/P · n elements to join those of the chain's last layer
 - weights: 2(P−1)/P · n elements per micro-batch to sum gradients over tiles, as weights are whole on all ranks
@@ -41,29 +41,29 @@ from torch import Tensor, nn
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import BUFFER_TABLE, PARAMETER_TABLE, own_buffers, own_parameters
 from manyhands.communication.autograd_collectives import (
-    TAG,
-    conjugate,
+    MODEL_PARALLEL_TAG,
+    apply_conjugate,
     copy_to_ranks,
     join_parts,
     sum_over_ranks,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput
 from manyhands.models.architectures.cnn import ChannelsLast
-from manyhands.operators.common.class_swap import computes_as
-from manyhands.parallelism.tensor.modules import CutModules, replace
-from manyhands.parallelism.tensor.sequence import elementwise, sequence
+from manyhands.operators.common.class_swap import has_torch_class
+from manyhands.parallelism.tensor.modules import PartitionedModules, replace_module
+from manyhands.parallelism.tensor.sequence import flatten_sequential, is_elementwise
 from manyhands.replica.sync_batch_norm import track_statistics
 
 Bounds = list[tuple[int, int]]
 
 
 @dataclass(frozen=True)
-class Window:
-    """A layer's window over rows: its size ``reach``, its ``stride``, and the ``padding`` at both ends of the image."""
+class RowWindow:
+    """A layer's window over rows: its size ``size``, its ``stride``, and the ``padding`` at both ends of the image."""
 
-    reach: int
+    size: int
     stride: int = 1
     padding: int = 0
 
@@ -75,22 +75,22 @@ class Window:
     @property
     def below(self) -> int:
         """The number of rows that a tile needs from the tile below."""
-        return max(0, self.reach - self.padding - self.stride)
+        return max(0, self.size - self.padding - self.stride)
 
-    def outputs(self, height: int) -> int:
+    def output_height(self, height: int) -> int:
         """Return the number of rows of the output, for an input of ``height`` rows."""
-        return (height + 2 * self.padding - self.reach) // self.stride + 1
+        return (height + 2 * self.padding - self.size) // self.stride + 1
 
 
-def tiles(height: int, windows: Sequence[Window], size: int) -> list[Bounds]:
+def compute_tile_bounds(height: int, windows: Sequence[RowWindow], size: int) -> list[Bounds]:
     """Compute each rank's rows ``[lo, hi)`` of every layer's input, and of the last layer's output.
 
     Raises `ValueError` if a tile would have fewer rows than a neighbor needs from it.
     """
-    heights = list(itertools.accumulate(windows, lambda h, window: window.outputs(h), initial=height))
+    heights = list(itertools.accumulate(windows, lambda h, window: window.output_height(h), initial=height))
     if heights[-1] < size:
         raise ValueError(f"only {max(heights[-1], 0)} of {height} rows are left at the end of the chain")
-    bounds_by_layer = [shares(heights[-1], size)]
+    bounds_by_layer = [split_evenly(heights[-1], size)]
     for h, window in zip(reversed(heights[:-1]), reversed(windows), strict=True):
         starts = [lo * window.stride for lo, _ in bounds_by_layer[0]]
         bounds = list(zip(starts, [*starts[1:], h], strict=True))
@@ -102,7 +102,7 @@ def tiles(height: int, windows: Sequence[Window], size: int) -> list[Bounds]:
     return bounds_by_layer
 
 
-def halo_B(window: Window, row: int, rank: int, size: int, itemsize: int) -> tuple[int, int]:
+def halo_traffic_B(window: RowWindow, row: int, rank: int, size: int, itemsize: int) -> tuple[int, int]:
     """Return the bytes that a rank sends for a layer that is not the first: rows forward, and their gradients backward.
 
     ``row`` is the number of elements of one row of all images: width × channels × images.
@@ -113,7 +113,7 @@ def halo_B(window: Window, row: int, rank: int, size: int, itemsize: int) -> tup
     return forward * row * itemsize, backward * row * itemsize
 
 
-def _extend(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor:
+def _add_neighbor_rows(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor:
     """Extend a tile by the neighbors' rows; their gradients are sent back and added there."""
 
     def forward(x: Tensor) -> Tensor:
@@ -131,7 +131,7 @@ def _extend(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor
             own[:, :, own.shape[2] - above :] += bottom
         return own
 
-    return conjugate(tile, forward, backward)
+    return apply_conjugate(tile, forward, backward)
 
 
 def _exchange_rows(
@@ -144,14 +144,14 @@ def _exchange_rows(
     sides = ((group.rank - 1, slice(None, sent[0])), (group.rank + 1, slice(x.shape[2] - sent[1], None)))
     works = []
     received: list[Tensor | None] = []
-    with group.counting("cut"):
+    with group.count_as("cut"):
         for (rank, rows), count in zip(sides, sent, strict=True):
             if count and 0 <= rank < group.size:
-                works.append(group.send(x[:, :, rows].contiguous(), rank, TAG))
+                works.append(group.send(x[:, :, rows].contiguous(), rank, MODEL_PARALLEL_TAG))
         for (rank, _), count in zip(sides, wanted, strict=True):
             has_neighbor = count > 0 and 0 <= rank < group.size
             like = x.new_empty(*x.shape[:2], count, x.shape[3]) if has_neighbor else None
-            received.append(None if like is None else group.recv(like, rank, TAG).tensor)
+            received.append(None if like is None else group.recv(like, rank, MODEL_PARALLEL_TAG).tensor)
         for work in works:
             work.wait()
     return received[0], received[1]
@@ -162,13 +162,13 @@ class Tiling:
     """A layer's place in the chain: its window, the tiles of its input and output, and whether it is first or last."""
 
     group: Communicator
-    window: Window
+    window: RowWindow
     inputs: Bounds
     outputs: Bounds
     first: bool
     last: bool
 
-    def with_halo(self, x: Tensor, edge: float = 0.0) -> Tensor:
+    def add_halo(self, x: Tensor, edge: float = 0.0) -> Tensor:
         """Return the input rows that this rank's outputs depend on; rows beyond the image have the value ``edge``."""
         group = self.group
         window = self.window
@@ -183,7 +183,7 @@ class Tiling:
             lo, hi = lo if top else lo - window.above, hi if bottom else hi + window.below
             x = copy_to_ranks(x, group)[:, :, lo:hi]
         else:
-            x = _extend(x, group, window.above, window.below)
+            x = _add_neighbor_rows(x, group, window.above, window.below)
         if window.padding and (top or bottom):
             x = F.pad(x, (0, 0, window.padding * top, window.padding * bottom), value=edge)
         return x
@@ -200,14 +200,14 @@ class TiledConvolution(nn.Module):
         super().__init__()
         self.weight, self.bias = conv.weight, conv.bias
         self._tiling = tiling
-        self._padding = (0, _padding(conv)[1])
+        self._padding = (0, _get_padding(conv)[1])
         self._options: dict[str, Any] = {"stride": conv.stride, "dilation": conv.dilation, "groups": conv.groups}
 
     def forward(self, x: Tensor) -> Tensor:
         """Convolve this rank's tile; the first layer takes all rows, and the last returns all."""
         weight = copy_to_ranks(self.weight, self._tiling.group)
         bias = None if self.bias is None else copy_to_ranks(self.bias, self._tiling.group)
-        y = F.conv2d(self._tiling.with_halo(x), weight, bias, padding=self._padding, **self._options)
+        y = F.conv2d(self._tiling.add_halo(x), weight, bias, padding=self._padding, **self._options)
         return self._tiling.join_if_last(y)
 
 
@@ -217,18 +217,18 @@ class TiledPooling(nn.Module):
     def __init__(self, pool: nn.MaxPool2d | nn.AvgPool2d, tiling: Tiling) -> None:
         super().__init__()
         self._tiling = tiling
-        kernel, stride = _pair(pool.kernel_size), _pair(pool.stride)
+        kernel, stride = _to_pair(pool.kernel_size), _to_pair(pool.stride)
         self._pool: Callable[[Tensor], Tensor]
         if isinstance(pool, nn.MaxPool2d):
             self._edge = float("-inf")
-            self._pool = nn.MaxPool2d(kernel, stride, (0, _pair(pool.padding)[1]), _pair(pool.dilation))
+            self._pool = nn.MaxPool2d(kernel, stride, (0, _to_pair(pool.padding)[1]), _to_pair(pool.dilation))
         else:
             self._edge = 0.0
             self._pool = nn.AvgPool2d(kernel, stride, divisor_override=pool.divisor_override)
 
     def forward(self, x: Tensor) -> Tensor:
         """Pool this rank's tile; the first layer takes all rows, and the last returns all."""
-        return self._tiling.join_if_last(self._pool(self._tiling.with_halo(x, self._edge)))
+        return self._tiling.join_if_last(self._pool(self._tiling.add_halo(x, self._edge)))
 
 
 class TiledBatchNorm(nn.BatchNorm2d):
@@ -249,25 +249,25 @@ class TiledBatchNorm(nn.BatchNorm2d):
             return F.batch_norm(x, self.running_mean, self.running_var, weight, bias, False, 0.0, self.eps)
         values = x.float() if x.dtype in (torch.float16, torch.bfloat16) else x
         count = x.shape[0] * self._height * x.shape[3]
-        mean = self._over_all(values) / count
+        mean = self._sum_over_tiles(values) / count
         centered = values - mean.view(1, -1, 1, 1)
-        variance = self._over_all(centered.square()) / count
+        variance = self._sum_over_tiles(centered.square()) / count
         track_statistics(self, mean, variance, count)
         y = centered * (variance + self.eps).rsqrt().view(1, -1, 1, 1)
         if weight is not None and bias is not None:
             y = y * weight.view(1, -1, 1, 1) + bias.view(1, -1, 1, 1)
         return y.to(x.dtype)
 
-    def _over_all(self, x: Tensor) -> Tensor:
+    def _sum_over_tiles(self, x: Tensor) -> Tensor:
         """Return the sum of each channel over all tiles; its gradient is summed over the ranks, too."""
         return copy_to_ranks(sum_over_ranks(x.sum((0, 2, 3)), self._group), self._group)
 
 
-def _pair(value: Any) -> tuple[int, int]:
+def _to_pair(value: Any) -> tuple[int, int]:
     return (value, value) if isinstance(value, int) else (value[0], value[1])
 
 
-def _padding(conv: nn.Conv2d) -> tuple[int, int]:
+def _get_padding(conv: nn.Conv2d) -> tuple[int, int]:
     """Return the padding of height and width as numbers; raises `ValueError` if two sides differ."""
     if conv.padding == "valid":
         return 0, 0
@@ -276,49 +276,49 @@ def _padding(conv: nn.Conv2d) -> tuple[int, int]:
         if any(n % 2 for n in total):
             raise ValueError("pads more on one side than on the other (padding='same' with an even kernel)")
         return total[0] // 2, total[1] // 2
-    return _pair(conv.padding)
+    return _to_pair(conv.padding)
 
 
-def window_of(module: nn.Module) -> Window:
+def get_row_window(module: nn.Module) -> RowWindow:
     """Return the window of a convolution or a pooling over rows; raises `ValueError` if it cannot work on tiles."""
     dilation = 1
-    if computes_as(module, nn.Conv2d):
+    if has_torch_class(module, nn.Conv2d):
         if module.padding_mode != "zeros":
             raise ValueError(f"has padding_mode={module.padding_mode!r}, and tiles can only be padded with zeros")
-        padding = _padding(module)[0]
+        padding = _get_padding(module)[0]
         dilation = module.dilation[0]
     elif type(module) in (nn.MaxPool2d, nn.AvgPool2d):
-        padding = _pair(module.padding)[0]
+        padding = _to_pair(module.padding)[0]
         if module.ceil_mode:
             raise ValueError("has ceil_mode, whose last window may be smaller than the others")
-        if type(module) is nn.AvgPool2d and max(_pair(module.padding)):
+        if type(module) is nn.AvgPool2d and max(_to_pair(module.padding)):
             raise ValueError("averages over padding, which only the first and the last tile have")
         if getattr(module, "return_indices", False):
             raise ValueError("returns indices, which would count from the start of a tile")
-        dilation = _pair(getattr(module, "dilation", 1))[0]
+        dilation = _to_pair(getattr(module, "dilation", 1))[0]
     else:
         raise ValueError(f"is a {type(module).__name__}, which does not work on tiles")
-    window = Window(dilation * (_pair(module.kernel_size)[0] - 1) + 1, _pair(module.stride)[0], padding)
-    if window.padding >= window.reach:
-        raise ValueError(f"pads {window.padding} rows, at least as many as its window has ({window.reach})")
+    window = RowWindow(dilation * (_to_pair(module.kernel_size)[0] - 1) + 1, _to_pair(module.stride)[0], padding)
+    if window.padding >= window.size:
+        raise ValueError(f"pads {window.padding} rows, at least as many as its window has ({window.size})")
     return window
 
 
-def _keeps_rows(module: nn.Module) -> bool:
-    return elementwise(module) or type(module) in (nn.BatchNorm2d, ChannelsLast)
+def _is_row_preserving(module: nn.Module) -> bool:
+    return is_elementwise(module) or type(module) in (nn.BatchNorm2d, ChannelsLast)
 
 
-def _chain(model: nn.Module) -> tuple[list[tuple[str, nn.Module]], dict[str, Window]]:
+def _find_tiled_modules(model: nn.Module) -> tuple[list[tuple[str, nn.Module]], dict[str, RowWindow]]:
     """Return the modules that work on tiles, from the first with a window to the last, and their windows by path."""
-    modules = sequence(model, "spatial")
+    modules = flatten_sequential(model, "spatial")
     chain: list[tuple[str, nn.Module]] = []
-    windows: dict[str, Window] = {}
+    windows: dict[str, RowWindow] = {}
     ended: str | None = None
     for path, module in modules:
         if ended is None:
             try:
-                if not _keeps_rows(module):
-                    windows[path] = window_of(module)
+                if not _is_row_preserving(module):
+                    windows[path] = get_row_window(module)
                 if windows:
                     chain.append((path, module))
             except ValueError as e:
@@ -338,16 +338,16 @@ def _chain(model: nn.Module) -> tuple[list[tuple[str, nn.Module]], dict[str, Win
     return chain[: last + 1], windows
 
 
-def spatial(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
+def partition_spatial(model: nn.Module, group: Communicator, inputs: Any) -> PartitionedModules:
     """Partition a chain of convolutions by splitting images into tiles of rows, whose halos neighbors exchange."""
-    result = CutModules()
-    modules, windows = _chain(model)
+    result = PartitionedModules()
+    modules, windows = _find_tiled_modules(model)
     if not isinstance(inputs, Tensor) or inputs.dim() != 4:
         raise BadInput("tensor=spatial: samples must be images (channels, height, width), and the data has others.")
     if group.size == 1:
         return result
     try:
-        bounds = tiles(inputs.shape[2], list(windows.values()), group.size)
+        bounds = compute_tile_bounds(inputs.shape[2], list(windows.values()), group.size)
     except ValueError as e:
         raise BadInput(
             f"tensor=spatial on {group.size} ranks: {e}. Use fewer ranks or larger images; auto splits by channels."
@@ -372,13 +372,13 @@ def spatial(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
                 new = TiledPooling(module, tiling)
             layer += 1
             lo, hi = bounds[layer][group.rank]
-            replace(model, path, new, {}, f"rows {bounds[layer][-1][1]} → {hi - lo}", result)
+            replace_module(model, path, new, {}, f"rows {bounds[layer][-1][1]} → {hi - lo}", result)
         elif type(module) is nn.BatchNorm2d:
-            replace(model, path, TiledBatchNorm(module, group, rows[-1][1]), {}, "over all tiles", result)
+            replace_module(model, path, TiledBatchNorm(module, group, rows[-1][1]), {}, "over all tiles", result)
     return result
 
 
-vars(spatial)["paper"] = Reference(
+vars(partition_spatial)["paper"] = Reference(
     "A. Coates, B. Huval, T. Wang, D. J. Wu, A. Y. Ng & B. Catanzaro",
     "Deep learning with COTS HPC systems",
     2013,

@@ -9,12 +9,12 @@ package does not import torch.
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
 if TYPE_CHECKING:
     from manyhands.models.factory import build as build
 
-models = Catalogue(
+models = Registry(
     "model",
     {
         "logistic": "manyhands.models.architectures.logistic:logistic",
@@ -31,9 +31,9 @@ models = Catalogue(
     },
 )
 #: The models that declare ``returns_loss``. They are named here because a `Task` is made without importing torch.
-RETURN_LOSS = ("rbm",)
+MODELS_RETURNING_LOSS = ("rbm",)
 
-loss_functions = Catalogue(
+loss_functions = Registry(
     "loss",
     {
         "cross_entropy": "manyhands.models.losses:CrossEntropy",
@@ -41,7 +41,7 @@ loss_functions = Catalogue(
     },
 )
 
-metric_functions = Catalogue(
+metric_functions = Registry(
     "metric",
     {
         "accuracy": "manyhands.models.metrics:accuracy",
@@ -66,7 +66,7 @@ __all__ = [
 def returns_loss(spec: object) -> bool:
     """Return whether a model, given as text, class or module, is known to return its own loss."""
     if isinstance(spec, str):
-        return any(spec.partition("(")[0].strip() in (name, models[name]) for name in RETURN_LOSS)
+        return any(spec.partition("(")[0].strip() in (name, models[name]) for name in MODELS_RETURNING_LOSS)
     return getattr(spec.func if isinstance(spec, partial) else spec, "returns_loss", False) is True
 
 

@@ -6,7 +6,7 @@
     other      numbers, as in a regression            accuracy is undefined
 
 A few samples are not enough to distinguish these: a regression's target may also be 1. So each chunk is counted in
-every format that fits it. Counts and evidence are summed over chunks and workers, and `way_of` then decides once for
+every format that fits it. Counts and evidence are summed over chunks and workers, and `infer_target_format` then decides once for
 all of them.
 """
 
@@ -24,7 +24,7 @@ from torch.overrides import TorchFunctionMode
 from manyhands._internal.number_checks import IGNORED_LABEL
 
 
-class Way(IntEnum):
+class TargetFormat(IntEnum):
     """How the outputs and targets of a classifier are interpreted."""
 
     LABELS = 0
@@ -46,17 +46,17 @@ _USE_OF_INPUT = {
 
 
 @dataclass(frozen=True)
-class Read:
-    """Predicted and expected labels of a batch in one target format; ``truth`` is −1 where a label is ignored."""
+class DecodedBatch:
+    """Predicted and expected labels of a batch in one target format; ``expected`` is −1 where a label is ignored."""
 
     outputs: Tensor  # classes, or binary labels, in dim 1
-    guess: Tensor
-    truth: Tensor
-    classes: bool = True  # else each output is a binary prediction
-    whole: bool = False  # no label is ignored
+    predicted: Tensor
+    expected: Tensor
+    is_multiclass: bool = True  # else each output is a binary prediction
+    is_fully_labeled: bool = False  # no label is ignored
 
 
-class Uses(TorchFunctionMode):
+class LossUsageRecorder(TorchFunctionMode):
     """A torch function mode that records how a loss interprets the outputs, and which labels it ignores."""
 
     def __init__(self) -> None:
@@ -74,57 +74,57 @@ class Uses(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-class Answers:
+class AccuracyCounter:
     """Counts correct predictions in a test set, chunk by chunk. Workers add up their `sums`."""
 
-    def __init__(self, uses: Uses) -> None:
+    def __init__(self, uses: LossUsageRecorder) -> None:
         self._uses = uses
-        self._counts = [0.0] * (2 * len(Way))  # for each format: correct predictions, all predictions
+        self._counts = [0.0] * (2 * len(TargetFormat))  # for each format: correct predictions, all predictions
         # Numbers of: chunks that fit no format, targets that are neither 0 nor 1, rows that are not one-hot, outputs
         # outside 0 … 1.
         self._evidence = [0.0] * 4
 
     @property
     def sums(self) -> Tensor:
-        """All counts as one vector, for `way_of` and `share_of`."""
+        """All counts as one vector, for `infer_target_format` and `compute_accuracy`."""
         return torch.tensor([*self._counts, *self._evidence, *self._uses.taken_for], dtype=torch.float64)
 
-    def add(self, outputs: Any, target: Any) -> dict[Way, Read]:
+    def add(self, outputs: Any, target: Any) -> dict[TargetFormat, DecodedBatch]:
         """Count one more chunk, and return it decoded in every format that fits."""
-        formats = self._read(outputs, target)
+        formats = self._decode(outputs, target)
         for target_format, decoded in formats.items():
-            self._counts[2 * target_format] += int((decoded.guess == decoded.truth).sum())
+            self._counts[2 * target_format] += int((decoded.predicted == decoded.expected).sum())
             self._counts[2 * target_format + 1] += (
-                decoded.truth.numel() if decoded.whole else int((decoded.truth >= 0).sum())
+                decoded.expected.numel() if decoded.is_fully_labeled else int((decoded.expected >= 0).sum())
             )
         return formats
 
-    def _read(self, outputs: Any, target: Any) -> dict[Way, Read]:
+    def _decode(self, outputs: Any, target: Any) -> dict[TargetFormat, DecodedBatch]:
         if isinstance(outputs, Tensor) and isinstance(target, Tensor) and outputs.dim():
-            if _sizes(outputs) == _sizes(target):
+            if _get_squeezed_shape(outputs) == _get_squeezed_shape(target):
                 shape = outputs.shape if outputs.dim() > 1 else (*outputs.shape, 1)
-                return self._elements(outputs.reshape(shape), target.reshape(shape))
+                return self._decode_elementwise(outputs.reshape(shape), target.reshape(shape))
             has_labels = self._uses.taken_for[_CLASSES] or not target.is_floating_point()  # labels can be 1.0, 2.0 …
             for dim in (1, -1) if has_labels and outputs.dim() > 1 else ():
                 rows = outputs.movedim(dim, 1)
-                if _sizes(rows[:, 0]) == _sizes(target):
-                    return self._labels(rows, target.reshape(rows[:, 0].shape).long())
+                if _get_squeezed_shape(rows[:, 0]) == _get_squeezed_shape(target):
+                    return self._decode_labels(rows, target.reshape(rows[:, 0].shape).long())
         self._evidence[0] += 1
         return {}
 
-    def _labels(self, outputs: Tensor, target: Tensor) -> dict[Way, Read]:
+    def _decode_labels(self, outputs: Tensor, target: Tensor) -> dict[TargetFormat, DecodedBatch]:
         guess = outputs.argmax(dim=1)
         classes = outputs.shape[1]
         ignored = [label for label in self._uses.ignored if 0 <= label < classes]
         low, high = (int(bound) for bound in target.aminmax()) if target.numel() else (0, 0)
         if low >= 0 and high < classes and not ignored:
-            return {Way.LABELS: Read(outputs, guess, target, whole=True)}
+            return {TargetFormat.LABELS: DecodedBatch(outputs, guess, target, is_fully_labeled=True)}
         labeled = (target >= 0) & (target < classes)  # other labels can only be ones that the loss leaves out
         for label in ignored:
             labeled &= target != label
-        return {Way.LABELS: Read(outputs, guess, target.where(labeled, -1))}
+        return {TargetFormat.LABELS: DecodedBatch(outputs, guess, target.where(labeled, -1))}
 
-    def _elements(self, outputs: Tensor, target: Tensor) -> dict[Way, Read]:
+    def _decode_elementwise(self, outputs: Tensor, target: Tensor) -> dict[TargetFormat, DecodedBatch]:
         """Decode targets of the outputs' shape, with columns in dim 1."""
         if self._evidence[1] and not self._uses.taken_for[_CLASSES]:
             return {}  # it is a regression
@@ -137,40 +137,42 @@ class Answers:
             known = labeled.any(dim=1)
             one_hot = labeled.all(dim=1) & ((target == 1).sum(dim=1) == 1)
             self._evidence[2] += int((known & ~one_hot).sum())
-            formats[Way.ONE_HOT] = Read(outputs, outputs.argmax(dim=1), target.argmax(dim=1).where(known, -1))
+            formats[TargetFormat.ONE_HOT] = DecodedBatch(
+                outputs, outputs.argmax(dim=1), target.argmax(dim=1).where(known, -1)
+            )
         if not fractions:
             truth = target.to(torch.int8).where(labeled, -1)
             self._evidence[3] += int(((outputs < 0) | (outputs > 1)).sum())
-            formats[Way.LOGITS] = Read(outputs, outputs > 0, truth, classes=False)
-            formats[Way.PROBABILITIES] = Read(outputs, outputs > 0.5, truth, classes=False)
+            formats[TargetFormat.LOGITS] = DecodedBatch(outputs, outputs > 0, truth, is_multiclass=False)
+            formats[TargetFormat.PROBABILITIES] = DecodedBatch(outputs, outputs > 0.5, truth, is_multiclass=False)
         return formats
 
 
-def way_of(sums: Sequence[float]) -> Way | None:
+def infer_target_format(sums: Sequence[float]) -> TargetFormat | None:
     """Infer the target format from the summed counts; None if accuracy is undefined."""
-    counts = sums[: 2 * len(Way)]
-    unmatched, fractions, mixed, outside = sums[2 * len(Way) :][:4]
-    classes, logits, probabilities, numbers = sums[2 * len(Way) + 4 :]
+    counts = sums[: 2 * len(TargetFormat)]
+    unmatched, fractions, mixed, outside = sums[2 * len(TargetFormat) :][:4]
+    classes, logits, probabilities, numbers = sums[2 * len(TargetFormat) + 4 :]
     if unmatched:
         return None
-    if counts[2 * Way.LABELS + 1]:
-        return Way.LABELS
-    if counts[2 * Way.ONE_HOT + 1] and (classes or not (fractions or mixed)):
-        return Way.ONE_HOT
+    if counts[2 * TargetFormat.LABELS + 1]:
+        return TargetFormat.LABELS
+    if counts[2 * TargetFormat.ONE_HOT + 1] and (classes or not (fractions or mixed)):
+        return TargetFormat.ONE_HOT
     if fractions or (numbers and not (logits or probabilities)):
         return None
-    return Way.LOGITS if logits or (outside and not probabilities) else Way.PROBABILITIES
+    return TargetFormat.LOGITS if logits or (outside and not probabilities) else TargetFormat.PROBABILITIES
 
 
-def share_of(sums: Sequence[float]) -> float | None:
+def compute_accuracy(sums: Sequence[float]) -> float | None:
     """Compute the accuracy over the counted samples; None if there is none."""
-    target_format = way_of(sums)
+    target_format = infer_target_format(sums)
     if target_format is None:
         return None
     correct, counted = sums[2 * target_format : 2 * target_format + 2]
     return correct / counted if counted else None
 
 
-def _sizes(tensor: Tensor) -> list[int]:
+def _get_squeezed_shape(tensor: Tensor) -> list[int]:
     """Return the shape without dims of size 1, which outputs or targets may leave out."""
     return [n for n in tensor.shape if n != 1]

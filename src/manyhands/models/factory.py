@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from manyhands._internal.factories import call, label
+from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.errors import BadInput
@@ -44,10 +44,10 @@ def build(
         name = parsed.name
         model = models.load(parsed.name)
         if callable(model) and not isinstance(model, nn.Module):
-            model = call("model", name, model, parsed.args, parsed.kwargs, offered=offered)
+            model = call_factory("model", name, model, parsed.args, parsed.kwargs, offered=offered)
     elif callable(spec):
-        name = label(spec)
-        model = call("model", name, spec, offered=offered)
+        name = get_spec_label(spec)
+        model = call_factory("model", name, spec, offered=offered)
     else:
         raise BadInput(
             f"model {spec!r} is a {type(spec).__name__}; a model is text such as 'cnn' or 'my_pkg.module:factory', a "
@@ -62,20 +62,20 @@ def build(
     return model.cpu() if any(p.is_cuda for p in model.parameters()) else model
 
 
-def fitted(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
-    """Prepare ``model`` for the samples of ``splits``; see `unpack_inputs` and `settle`."""
+def adapt_to_data(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
+    """Prepare ``model`` for the samples of ``splits``; see `unpack_inputs` and `materialize_and_check`."""
     if splits.inputs is None:
         unpack_inputs(model, *splits.train.rows(torch.tensor([0])), loss=loss)
-    settle(model, lambda: splits.train.rows(torch.tensor([0])), name=name)
+    materialize_and_check(model, lambda: splits.train.rows(torch.tensor([0])), name=name)
 
 
-def settle(model: nn.Module, sample: Callable[[], tuple[Any, Any]], *, name: str) -> None:
+def materialize_and_check(model: nn.Module, sample: Callable[[], tuple[Any, Any]], *, name: str) -> None:
     """Give lazy modules their shapes from one ``(inputs, target)`` sample, and reject models that cannot be stored.
 
     Lazy parameters are initialized here rather than in the first step. The model sees the sample in evaluation mode, so
     running statistics do not change. A model that returns its own loss also gets the target.
     """
-    forget_graphs(model)
+    detach_cached_tensors(model)
     tensors = [*model.parameters(), *model.buffers()]
     if any(is_lazy(t) for t in tensors):
         inputs, target = sample()
@@ -111,7 +111,7 @@ def settle(model: nn.Module, sample: Callable[[], tuple[Any, Any]], *, name: str
             )
 
 
-def forget_graphs(model: nn.Module) -> None:
+def detach_cached_tensors(model: nn.Module) -> None:
     """Detach tensors that forward passes left in attributes: torch can neither copy nor send a tensor with a graph.
 
     Examples are activations that a model keeps for inspection, and the weight that the older ``weight_norm`` computes
@@ -124,15 +124,15 @@ def forget_graphs(model: nn.Module) -> None:
                     holder[key] = value.detach()
 
 
-def copied(model: nn.Module) -> nn.Module:
+def copy_model(model: nn.Module) -> nn.Module:
     """Deep-copy ``model``, including the gradient hooks of its parameters, which torch does not copy."""
     clone = copy.deepcopy(model)
     for parameter, original in zip(clone.parameters(), model.parameters(), strict=True):
-        hooked(parameter, list(gradient_hooks(original).values()))
+        register_gradient_hooks(parameter, list(gradient_hooks(original).values()))
     return clone
 
 
-def hooked(parameter: nn.Parameter, hooks: Sequence[Callable[[torch.Tensor], Any]]) -> nn.Parameter:
+def register_gradient_hooks(parameter: nn.Parameter, hooks: Sequence[Callable[[torch.Tensor], Any]]) -> nn.Parameter:
     """Register gradient ``hooks`` on ``parameter`` and return it."""
     for hook in hooks:
         parameter.register_hook(hook)  # type: ignore[no-untyped-call]

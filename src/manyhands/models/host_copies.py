@@ -17,13 +17,13 @@ from manyhands._internal.torch_compat import tensor_version, view_base
 _copies: Any = WeakIdKeyDictionary()
 
 
-def remember(x: Tensor, copy: Callable[[], Tensor]) -> None:
+def register_host_copy(x: Tensor, copy: Callable[[], Tensor]) -> None:
     """Record that ``copy()`` returns the current values of ``x`` on the host."""
     if x.is_contiguous() and not x.storage_offset() and not x.is_inference():
         _copies[x] = tensor_version(x), copy
 
 
-def known(x: Tensor) -> Tensor | None:
+def find_host_copy(x: Tensor) -> Tensor | None:
     """Return the values of ``x`` on the host, if they are known there."""
     base = view_base(x)
     owner = x if base is None or x in _copies else base
@@ -34,10 +34,10 @@ def known(x: Tensor) -> Tensor | None:
     return values.as_strided(x.shape, x.stride(), values.storage_offset() + x.storage_offset())
 
 
-def read_once(x: Tensor) -> Tensor:
+def get_host_copy(x: Tensor) -> Tensor:
     """Return the values of ``x`` on the host; waits for the GPU only the first time, and after ``x`` has changed."""
-    if (values := known(x)) is not None:
+    if (values := find_host_copy(x)) is not None:
         return values
     copy = x.detach().cpu()
-    remember(x, lambda: copy)
+    register_host_copy(x, lambda: copy)
     return copy

@@ -19,13 +19,13 @@ from torch.overrides import TorchFunctionMode
 from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.models import host_copies
 
-Counter = Callable[[Any], float]
+LossWeightFn = Callable[[Any], float]
 
 #: Name endings of models that predict the next label, so the first label has no prediction.
-_NEXT_LABEL = ("ForCausalLM", "LMHeadModel")
+_CAUSAL_LM_SUFFIXES = ("ForCausalLM", "LMHeadModel")
 
 
-def counter(loss: Any, model: nn.Module) -> Counter | None:
+def make_loss_weight_fn(loss: Any, model: nn.Module) -> LossWeightFn | None:
     """Return a function that maps a target to the weight of its mean loss; None if that is the number of samples.
 
     A loss, or a model that returns its own loss, may define it as a method ``counted(target)``.
@@ -34,21 +34,21 @@ def counter(loss: Any, model: nn.Module) -> Counter | None:
     if callable(method):
         return lambda target: float(method(target))
     if loss is None:
-        return lambda target: _count_labels(target, shifted=type(model).__name__.endswith(_NEXT_LABEL))
+        return lambda target: _count_labels(target, shifted=type(model).__name__.endswith(_CAUSAL_LM_SUFFIXES))
     if loss is F.cross_entropy or loss is F.nll_loss:
-        return lambda target: target_weight(target, IGNORED_LABEL, None)
-    if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) and not is_users(loss) and loss.reduction == "mean":
-        return lambda target: target_weight(target, loss.ignore_index, loss.weight)
+        return lambda target: compute_target_weight(target, IGNORED_LABEL, None)
+    if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) and not is_user_loss(loss) and loss.reduction == "mean":
+        return lambda target: compute_target_weight(target, loss.ignore_index, loss.weight)
     return None
 
 
-def is_users(loss: Any) -> bool:
+def is_user_loss(loss: Any) -> bool:
     """Return whether a loss is the user's own, not torch's or ours."""
     kind = loss if inspect.isroutine(loss) else type(loss)
     return str(getattr(kind, "__module__", "")).partition(".")[0] not in ("torch", "manyhands")
 
 
-def loss_among(outputs: Any) -> Any:
+def extract_loss(outputs: Any) -> Any:
     """Extract the loss that a model returned: the only scalar among its outputs, ``outputs.loss``, or ``outputs``."""
     if isinstance(outputs, Mapping) and "loss" in outputs:
         return outputs["loss"]
@@ -58,26 +58,26 @@ def loss_among(outputs: Any) -> Any:
     return getattr(outputs, "loss", outputs)
 
 
-def weight_of(counts: Counter | None, inputs: Any, target: Any, samples: int) -> float:
+def compute_loss_weight(counts: LossWeightFn | None, inputs: Any, target: Any, samples: int) -> float:
     """Return the weight of a mean over ``samples`` samples. If there is no target, the inputs have the labels."""
     count = -1.0 if counts is None else counts(inputs if target is None else target)
     return float(samples) if count < 0 else count
 
 
-def target_weight(target: Any, ignored: int, weights: Tensor | None) -> float:
+def compute_target_weight(target: Any, ignored: int, weights: Tensor | None) -> float:
     """Count the labels that are not ``ignored``, or sum their ``weights``; for probabilities, count the samples."""
     if not isinstance(target, Tensor):
         return 0.0
     if target.is_floating_point():
         return float(len(target))
-    if target.is_cuda and (labels := host_copies.known(target)) is not None:
+    if target.is_cuda and (labels := host_copies.find_host_copy(target)) is not None:
         target = labels
-        weights = None if weights is None else host_copies.read_once(weights)
-    return float(label_weight(target, ignored, weights))
+        weights = None if weights is None else host_copies.get_host_copy(weights)
+    return float(compute_label_weight(target, ignored, weights))
 
 
-def label_weight(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:
-    """Like `target_weight`, but for integer labels only, and return a tensor."""
+def compute_label_weight(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:
+    """Like `compute_target_weight`, but for integer labels only, and return a tensor."""
     is_kept = target != ignored
     return is_kept.sum() if weights is None else (weights[torch.where(is_kept, target, 0)] * is_kept).sum()
 
@@ -88,10 +88,10 @@ def _count_labels(target: Any, *, shifted: bool) -> float:
         return -1.0
     if labels.is_floating_point() or labels.dim() == 0:
         return float(len(labels)) if labels.dim() else 1.0
-    return target_weight(labels[..., 1:] if shifted and labels.dim() > 1 else labels, IGNORED_LABEL, None)
+    return compute_target_weight(labels[..., 1:] if shifted and labels.dim() > 1 else labels, IGNORED_LABEL, None)
 
 
-class LabelMeans(TorchFunctionMode):
+class LabelMeanRecorder(TorchFunctionMode):
     """A torch function mode that records each mean loss over labels, as ``(mean, labels, ignored, weights)``."""
 
     def __init__(self) -> None:

@@ -20,24 +20,30 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import BadInput
-from manyhands.models.loss_counts import Counter, LabelMeans, counter, label_weight, loss_among
+from manyhands.models.loss_counts import (
+    LabelMeanRecorder,
+    LossWeightFn,
+    compute_label_weight,
+    extract_loss,
+    make_loss_weight_fn,
+)
 
 log = logging.getLogger(__name__)
 
 
-class Terms:
+class LossTerms:
     """Sums of the named terms of a worker's training loss, collected while ``keeps`` is true.
 
     ``sums`` has for each name the total, and the number of samples (or what else the loss counted). Calls without
     gradients are ignored: they are evaluations, or will be repeated.
     """
 
-    def __init__(self, counted: Counter | None = None) -> None:
+    def __init__(self, counted: LossWeightFn | None = None) -> None:
         self.keeps = False
         self.sums: dict[str, tuple[float, float]] = {}
         self._counted = counted
 
-    def joined(self, result: Any, target: Any) -> Any:
+    def sum_terms(self, result: Any, target: Any) -> Any:
         """Return the result of a loss with its named terms replaced by their sum."""
         terms, *count = result if isinstance(result, tuple) and result else (result,)
         if not isinstance(terms, Mapping):
@@ -49,18 +55,18 @@ class Terms:
                 'Return {"fit": mean, "prior": mean}, or ({"fit": total, "prior": total}, count).'
             )
         if self.keeps and torch.is_grad_enabled():
-            self._keep(terms, count, target)
+            self._record(terms, count, target)
         total: Any = sum(terms.values())
         total = total if isinstance(total, Tensor) else torch.as_tensor(total)
         return (total, *count) if count else total
 
-    def _keep(self, terms: Mapping[str, Any], count: list[Any], target: Any) -> None:
+    def _record(self, terms: Mapping[str, Any], count: list[Any], target: Any) -> None:
         if count and count[0] is not None:
             weight = float(count[0])
             factor = 1.0
         else:
             weight = -1.0 if count or self._counted is None else self._counted(target)
-            weight = float(_samples(target)) if weight < 0 else weight
+            weight = float(_count_samples(target)) if weight < 0 else weight
             factor = 1.0 if count else weight
         for name, value in terms.items():
             total, counted = self.sums.get(str(name), (0.0, 0.0))
@@ -68,12 +74,12 @@ class Terms:
                 number = float(value.detach() if isinstance(value, Tensor) else value)
                 self.sums[str(name)] = total + number * factor, counted + weight
 
-    def means(self) -> dict[str, float]:
+    def compute_means(self) -> dict[str, float]:
         """Return the mean of each term."""
         return {name: total / counted for name, (total, counted) in self.sums.items() if counted}
 
 
-def added(sums: list[Mapping[str, Any]]) -> dict[str, tuple[float, float]]:
+def merge_term_sums(sums: list[Mapping[str, Any]]) -> dict[str, tuple[float, float]]:
     """Add up the ``sums`` of several workers."""
     names = dict.fromkeys(name for terms in sums for name in terms)
     pairs = {name: [terms[name] for terms in sums if name in terms] for name in names}
@@ -84,13 +90,13 @@ def _is_number(value: Any) -> bool:
     return value.numel() == 1 if isinstance(value, Tensor) else isinstance(value, float | int)
 
 
-def _samples(target: Any) -> int:
+def _count_samples(target: Any) -> int:
     """Return the size of the first tensor's first dim."""
     first = next((leaf for leaf in tree_leaves(target) if isinstance(leaf, Tensor) and leaf.dim()), None)
     return 1 if first is None else len(first)
 
 
-class UsersLoss:
+class UserLoss:
     """Wraps a user's loss, which may return named terms.
 
     If the loss returns torch's mean over labels, this returns it with the number of labels counted. So ``lambda
@@ -100,7 +106,7 @@ class UsersLoss:
 
     def __init__(self, loss: Callable[[Any, Any], Any]) -> None:
         self.loss = loss
-        self.terms = Terms(counter(loss, nn.Module()))
+        self.terms = LossTerms(make_loss_weight_fn(loss, nn.Module()))
         self.__name__ = getattr(loss, "__name__", type(loss).__name__)
         for name in ("reduction", "l2", "counted"):
             if hasattr(loss, name):
@@ -110,22 +116,22 @@ class UsersLoss:
 
     def __call__(self, outputs: Any, target: Any) -> Any:
         """Call the loss; see `losses` for its possible results."""
-        result = self.loss(outputs, target) if self._declares_count else self._with_count(outputs, target)
-        return result if isinstance(result, Tensor) else self.terms.joined(result, target)
+        result = self.loss(outputs, target) if self._declares_count else self._call_with_count(outputs, target)
+        return result if isinstance(result, Tensor) else self.terms.sum_terms(result, target)
 
     def stop_reading_labels(self) -> None:
         """Skip the check for labels that are left out: it only warns, and makes the host wait for a GPU."""
         self._warned = True
 
-    def _with_count(self, outputs: Any, target: Any) -> Any:
+    def _call_with_count(self, outputs: Any, target: Any) -> Any:
         """Call the loss; return ``(total, count)`` if it is a mean over labels, else its own result."""
-        with LabelMeans() as means:
+        with LabelMeanRecorder() as means:
             result = self.loss(outputs, target)
         for mean, labels, ignored, weights in means.taken:
             if mean is result:
                 if labels.numel() > sum(t.numel() for t in tree_leaves(target) if isinstance(t, Tensor)):
                     return result  # it uses all workers' samples, or several views of each
-                count = label_weight(labels, ignored, weights)
+                count = compute_label_weight(labels, ignored, weights)
                 return torch.where(count == 0, 0.0, result * count), count  # the mean over nothing is NaN
             if not self._warned and type(labels) is Tensor and (weights is not None or bool((labels == ignored).any())):
                 self._warned = True
@@ -138,6 +144,6 @@ class UsersLoss:
         return result
 
 
-def own_loss(outputs: Any, target: Any = None, terms: Terms | None = None) -> Any:
-    """Return the loss of a model that returns its own; see `loss_counts.loss_among`."""
-    return (terms or Terms()).joined(loss_among(outputs), target)
+def get_model_loss(outputs: Any, target: Any = None, terms: LossTerms | None = None) -> Any:
+    """Return the loss of a model that returns its own; see `loss_counts.extract_loss`."""
+    return (terms or LossTerms()).sum_terms(extract_loss(outputs), target)

@@ -7,7 +7,7 @@ A loss is any callable ``(outputs, target)`` that returns one of
     (total, None)     a sum: the workers' totals and gradients are added, so that P workers equal the global batch
 
 A dict of named terms may replace the mean or the total (see `loss_terms`). A loss may have the attributes ``reduction``
-(``"mean"`` by default; a sum must set ``"sum"``) and ``l2`` (λ). Those here have both.
+(``"mean"`` by default; a sum must set ``"sum"``) and ``get_l2_coefficient`` (λ). Those here have both.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.factories import call
+from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
 from manyhands.models import loss_functions
-from manyhands.models.loss_counts import is_users, target_weight
-from manyhands.models.loss_terms import UsersLoss
+from manyhands.models.loss_counts import compute_target_weight, is_user_loss
+from manyhands.models.loss_terms import UserLoss
 
-Returned = Tensor | tuple[Tensor, Tensor | float | None]
-Loss = Callable[[Any, Any], Returned]
+LossOutput = Tensor | tuple[Tensor, Tensor | float | None]
+Loss = Callable[[Any, Any], LossOutput]
 Reduction = Literal["mean", "sum"]
 
 
@@ -66,7 +66,7 @@ class CrossEntropy:
                 f"loss cross_entropy: label_smoothing={self.label_smoothing!r}; it must be a number from 0 to 1."
             )
 
-    def __call__(self, outputs: Tensor, target: Tensor) -> Returned:
+    def __call__(self, outputs: Tensor, target: Tensor) -> LossOutput:
         """Return the mean, or ``(total, kept)`` with ``ignore_index``."""
         if self.ignore_index is None:
             return F.cross_entropy(outputs, target, label_smoothing=self.label_smoothing)
@@ -77,7 +77,7 @@ class CrossEntropy:
 
     def counted(self, target: Tensor) -> float:
         """Return the weight of this target's mean."""
-        return target_weight(target, IGNORED_LABEL, None)
+        return compute_target_weight(target, IGNORED_LABEL, None)
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class SquaredError:
     An integer target is a class and is compared one-hot. Because the loss is a sum, its gradient grows with the batch,
     as does the weight of the data against λ. So a learning rate is right for one global batch size only.
 
-    ``l2`` is λ. The term λ/2·‖w‖² belongs to the parameters, not to a share of a batch, so ``__call__`` does *not*
+    ``get_l2_coefficient`` is λ. The term λ/2·‖w‖² belongs to the parameters, not to a share of a batch, so ``__call__`` does *not*
     include it. This object only stores the number. Whoever applies the update adds the gradient λ·w exactly once,
     however many workers there are (P copies would give Pλ).
     """
@@ -122,7 +122,7 @@ class SquaredError:
 
 
 @dataclass(frozen=True)
-class TorchSum:
+class TorchSumLoss:
     """Marks a torch loss with ``reduction="sum"`` as a sum, since it returns just a number."""
 
     loss: nn.Module
@@ -152,18 +152,18 @@ def build(spec: str | Loss | None, *, device: str | None = None) -> Loss | None:
     if device is not None and isinstance(result, nn.Module):
         result.to(device)
     loss: Loss = _from_torch(result) if isinstance(result, nn.Module) else result
-    return UsersLoss(loss) if is_users(result) else loss
+    return UserLoss(loss) if is_user_loss(result) else loss
 
 
 def _from_text(text: str) -> Any:
     parsed = parse_call(text, kind="loss")
     entry = loss_functions.load(parsed.name)
     has_options = bool(parsed.args or parsed.kwargs)
-    is_factory = isinstance(entry, type) or has_options or (callable(entry) and not _required_arguments(entry))
-    return call("loss", parsed.name, entry, parsed.args, parsed.kwargs) if is_factory else entry
+    is_factory = isinstance(entry, type) or has_options or (callable(entry) and not _count_required_arguments(entry))
+    return call_factory("loss", parsed.name, entry, parsed.args, parsed.kwargs) if is_factory else entry
 
 
-def _required_arguments(function: Callable[..., Any]) -> int:
+def _count_required_arguments(function: Callable[..., Any]) -> int:
     if isinstance(function, nn.Module):
         return 2
     try:
@@ -177,7 +177,7 @@ def _required_arguments(function: Callable[..., Any]) -> int:
 def _from_torch(module: nn.Module) -> Loss:
     reduction = getattr(module, "reduction", "mean")
     if reduction == "sum":
-        return TorchSum(module)
+        return TorchSumLoss(module)
     if reduction == "none":
         raise BadInput(
             f"loss {module}: reduction='none' returns one number for each sample; use reduction='mean' or 'sum'."
@@ -185,11 +185,11 @@ def _from_torch(module: nn.Module) -> Loss:
     return module
 
 
-def reduction(loss: Loss | None) -> Reduction:
+def get_reduction(loss: Loss | None) -> Reduction:
     """Return ``"mean"`` if the workers' gradients are averaged, weighted by count; ``"sum"`` if they are added."""
     return "sum" if getattr(loss, "reduction", "mean") == "sum" else "mean"
 
 
-def l2(loss: Loss | None) -> float:
+def get_l2_coefficient(loss: Loss | None) -> float:
     """Return the L2 coefficient λ of a loss; 0 if it has none."""
     return float(getattr(loss, "l2", 0.0))

@@ -9,7 +9,7 @@ A metric is a callable ``(outputs, targets)`` that returns one of
 or an object with ``update(outputs, targets)`` and ``compute()``, such as those of torchmetrics, which receives every
 sample. For any of them ``higher_is_better = False`` means that lower is better.
 
-Classification metrics (`of_answers`) receive decoded labels instead, as a `Read`.
+Classification metrics (`classification_metric`) receive decoded labels instead, as a `DecodedBatch`.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from manyhands._internal.factories import call
-from manyhands._internal.grammar import parse_call, parts
+from manyhands._internal.factories import call_factory
+from manyhands._internal.grammar import parse_call, split_specs
 from manyhands.errors import BadInput
 from manyhands.models import metric_functions
-from manyhands.models.accuracy import Read
+from manyhands.models.accuracy import DecodedBatch
 
 Metric = Any  # a callable or an object, as above
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 #: The number of largest outputs that `top5` considers.
-GUESSES = 5
+TOP_K = 5
 
 
-def makes(figure: Callable[..., float | None], *, higher_is_better: bool = True) -> Callable[[_F], _F]:
+def finalize_with(figure: Callable[..., float | None], *, higher_is_better: bool = True) -> Callable[[_F], _F]:
     """Return a decorator that attaches to a metric the function that computes its value from its sums."""
 
     def decorate(metric: _F) -> _F:
@@ -46,34 +46,34 @@ def makes(figure: Callable[..., float | None], *, higher_is_better: bool = True)
     return decorate
 
 
-def of_answers(metric: _F) -> _F:
-    """Mark a metric that takes a `Read`; such a metric returns None for a target format that it does not support."""
+def classification_metric(metric: _F) -> _F:
+    """Mark a metric that takes a `DecodedBatch`; such a metric returns None for a target format that it does not support."""
     vars(metric)["of_answers"] = True
     return metric
 
 
-def _ratio(total: float, count: float) -> float | None:
+def _divide_or_none(total: float, count: float) -> float | None:
     return total / count if count else None
 
 
 # -- classes -----------------------------------------------------------------------------------------------------------
 
 
-@of_answers
-@makes(_ratio)
-def accuracy(batch: Read) -> Any:
+@classification_metric
+@finalize_with(_divide_or_none)
+def accuracy(batch: DecodedBatch) -> Any:
     """Compute the fraction of correct predictions; the same as ``test_accuracy``."""
-    return (batch.guess == batch.truth).sum(), (batch.truth >= 0).sum()
+    return (batch.predicted == batch.expected).sum(), (batch.expected >= 0).sum()
 
 
-@of_answers
-@makes(_ratio)
-def top5(batch: Read) -> Any:
+@classification_metric
+@finalize_with(_divide_or_none)
+def top5(batch: DecodedBatch) -> Any:
     """Compute the fraction of samples whose class is among the five largest outputs."""
-    if not batch.classes:
+    if not batch.is_multiclass:
         return None
-    top_classes = batch.outputs.topk(min(GUESSES, batch.outputs.shape[1]), dim=1).indices
-    return (top_classes == batch.truth.unsqueeze(1)).sum(), (batch.truth >= 0).sum()
+    top_classes = batch.outputs.topk(min(TOP_K, batch.outputs.shape[1]), dim=1).indices
+    return (top_classes == batch.expected.unsqueeze(1)).sum(), (batch.expected >= 0).sum()
 
 
 def _mean_f1(correct: Tensor, predicted: Tensor, true: Tensor) -> float | None:
@@ -81,63 +81,63 @@ def _mean_f1(correct: Tensor, predicted: Tensor, true: Tensor) -> float | None:
     return float((2 * correct[occurs] / (predicted + true)[occurs]).mean()) if occurs.any() else None
 
 
-@of_answers
-@makes(_mean_f1)
-def f1(batch: Read) -> Any:
+@classification_metric
+@finalize_with(_mean_f1)
+def f1(batch: DecodedBatch) -> Any:
     """Compute F1, the harmonic mean of precision and recall, averaged over all classes or binary labels that occur.
 
     For a single output it is the F1 of the positive class.
     """
-    labeled = batch.truth >= 0
-    if batch.classes:
+    labeled = batch.expected >= 0
+    if batch.is_multiclass:
         count = functools.partial(torch.bincount, minlength=batch.outputs.shape[1])
-        guess = batch.guess[labeled]
-        truth = batch.truth[labeled]
+        guess = batch.predicted[labeled]
+        truth = batch.expected[labeled]
         return count(guess[guess == truth]), count(guess), count(truth)
-    other_dims = [dim for dim in range(batch.truth.dim()) if dim != 1]
-    positive = batch.guess.bool() & labeled
-    true = batch.truth == 1
+    other_dims = [dim for dim in range(batch.expected.dim()) if dim != 1]
+    positive = batch.predicted.bool() & labeled
+    true = batch.expected == 1
     return (positive & true).sum(other_dims), positive.sum(other_dims), true.sum(other_dims)
 
 
-@of_answers
-@makes(lambda total, count: math.exp(total / count) if count else None, higher_is_better=False)
-def perplexity(batch: Read) -> Any:
+@classification_metric
+@finalize_with(lambda total, count: math.exp(total / count) if count else None, higher_is_better=False)
+def perplexity(batch: DecodedBatch) -> Any:
     """Compute the exponential of the mean cross entropy: the number of equally likely classes with the same loss."""
-    if not batch.classes:
+    if not batch.is_multiclass:
         return None
     outputs = batch.outputs if batch.outputs.dtype.itemsize >= 4 else batch.outputs.float()
-    losses = F.cross_entropy(outputs, batch.truth, ignore_index=-1, reduction="none")
-    return losses.sum(dtype=torch.float64), (batch.truth >= 0).sum()
+    losses = F.cross_entropy(outputs, batch.expected, ignore_index=-1, reduction="none")
+    return losses.sum(dtype=torch.float64), (batch.expected >= 0).sum()
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
-@makes(lambda total, count: math.sqrt(total / count), higher_is_better=False)
+@finalize_with(lambda total, count: math.sqrt(total / count), higher_is_better=False)
 def rmse(outputs: Any, targets: Any) -> Any:
     """Compute the root mean squared error over samples and outputs."""
-    predicted, expected = _numbers("rmse", outputs, targets)
+    predicted, expected = _align_regression_pair("rmse", outputs, targets)
     return (predicted - expected).square().sum(), expected.numel()
 
 
-@makes(_ratio, higher_is_better=False)
+@finalize_with(_divide_or_none, higher_is_better=False)
 def mae(outputs: Any, targets: Any) -> Any:
     """Compute the mean absolute error over samples and outputs."""
-    predicted, expected = _numbers("mae", outputs, targets)
+    predicted, expected = _align_regression_pair("mae", outputs, targets)
     return (predicted - expected).abs().sum(), expected.numel()
 
 
-def _explained(squared_error: Tensor, total: Tensor, squares: Tensor, count: float) -> float:
+def _compute_r2(squared_error: Tensor, total: Tensor, squares: Tensor, count: float) -> float:
     spread = (squares - total.square() / count).clamp(min=0)
     # If all targets are equal there is no variance: 0, or 1 if all outputs are right, as in scikit-learn.
     return float(torch.where(spread > 0, 1 - squared_error / spread, (squared_error == 0).double()).mean())
 
 
-@makes(_explained)
+@finalize_with(_compute_r2)
 def r2(outputs: Any, targets: Any) -> Any:
     """Compute R², the explained fraction of the targets' variance, averaged over outputs."""
-    predicted, expected = _numbers("r2", outputs, targets)
+    predicted, expected = _align_regression_pair("r2", outputs, targets)
     other_dims = [dim for dim in range(expected.dim()) if dim != 1]
     squared_error = (predicted - expected).square().sum(other_dims)
     return (
@@ -148,7 +148,7 @@ def r2(outputs: Any, targets: Any) -> Any:
     )
 
 
-def _numbers(name: str, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
+def _align_regression_pair(name: str, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
     """Reshape outputs and targets to one shape ``(n, …)`` of at least two dims, in float64 for precise sums."""
     if isinstance(outputs, Tensor) and isinstance(targets, Tensor) and outputs.dim():
         shape = outputs.shape if outputs.dim() > 1 else (*outputs.shape, 1)
@@ -169,8 +169,8 @@ def build(spec: Any) -> dict[str, Metric]:
     items = [spec] if isinstance(spec, str) or not isinstance(spec, Sequence) else spec
     metrics: dict[str, Metric] = {}
     for item in [] if spec is None else items:
-        for name, metric in _from_text(item) if isinstance(item, str) else [(name_of(item), item)]:
-            if not callable(metric) and not is_counting(metric):
+        for name, metric in _from_text(item) if isinstance(item, str) else [(get_metric_name(item), item)]:
+            if not callable(metric) and not is_stateful_metric(metric):
                 raise BadInput(
                     f"metric {item!r} is a {type(metric).__name__}; a metric is a name, a callable (outputs, targets), "
                     f"or an object with update and compute. Names: {', '.join(metric_functions)}."
@@ -185,23 +185,23 @@ def build(spec: Any) -> dict[str, Metric]:
 
 def _from_text(text: str) -> list[tuple[str, Metric]]:
     metrics = []
-    for part in parts(text):
+    for part in split_specs(text):
         parsed = parse_call(part, kind="metric")
         metric = metric_functions.load(parsed.name)
         if isinstance(metric, type) or parsed.args or parsed.kwargs:
-            metric = call("metric", parsed.name, metric, parsed.args, parsed.kwargs)
+            metric = call_factory("metric", parsed.name, metric, parsed.args, parsed.kwargs)
         metrics.append((parsed.name.rpartition(":")[2], metric))
     return metrics
 
 
-def name_of(metric: Metric) -> str:
+def get_metric_name(metric: Metric) -> str:
     """Return the name under which a user's metric is recorded."""
     while isinstance(metric, functools.partial):
         metric = metric.func
     return str(getattr(metric, "__name__", type(metric).__name__)).strip("<>")
 
 
-def is_counting(metric: Metric) -> bool:
+def is_stateful_metric(metric: Metric) -> bool:
     """Return whether a metric is an object with ``update`` and ``compute``, like those of torchmetrics."""
     return not isinstance(metric, type) and all(callable(getattr(metric, n, None)) for n in ("update", "compute"))
 
@@ -214,7 +214,7 @@ def higher_is_better(metric: Metric) -> bool:
 # -- over a test set ---------------------------------------------------------------------------------------------------
 
 
-def sums_of(name: str, metric: Metric, result: Any, samples: int) -> list[Tensor]:
+def to_metric_sums(name: str, metric: Metric, result: Any, samples: int) -> list[Tensor]:
     """Convert a metric's ``result`` for ``samples`` samples to sums that can be added up."""
     if isinstance(result, Tensor) and result.dim():
         result = result.unbind()
@@ -233,18 +233,18 @@ def sums_of(name: str, metric: Metric, result: Any, samples: int) -> list[Tensor
     )
 
 
-def figure_of(metric: Metric, sums: Sequence[Tensor]) -> float | None:
+def compute_metric_value(metric: Metric, sums: Sequence[Tensor]) -> float | None:
     """Compute a metric's value for a whole test set from its sums."""
     arguments = [float(x) if not x.dim() else x for x in sums]
-    finalize: Callable[..., Any] = getattr(metric, "figure", _ratio)
+    finalize: Callable[..., Any] = getattr(metric, "figure", _divide_or_none)
     value = finalize(*arguments)
     return None if value is None else float(value)
 
 
-def flat(name: str, computed: Any) -> dict[str, float | None]:
+def flatten_metric_result(name: str, computed: Any) -> dict[str, float | None]:
     """Flatten the result of ``compute()`` into named values."""
     if isinstance(computed, Mapping):
-        return {k: v for key, value in computed.items() for k, v in flat(str(key), value).items()}
+        return {k: v for key, value in computed.items() for k, v in flatten_metric_result(str(key), value).items()}
     if isinstance(computed, Tensor) and computed.dim():
         return {f"{name}_{i}": float(value) for i, value in enumerate(computed.flatten())}
     return {name: None if computed is None else float(computed)}

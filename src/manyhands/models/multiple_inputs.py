@@ -19,36 +19,36 @@ from manyhands._internal.torch_compat import forward_pre_hooks, remove_forward_p
 _BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _BY_KEYWORD = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 #: The name of the target in models that return their loss.
-_TARGET = "labels"
+_TARGET_KEYWORD = "labels"
 
 
-def _unpack(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+def _unpack_inputs_hook(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
     """Pass a batch's inputs as separate arguments (a forward pre-hook)."""
     if kwargs or not args:
         return args, kwargs
     inputs, *target = args
     if isinstance(inputs, Mapping):
-        return (), {**inputs, **dict(zip((_TARGET,), target, strict=False))}
+        return (), {**inputs, **dict(zip((_TARGET_KEYWORD,), target, strict=False))}
     return ((*inputs, *target), kwargs) if isinstance(inputs, list | tuple) else (args, kwargs)
 
 
 def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -> None:
     """Make ``model`` take each of ``inputs`` as an argument if it can, and the target if the task has no ``loss``."""
-    if isinstance(inputs, Tensor) or _unpack in forward_pre_hooks(model).values():
+    if isinstance(inputs, Tensor) or _unpack_inputs_hook in forward_pre_hooks(model).values():
         return
     extra = 0 if loss is not None or target is None else 1
     if isinstance(inputs, Mapping):
-        separately = _accepts_by_name(model, {*inputs, *(_TARGET,) * extra})
+        separately = _accepts_by_name(model, {*inputs, *(_TARGET_KEYWORD,) * extra})
     else:
         plain = isinstance(inputs, list | tuple) and not hasattr(inputs, "_fields")
         separately = plain and _accepts_by_position(model, inputs, [target] * extra)
     if separately:
-        model.register_forward_pre_hook(_unpack, with_kwargs=True)
+        model.register_forward_pre_hook(_unpack_inputs_hook, with_kwargs=True)
 
 
-def as_it_was(model: nn.Module) -> None:
+def remove_unpack_hook(model: nn.Module) -> None:
     """Remove the hook that `unpack_inputs` registered."""
-    remove_forward_pre_hook(model, _unpack)
+    remove_forward_pre_hook(model, _unpack_inputs_hook)
 
 
 def _accepts_by_name(model: nn.Module, names: set[str]) -> bool:

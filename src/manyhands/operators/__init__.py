@@ -10,7 +10,7 @@ algorithms; `bindings` calls the native library. Importing this package does not
 from typing import TYPE_CHECKING
 
 from manyhands._internal.lazy_exports import export_lazily
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
 if TYPE_CHECKING:
     from manyhands.operators.backpropagation import Backpropagation as Backpropagation
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from manyhands.operators.tuning.deadline import meet_deadline as meet_deadline
     from manyhands.operators.tuning.selection import tune as tune
 
-drop_ins = Catalogue(
+drop_ins = Registry(
     "operator",
     {
         "Linear": "manyhands.operators.linear:Linear",
@@ -38,7 +38,7 @@ drop_ins = Catalogue(
 )
 
 #: What ``manyhands list operators`` shows, by the names in this package.
-operators = Catalogue(
+operators = Registry(
     "operator",
     {
         **drop_ins,

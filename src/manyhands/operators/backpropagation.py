@@ -28,17 +28,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import dispatch_mode_count, is_any_autocast_enabled
 from manyhands.errors import BadInput, UnknownName
-from manyhands.models.architectures.input_shape import as_rows, sample_shape
-from manyhands.operators.bindings.kernels import is_watched
+from manyhands.models.architectures.input_shape import check_sample_shape, flatten_samples
+from manyhands.operators.bindings.kernels import is_torch_tracing
 
-Tensors = Sequence[Tensor]
+TensorSequence = Sequence[Tensor]
 
 
-class Activation(NamedTuple):
+class ActivationRule(NamedTuple):
     """A function f, which works in place, and its slope f′ in terms of its output."""
 
     apply_: Callable[[Tensor], Tensor]
@@ -46,19 +47,19 @@ class Activation(NamedTuple):
 
 
 ACTIVATIONS = {
-    "relu": Activation(torch.relu_, torch.sign),
-    "tanh": Activation(torch.tanh_, lambda a: 1 - a * a),
-    "sigmoid": Activation(torch.sigmoid_, lambda a: a * (1 - a)),
+    "relu": ActivationRule(torch.relu_, torch.sign),
+    "tanh": ActivationRule(torch.tanh_, lambda a: 1 - a * a),
+    "sigmoid": ActivationRule(torch.sigmoid_, lambda a: a * (1 - a)),
 }
 MATRICES, SAMPLES = FORMS = ("matrices", "samples")
 
 
-def reference(rows: Tensor, weights: Tensors, biases: Tensors, f: Activation) -> Tensor:
+def reference_forward(rows: Tensor, weights: TensorSequence, biases: TensorSequence, f: ActivationRule) -> Tensor:
     """Compute the outputs in plain torch, for autograd to differentiate."""
     return forward_pass(rows, weights, biases, f)[-1]
 
 
-def forward_pass(a: Tensor, weights: Tensors, biases: Tensors, f: Activation) -> list[Tensor]:
+def forward_pass(a: Tensor, weights: TensorSequence, biases: TensorSequence, f: ActivationRule) -> list[Tensor]:
     """Return the inputs of every layer, then the outputs; for one sample or for a batch."""
     layers = [a]
     for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
@@ -66,7 +67,9 @@ def forward_pass(a: Tensor, weights: Tensors, biases: Tensors, f: Activation) ->
     return [*layers, F.linear(layers[-1], weights[-1], biases[-1])]
 
 
-def backward_by_samples(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
+def backward_by_samples(
+    deltas: Tensor, inputs: TensorSequence, weights: TensorSequence, f: ActivationRule
+) -> list[Tensor]:
     """Compute the first layer's Δ' and every dW and db, from the last layer's Δ' and all layers' ``inputs``."""
     dw, db = [torch.zeros_like(w) for w in weights], [w.new_zeros(len(w)) for w in weights]
     first = deltas.new_empty(len(deltas), len(weights[0]))
@@ -82,7 +85,9 @@ def backward_by_samples(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Ac
     return [first, *dw, *db]
 
 
-def backward_by_matrices(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
+def backward_by_matrices(
+    deltas: Tensor, inputs: TensorSequence, weights: TensorSequence, f: ActivationRule
+) -> list[Tensor]:
     """Compute the same as `backward_by_samples`, for all samples at once."""
     dw, db = [], []
     for layer in reversed(range(len(weights))):
@@ -93,6 +98,7 @@ def backward_by_matrices(deltas: Tensor, inputs: Tensors, weights: Tensors, f: A
     return [deltas, *reversed(dw), *reversed(db)]
 
 
+@keep_old_names(layers="get_weights_and_biases")
 class Backpropagation(nn.Module):
     """A perceptron with its own backward pass, by matrix products or sample by sample; ``(n, *inputs) → (n, classes)``.
 
@@ -127,31 +133,31 @@ class Backpropagation(nn.Module):
         self.activation = activation
         self.form = form
         self.widths = (
-            prod(sample_shape("backpropagation", inputs)),
-            *(whole("model backpropagation: hidden", size) for size in sizes),
-            whole("model backpropagation: classes", classes),
+            prod(check_sample_shape("backpropagation", inputs)),
+            *(check_integer("model backpropagation: hidden", size) for size in sizes),
+            check_integer("model backpropagation: classes", classes),
         )
         for number, (n_in, n_out) in enumerate(pairwise(self.widths), 1):
             for name, parameter in nn.Linear(n_in, n_out).named_parameters():
                 self.register_parameter(f"{name}{number}", parameter)
 
-    def layers(self) -> tuple[list[Tensor], list[Tensor]]:
+    def get_weights_and_biases(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return the weights and the biases, from the first layer to the last."""
         numbers = range(1, len(self.widths))
         return [getattr(self, f"weight{n}") for n in numbers], [getattr(self, f"bias{n}") for n in numbers]
 
     def forward(self, input: Tensor) -> Tensor:
         """Compute the outputs, ``(n, classes)``."""
-        weights, biases = self.layers()
+        weights, biases = self.get_weights_and_biases()
         f = ACTIVATIONS[self.activation]
         if type(input).__module__.startswith("torch.fx"):
             raise BadInput("its backward pass is indivisible; model=perceptron is the same network, and can be split")
-        rows = as_rows("backpropagation", input, self.widths[0])
+        rows = flatten_samples("backpropagation", input, self.widths[0])
         # A dispatch mode, which `predict` counts with, sees every operator inside our function.
-        transformed = is_watched() and (torch.compiler.is_compiling() or not dispatch_mode_count())
+        transformed = is_torch_tracing() and (torch.compiler.is_compiling() or not dispatch_mode_count())
         if transformed or is_any_autocast_enabled() or not len(rows):
-            return reference(rows, weights, biases, f)
-        output: Tensor = _Passes.apply(self.form, f, rows, *weights, *biases)  # type: ignore[no-untyped-call]
+            return reference_forward(rows, weights, biases, f)
+        output: Tensor = _BackpropagationFunction.apply(self.form, f, rows, *weights, *biases)  # type: ignore[no-untyped-call]
         return output
 
     def extra_repr(self) -> str:
@@ -159,11 +165,11 @@ class Backpropagation(nn.Module):
         return f"{'-'.join(map(str, self.widths))}, activation={self.activation}, form={self.form}"
 
 
-class _Passes(torch.autograd.Function):
+class _BackpropagationFunction(torch.autograd.Function):
     """The whole network as one node of autograd's graph."""
 
     @staticmethod
-    def forward(ctx: Any, form: str, f: Activation, rows: Tensor, *parameters: Tensor) -> Tensor:
+    def forward(ctx: Any, form: str, f: ActivationRule, rows: Tensor, *parameters: Tensor) -> Tensor:
         """Compute the outputs, and save every layer's inputs."""
         depth = len(parameters) // 2
         weights, biases = parameters[:depth], parameters[depth:]

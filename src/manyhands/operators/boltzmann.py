@@ -10,8 +10,8 @@ matrix products.
 Hinton (2002) has the rule; Raina, Madhavan and Ng (2009), "Large-scale deep unsupervised learning using graphics
 processors", run it in batches. It approximates the gradient of −log likelihood, and is itself the gradient of no loss.
 
-A step costs 2k + 3 products of 2 · n · visible · hidden operations; autograd on free energies (`reference`) needs
-2k + 4. Guarantee: P synchronous workers draw the same noise as one (see `noise`), unless there are micro-batches.
+A step costs 2k + 3 products of 2 · n · visible · hidden operations; autograd on free energies (`reference_cd_loss`) needs
+2k + 4. Guarantee: P synchronous workers draw the same noise as one (see `generate_row_noise`), unless there are micro-batches.
 So they equal one worker until rounding moves a probability across its u.
 """
 
@@ -25,19 +25,19 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional as F
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput, UnknownName
-from manyhands.models.architectures.input_shape import as_rows, sample_shape
-from manyhands.operators.bindings.kernels import is_watched
+from manyhands.models.architectures.input_shape import check_sample_shape, flatten_samples
+from manyhands.operators.bindings.kernels import is_torch_tracing
 
-MEAN, SAMPLED = VISIBLE = ("mean", "sampled")
+MEAN, SAMPLED = VISIBLE_MODES = ("mean", "sampled")
 #: SplitMix64 (Steele, Lea and Flood 2014) in signed words: its increment, then the shift and factor of each round.
-_INCREMENT = 0x9E3779B97F4A7C15 - 2**64
-_ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64), (31, 1))
+_SPLITMIX_INCREMENT = 0x9E3779B97F4A7C15 - 2**64
+_SPLITMIX_ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64), (31, 1))
 
 
-def noise(rows: Tensor, draw: Tensor, count: int) -> Tensor:
+def generate_row_noise(rows: Tensor, draw: Tensor, count: int) -> Tensor:
     """Generate ``count`` uniform numbers in [0, 1) for each row, from only that row's contents and ``draw``.
 
     So it does not matter which worker has a sample, or where in its batch. A row is hashed to a key of 32 bits, and its
@@ -45,15 +45,17 @@ def noise(rows: Tensor, draw: Tensor, count: int) -> Tensor:
     numbers are independent, and so are those of any two different rows. That gives a batch's gradient the same mean and
     variance as independent noise. Equal rows get equal noise, which keeps the mean.
     """
-    words = torch.arange(rows.shape[1] + 2 * count, device=rows.device).add_(draw, alpha=2**32).mul_(_INCREMENT)
-    for shift, factor in _ROUNDS:
+    words = (
+        torch.arange(rows.shape[1] + 2 * count, device=rows.device).add_(draw, alpha=2**32).mul_(_SPLITMIX_INCREMENT)
+    )
+    for shift, factor in _SPLITMIX_ROUNDS:
         words.bitwise_xor_((words >> shift) & (2 ** (64 - shift) - 1)).mul_(factor)
     factors, a, b = words.split_with_sizes([rows.shape[1], count, count])
     keys = rows.detach().float().view(torch.int32).long().mul_(factors).sum(1, keepdim=True) >> 32
     return torch.addcmul(b, keys, a).bitwise_right_shift_(40).float().mul_(2.0**-24).add_(0.5)
 
 
-def reference(machine: RBM, rows: Tensor, uniform: Tensor) -> Tensor:
+def reference_cd_loss(machine: RBM, rows: Tensor, uniform: Tensor) -> Tensor:
     """Return a scalar whose autograd gradient is that of CD-k, in plain torch; ``uniform`` is from `RBM.next_noise`."""
     v = rows
     with torch.no_grad():
@@ -91,11 +93,11 @@ class RBM(nn.Module):
 
     def __init__(self, inputs: tuple[int, ...], *, hidden: int = 100, k: int = 1, visible: str = MEAN) -> None:
         super().__init__()
-        if visible not in VISIBLE:
-            raise UnknownName("kind of visible units", str(visible), VISIBLE)
-        self.features = prod(sample_shape("rbm", inputs))
-        self.hidden = whole("model rbm: hidden", hidden)
-        self.k = whole("model rbm: k", k)
+        if visible not in VISIBLE_MODES:
+            raise UnknownName("kind of visible units", str(visible), VISIBLE_MODES)
+        self.features = prod(check_sample_shape("rbm", inputs))
+        self.hidden = check_integer("model rbm: hidden", hidden)
+        self.k = check_integer("model rbm: k", k)
         self.visible = visible
         # With the usual spread of 0.01, a machine for small images learns only their mean in its first hundred steps.
         self.weight = nn.Parameter(torch.randn(self.hidden, self.features) * self.features**-0.5)
@@ -108,8 +110,8 @@ class RBM(nn.Module):
 
         In evaluation mode without gradients the noise is always the same, so evaluations repeat and can be compared.
         """
-        rows = self._rows(input).detach()
-        if not is_watched() and not rows.is_meta and len(rows):
+        rows = self._flatten(input).detach()
+        if not is_torch_tracing() and not rows.is_meta and len(rows):
             low, high = map(float, rows.aminmax())
             if low < 0 or high > 1:
                 raise BadInput(
@@ -120,12 +122,12 @@ class RBM(nn.Module):
         if not torch.is_grad_enabled():
             uniform = uniform[:, :1]  # the reconstruction error needs only one step
         parameters = self.weight, self.visible_bias, self.hidden_bias
-        error: Tensor = _Divergence.apply(self, rows, uniform, *parameters)  # type: ignore[no-untyped-call]
+        error: Tensor = _ContrastiveDivergence.apply(self, rows, uniform, *parameters)  # type: ignore[no-untyped-call]
         return error
 
     def hidden_given(self, input: Tensor) -> Tensor:
         """Return the probability that each hidden unit is on, ``(n, hidden)``: the learned features."""
-        return F.linear(self._rows(input), self.weight, self.hidden_bias).sigmoid_()
+        return F.linear(self._flatten(input), self.weight, self.hidden_bias).sigmoid_()
 
     def visible_given(self, hidden: Tensor) -> Tensor:
         """Return the probability that each visible unit is on, with a row for each sample."""
@@ -133,34 +135,34 @@ class RBM(nn.Module):
 
     def free_energy(self, input: Tensor) -> Tensor:
         """Return −log of each sample's probability, up to a term that is the same for all samples."""
-        rows = self._rows(input)
+        rows = self._flatten(input)
         return -(rows @ self.visible_bias) - F.softplus(F.linear(rows, self.weight, self.hidden_bias)).sum(1)
 
     def next_noise(self, input: Tensor) -> Tensor:
         """Return the next call's noise, ``(n, k, units)``: for the hidden units, then any visible ones."""
         units = self.hidden + (self.features if self.visible == SAMPLED else 0)
         draw = self.draw if self.training or torch.is_grad_enabled() else torch.zeros_like(self.draw)
-        return noise(self._rows(input), draw, self.k * units).view(len(input), self.k, units)
+        return generate_row_noise(self._flatten(input), draw, self.k * units).view(len(input), self.k, units)
 
     def extra_repr(self) -> str:
         """Describe the sizes and options."""
         return f"{self.features}, hidden={self.hidden}, k={self.k}, visible={self.visible}"
 
-    def _rows(self, input: Tensor) -> Tensor:
-        return as_rows("rbm", input, self.features)
+    def _flatten(self, input: Tensor) -> Tensor:
+        return flatten_samples("rbm", input, self.features)
 
 
-class _Divergence(torch.autograd.Function):
+class _ContrastiveDivergence(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, machine: RBM, v0: Tensor, uniform: Tensor, *parameters: Tensor) -> Tensor:
         """Run the chain. The machine's ``parameters`` are passed so that autograd gives them gradients."""
         p = p0 = machine.hidden_given(v0)
         for step, u in enumerate(uniform.unbind(1)):
-            v = machine.visible_given(_drawn(p, u[:, : machine.hidden]))
+            v = machine.visible_given(_sample_bernoulli(p, u[:, : machine.hidden]))
             if step == 0:
                 error = F.mse_loss(v, v0) * machine.features
             if machine.visible == SAMPLED:
-                v = _drawn(v, u[:, machine.hidden :])
+                v = _sample_bernoulli(v, u[:, machine.hidden :])
             p = machine.hidden_given(v)
         ctx.save_for_backward(*(x.to(parameters[0].dtype) for x in (v0, p0, v, p)))  # autocast mixes dtypes
         ctx.draw = machine.draw
@@ -177,6 +179,6 @@ class _Divergence(torch.autograd.Function):
         return None, None, None, signed.T @ torch.cat([v, v0]), (v - v0).sum(0).mul_(factor), signed.sum(0)
 
 
-def _drawn(probability: Tensor, uniform: Tensor) -> Tensor:
+def _sample_bernoulli(probability: Tensor, uniform: Tensor) -> Tensor:
     """Return 1 where ``uniform < probability``, else 0. Unlike a comparison, this keeps NaN and is vectorized."""
     return (probability - uniform).ceil_().to(probability.dtype)

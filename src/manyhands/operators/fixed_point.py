@@ -27,26 +27,26 @@ from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.errors import BadInput
-from manyhands.operators.bindings.kernels import address, can_compute, kernel
+from manyhands.operators.bindings.kernels import can_compute, get_address, load_kernel
 
 #: 2 · 127 · 127 < 2¹⁵, so a pair of products fits a signed 16-bit word.
-LEVELS = 127
+MAX_LEVEL = 127
 #: The longest sum that cannot overflow 32 bits: 133,144 products.
-MOST_INPUTS = (2**31 - 1) // LEVELS**2
+MAX_IN_FEATURES = (2**31 - 1) // MAX_LEVEL**2
 #: A sample's scale and zero point, and up to 15 bytes that fill its last step (``native/fixed_point.cpp``).
-_SAMPLE_B = 16 + 15
+_SAMPLE_OVERHEAD_B = 16 + 15
 #: Samples of up to this size lie on the kernel's stack (``STACK_B`` there), which saves an allocation.
-_STACK_B = 16 * 1024
+_MAX_STACK_B = 16 * 1024
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     """Compute the 8-bit linear layer of the module docstring in plain torch."""
-    x, w, b = _in_float64(input, weight, bias)
-    low, width = _interval(x)
+    x, w, b = _to_float64(input, weight, bias)
+    low, width = _find_sample_range(x)
     top = w.abs().amax(-1, keepdim=True)
-    zero = _levels(-low, width)
-    sums = F.linear(torch.minimum(_levels(x, width), LEVELS - zero), _levels(w, top))
-    return (sums * (width / LEVELS) * (top[:, 0] / LEVELS) + b).to(input.dtype)
+    zero = _quantize(-low, width)
+    sums = F.linear(torch.minimum(_quantize(x, width), MAX_LEVEL - zero), _quantize(w, top))
+    return (sums * (width / MAX_LEVEL) * (top[:, 0] / MAX_LEVEL) + b).to(input.dtype)
 
 
 def error_bound(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -58,15 +58,15 @@ def error_bound(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Te
     x / s ≤ 127 + low / s ≤ 127 − z + ½. The integer sums are exact, so ŷ − y = d·w + x·e + d·e. It holds for all finite
     operands, unless ŷ is too large for float32. Errors of random sign stay about √K times below it.
     """
-    x, w, b = _in_float64(input, weight, bias)
-    d, e = _interval(x)[1] / (2 * LEVELS), w.abs().amax(-1) / (2 * LEVELS)
+    x, w, b = _to_float64(input, weight, bias)
+    d, e = _find_sample_range(x)[1] / (2 * MAX_LEVEL), w.abs().amax(-1) / (2 * MAX_LEVEL)
     bound = d * w.abs().sum(-1) + e * x.abs().sum(-1, keepdim=True) + w.shape[1] * d * e
     # Half of eps is the rounding to float32; the other half covers all roundings in float64.
     float32 = torch.finfo(torch.float32)
     return bound + float32.eps * (bound + F.linear(x, w).abs() + b.abs() + float32.tiny)
 
 
-def _in_float64(input: Tensor, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
+def _to_float64(input: Tensor, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
     bias = weight.new_zeros(weight.shape[:1]) if bias is None else bias
     if weight.dim() != 2 or not weight.shape[1] or (*bias.shape, *input.shape[-1:]) != weight.shape or not input.dim():
         raise BadInput(
@@ -76,39 +76,39 @@ def _in_float64(input: Tensor, weight: Tensor, bias: Tensor | None) -> tuple[Ten
     return input.detach().double(), weight.detach().double(), bias.detach().double()
 
 
-def _interval(x: Tensor) -> tuple[Tensor, Tensor]:
+def _find_sample_range(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return the lower end and the width of the smallest interval that holds a sample and 0."""
     low = x.amin(-1, keepdim=True).clamp(max=0)
     return low, x.amax(-1, keepdim=True).clamp(min=0) - low
 
 
-def _levels(x: Tensor, width: Tensor) -> Tensor:
+def _quantize(x: Tensor, width: Tensor) -> Tensor:
     # A number divided by a tensor would be rounded twice, which decides ties differently from the kernel.
-    return (x * torch.where(width == 0, 0, torch.full_like(width, LEVELS) / width)).round()
+    return (x * torch.where(width == 0, 0, torch.full_like(width, MAX_LEVEL) / width)).round()
 
 
 def workspace_B(samples: int, weight: Tensor) -> int:
     """Return the bytes of the quantized weight, which is kept between calls, and of the quantized samples."""
     outputs, inputs = weight.shape
-    return int(kernel("mh_int8_bytes", "ll", "l")(inputs, outputs)) + samples * (inputs + _SAMPLE_B)
+    return int(load_kernel("mh_int8_bytes", "ll", "l")(inputs, outputs)) + samples * (inputs + _SAMPLE_OVERHEAD_B)
 
 
-class Quantised:
+class QuantizedWeights:
     """A weight in 8 bits, and its bias. It never changes, so threads may share it. `Linear` has checked both."""
 
     def __init__(self, weight: Tensor, bias: Tensor | None, threads: int) -> None:
         self._weight = weight
         self._bias = bias
-        self._stamp = _stamp(weight, bias)
+        self._stamp = _get_fingerprint(weight, bias)
         self._outputs, self._inputs = weight.shape
         self._memory = weight.new_zeros(workspace_B(0, weight), dtype=torch.int8)
         sizes = (self._inputs, self._outputs)
         memory = self._memory.data_ptr()
-        kernel("mh_int8_quantise", "llppi")(*sizes, weight.data_ptr(), memory, threads)
+        load_kernel("mh_int8_quantise", "llppi")(*sizes, weight.data_ptr(), memory, threads)
         # ``QuantisedLayer`` in the C++: ctypes is slow for each separate argument.
-        self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), address(bias) or 0, memory)
+        self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), get_address(bias) or 0, memory)
 
-    def fits(self, input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
+    def is_valid_for(self, input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
         """Return whether this supports ``input`` and was built from these tensors, with no change known to torch."""
         return (
             input is not None
@@ -117,11 +117,11 @@ class Quantised:
             and input.shape[-1] == self._inputs
             and weight is self._weight
             and bias is self._bias
-            and _stamp(weight, bias) == self._stamp
+            and _get_fingerprint(weight, bias) == self._stamp
         )
 
     def forward(self, input: Tensor, threads: int) -> tuple[Tensor, int]:
-        """Return the outputs for a call that `fits`, and a flag that is set if the 8-bit weights turn out to be stale.
+        """Return the outputs for a call that `is_valid_for`, and a flag that is set if the 8-bit weights turn out to be stale.
 
         Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
         as long as multiplying by them. So the kernel compares a sample with a copy: some numbers of every column, in
@@ -130,13 +130,15 @@ class Quantised:
         input, samples = input.contiguous(), input.numel() // self._inputs
         *leading, _ = input.shape
         output = input.new_empty((*leading, self._outputs))
-        samples_B = samples * (self._inputs + _SAMPLE_B)
-        workspace = self._memory.new_empty(samples_B) if samples_B > _STACK_B else None
-        forward = kernel("mh_int8_forward", "plpppi", "i")
-        return output, forward(self._layer, samples, input.data_ptr(), output.data_ptr(), address(workspace), threads)
+        samples_B = samples * (self._inputs + _SAMPLE_OVERHEAD_B)
+        workspace = self._memory.new_empty(samples_B) if samples_B > _MAX_STACK_B else None
+        forward = load_kernel("mh_int8_forward", "plpppi", "i")
+        return output, forward(
+            self._layer, samples, input.data_ptr(), output.data_ptr(), get_address(workspace), threads
+        )
 
 
-def _stamp(weight: Tensor, bias: Tensor | None) -> tuple[object, ...]:
+def _get_fingerprint(weight: Tensor, bias: Tensor | None) -> tuple[object, ...]:
     try:
         version = tensor_version(weight)
     except RuntimeError:  # tensors that were made in inference mode have none

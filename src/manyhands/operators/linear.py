@@ -24,20 +24,20 @@ from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import own_children, own_parameters
 from manyhands.operators import fixed_point
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.kernels import address, can_compute, is_plain, is_watched, kernel
+from manyhands.operators.bindings.kernels import can_compute, get_address, is_plain, is_torch_tracing, load_kernel
 from manyhands.operators.operator import TORCH, Operator
 
 BLOCKED, INT8 = "blocked", "int8"
 #: The kernels count features in 32 bits, with room for a tile; samples and offsets have 64.
-_MOST_FEATURES = 2**30
+_MAX_FEATURES = 2**30
 #: Multiply-adds that pay for waking one more thread: about 5 µs of work.
-_WORK_OF_A_THREAD = 2**17
+_MIN_WORK_PER_THREAD = 2**17
 #: Where ``blocked`` beat MKL on a Zen 3, also when MKL took its kernels for Intel's processors: samples, features on
 #: either side, and weights for each thread. MKL does not pack for one sample, and from about 16 on its packing pays.
-_FEW = range(2, 9)
-_WIDE = 256
-_LARGE = 2**19
-_LARGE_WITH_BACKWARD = 2**21
+_FAST_BATCH_SIZES = range(2, 9)
+_MIN_FEATURES = 256
+_MIN_WEIGHTS = 2**19
+_MIN_WEIGHTS_WITH_BACKWARD = 2**21
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -74,31 +74,31 @@ class Linear(Operator, nn.Linear):
     algorithms = (BLOCKED, INT8)
     approximate = (INT8,)
 
-    _quantised: fixed_point.Quantised | None = None
+    _quantised: fixed_point.QuantizedWeights | None = None
 
     def forward(self, input: Tensor) -> Tensor:
         """Map ``(…, in_features)`` to ``(…, out_features)``."""
         if self._quantised is not None:
-            if (output := self._by_kept_weights(input)) is not None:
+            if (output := self._forward_cached_int8(input)) is not None:
                 return output
-            self._forget()
-        algorithm = self.algorithm_for(input)
+            self._drop_quantized()
+        algorithm = self.choose_algorithm(input)
         if algorithm == TORCH:
             return F.linear(input, self.weight, self.bias)
-        weight, bias = self._operands()
+        weight, bias = self._get_weight_and_bias()
         if algorithm == INT8:
-            self._quantised = quantized = fixed_point.Quantised(weight, bias, torch.get_num_threads())
-            return quantized.forward(input, _threads(input, weight))[0]
+            self._quantised = quantized = fixed_point.QuantizedWeights(weight, bias, torch.get_num_threads())
+            return quantized.forward(input, _choose_threads(input, weight))[0]
         if _needs_gradient(input, weight, bias):
-            with_graph: Tensor = _Blocked.apply(input, weight, bias)  # type: ignore[no-untyped-call]
+            with_graph: Tensor = _BlockedLinearFunction.apply(input, weight, bias)  # type: ignore[no-untyped-call]
             return with_graph
         return _forward(input, weight, bias)
 
-    def takes(self, algorithm: str, *inputs: Any) -> bool:
+    def supports(self, algorithm: str, *inputs: Any) -> bool:
         if "parametrizations" in own_children(self):  # they compute the weight whenever it is read
             return False
         (input,) = inputs
-        weight, bias = self._operands()
+        weight, bias = self._get_weight_and_bias()
         if input is None or not can_compute(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
             return False
         outputs, features = weight.shape
@@ -107,8 +107,10 @@ class Linear(Operator, nn.Linear):
         if bias is not None and (bias.shape != (outputs,) or not bias.is_contiguous()):
             return False
         if algorithm == INT8:
-            return features <= fixed_point.MOST_INPUTS and not (self.training or _needs_gradient(input, weight, bias))
-        return algorithm == BLOCKED and max(outputs, features) <= _MOST_FEATURES
+            return features <= fixed_point.MAX_IN_FEATURES and not (
+                self.training or _needs_gradient(input, weight, bias)
+            )
+        return algorithm == BLOCKED and max(outputs, features) <= _MAX_FEATURES
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
         input: Tensor = inputs[0]
@@ -118,44 +120,48 @@ class Linear(Operator, nn.Linear):
             return 4 * copied + fixed_point.workspace_B(samples, self.weight)
         if _needs_gradient(input, self.weight, self.bias):
             copied += samples * len(self.weight)  # the outputs' gradient may arrive with any strides
-        return 4 * (copied + _workspace_floats(_threads(input, self.weight)))
+        return 4 * (copied + _count_workspace_floats(_choose_threads(input, self.weight)))
 
-    def by_rule(self, *inputs: Any) -> str:
+    def suggest_algorithm(self, *inputs: Any) -> str:
         input = inputs[0]
         weights = self.in_features * self.out_features
-        if weights < _LARGE or min(self.in_features, self.out_features) < _WIDE:
+        if weights < _MIN_WEIGHTS or min(self.in_features, self.out_features) < _MIN_FEATURES:
             return TORCH
-        if is_watched() or not is_plain(input) or input.numel() // self.in_features not in _FEW:
+        if is_torch_tracing() or not is_plain(input) or input.numel() // self.in_features not in _FAST_BATCH_SIZES:
             return TORCH
-        large = _LARGE_WITH_BACKWARD if torch.is_grad_enabled() else _LARGE
+        large = _MIN_WEIGHTS_WITH_BACKWARD if torch.is_grad_enabled() else _MIN_WEIGHTS
         # On Arm torch has another BLAS, which has not been measured.
-        return BLOCKED if weights >= large * torch.get_num_threads() and library.name().startswith("avx") else TORCH
+        return (
+            BLOCKED
+            if weights >= large * torch.get_num_threads() and library.get_instruction_set().startswith("avx")
+            else TORCH
+        )
 
-    def use(self, algorithm: str) -> None:
-        super().use(algorithm)
-        self._forget()
+    def set_algorithm(self, algorithm: str) -> None:
+        super().set_algorithm(algorithm)
+        self._drop_quantized()
 
     def train(self, mode: bool = True) -> Self:
         """Set the mode, and drop the 8-bit weights."""
-        self._forget()
+        self._drop_quantized()
         return super().train(mode)
 
     def _apply(self, *args: Any, **kwargs: Any) -> Any:
-        self._forget()
+        self._drop_quantized()
         return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
 
     def _load_from_state_dict(self, *args: Any, **kwargs: Any) -> None:
-        self._forget()
+        self._drop_quantized()
         super()._load_from_state_dict(*args, **kwargs)
 
     def __getstate__(self) -> dict[str, Any]:
         state = super().__getstate__()  # type: ignore[no-untyped-call]
         return {name: value for name, value in state.items() if name != "_quantised"}
 
-    def _forget(self) -> None:
+    def _drop_quantized(self) -> None:
         vars(self).pop("_quantised", None)
 
-    def _operands(self) -> tuple[Any, Any]:
+    def _get_weight_and_bias(self) -> tuple[Any, Any]:
         """Return weight and bias, a few microseconds faster than ``Module.__getattr__``."""
         parameters = own_parameters(self)
         attributes = self.__dict__
@@ -163,29 +169,29 @@ class Linear(Operator, nn.Linear):
             return self.weight, self.bias
         return parameters["weight"], parameters["bias"]
 
-    def _by_kept_weights(self, input: Tensor) -> Tensor | None:
+    def _forward_cached_int8(self, input: Tensor) -> Tensor | None:
         """Compute the outputs with the cached 8-bit weights; None if those are stale or do not apply.
 
-        It leaves out what `takes` has checked before: for one sample Python is a third of the time.
+        It leaves out what `supports` has checked before: for one sample Python is a third of the time.
         """
         quantized = self._quantised
-        weight, bias = self._operands()
+        weight, bias = self._get_weight_and_bias()
         if quantized is None or self.algorithm != INT8 or self.training:
             return None
-        if not quantized.fits(input, weight, bias) or _needs_gradient(input, weight, bias):
+        if not quantized.is_valid_for(input, weight, bias) or _needs_gradient(input, weight, bias):
             return None
-        output, stale = quantized.forward(input, _threads(input, weight))
+        output, stale = quantized.forward(input, _choose_threads(input, weight))
         return None if stale else output
 
 
-class _Blocked(torch.autograd.Function):
+class _BlockedLinearFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         """Compute the outputs. As in torch, a factor is kept only if the other one needs a gradient."""
         needs_input_grad, needs_weight_grad, _ = ctx.needs_input_grad
         ctx.save_for_backward(input if needs_weight_grad else None, weight if needs_input_grad else None)
         ctx.shapes = (input.shape, weight.shape)
-        ctx.threads = _threads(input, weight)
+        ctx.threads = _choose_threads(input, weight)
         return _forward(input, weight, bias)
 
     @staticmethod
@@ -208,18 +214,18 @@ class _Blocked(torch.autograd.Function):
         if input is not None:
             input = input.contiguous()
             dw = dy.new_empty((outputs, features))
-        workspace = dy.new_empty(_workspace_floats(ctx.threads))
-        pointers = map(address, (input, weight, rows, dx, dw, workspace))
-        kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)
+        workspace = dy.new_empty(_count_workspace_floats(ctx.threads))
+        pointers = map(get_address, (input, weight, rows, dx, dw, workspace))
+        load_kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)
         return dx, dw, db
 
 
 def _forward(input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     outputs, features = weight.shape
-    input, threads = input.contiguous(), _threads(input, weight)
-    output, workspace = input.new_empty((*input.shape[:-1], outputs)), input.new_empty(_workspace_floats(threads))
-    pointers = input.data_ptr(), weight.data_ptr(), address(bias), output.data_ptr(), workspace.data_ptr()
-    kernel("mh_blocked_forward", "liipppppi")(input.numel() // features, features, outputs, *pointers, threads)
+    input, threads = input.contiguous(), _choose_threads(input, weight)
+    output, workspace = input.new_empty((*input.shape[:-1], outputs)), input.new_empty(_count_workspace_floats(threads))
+    pointers = input.data_ptr(), weight.data_ptr(), get_address(bias), output.data_ptr(), workspace.data_ptr()
+    load_kernel("mh_blocked_forward", "liipppppi")(input.numel() // features, features, outputs, *pointers, threads)
     return output
 
 
@@ -229,11 +235,11 @@ def _needs_gradient(input: Tensor, weight: Tensor, bias: Tensor | None) -> bool:
     )
 
 
-def _threads(input: Tensor, weight: Tensor) -> int:
+def _choose_threads(input: Tensor, weight: Tensor) -> int:
     threads = torch.get_num_threads()
-    return 1 if threads == 1 else max(1, min(threads, input.numel() * weight.shape[0] // _WORK_OF_A_THREAD))
+    return 1 if threads == 1 else max(1, min(threads, input.numel() * weight.shape[0] // _MIN_WORK_PER_THREAD))
 
 
 @functools.cache
-def _workspace_floats(threads: int) -> int:
-    return int(kernel("mh_blocked_workspace", "i", "l")(threads))
+def _count_workspace_floats(threads: int) -> int:
+    return int(load_kernel("mh_blocked_workspace", "i", "l")(threads))

@@ -14,12 +14,20 @@ from typing import Any, ClassVar
 from torch import nn
 
 from manyhands._internal.registry import Reference
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, UnknownName
 
-#: Algorithms of every operator: torch's own, and the one that `Operator.by_rule` names.
+#: Algorithms of every operator: torch's own, and the one that `Operator.suggest_algorithm` names.
 TORCH, AUTO = "torch", "auto"
 
 
+@keep_old_names(
+    algorithm_for="choose_algorithm",
+    by_rule="suggest_algorithm",
+    takes="supports",
+    use="set_algorithm",
+    workspaces="get_workspaces",
+)
 class Operator(nn.Module, ABC):
     """Base of the drop-in modules, e.g. ``class Conv2d(Operator, nn.Conv2d)``.
 
@@ -38,10 +46,10 @@ class Operator(nn.Module, ABC):
 
     def __init__(self, *args: Any, algorithm: str = AUTO, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.use(algorithm)
+        self.set_algorithm(algorithm)
 
     @abstractmethod
-    def takes(self, algorithm: str, *inputs: Any) -> bool:
+    def supports(self, algorithm: str, *inputs: Any) -> bool:
         """Return whether one of its own algorithms can compute this call. False for wrong inputs: torch reports them."""
 
     @abstractmethod
@@ -53,7 +61,7 @@ class Operator(nn.Module, ABC):
         """
 
     @abstractmethod
-    def by_rule(self, *inputs: Any) -> str:
+    def suggest_algorithm(self, *inputs: Any) -> str:
         """Return the exact algorithm that is likely to be fastest, by sizes alone; `TORCH` unless the gain is clear."""
 
     def traffic_B(self, algorithm: str, cache_B: int, *inputs: Any) -> tuple[float, float | None] | None:
@@ -68,19 +76,19 @@ class Operator(nn.Module, ABC):
         if algorithm not in (names := (AUTO, TORCH, *cls.algorithms)):
             raise UnknownName(f"algorithm of {cls.__name__}", str(algorithm), names)
 
-    def use(self, algorithm: str) -> None:
+    def set_algorithm(self, algorithm: str) -> None:
         """Compute by this algorithm from now on."""
         self.check_name(algorithm)
         self.algorithm = algorithm
 
-    def algorithm_for(self, *inputs: Any) -> str:
+    def choose_algorithm(self, *inputs: Any) -> str:
         """Return the algorithm that computes this call. ``forward`` begins with it."""
-        algorithm = self.by_rule(*inputs) if self.algorithm == AUTO else self.algorithm
-        return algorithm if algorithm == TORCH or self.takes(algorithm, *inputs) else TORCH
+        algorithm = self.suggest_algorithm(*inputs) if self.algorithm == AUTO else self.algorithm
+        return algorithm if algorithm == TORCH or self.supports(algorithm, *inputs) else TORCH
 
-    def workspaces(self, *inputs: Any) -> Mapping[str, int]:
+    def get_workspaces(self, *inputs: Any) -> Mapping[str, int]:
         """Return the workspace of each of its own algorithms that supports this call."""
-        return {name: self.workspace_B(name, *inputs) for name in self.algorithms if self.takes(name, *inputs)}
+        return {name: self.workspace_B(name, *inputs) for name in self.algorithms if self.supports(name, *inputs)}
 
     def __prepare_scriptable__(self) -> None:
         raise BadInput(

@@ -3,9 +3,9 @@
 Importing this package does not import torch.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-optimizer_classes = Catalogue(
+optimizer_classes = Registry(
     "optimizer",
     {
         "sgd": "torch.optim:SGD",
@@ -26,7 +26,7 @@ optimizer_classes = Catalogue(
     },
 )
 
-schedule_classes = Catalogue(
+schedule_classes = Registry(
     "schedule",
     {
         "constant": "torch.optim.lr_scheduler:ConstantLR",

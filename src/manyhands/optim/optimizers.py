@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from manyhands._internal.factories import call, label
+from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.torch_compat import adding_groups_without_compiler
 from manyhands.errors import BadInput, Problem
@@ -31,7 +31,7 @@ OptimizerSpec = str | Callable[..., Optimizer]
 #: Optimizers in which every element of the update depends only on that element of parameter, gradient and state, and on
 #: scalars that are the same for all (step count, learning rate). The list was read from torch 2.13's source and tested
 #: by updating in slices. The default and ``foreach`` forms are bit-identical however the parameters are divided,
-#: ``fused`` ones if the bounds are multiples of `SLICE`. Left out: Adafactor (row and column means), Muon
+#: ``fused`` ones if the bounds are multiples of `FUSED_SLICE_ALIGNMENT`. Left out: Adafactor (row and column means), Muon
 #: (orthogonalizes a matrix), LBFGS (inner products), SparseAdam (sparse gradients). A subclass may do anything, so its
 #: own ``elementwise`` attribute decides.
 ELEMENTWISE: frozenset[type[Optimizer]] = frozenset(
@@ -52,7 +52,7 @@ ELEMENTWISE: frozenset[type[Optimizer]] = frozenset(
 
 #: Slices for fused CPU kernels must begin at multiples of this many elements. After the last whole vector a kernel
 #: rounds differently (no fused multiply-add), so other bounds change the last bits. Covers AVX-512 unrolled; tested.
-SLICE = 64
+FUSED_SLICE_ALIGNMENT = 64
 
 
 def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float | None = None) -> Optimizer:
@@ -76,19 +76,19 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
         if isinstance(spec, str):
             parsed = parse_call(spec, kind="optimizer")
             name, factory = parsed.name, optimizer_classes.load(parsed.name)
-            _refuse_live(factory, name)
+            _reject_instance(factory, name)
             arguments, options = parsed.args, parsed.kwargs
         else:
-            name, factory, arguments, options = label(spec), spec, (), {}
-        names = _parameters_of(factory)
+            name, factory, arguments, options = get_spec_label(spec), spec, (), {}
+        names = _get_required_parameters(factory)
         if "named_parameters" in names and named_params is not None:
             options = {**options, "named_parameters": named_params}
         if names != ["named_parameters"]:
             arguments = (params, *arguments)
         with adding_groups_without_compiler():
-            optimizer = call("optimizer", name, factory, arguments, options)
+            optimizer = call_factory("optimizer", name, factory, arguments, options)
     except (TypeError, ValueError) as e:  # torch's errors for bad values: "Invalid learning rate: -1"
-        raise BadInput(f"optimizer {spec if isinstance(spec, str) else label(spec)}: {e}.") from e
+        raise BadInput(f"optimizer {spec if isinstance(spec, str) else get_spec_label(spec)}: {e}.") from e
     if not isinstance(optimizer, Optimizer):
         raise BadInput(
             f"optimizer {name} returned a {type(optimizer).__name__}; the rule is: an optimizer factory takes "
@@ -101,7 +101,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
 
 def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:
     """Return ``spec`` with the learning rate ``lr``; unchanged if ``lr`` is None."""
-    _refuse_live(spec, "optimizer")
+    _reject_instance(spec, "optimizer")
     if lr is None:
         return spec
     if isinstance(spec, str):
@@ -112,13 +112,13 @@ def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:
     parameters = inspect.signature(spec).parameters
     if "lr" not in parameters and not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         raise BadInput(
-            f"lr={lr} cannot be given to optimizer {label(spec)}, which has no parameter lr; set it in the factory, or "
+            f"lr={lr} cannot be given to optimizer {get_spec_label(spec)}, which has no parameter lr; set it in the factory, or "
             "use one that has it, such as functools.partial(torch.optim.SGD)."
         )
     return functools.partial(spec, lr=lr)
 
 
-def _refuse_live(spec: Any, name: str) -> None:
+def _reject_instance(spec: Any, name: str) -> None:
     if isinstance(spec, str) or (callable(spec) and not isinstance(spec, Optimizer)):
         return
     kind, rate = type(spec).__name__, "1e-3"
@@ -135,7 +135,7 @@ def _refuse_live(spec: Any, name: str) -> None:
     )
 
 
-def _parameters_of(factory: Callable[..., Any]) -> list[str]:
+def _get_required_parameters(factory: Callable[..., Any]) -> list[str]:
     """Return the required parameters of a factory, and ``named_parameters``."""
     try:
         parameters = inspect.signature(factory).parameters.values()
@@ -150,7 +150,7 @@ def _declares_elementwise(factory: Any) -> bool:
     return isinstance(factory, functools.partial) and _declares_elementwise(factory.func)
 
 
-def trial(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> Optimizer:
+def build_probe(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> Optimizer:
     """Build a throwaway optimizer from ``spec``, to read its properties before there is a model.
 
     Its parameters are those of a temporary layer with a 2×2 matrix. If a user's factory fails with that, because it
@@ -182,7 +182,7 @@ def is_adaptive(optimizer: Optimizer) -> bool:
     return not isinstance(optimizer, (torch.optim.SGD, torch.optim.ASGD))
 
 
-def gradients_problem(optimizer: Optimizer) -> Problem | None:
+def find_gradient_problem(optimizer: Optimizer) -> Problem | None:
     """Return a problem if the optimizer needs gradients that a step does not compute, else None."""
     if isinstance(optimizer, torch.optim.SparseAdam):
         return Problem(

@@ -12,7 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from manyhands._internal.factories import call, label
+from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
 from manyhands.errors import BadInput
 from manyhands.optim import schedule_classes
@@ -27,7 +27,7 @@ def build(spec: ScheduleSpec | None, optimizer: Optimizer, *, steps: int | None 
         build("onecycle(max_lr=0.1)", optimizer, steps=600)
         build(lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda step: 0.9**step), optimizer)
 
-    ``steps`` is the length of the run; it is the default of ``T_max`` and ``total_steps``.
+    ``steps`` is the length of the run; it is the default of ``T_max`` and ``count_total_steps``.
     """
     if spec is None:
         return None
@@ -37,16 +37,18 @@ def build(spec: ScheduleSpec | None, optimizer: Optimizer, *, steps: int | None 
             "callable that takes the optimizer: functools.partial(torch.optim.lr_scheduler.StepLR, step_size=100)"
         )
     schedule: Any
-    name = label(spec)
+    name = get_spec_label(spec)
     try:
         if isinstance(spec, str):
             parsed = parse_call(spec, kind="schedule")
             name, factory = parsed.name, schedule_classes.load(parsed.name)
             has_length = {"epochs", "steps_per_epoch"} & set(parsed.kwargs)  # onecycle's other options for its length
             offered = {"T_max": steps, "total_steps": None if has_length else steps}
-            schedule = call("schedule", name, factory, [optimizer, *parsed.args], parsed.kwargs, offered=offered)
+            schedule = call_factory(
+                "schedule", name, factory, [optimizer, *parsed.args], parsed.kwargs, offered=offered
+            )
         else:
-            schedule = call("schedule", name, spec, [optimizer])
+            schedule = call_factory("schedule", name, spec, [optimizer])
     except (TypeError, ValueError) as e:
         raise BadInput(f"schedule {name}: {e}.") from e
     if not isinstance(schedule, LRScheduler) or isinstance(schedule, ReduceLROnPlateau):

@@ -20,7 +20,7 @@ element by element and in place, with torch's operations in torch's order, so re
 for bit. The caller provides the state, so it may lie in memory that several processes share; θ, g and state may be
 whole vectors or rows of a table. State begins as zeros; a rule that needs other initial values sets them at t = 1.
 
-A parameter server supports the first three (`rule_of`), an update in slices all of them (`vector_rule_of`).
+A parameter server supports the first three (`find_server_rule`), an update in slices all of them (`find_local_rule`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from manyhands._internal.torch_compat import has_global_step_hooks, has_step_hoo
 
 #: ``rule(θ, g, state, t, group)``: ``group`` is the optimizer's parameter group, read at every update. ``state`` has
 #: vectors, then numbers (tensors without dims) that are the same for all elements.
-Apply = Callable[[Tensor, Tensor, Sequence[Tensor], int, Mapping[str, Any]], None]
+UpdateFunction = Callable[[Tensor, Tensor, Sequence[Tensor], int, Mapping[str, Any]], None]
 
 
 def _apply_decay(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
@@ -74,7 +74,7 @@ def adagrad_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
     theta.addcdiv_(g, squares.sqrt().add_(group["eps"]), value=-rate)
 
 
-def _moments(g: Tensor, first: Tensor, second: Tensor, group: Mapping[str, Any]) -> None:
+def _update_moments(g: Tensor, first: Tensor, second: Tensor, group: Mapping[str, Any]) -> None:
     """Update Adam's running means of the gradient and of its square."""
     beta1, beta2 = group["betas"]
     first.lerp_(g, 1 - beta1)
@@ -86,7 +86,7 @@ def adam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
     (beta1, beta2), lr = group["betas"], group["lr"]
     g = _apply_decay(theta, g, group)
     first, second, *largest = state
-    _moments(g, first, second, group)
+    _update_moments(g, first, second, group)
     for max_second in largest:
         second = torch.maximum(max_second, second, out=max_second)
     correction1, correction2 = 1 - beta1 ** float(t), 1 - beta2 ** float(t)
@@ -139,7 +139,7 @@ def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Map
         product.fill_(1)
     mu, next_mu = (beta1 * (1.0 - 0.5 * (0.96 ** (step * decay))) for step in (float(t), float(t) + 1))
     product *= mu
-    _moments(g, first, second, group)
+    _update_moments(g, first, second, group)
     size = second.div(1 - beta2 ** float(t)).sqrt().add_(group["eps"])
     product_so_far = product.item()
     theta.addcdiv_(g, size, value=-lr * (1.0 - mu) / (1.0 - product_so_far))
@@ -151,7 +151,7 @@ def radam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Map
     (beta1, beta2), step = group["betas"], float(t)
     g = _apply_decay(theta, g, group)
     first, second = state
-    _moments(g, first, second, group)
+    _update_moments(g, first, second, group)
     correction2 = 1 - beta2**step
     change = (first / (1 - beta1**step)).mul_(group["lr"])
     rho_inf = 2 / (1 - beta2) - 1
@@ -195,12 +195,12 @@ def asgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
 
 
 @dataclass(frozen=True)
-class VectorRule:
+class UpdateRule:
     """One of the functions above, with torch's names for its state: vectors, then scalars."""
 
-    apply: Apply
+    apply: UpdateFunction
     vectors: tuple[str, ...]
-    numbers: tuple[str, ...] = ()
+    scalars: tuple[str, ...] = ()
 
     @property
     def slots(self) -> int:
@@ -209,21 +209,21 @@ class VectorRule:
 
 
 #: The rule of each optimizer with default options. Subclasses have none, since they may override anything.
-_RULES: dict[type[torch.optim.Optimizer], VectorRule] = {
-    torch.optim.SGD: VectorRule(sgd_, ()),
-    torch.optim.Adagrad: VectorRule(adagrad_, ("sum",)),
-    torch.optim.Adam: VectorRule(adam_, ("exp_avg", "exp_avg_sq")),
-    torch.optim.AdamW: VectorRule(adam_, ("exp_avg", "exp_avg_sq")),
-    torch.optim.RMSprop: VectorRule(rmsprop_, ("square_avg",)),
-    torch.optim.Adadelta: VectorRule(adadelta_, ("square_avg", "acc_delta")),
-    torch.optim.Adamax: VectorRule(adamax_, ("exp_avg", "exp_inf")),
-    torch.optim.NAdam: VectorRule(nadam_, ("exp_avg", "exp_avg_sq"), ("mu_product",)),
-    torch.optim.RAdam: VectorRule(radam_, ("exp_avg", "exp_avg_sq")),
-    torch.optim.Rprop: VectorRule(rprop_, ("prev", "step_size")),
-    torch.optim.ASGD: VectorRule(asgd_, ("ax",), ("eta", "mu")),
+_RULES: dict[type[torch.optim.Optimizer], UpdateRule] = {
+    torch.optim.SGD: UpdateRule(sgd_, ()),
+    torch.optim.Adagrad: UpdateRule(adagrad_, ("sum",)),
+    torch.optim.Adam: UpdateRule(adam_, ("exp_avg", "exp_avg_sq")),
+    torch.optim.AdamW: UpdateRule(adam_, ("exp_avg", "exp_avg_sq")),
+    torch.optim.RMSprop: UpdateRule(rmsprop_, ("square_avg",)),
+    torch.optim.Adadelta: UpdateRule(adadelta_, ("square_avg", "acc_delta")),
+    torch.optim.Adamax: UpdateRule(adamax_, ("exp_avg", "exp_inf")),
+    torch.optim.NAdam: UpdateRule(nadam_, ("exp_avg", "exp_avg_sq"), ("mu_product",)),
+    torch.optim.RAdam: UpdateRule(radam_, ("exp_avg", "exp_avg_sq")),
+    torch.optim.Rprop: UpdateRule(rprop_, ("prev", "step_size")),
+    torch.optim.ASGD: UpdateRule(asgd_, ("ax",), ("eta", "mu")),
 }
 #: The state vector that an option adds to a rule, in the order in which the rules expect them.
-_OPTIONAL_VECTORS: dict[Apply, dict[str, str]] = {
+_OPTIONAL_VECTORS: dict[UpdateFunction, dict[str, str]] = {
     sgd_: {"momentum": "momentum_buffer"},
     adam_: {"amsgrad": "max_exp_avg_sq"},
     rmsprop_: {"momentum": "momentum_buffer", "centered": "grad_avg"},
@@ -232,7 +232,7 @@ _OPTIONAL_VECTORS: dict[Apply, dict[str, str]] = {
 SERVER_RULES = (sgd_, adagrad_, adam_)
 
 
-def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> VectorRule | None:
+def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> UpdateRule | None:
     """Return the rule for a parameter group; None if there is none, or if it would skip the optimizer's own hooks."""
     rule = _RULES.get(type(optimizer))
     if rule is None or has_step_hooks(optimizer) or options.get("differentiable"):
@@ -243,7 +243,7 @@ def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> 
     return replace(rule, vectors=(*rule.vectors, *optional))
 
 
-def vector_rule_of(optimizer: torch.optim.Optimizer, group: int = 0, *, fused: bool = False) -> VectorRule | None:
+def find_local_rule(optimizer: torch.optim.Optimizer, group: int = 0, *, fused: bool = False) -> UpdateRule | None:
     """Return the rule that equals ``optimizer.step()`` in this process bit for bit; None if torch has to run the step.
 
     Torch runs it if there are global step hooks, and in the variants that round differently: ``fused``, ``foreach``
@@ -260,7 +260,7 @@ def vector_rule_of(optimizer: torch.optim.Optimizer, group: int = 0, *, fused: b
     return None if options.get("foreach") and rule.apply is not sgd_ else rule
 
 
-def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> VectorRule | None:
+def find_server_rule(optimizer: torch.optim.Optimizer, group: int = 0) -> UpdateRule | None:
     """Return the rule that a parameter server applies instead of ``optimizer``; None if servers do not support it.
 
     A server cannot fall back to torch's step, so it accepts ``foreach`` and ``capturable``, and global step hooks,
@@ -273,6 +273,6 @@ def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> VectorRule | No
     return None if any(options.get(name) for name in ("maximize", "amsgrad", "fused")) else rule
 
 
-def served(optimizer: torch.optim.Optimizer) -> bool:
+def is_supported_by_server(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether a parameter server can apply ``optimizer``."""
-    return all(rule_of(optimizer, i) is not None for i in range(len(optimizer.param_groups)))
+    return all(find_server_rule(optimizer, i) is not None for i in range(len(optimizer.param_groups)))

@@ -5,13 +5,13 @@ Start with `cut.Cut`, the interface that every partition implements. `partitions
 is part of the partition, which is why they are not in ``strategies``.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-partitions = Catalogue(
+partitions = Registry(
     "partition",
     {
-        "data": "manyhands.parallelism.data_parallel:Undivided",
-        "tensor": "manyhands.parallelism.tensor.cut:LayerCut",
+        "data": "manyhands.parallelism.data_parallel:DataParallelCut",
+        "tensor": "manyhands.parallelism.tensor.cut:TensorParallelCut",
         "pipeline": "manyhands.parallelism.pipeline.cut:PipelineCut",
     },
 )
@@ -19,7 +19,7 @@ partitions = Catalogue(
 #: The partition along the data axis that ``shard=2`` and ``shard=3`` select.
 SHARDED = "manyhands.parallelism.sharded.cut:ShardCut"
 
-cut_strategies = Catalogue(
+cut_strategies = Registry(
     "strategy",
     {
         "pipedream": "manyhands.parallelism.pipeline.asynchronous.strategy:PipeDream",

@@ -1,6 +1,6 @@
 """The interface for every way to partition a model among workers.
 
-A plan's options (`Asked`) select one `Cut`. It validates them, fits the partition to a model, gives each rank its
+A plan's options (`CutOptions`) select one `Cut`. It validates them, fits the partition to a model, gives each rank its
 part, and estimates each rank's memory and traffic. Code outside this package never checks a partition's class.
 
 A new partition is one class in one file, named as ``my_pkg.module:Name`` or registered in:
@@ -22,25 +22,26 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import Mesh, shares
+from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.data.dataset import Dataset
 from manyhands.errors import Problem
-from manyhands.interfaces import Block, Setting, Strategy
-from manyhands.parallelism.common.inspection import batch_norms, tensors_in
-from manyhands.parallelism.common.single_rank import LoneRank
+from manyhands.interfaces import Block, PlanContext, Strategy
+from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.replica.data_replica import DataReplica
 
 if TYPE_CHECKING:
-    from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+    from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 
 #: Called as ``(model, optimizer, loss, comm, **options)``; returns the replica of this rank's part of the model.
-MakesReplica = Callable[..., DataReplica]
+ReplicaFactory = Callable[..., DataReplica]
 
 
 @dataclass(frozen=True)
-class Asked:
+class CutOptions:
     """The options of a plan that determine how the model is partitioned."""
 
     strategy: Strategy
@@ -84,55 +85,68 @@ class Workload:
 
 
 @dataclass(frozen=True)
-class Division:
+class LocalPartition:
     """One rank's part of a model that was partitioned in place."""
 
-    replica: MakesReplica
+    replica: ReplicaFactory
     #: By name, the local shard of each of the user's tensors that is partitioned.
     blocks: Mapping[str, Block] = field(default_factory=dict)
     stages: tuple[int, ...] = (0,)
     nodes: tuple[str, ...] = ()  # of an AMPNet graph
 
 
-class Held(NamedTuple):
+class RankOutline(NamedTuple):
     """One rank's part of a copy of the model, and the bytes that the rank would send in a step."""
 
     rank: int
     model: nn.Module  # has only this rank's parameters
-    division: Division
+    division: LocalPartition
     sent_B: int  # payload of the partition in one step
     keeps_parameters: bool = False  # parameters are whole; only gradients and optimizer state are sharded
 
 
+@keep_old_names(
+    divides="is_partitioned",
+    in_step="runs_in_lockstep",
+    needs_the_loop="user_loop_unsupported_reason",
+    outline="outline_ranks",
+    problems="find_problems",
+    rows="max_local_batch_size",
+    sent_by_stage="estimate_stage_traffic_B",
+    share="replica_batch_size",
+    stages="build_stages",
+    stashed="count_stashed_versions",
+    units_B="estimate_gathered_B",
+)
 @dataclass(frozen=True)
 class Cut(ABC):
     """Base class for ways to partition a model among workers; see the module docstring."""
 
-    asked: Asked
+    asked: CutOptions
 
     #: The axis of the mesh along which ranks get different parts, if a plan's ``tensor`` names this class.
     axis: ClassVar[str] = "tensor"
     #: Why this partition cannot run in a user's loop (`manyhands.join`); empty if it can.
-    needs_the_loop: ClassVar[str] = "this partition runs forward and backward passes itself."
+    user_loop_unsupported_reason: ClassVar[str] = "this partition runs forward and backward passes itself."
 
     def __str__(self) -> str:
         """Return the plan's option that selects this partition."""
         return str(self.asked.mesh)
 
     @property
-    def divides(self) -> bool:
+    def is_partitioned(self) -> bool:
         """Whether some worker holds less than the whole model with its gradients."""
         return True
 
     @property
-    def in_step(self) -> bool:
+    def runs_in_lockstep(self) -> bool:
         """Whether all workers run the whole model in lockstep, so that a forward pass may gather from other ranks."""
         return False
 
     @property
     def supports_engine(self) -> bool:
         """Whether the engine that the plan names, if it is not eager, can compute a worker's part of the model."""
-        return not self.divides
+        return not self.is_partitioned
 
     @property
     def micro_batches(self) -> int:
@@ -140,34 +154,34 @@ class Cut(ABC):
         return 1 if self.asked.micro_batches is None else self.asked.micro_batches
 
     @property
-    def schedule(self) -> Schedule | None:
+    def schedule(self) -> PipelineSchedule | None:
         """The order in which stages compute micro-batches; None without a pipeline."""
         return None
 
-    def rows(self, batch: int) -> int:
+    def max_local_batch_size(self, batch: int) -> int:
         """Return the largest number of samples of a global ``batch`` that one worker processes."""
-        if self.asked.strategy.whole_batch:
+        if self.asked.strategy.uses_whole_batch:
             return batch
-        return max(shares(batch, self.asked.mesh["data"])[0][1], 1)
+        return max(split_evenly(batch, self.asked.mesh["data"])[0][1], 1)
 
-    def stashed(self, stage: int) -> int:
+    def count_stashed_versions(self, stage: int) -> int:
         """Return how many older versions of its parameters ``stage`` keeps."""
         return 0
 
-    def units_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
+    def estimate_gathered_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
         """Return the bytes of gathered parameters: those of the largest unit, and those kept for the whole step."""
         return 0, 0
 
     # -- before anything starts ----------------------------------------------------------------------------------------
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def find_problems(self, setting: PlanContext) -> list[Problem]:
         """Return the problems with the options that can be found without the model."""
         strategy = self.asked.strategy
         mesh = self.asked.mesh
         problems = []
         axes = [axis for axis in mesh if axis != "data" and mesh[axis] > 1]
-        by_stage = strategy.bears_stages and axes == ["pipeline"] and setting.servers_in_memory
-        if axes and not (strategy.bears_cuts or by_stage):
+        by_stage = strategy.supports_pipeline and axes == ["pipeline"] and setting.servers_in_memory
+        if axes and not (strategy.supports_model_parallel or by_stage):
             problems.append(
                 Problem(
                     f"{strategy} on {mesh}",
@@ -176,7 +190,7 @@ class Cut(ABC):
                 )
             )
         if axes and not setting.elementwise:
-            problems.append(of_whole_tensors(str(mesh)))
+            problems.append(make_whole_tensor_problem(str(mesh)))
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
@@ -190,52 +204,52 @@ class Cut(ABC):
     # -- in a run ------------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         """Reduce ``model`` to this rank's part, in place. Collective; all ranks start with the same parameters."""
 
     # -- memory and traffic --------------------------------------------------------------------------------------------
 
-    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+    def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the modules that a batch passes through, as partitioned for ``comm``; ``model`` is not changed."""
         part = copy.deepcopy(model)
         self.divide(part, workload, comm)
         return [part]
 
-    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+    def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         """Yield what each of ``ranks`` will hold and send; ``model`` is not changed."""
         sent_B: dict[int, list[int]] = {}  # for each position along `axis`, the payload of each stage
         for rank in ranks:
-            comm = LoneRank.on(self.asked.mesh, rank)
-            position = comm.over(frozenset({self.axis})).rank
+            comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)
+            position = comm.get_axis_group(frozenset({self.axis})).rank
             if position not in sent_B:
-                sent_B[position] = self.sent_by_stage(model, workload, comm)
+                sent_B[position] = self.estimate_stage_traffic_B(model, workload, comm)
             part = copy.deepcopy(model)
             division = self.divide(part, workload, comm)
-            yield Held(rank, part, division, sum(sent_B[position][stage] for stage in division.stages))
+            yield RankOutline(rank, part, division, sum(sent_B[position][stage] for stage in division.stages))
 
-    def sent_by_stage(self, model: nn.Module, workload: Workload, comm: LoneRank) -> list[int]:
+    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
         """Estimate the bytes that each stage sends in a step, by extrapolating from two small batches.
 
         It grows linearly with the samples. Both passes have a multiple of the number of ranks, so that no share is
         rounded.
         """
         probe_rows = self.asked.mesh[self.axis]
-        rows = self.share(workload)
-        stages = self.stages(model, workload, comm)
+        rows = self.replica_batch_size(workload)
+        stages = self.build_stages(model, workload, comm)
         small_batch_B, large_batch_B = (
-            _passed_B(stages, workload.inputs(n), comm) for n in (probe_rows, 2 * probe_rows)
+            _measure_stage_traffic_B(stages, workload.inputs(n), comm) for n in (probe_rows, 2 * probe_rows)
         )
         return [
             small_B + (rows - probe_rows) * (large_B - small_B) // probe_rows
             for small_B, large_B in zip(small_batch_B, large_batch_B, strict=True)
         ]
 
-    def share(self, workload: Workload) -> int:
+    def replica_batch_size(self, workload: Workload) -> int:
         """Return the number of samples of a batch that the first replica gets."""
-        return max(min(len(workload.train), shares(workload.batch_size, self.asked.mesh["data"])[0][1]), 1)
+        return max(min(len(workload.train), split_evenly(workload.batch_size, self.asked.mesh["data"])[0][1]), 1)
 
 
-def of_whole_tensors(what: str) -> Problem:
+def make_whole_tensor_problem(what: str) -> Problem:
     """Return the problem to report when an optimizer needs whole tensors but workers hold shards."""
     return Problem(
         f"{what} with an optimizer that looks at whole tensors",
@@ -244,24 +258,24 @@ def of_whole_tensors(what: str) -> Problem:
     )
 
 
-def _passed_B(stages: Sequence[nn.Module], inputs: Any, comm: LoneRank) -> list[int]:
+def _measure_stage_traffic_B(stages: Sequence[nn.Module], inputs: Any, comm: DryRunCommunicator) -> list[int]:
     """Measure the bytes that each stage sends in its own collectives and to its neighbors, forward and backward."""
     stages_B = []
     value = inputs
     with torch.random.fork_rng(devices=[]):
         for k, stage in enumerate(stages):
-            batch_norms(stage).eval()  # a share may have one sample
+            find_batch_norms(stage).eval()  # a share may have one sample
             before = comm.counters.sent_B("cut")
-            received = tree_map_only(Tensor, _leaf, value) if k else value
+            received = tree_map_only(Tensor, _detach_as_leaf, value) if k else value
             value = stage(received)
-            outputs = tensors_in(value)
+            outputs = collect_tensors(value)
             roots = [x for x in outputs if x.requires_grad]
             torch.autograd.backward(roots, [torch.ones_like(x) for x in roots])
             forward_B = sum(x.nbytes for x in outputs) if k + 1 < len(stages) else 0
-            backward_B = sum(x.nbytes for x in tensors_in(received) if x.requires_grad) if k else 0
+            backward_B = sum(x.nbytes for x in collect_tensors(received) if x.requires_grad) if k else 0
             stages_B.append(comm.counters.sent_B("cut") - before + forward_B + backward_B)
     return stages_B
 
 
-def _leaf(x: Tensor) -> Tensor:
+def _detach_as_leaf(x: Tensor) -> Tensor:
     return x.detach().requires_grad_(x.is_floating_point())

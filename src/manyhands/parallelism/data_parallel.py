@@ -9,46 +9,48 @@ from typing import ClassVar
 
 from torch import nn
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
-from manyhands.parallelism.common.single_rank import LoneRank
-from manyhands.parallelism.cut import Cut, Division, Workload
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.cut import Cut, LocalPartition, Workload
 from manyhands.replica.data_replica import DataReplica
 
 
+@keep_old_names(cut_layers="partition_layers")
 @dataclass(frozen=True)
-class Undivided(Cut):
+class DataParallelCut(Cut):
     """Replicates the whole model on every worker."""
 
-    needs_the_loop: ClassVar[str] = ""
+    user_loop_unsupported_reason: ClassVar[str] = ""
 
     @property
-    def divides(self) -> bool:
+    def is_partitioned(self) -> bool:
         """Whether the mesh has an axis other than data."""
         return any(self.asked.mesh[axis] > 1 for axis in self.asked.mesh if axis != "data")
 
     @property
-    def in_step(self) -> bool:
+    def runs_in_lockstep(self) -> bool:
         return self.asked.strategy.averages_gradients
 
-    def cut_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
+    def partition_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
         """Partition layers in place and return this rank's shards; this class partitions none. Collective."""
         return {}
 
-    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
-        blocks = self.cut_layers(model, workload, comm)
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
+        blocks = self.partition_layers(model, workload, comm)
         replica = functools.partial(
             DataReplica,
             micro_batches=self.micro_batches,
-            sparse=self.asked.strategy.sparse,
+            sparse=self.asked.strategy.supports_sparse_gradients,
             blocks=blocks,
-            in_step=self.in_step,
+            in_step=self.runs_in_lockstep,
             engine=self.asked.engine,
         )
-        return Division(replica, blocks)
+        return LocalPartition(replica, blocks)
 
-    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
-        return super().stages(model, workload, comm) if self.divides else [model]
+    def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+        return super().build_stages(model, workload, comm) if self.is_partitioned else [model]
 
-    def sent_by_stage(self, model: nn.Module, workload: Workload, comm: LoneRank) -> list[int]:
-        return super().sent_by_stage(model, workload, comm) if self.divides else [0]
+    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
+        return super().estimate_stage_traffic_B(model, workload, comm) if self.is_partitioned else [0]

@@ -3,11 +3,11 @@
 Start with `Plan` in `description`. `validation.resolve` decides every ``auto`` and reports every problem.
 """
 
-from manyhands.plan.context import WORKER_B as WORKER_B
-from manyhands.plan.context import Facts as Facts
-from manyhands.plan.description import Decided as Decided
+from manyhands.plan.context import WORKER_OVERHEAD_B as WORKER_OVERHEAD_B
+from manyhands.plan.context import PlanEnvironment as PlanEnvironment
 from manyhands.plan.description import Plan as Plan
-from manyhands.plan.description import strategy_from as strategy_from
-from manyhands.plan.placement import server_ranks as server_ranks
-from manyhands.plan.validation import Resolved as Resolved
+from manyhands.plan.description import ResolvedPlan as ResolvedPlan
+from manyhands.plan.description import parse_strategy as parse_strategy
+from manyhands.plan.placement import count_server_ranks as count_server_ranks
+from manyhands.plan.validation import PlanResolution as PlanResolution
 from manyhands.plan.validation import resolve as resolve

@@ -12,11 +12,11 @@ DEVICES = ("auto", "cpu", "cuda")
 ALLOCATORS = ("tuned", "plain")
 
 #: Memory that a forked worker adds, measured with torch 2.13: its own pages of the interpreter and of torch.
-WORKER_B = 30_000_000
+WORKER_OVERHEAD_B = 30_000_000
 
 
 @dataclass(frozen=True)
-class Facts:
+class PlanEnvironment:
     """The machine, the optimizer and the loss, as far as a plan depends on them."""
 
     cores: int
@@ -44,7 +44,7 @@ class Facts:
         return max(1, min(share, self.cores))
 
 
-class Problems(list[Problem]):
+class ProblemList(list[Problem]):
     """All problems of a plan, collected so that they can be reported together."""
 
     def add(self, asked: str, rule: str, cure: str) -> None:

@@ -10,8 +10,8 @@ import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from manyhands._internal.grammar import Call, format_call, format_value, parse_call
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.grammar import ParsedCall, format_call, format_value, parse_call
+from manyhands._internal.registry import Registry
 from manyhands.communication.compression import compressors
 from manyhands.data import datasets
 from manyhands.errors import BadInput
@@ -24,60 +24,60 @@ from manyhands.strategies import strategies
 from manyhands.strategies.robust import aggregations
 
 
-class Key(NamedTuple):
-    """One option of one spec, e.g. ``Key("compress", "dgc", "ratio")``."""
+class OptionKey(NamedTuple):
+    """One option of one spec, e.g. ``OptionKey("compress", "dgc", "ratio")``."""
 
     role: str
     name: str
     option: str
 
 
-Defaults = Mapping[Key, Any]
+Defaults = Mapping[OptionKey, Any]
 
 
-class Role(NamedTuple):
+class SpecRole(NamedTuple):
     """How the specs of one role are called."""
 
-    catalogue: Catalogue
+    registry: Registry
     leading: tuple[str, ...] = ()  # parameters that the caller passes before the spec's own positional values
     offered: tuple[str, ...] = ()  # parameters that the caller fills in unless the spec names them
     nested: Mapping[str, str] = {}  # options that hold specs themselves, and their roles
 
 
 ROLES = {
-    "model": Role(models, offered=("inputs", "classes")),
-    "data": Role(datasets, offered=("folder",)),
-    "loss": Role(loss_functions),
-    "optimizer": Role(optimizer_classes, leading=("params",), offered=("named_parameters",)),
-    "schedule": Role(schedule_classes, leading=("optimizer",), offered=("T_max", "total_steps")),
-    "strategy": Role(
-        Catalogue("strategy", {**strategies, **cut_strategies}),
+    "model": SpecRole(models, offered=("inputs", "classes")),
+    "data": SpecRole(datasets, offered=("folder",)),
+    "loss": SpecRole(loss_functions),
+    "optimizer": SpecRole(optimizer_classes, leading=("params",), offered=("named_parameters",)),
+    "schedule": SpecRole(schedule_classes, leading=("optimizer",), offered=("T_max", "total_steps")),
+    "strategy": SpecRole(
+        Registry("strategy", {**strategies, **cut_strategies}),
         nested={"compress": "compress", "aggregate": "aggregate", "server": "server"},
     ),
-    "compress": Role(compressors, nested={"of": "compress"}),
-    "aggregate": Role(aggregations),
-    "server": Role(optimizer_classes, leading=("params",)),
-    "pipeline": Role(schedules, leading=("ranks", "micro_batches")),
-    "tensor": Role(schemes, leading=("asked", "model", "group", "inputs")),
+    "compress": SpecRole(compressors, nested={"of": "compress"}),
+    "aggregate": SpecRole(aggregations),
+    "server": SpecRole(optimizer_classes, leading=("params",)),
+    "pipeline": SpecRole(schedules, leading=("ranks", "micro_batches")),
+    "tensor": SpecRole(schemes, leading=("asked", "model", "group", "inputs")),
 }
 
 
-class Option(NamedTuple):
+class SpecOption(NamedTuple):
     """The value of an option, and whether its spec names it."""
 
-    key: Key
+    key: OptionKey
     value: Any
     is_given: bool
 
 
-def iter_options(table: Mapping[str, Any]) -> Iterator[Option]:
+def iter_options(table: Mapping[str, Any]) -> Iterator[SpecOption]:
     """Yield all options of the specs in ``table``, also of nested ones; those left out have their current defaults."""
     for role, text in table.items():
         if (call := _parse(role, text)) is None:
             continue
         given, left_out = _split_options(role, call)
         for option, value in (given | left_out).items():
-            yield Option(Key(role, call.name, option), value, option in given)
+            yield SpecOption(OptionKey(role, call.name, option), value, option in given)
             if option in ROLES[role].nested:
                 yield from iter_options({ROLES[role].nested[option]: value})
 
@@ -97,7 +97,7 @@ def _fill_spec(role: str, text: Any, defaults: Defaults) -> Any:
     given, left_out = _split_options(role, call)
     changed = {}
     for option, current in (given | left_out).items():
-        value = current if option in given else defaults.get(Key(role, call.name, option), current)
+        value = current if option in given else defaults.get(OptionKey(role, call.name, option), current)
         if option in ROLES[role].nested:
             value = _fill_spec(ROLES[role].nested[option], value, defaults)
         if format_value(value) != format_value(current):  # as text, because NaN differs from itself
@@ -117,12 +117,12 @@ def omit_defaults(role: str, text: Any, defaults: Defaults) -> Any:
     """
     if not defaults or (call := _parse(role, text)) is None:
         return text
-    _, current = _split_options(role, Call(call.name))
+    _, current = _split_options(role, ParsedCall(call.name))
     kept = {}
     for option, given in call.kwargs.items():
         nested = ROLES[role].nested.get(option)
         value = given if nested is None else omit_defaults(nested, given, defaults)
-        key = Key(role, call.name, option)
+        key = OptionKey(role, call.name, option)
         is_restored = key in defaults or value is not given
         if not is_restored or format_value(value) != format_value(defaults.get(key, current.get(option))):
             kept[option] = value
@@ -134,23 +134,25 @@ def format_defaults(defaults: Defaults) -> dict[str, list[str]]:
     grouped: dict[str, dict[str, dict[str, Any]]] = {}
     for key, value in defaults.items():
         grouped.setdefault(key.role, {}).setdefault(key.name, {})[key.option] = value
-    return {role: [str(Call(name, (), options)) for name, options in specs.items()] for role, specs in grouped.items()}
+    return {
+        role: [str(ParsedCall(name, (), options)) for name, options in specs.items()] for role, specs in grouped.items()
+    }
 
 
-def parse_defaults(table: Mapping[str, Any]) -> dict[Key, Any]:
+def parse_defaults(table: Mapping[str, Any]) -> dict[OptionKey, Any]:
     """Read the result of `format_defaults`."""
-    defaults: dict[Key, Any] = {}
+    defaults: dict[OptionKey, Any] = {}
     for role, texts in table.items():
         if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
             raise BadInput(f"defaults of {role}: {texts!r} must be a list of texts such as 'top_k(ratio=0.01)'.")
         for call in (parse_call(text, kind=f"defaults of {role}") for text in texts):
-            defaults |= {Key(role, call.name, option): value for option, value in call.kwargs.items()}
+            defaults |= {OptionKey(role, call.name, option): value for option, value in call.kwargs.items()}
     return defaults
 
 
-def _parse(role: str, text: Any) -> Call | None:
+def _parse(role: str, text: Any) -> ParsedCall | None:
     """Return the parsed spec; None for anything else, such as a number, a live object or tensor-parallel rules."""
-    if role not in ROLES or not isinstance(text, str | Call):
+    if role not in ROLES or not isinstance(text, str | ParsedCall):
         return None
     try:
         return parse_call(str(text))
@@ -158,11 +160,11 @@ def _parse(role: str, text: Any) -> Call | None:
         return None
 
 
-def _split_options(role: str, call: Call) -> tuple[dict[str, Any], dict[str, Any]]:
+def _split_options(role: str, call: ParsedCall) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the options that ``call`` gives, and the literal defaults of those that it leaves out."""
     rules = ROLES[role]
     try:
-        parameters = list(inspect.signature(rules.catalogue.load(call.name)).parameters.values())
+        parameters = list(inspect.signature(rules.registry.load(call.name)).parameters.values())
     except (BadInput, TypeError, ValueError):  # ``auto``, or a wrong name, which is reported where the spec is built
         return dict(call.kwargs), {}
     own = [p for p in parameters if p.name not in rules.leading]

@@ -9,10 +9,10 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands._internal.factories import described
+from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import check_length
-from manyhands._internal.registry import Catalogue
-from manyhands.communication.compression.compressor import compressor_from
+from manyhands._internal.registry import Registry
+from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
@@ -20,15 +20,15 @@ from manyhands.parallelism import cut_strategies
 from manyhands.strategies import strategies
 
 
-def strategy_from(value: str | Strategy) -> Strategy:
+def parse_strategy(value: str | Strategy) -> Strategy:
     """Parse a strategy from its text; `str` of the result parses back to an equal one."""
     if isinstance(value, Strategy):  # called many times for each plan of a search or study
         return value
-    registry = Catalogue("strategy", {**strategies, **cut_strategies})
-    return described("strategy", value, registry, Strategy, "synchronous")  # type: ignore[type-abstract]
+    registry = Registry("strategy", {**strategies, **cut_strategies})
+    return build_from_spec("strategy", value, registry, Strategy, "synchronous")  # type: ignore[type-abstract]
 
 
-def _mesh_from(text: str) -> Mesh:
+def _parse_mesh_option(text: str) -> Mesh:
     try:
         return parse_mesh(text)
     except ValueError:
@@ -93,13 +93,13 @@ class Plan:
                 check_length(value, kind=name)
             elif name in ("tensor", "pipeline") and value is not None:
                 raise BadInput(f"{name}={value!r}: it must be text. Quote it, or leave it out.")
-        object.__setattr__(self, "strategy", strategy_from(self.strategy))
+        object.__setattr__(self, "strategy", parse_strategy(self.strategy))
         if self.compress is not None and self.compress != "auto":
-            object.__setattr__(self, "compress", str(compressor_from(self.compress)))
+            object.__setattr__(self, "compress", str(parse_compressor(self.compress)))
         if isinstance(self.shares, list | tuple):
             object.__setattr__(self, "shares", ",".join(map(str, self.shares)))
         if isinstance(self.mesh, str):
-            object.__setattr__(self, "mesh", _mesh_from(self.mesh))
+            object.__setattr__(self, "mesh", _parse_mesh_option(self.mesh))
         elif self.mesh is not None and not isinstance(self.mesh, Mesh):
             raise BadInput(
                 f"mesh {self.mesh!r} is a {type(self.mesh).__name__}; it must be text such as 'data=2' or a Mesh, "
@@ -126,7 +126,7 @@ class Plan:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Decided(Plan):
+class ResolvedPlan(Plan):
     """A plan after `resolve`: fields that `Plan` accepts as text or None are objects or numbers here.
 
     ``compress``, ``engine`` and ``fetchers`` depend on the model or the data, and may stay ``auto`` until the API

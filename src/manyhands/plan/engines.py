@@ -10,9 +10,9 @@ from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
 from manyhands.engines import engines
 from manyhands.errors import BadInput, Problem, UnknownName
-from manyhands.plan.context import Facts, Problems
+from manyhands.plan.context import PlanEnvironment, ProblemList
 from manyhands.plan.description import Plan
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan.partitioning import build_cut
 
 #: An engine or compressor that is chosen automatically, once the model is known.
 AUTO = "auto"
@@ -20,32 +20,32 @@ AUTO = "auto"
 EAGER = "eager"
 
 
-def engine_for(plan: Plan, mesh: Mesh, device: str, facts: Facts, problems: Problems) -> str:
+def choose_plan_engine(plan: Plan, mesh: Mesh, device: str, facts: PlanEnvironment, problems: ProblemList) -> str:
     """Return the plan's engine after checking it; ``auto`` becomes ``eager`` if no other engine is possible.
 
     ``auto`` is always ``eager`` in a simulation, so that its result does not depend on the machine.
     """
     if plan.engine == AUTO:
-        return EAGER if facts.nodes is not None or problems_of("native", plan, mesh, device) else AUTO
+        return EAGER if facts.nodes is not None or find_engine_problems("native", plan, mesh, device) else AUTO
     if plan.engine != EAGER:
-        problems.extend(problems_of(plan.engine, plan, mesh, device))
+        problems.extend(find_engine_problems(plan.engine, plan, mesh, device))
     return plan.engine
 
 
-def problems_of(engine: str, plan: Plan, mesh: Mesh, device: str) -> Problems:
+def find_engine_problems(engine: str, plan: Plan, mesh: Mesh, device: str) -> ProblemList:
     """Return why ``engine`` (not ``eager``) cannot compute by ``plan``.
 
     A partitioned model gets such an engine only if the plan names it, so ``auto`` and searches keep eager there.
     """
     asked = f"engine={engine}"
     cure = "Use engine=auto or eager"
-    problems = Problems()
-    cut = cut_of(plan, mesh)
-    if not cut.supports_engine or cut.asked.strategy.updates_within:
+    problems = ProblemList()
+    cut = build_cut(plan, mesh)
+    if not cut.supports_engine or cut.asked.strategy.updates_during_passes:
         scope = "a whole model or whole pipeline stages" if engine == "native" else "the whole model on one worker"
         axes = "data and pipeline axes" if engine == "native" else "a data axis"
         problems.add(
-            f"{asked} with {f'strategy={plan.strategy}' if cut.asked.strategy.updates_within else cut}",
+            f"{asked} with {f'strategy={plan.strategy}' if cut.asked.strategy.updates_during_passes else cut}",
             f"this engine computes {scope}, with weights that do not change during a step.",
             f"{cure}, or a mesh with only {axes}, shard=0 or 1, and a strategy such as synchronous.",
         )
@@ -62,7 +62,7 @@ def problems_of(engine: str, plan: Plan, mesh: Mesh, device: str) -> Problems:
     return problems
 
 
-def check_name(engine: object) -> UnknownName | Problem | None:
+def find_engine_name_error(engine: object) -> UnknownName | Problem | None:
     """Return what is wrong with an engine's name: it must be in the table, or the user's ``my_pkg.module:Name``."""
     if engine in (AUTO, *engines):
         return None

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-from manyhands._internal.factories import call
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.factories import call_factory
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
 from manyhands.errors import Problem
-from manyhands.interfaces import Setting, Strategy
+from manyhands.interfaces import PlanContext, Strategy
 from manyhands.parallelism import SHARDED, partitions
-from manyhands.parallelism.cut import Asked, Cut
-from manyhands.parallelism.tensor import scheme_of, schemes
-from manyhands.plan.description import Plan, strategy_from
+from manyhands.parallelism.cut import Cut, CutOptions
+from manyhands.parallelism.tensor import parse_scheme, schemes
+from manyhands.plan.description import Plan, parse_strategy
 
 
-def cut_of(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = None) -> Cut:
+def build_cut(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = None) -> Cut:
     """Build the plan's `Cut`; ``mesh`` and ``strategy`` replace the plan's where those are not resolved yet."""
     if mesh is None:
         assert isinstance(plan.mesh, Mesh)
         mesh = plan.mesh
-    strategy = strategy or strategy_from(plan.strategy)
-    # Stage 1 is implemented by the strategy, and an invalid value is reported by `sharded`.
-    shard = plan.shard if plan.shard is not None and is_whole(plan.shard, 2) else 0
-    request = Asked(
+    strategy = strategy or parse_strategy(plan.strategy)
+    # Stage 1 is implemented by the strategy, and an invalid value is reported by `apply_shard_option`.
+    shard = plan.shard if plan.shard is not None and is_int_at_least(plan.shard, 2) else 0
+    request = CutOptions(
         strategy,
         mesh,
         tensor=plan.tensor,
@@ -32,11 +32,13 @@ def cut_of(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = Non
         recompute=plan.recompute,
         engine="eager" if plan.engine == "auto" else plan.engine,
     )
-    scheme = None if strategy.cut else scheme_of(plan.tensor)
+    scheme = None if strategy.cut else parse_scheme(plan.tensor)
     if scheme is not None and (scheme.name in schemes or ":" in scheme.name):
         scheme_class = schemes.load(scheme.name)
         if isinstance(scheme_class, type) and issubclass(scheme_class, Cut):  # others are functions that split layers
-            cut_scheme: Cut = call(schemes.kind, scheme.name, scheme_class, (request, *scheme.args), scheme.kwargs)
+            cut_scheme: Cut = call_factory(
+                schemes.kind, scheme.name, scheme_class, (request, *scheme.args), scheme.kwargs
+            )
             return cut_scheme
     by_axis = partitions[next((axis for axis in ("pipeline", "tensor") if mesh[axis] > 1), "data")]
     path = strategy.cut or (SHARDED if request.shard and mesh.size > 1 else by_axis)
@@ -44,9 +46,9 @@ def cut_of(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = Non
     return cut(request)
 
 
-def check_cuts(plan: Plan, mesh: Mesh, setting: Setting, strategy: Strategy, problems: list[Problem]) -> None:
+def check_cuts(plan: Plan, mesh: Mesh, setting: PlanContext, strategy: Strategy, problems: list[Problem]) -> None:
     """Add to ``problems`` what the plan's `Cut` does not support, and options for an axis that the mesh lacks."""
-    cut = cut_of(plan, mesh, strategy)
+    cut = build_cut(plan, mesh, strategy)
     for name, value, axis, rule in (
         ("tensor", plan.tensor, cut.axis, "the model is split among the ranks of the mesh's tensor axis."),
         ("pipeline", plan.pipeline, "pipeline", "the stages run on the ranks of the mesh's pipeline axis."),
@@ -55,22 +57,22 @@ def check_cuts(plan: Plan, mesh: Mesh, setting: Setting, strategy: Strategy, pro
         if value and axis != "data" and mesh[axis] == 1:
             fix = f"Add this axis, e.g. mesh={axis}=2 (--mesh {axis}=2), or leave {name} out."
             problems.append(Problem(f"{name}={value!r} on {mesh}", rule, fix))
-    problems.extend(cut.problems(setting))
+    problems.extend(cut.find_problems(setting))
 
 
-def sharded(plan: Plan, problems: list[Problem]) -> Strategy:
+def apply_shard_option(plan: Plan, problems: list[Problem]) -> Strategy:
     """Return the strategy with optimizer state sharded as ``plan.shard`` requests; append errors to ``problems``."""
     strategy = plan.strategy
     assert isinstance(strategy, Strategy)
     if plan.shard is None:
         return strategy
-    if not is_whole(plan.shard, 0) or plan.shard > 3:
+    if not is_int_at_least(plan.shard, 0) or plan.shard > 3:
         rule = "0 divides nothing among workers, 1 optimizer state, 2 also gradients, 3 also parameters."
         problems.append(Problem(f"shard={plan.shard!r}", rule, "Use shard=1, 2 or 3."))
         return strategy
-    changed = strategy.with_state_shared(plan.shard > 0)
+    changed = strategy.with_sharded_state(plan.shard > 0)
     if changed is not None:
-        if strategy == strategy.with_state_shared(plan.shard == 0):
+        if strategy == strategy.with_sharded_state(plan.shard == 0):
             problems.append(
                 Problem(f"shard={plan.shard} with {strategy}", "they contradict each other.", "Give only one of them.")
             )

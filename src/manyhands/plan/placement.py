@@ -7,96 +7,96 @@ import itertools
 from collections.abc import Iterator
 
 from manyhands._internal.limits import MAX_WORKERS_IN_PROCESS
-from manyhands._internal.number_checks import is_whole
-from manyhands.communication import transport_named, transports
+from manyhands._internal.number_checks import is_int_at_least
+from manyhands.communication import get_transport, transports
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transport import Transport
-from manyhands.communication.transports import ALONE, AUTOMATIC, SIMULATED
+from manyhands.communication.transports import AUTO_ORDER, SIMULATED, SINGLE_WORKER
 from manyhands.errors import BadInput
-from manyhands.interfaces import Setting
+from manyhands.interfaces import PlanContext
 from manyhands.parallelism import partitions
-from manyhands.plan.context import DEVICES, WORKER_B, Facts, Problems
-from manyhands.plan.description import Decided, Plan, strategy_from
+from manyhands.plan.context import DEVICES, WORKER_OVERHEAD_B, PlanEnvironment, ProblemList
+from manyhands.plan.description import Plan, ResolvedPlan, parse_strategy
 
 #: How many meshes that would fit are listed in a message.
-SHOWN = 6
+MAX_SUGGESTED_MESHES = 6
 
 
-def transport_asked(plan: Plan) -> type[Transport] | None:
+def get_requested_transport(plan: Plan) -> type[Transport] | None:
     """Return the requested transport; None for ``auto`` and for an unknown name, which `resolve` reports."""
     try:
-        return None if plan.transport == "auto" else transport_named(plan.transport)
+        return None if plan.transport == "auto" else get_transport(plan.transport)
     except BadInput:
         return None
 
 
-def _launcher_transports(launcher: str | None) -> dict[str, type[Transport]]:
+def _get_launcher_transports(launcher: str | None) -> dict[str, type[Transport]]:
     """Return the transports by which ranks of a launcher can communicate."""
-    kinds = {name: transport_named(name) for name in transports}
+    kinds = {name: get_transport(name) for name in transports}
     return {name: kind for name, kind in kinds.items() if launcher in kind.launchers}
 
 
-def check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> None:
+def check_worker_memory(plan: Plan, workers: int, facts: PlanEnvironment, problems: ProblemList) -> None:
     """Reject more worker processes than fit into memory, before counting model and data."""
-    requested = transport_asked(plan)
-    in_caller = requested is not None and not requested.own_process()
+    requested = get_requested_transport(plan)
+    in_caller = requested is not None and not requested.has_process_per_worker()
     if in_caller and facts.nodes is None and workers > MAX_WORKERS_IN_PROCESS:
         rule = f"at most {MAX_WORKERS_IN_PROCESS:,} workers run in one process."
         problems.add(f"workers={workers} with transport={plan.transport}", rule, f"E.g. workers={facts.cores}.")
-    if facts.memory_B is None or in_caller or workers * WORKER_B <= facts.memory_B:
+    if facts.memory_B is None or in_caller or workers * WORKER_OVERHEAD_B <= facts.memory_B:
         return
     problems.add(
         f"workers={workers}",
-        f"a worker process takes {WORKER_B // 10**6} MB before it holds any model, and this machine has "
+        f"a worker process takes {WORKER_OVERHEAD_B // 10**6} MB before it holds any model, and this machine has "
         f"{facts.memory_B / 1e9:.3g} GB.",
-        f"Use workers={facts.memory_B // WORKER_B} at most; more than one per core ({facts.cores}) is not faster.",
+        f"Use workers={facts.memory_B // WORKER_OVERHEAD_B} at most; more than one per core ({facts.cores}) is not faster.",
     )
 
 
-def workers_for(plan: Plan, facts: Facts, problems: Problems) -> int:
+def choose_worker_count(plan: Plan, facts: PlanEnvironment, problems: ProblemList) -> int:
     """Return the number of workers: from the plan, the launcher or the mesh, else one per GPU or core."""
-    if plan.workers is not None and not is_whole(plan.workers, 1):
+    if plan.workers is not None and not is_int_at_least(plan.workers, 1):
         problems.add(
             f"workers={plan.workers!r}", "the number of workers is an integer of at least 1.", "E.g. workers=2."
         )
         return 1
     if facts.launched is not None:
-        return _launched_workers(plan, facts.launched, str(facts.launcher), problems)
+        return _count_launched_workers(plan, facts.launched, str(facts.launcher), problems)
     if plan.workers is not None:
-        check_room(plan, plan.workers, facts, problems)
+        check_worker_memory(plan, plan.workers, facts, problems)
         return plan.workers
     if isinstance(plan.mesh, Mesh):
         if facts.starts:
-            check_room(plan, plan.mesh.size, facts, problems)
+            check_worker_memory(plan, plan.mesh.size, facts, problems)
         return plan.mesh.size
-    requested = transport_asked(plan)
-    if requested is not None and requested.alone():
+    requested = get_requested_transport(plan)
+    if requested is not None and requested.is_single_worker():
         return 1
-    if device_for(plan, facts, facts.gpus, Problems(), []) == "cpu":
+    if choose_device(plan, facts, facts.gpus, ProblemList(), []) == "cpu":
         return facts.cores
     # A single GPU does not turn a plan that is made for several cores into one worker.
-    return facts.cores if plan.device == plan.transport == "auto" and _reason_for_cpu(plan, 2) else facts.gpus
+    return facts.cores if plan.device == plan.transport == "auto" and _find_reason_for_cpu(plan, 2) else facts.gpus
 
 
-def _reason_for_cpu(plan: Plan, workers: int) -> str:
+def _find_reason_for_cpu(plan: Plan, workers: int) -> str:
     """Return the part of a plan that keeps ``device=auto`` on the CPU; empty if there is none."""
-    strategy = strategy_from(plan.strategy)
+    strategy = parse_strategy(plan.strategy)
     if plan.engine == "native":
         return "engine=native"
-    if (compress := plan.compress or strategy.compressed_by) not in ("none", "auto"):
+    if (compress := plan.compress or strategy.compressor_spec) not in ("none", "auto"):
         return f"compress={compress}"
-    kind = transport_named(_chosen_transport(Facts(cores=workers, gpus=workers), workers, "cuda", []))
-    setting = Setting(workers, kind.name, kind.shares_memory, elementwise=True, stateless=True)
+    kind = get_transport(_choose_auto_transport(PlanEnvironment(cores=workers, gpus=workers), workers, "cuda", []))
+    setting = PlanContext(workers, kind.name, kind.shares_memory, elementwise=True, stateless=True)
     is_rejected = any(kind.name in problem.asked for problem in strategy.problems(setting))
-    return str(strategy) if strategy.needs_cpu or is_rejected else ""
+    return str(strategy) if strategy.gpu_unsupported_reason or is_rejected else ""
 
 
-def _launched_workers(plan: Plan, launched: int, launcher: str, problems: Problems) -> int:
+def _count_launched_workers(plan: Plan, launched: int, launcher: str, problems: ProblemList) -> int:
     """Return the number of ranks that a launcher started, without the servers."""
-    usable = _launcher_transports(launcher)
+    usable = _get_launcher_transports(launcher)
     kinds = [usable[plan.transport]] if plan.transport in usable else usable.values()
-    in_memory = all(kind.servers_in_memory() for kind in kinds)
-    servers = strategy_from(plan.strategy).server_ranks(in_memory=in_memory) if launched > 1 else 0
+    in_memory = all(kind.has_in_memory_servers() for kind in kinds)
+    servers = parse_strategy(plan.strategy).count_server_ranks(in_memory=in_memory) if launched > 1 else 0
     rule = "under a launcher every rank is one worker."
     if servers:
         rule = f"under a launcher every rank is one worker, except the last {servers}, which are servers."
@@ -116,12 +116,12 @@ def _launched_workers(plan: Plan, launched: int, launcher: str, problems: Proble
     return launched - servers
 
 
-def server_ranks(plan: Decided) -> int:
+def count_server_ranks(plan: ResolvedPlan) -> int:
     """Return the number of servers: ranks that a plan has beyond its workers."""
-    return plan.strategy.server_ranks(in_memory=transport_named(plan.transport).servers_in_memory())
+    return plan.strategy.count_server_ranks(in_memory=get_transport(plan.transport).has_in_memory_servers())
 
 
-def device_for(plan: Plan, facts: Facts, workers: int, problems: Problems, notes: list[str]) -> str:
+def choose_device(plan: Plan, facts: PlanEnvironment, workers: int, problems: ProblemList, notes: list[str]) -> str:
     """Choose the device.
 
     With ``auto``, GPUs are used by the nccl transport. If the transport is ``auto`` too, they are also used by a single
@@ -139,15 +139,15 @@ def device_for(plan: Plan, facts: Facts, workers: int, problems: Problems, notes
         return "cpu"
     if plan.device != "auto":
         return plan.device
-    requested = transport_asked(plan)
+    requested = get_requested_transport(plan)
     if requested is not None and requested.devices[0] == "cuda":
         return "cuda"
-    if requested is None and (reason := _reason_for_cpu(plan, workers)):
+    if requested is None and (reason := _find_reason_for_cpu(plan, workers)):
         notes.append(f"this run trains on the CPU, not on a GPU, because of {reason}")
         return "cpu"
     enough = workers <= facts.gpus
     if facts.launched is not None:
-        enough = any("cuda" in kind.devices for kind in _launcher_transports(facts.launcher).values())
+        enough = any("cuda" in kind.devices for kind in _get_launcher_transports(facts.launcher).values())
     if requested is None and (workers == 1 or enough):
         return "cuda"
     notes.append(
@@ -157,9 +157,11 @@ def device_for(plan: Plan, facts: Facts, workers: int, problems: Problems, notes
     return "cpu"
 
 
-def transport_for(plan: Plan, facts: Facts, workers: int, device: str, problems: Problems, notes: list[str]) -> str:
+def choose_transport(
+    plan: Plan, facts: PlanEnvironment, workers: int, device: str, problems: ProblemList, notes: list[str]
+) -> str:
     """Return the requested transport if it works here; for ``auto``, the fastest that does."""
-    requested = transport_asked(plan)
+    requested = get_requested_transport(plan)
     if facts.nodes is not None:
         if requested is not None and not requested.virtual:
             problems.add(
@@ -176,20 +178,20 @@ def transport_for(plan: Plan, facts: Facts, workers: int, device: str, problems:
         )
     name = plan.transport
     if facts.launched is not None:
-        name = _launched_transport(plan, requested, facts, device, problems)
+        name = _choose_launcher_transport(plan, requested, facts, device, problems)
     elif requested is None:
-        name = _chosen_transport(facts, workers, device, notes)
-    elif (problem := requested.problem(workers, gpus=facts.gpus, shared_memory=facts.shared_memory)) is not None:
+        name = _choose_auto_transport(facts, workers, device, notes)
+    elif (problem := requested.find_problem(workers, gpus=facts.gpus, shared_memory=facts.shared_memory)) is not None:
         problems.append(problem)
-    kind = transport_named(name)
+    kind = get_transport(name)
     _check_device(name, kind, plan, device, problems)
     notes.extend(kind.notes(workers, device, launched=facts.launched is not None))
     return name
 
 
-def _check_device(name: str, kind: type[Transport], plan: Plan, device: str, problems: Problems) -> None:
+def _check_device(name: str, kind: type[Transport], plan: Plan, device: str, problems: ProblemList) -> None:
     """Check that the transport and the strategy work on the device."""
-    if device == "cuda" and (reason := strategy_from(plan.strategy).needs_cpu):
+    if device == "cuda" and (reason := parse_strategy(plan.strategy).gpu_unsupported_reason):
         problems.add(f"{plan.strategy} on cuda", reason, "Use device=cpu.")
     if device == "cuda" and "cuda" not in kind.devices:
         problems.add(
@@ -205,31 +207,31 @@ def _check_device(name: str, kind: type[Transport], plan: Plan, device: str, pro
         )
 
 
-def _chosen_transport(facts: Facts, workers: int, device: str, notes: list[str]) -> str:
-    """Return the first of `AUTOMATIC` that works for this number of workers on this machine."""
-    for name in AUTOMATIC:
-        kind = transport_named(name)
+def _choose_auto_transport(facts: PlanEnvironment, workers: int, device: str, notes: list[str]) -> str:
+    """Return the first of `AUTO_ORDER` that works for this number of workers on this machine."""
+    for name in AUTO_ORDER:
+        kind = get_transport(name)
         if device not in kind.devices:
             continue
-        if kind.problem(workers, gpus=facts.gpus, shared_memory=facts.shared_memory) is None:
+        if kind.find_problem(workers, gpus=facts.gpus, shared_memory=facts.shared_memory) is None:
             break
     if device == "cpu" and not (kind.shares_memory or facts.shared_memory):
-        missing = transport_named("shared").missing()
+        missing = get_transport("shared").get_unavailable_reason()
         reason = missing.reason if missing else "it needs Linux on x86-64"
         notes.append(f"transport=shared is not available: {reason}; this machine uses {name}")
     return name
 
 
-def _launched_transport(
-    plan: Plan, requested: type[Transport] | None, facts: Facts, device: str, problems: Problems
+def _choose_launcher_transport(
+    plan: Plan, requested: type[Transport] | None, facts: PlanEnvironment, device: str, problems: ProblemList
 ) -> str:
     """Return the requested transport, or the one that the launcher's ranks have for this device."""
-    usable = _launcher_transports(facts.launcher)
+    usable = _get_launcher_transports(facts.launcher)
     alone = facts.launched == 1
     if requested is None:
-        best = min(usable, key=lambda name: (usable[name].devices[0] != device, name not in AUTOMATIC))
-        return ALONE if alone else best
-    if facts.launcher not in requested.launchers and not (alone and requested.alone()):
+        best = min(usable, key=lambda name: (usable[name].devices[0] != device, name not in AUTO_ORDER))
+        return SINGLE_WORKER if alone else best
+    if facts.launcher not in requested.launchers and not (alone and requested.is_single_worker()):
         problems.add(
             f"transport={plan.transport} under {facts.launcher}",
             "ranks connect only by a transport that their launcher supports.",
@@ -238,7 +240,7 @@ def _launched_transport(
     return plan.transport
 
 
-def mesh_for(plan: Plan, workers: int, problems: Problems) -> Mesh:
+def choose_mesh(plan: Plan, workers: int, problems: ProblemList) -> Mesh:
     """Return the plan's mesh; workers that it leaves over become replicas along ``data``."""
     mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh(data=workers)
     if "data" not in mesh and workers % mesh.size == 0:
@@ -255,12 +257,12 @@ def mesh_for(plan: Plan, workers: int, problems: Problems) -> Mesh:
         problems.add(
             f"{mesh} needs {mesh.size} ranks; there are {workers}",
             "the product of a mesh's extents is the number of workers.",
-            f"Meshes that fit {workers}: {'; '.join(_meshes_that_fit(mesh, workers))}.",
+            f"Meshes that fit {workers}: {'; '.join(_suggest_meshes(mesh, workers))}.",
         )
     return mesh
 
 
-def _meshes_that_fit(requested: Mesh, workers: int) -> list[str]:
+def _suggest_meshes(requested: Mesh, workers: int) -> list[str]:
     """Return the first few meshes with this number of workers, over the requested axes and data, as text.
 
     >>> _meshes_that_fit(Mesh(pipeline=3), 4), _meshes_that_fit(Mesh(data=3, tensor=2), 2)
@@ -278,7 +280,7 @@ def _meshes_that_fit(requested: Mesh, workers: int) -> list[str]:
                 yield from ((n, *rest) for rest in extents(left // n, axes - 1))
 
     meshes = []
-    for sizes in itertools.islice(extents(workers, len(axes)), SHOWN):
+    for sizes in itertools.islice(extents(workers, len(axes)), MAX_SUGGESTED_MESHES):
         extent = dict(zip(axes, sizes, strict=True))
         text = ",".join(f"{axis}={extent[axis]}" for axis in shown_axes if extent[axis] > 1)
         meshes.append(text or "data=1")

@@ -7,15 +7,15 @@ import math
 from manyhands.communication.topology import Mesh
 from manyhands.errors import InvalidPlan, Problem
 from manyhands.interfaces import Strategy
-from manyhands.plan.context import Facts, Problems
+from manyhands.plan.context import PlanEnvironment, ProblemList
 from manyhands.plan.description import Plan
 from manyhands.plan.engines import AUTO
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan.partitioning import build_cut
 
-EQUAL = "equal"
+EQUAL_SHARES = "equal"
 
 
-def proportions(shares: object) -> tuple[float, ...]:
+def parse_proportions(shares: object) -> tuple[float, ...]:
     """Return the positive numbers that ``shares`` lists; none if it is anything else.
 
     >>> proportions("2,1.5"), proportions("auto"), proportions("1,0")
@@ -28,20 +28,22 @@ def proportions(shares: object) -> tuple[float, ...]:
     return numbers if min(numbers) > 0 and math.isfinite(sum(numbers)) else ()
 
 
-def check_shares(plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts: Facts, problems: Problems) -> None:
+def check_shares(
+    plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts: PlanEnvironment, problems: ProblemList
+) -> None:
     """Add to ``problems`` the first reason why batches cannot be divided as the plan says."""
-    if plan.shares == EQUAL:
+    if plan.shares == EQUAL_SHARES:
         return
     option = f"shares={plan.shares}"
-    weights = proportions(plan.shares)
-    cut = cut_of(plan, mesh, strategy)
+    weights = parse_proportions(plan.shares)
+    cut = build_cut(plan, mesh, strategy)
     example = ",".join(["2", *["1"] * (mesh.size - 1)])
     if not weights and plan.shares != AUTO:
         rule = "it is equal, auto, or a positive number for each worker."
         problems.add(f"shares={plan.shares!r}", rule, f"E.g. shares={example}.")
     elif facts.nodes is not None:
-        problems.append(_only_in_training(plan))
-    elif cut.divides:
+        problems.append(_make_unequal_shares_problem(plan))
+    elif cut.is_partitioned:
         rule = "only workers that each hold the whole model can take unequal shares."
         problems.add(
             f"{option} with {cut}", rule, "Use shares=equal, or a mesh with only a data axis and shard=0 or 1."
@@ -49,11 +51,11 @@ def check_shares(plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts:
     elif weights and len(weights) != mesh.size:
         fix = f"Use e.g. shares={example}, shares=auto, or workers={len(weights)}."
         problems.add(f"{option} with workers={mesh.size}", "there must be one number for each worker.", fix)
-    elif mesh.size > 1 and not strategy.weighs_shares:
+    elif mesh.size > 1 and not strategy.supports_uneven_shares:
         problems.add(
             f"{option} with {strategy}",
             "every worker computes on the whole batch."
-            if strategy.whole_batch
+            if strategy.uses_whole_batch
             else "it does not weight workers by their samples, so those of a small share would count more.",
             "Use shares=equal, or e.g. synchronous (without votes or a robust rule), local, diloco or ssp.",
         )
@@ -62,13 +64,13 @@ def check_shares(plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts:
         problems.add(f"{option} on cuda", rule, f"Give proportions, e.g. shares={example}.")
 
 
-def check_equal(plan: Plan | None) -> None:
+def check_equal_shares(plan: Plan | None) -> None:
     """Reject unequal shares in a plan whose cost is to be predicted."""
-    if plan is not None and plan.shares != EQUAL:
-        raise InvalidPlan([_only_in_training(plan)])
+    if plan is not None and plan.shares != EQUAL_SHARES:
+        raise InvalidPlan([_make_unequal_shares_problem(plan)])
 
 
-def check_for_stream(plan: Plan) -> None:
+def check_stream_shares(plan: Plan) -> None:
     """Reject shares that change during a run, for data that is a stream."""
     if plan.shares == AUTO and plan.workers != 1:
         rule = "a stream's reader receives its share once, before it starts."
@@ -76,7 +78,7 @@ def check_for_stream(plan: Plan) -> None:
         raise InvalidPlan([Problem("shares=auto with a stream", rule, fix)])
 
 
-def _only_in_training(plan: Plan) -> Problem:
+def _make_unequal_shares_problem(plan: Plan) -> Problem:
     return Problem(
         f"shares={plan.shares}",
         "simulations and predictions divide every batch equally.",

@@ -8,51 +8,51 @@ from dataclasses import dataclass, field
 
 from manyhands._internal import limits
 from manyhands._internal.grammar import parse_call
-from manyhands._internal.number_checks import format_integer, is_positive, is_whole
-from manyhands.communication import transport_named, transports
+from manyhands._internal.number_checks import format_integer, is_int_at_least, is_positive
+from manyhands.communication import get_transport, transports
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
-from manyhands.interfaces import Setting, Strategy
-from manyhands.parallelism.pipeline.options import MICRO_BATCHES
-from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, Facts, Problems
-from manyhands.plan.description import Decided, Plan, strategy_from
-from manyhands.plan.engines import AUTO, check_name, engine_for
-from manyhands.plan.partitioning import check_cuts, cut_of, sharded
-from manyhands.plan.placement import device_for, mesh_for, transport_for, workers_for
-from manyhands.plan.shares import check_shares, proportions
+from manyhands.interfaces import PlanContext, Strategy
+from manyhands.parallelism.pipeline.options import DEFAULT_MICRO_BATCHES_PER_RANK
+from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, PlanEnvironment, ProblemList
+from manyhands.plan.description import Plan, ResolvedPlan, parse_strategy
+from manyhands.plan.engines import AUTO, choose_plan_engine, find_engine_name_error
+from manyhands.plan.partitioning import apply_shard_option, build_cut, check_cuts
+from manyhands.plan.placement import choose_device, choose_mesh, choose_transport, choose_worker_count
+from manyhands.plan.shares import check_shares, parse_proportions
 from manyhands.strategies import strategies
-from manyhands.strategies.common.compressed import Compressing
+from manyhands.strategies.common.compressed import CompressibleStrategy
 from manyhands.strategies.common.gpu_step import can_guard
 
 
 @dataclass(frozen=True)
-class Resolved:
+class PlanResolution:
     """A plan with every ``auto`` decided, and notes on what the user should know about it."""
 
-    plan: Decided
-    setting: Setting
+    plan: ResolvedPlan
+    setting: PlanContext
     notes: tuple[str, ...] = field(default=())
 
 
-def resolve(plan: Plan, facts: Facts) -> Resolved:
+def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
     """Decide every ``auto``; raise `InvalidPlan` with *all* problems, or `UnknownName` if a wrong name is the only one.
 
     ``engine=auto`` stays if there is a choice, because the choice depends on the model.
     """
     _check_limits(plan, facts)
-    problems = Problems()
+    problems = ProblemList()
     notes: list[str] = []
-    workers = workers_for(plan, facts, problems)
+    workers = choose_worker_count(plan, facts, problems)
     unknown = _check_names(plan, problems)
-    device = device_for(plan, facts, workers, problems, notes)
-    transport = transport_for(plan, facts, workers, device, problems, notes)
-    kind = transport_named(transport)
-    mesh = mesh_for(plan, workers, problems)
+    device = choose_device(plan, facts, workers, problems, notes)
+    transport = choose_transport(plan, facts, workers, device, problems, notes)
+    kind = get_transport(transport)
+    mesh = choose_mesh(plan, workers, problems)
     _check_options(plan, problems)
     if facts.optimizer_problem is not None:
         problems.append(facts.optimizer_problem)
     replicas = mesh["data"]
-    setting = Setting(
+    setting = PlanContext(
         workers=replicas,
         transport=transport,
         shares_memory=kind.shares_memory and facts.nodes in (None, 1),
@@ -62,7 +62,7 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
         served=facts.served,
         one_sided=kind.one_sided or facts.nodes is not None,
     )
-    strategy = _with_compressor(plan, sharded(plan, problems), device, problems)
+    strategy = _apply_compressor(plan, apply_shard_option(plan, problems), device, problems)
     problems.extend(strategy.problems(setting))
     check_cuts(plan, mesh, setting, strategy, problems)
     check_shares(plan, mesh, strategy, device, facts, problems)
@@ -73,14 +73,14 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
         problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", fix)
     elif plan.precision == "float16":
         _check_float16(plan, mesh, strategy.resolve(setting), problems)
-    engine = engine_for(plan, mesh, device, facts, problems)
+    engine = choose_plan_engine(plan, mesh, device, facts, problems)
     if len(problems) == len(unknown) == 1:
         raise unknown[0]
     if problems:
         raise InvalidPlan(problems)
     threads = plan.threads or facts.cores_per_worker(workers)
-    equally = not strategy.whole_batch and not proportions(plan.shares)
-    notes += _plan_notes(facts, workers, threads, replicas, equally=equally)
+    equally = not strategy.uses_whole_batch and not parse_proportions(plan.shares)
+    notes += _iter_plan_notes(facts, workers, threads, replicas, equally=equally)
     choices = {
         "strategy": strategy.resolve(setting),
         "mesh": mesh,
@@ -88,22 +88,26 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
         "threads": threads,
         "transport": transport,
         "device": device,
-        "micro_batches": cut_of(plan, mesh).micro_batches,
+        "micro_batches": build_cut(plan, mesh).micro_batches,
         "engine": engine,
     }
-    return Resolved(Decided(**vars(plan) | choices), setting, tuple(notes))
+    return PlanResolution(ResolvedPlan(**vars(plan) | choices), setting, tuple(notes))
 
 
-def _check_limits(plan: Plan, facts: Facts) -> None:
+def _check_limits(plan: Plan, facts: PlanEnvironment) -> None:
     """Reject numbers beyond the limits at once: the other checks take time and memory that grow with them."""
     mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh()
     workers = plan.workers if isinstance(plan.workers, int) else mesh.size
-    problems = Problems()
+    problems = ProblemList()
     for name, value, limit in (
         ("workers", plan.workers, limits.MAX_WORKERS),
         ("mesh size", mesh.size, limits.MAX_WORKERS),
         ("mesh axes", len(mesh.axes), limits.MAX_DEPTH),
-        ("servers", strategy_from(plan.strategy).server_ranks(in_memory=False), max(limits.MAX_SERVERS, workers)),
+        (
+            "servers",
+            parse_strategy(plan.strategy).count_server_ranks(in_memory=False),
+            max(limits.MAX_SERVERS, workers),
+        ),
         ("threads", plan.threads, limits.MAX_THREADS),
         ("fetchers", plan.fetchers, limits.MAX_THREADS),
         ("micro_batches", plan.micro_batches, limits.MAX_MICRO_BATCHES),
@@ -122,10 +126,14 @@ def _count_passes(plan: Plan, ranks: int) -> int:
         return 0
     chunks = parse_call(plan.pipeline, kind="pipeline").kwargs.get("chunks") if plan.pipeline else None
     stages = ranks * chunks if isinstance(chunks, int) else ranks
-    return stages * (plan.micro_batches if isinstance(plan.micro_batches, int) else MICRO_BATCHES * ranks)
+    return stages * (
+        plan.micro_batches if isinstance(plan.micro_batches, int) else DEFAULT_MICRO_BATCHES_PER_RANK * ranks
+    )
 
 
-def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equally: bool) -> Iterator[str]:
+def _iter_plan_notes(
+    facts: PlanEnvironment, workers: int, threads: int, replicas: int, *, equally: bool
+) -> Iterator[str]:
     """Yield notes about settings that work worse than the user may expect; ``equally``: batches are split evenly."""
     if not facts.elementwise and workers > 1:
         yield "the optimizer needs whole tensors, so every worker updates all parameters and holds all optimizer state"
@@ -144,23 +152,23 @@ def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equa
         yield f"{workers} workers × {threads} threads on {facts.cores} cores: right, but not faster"
 
 
-def _with_compressor(plan: Plan, strategy: Strategy, device: str, problems: Problems) -> Strategy:
+def _apply_compressor(plan: Plan, strategy: Strategy, device: str, problems: ProblemList) -> Strategy:
     """Return the strategy with the compressor that the plan's ``compress`` names."""
     options = {f.name for f in dataclasses.fields(strategy)}
-    compress = plan.compress or strategy.compressed_by
+    compress = plan.compress or strategy.compressor_spec
     option = f"compress={compress}"
     if compress == "none":
         return strategy
     if "compress" not in options and compress != AUTO:
-        compressing_names = [name for name in strategies if issubclass(strategies.load(name), Compressing)]
+        compressing_names = [name for name in strategies if issubclass(strategies.load(name), CompressibleStrategy)]
         fix = f"Use {', '.join(compressing_names)}, or leave compress out."
-        problems.add(f"{option} with {strategy}", strategy.uncompressed, fix)
+        problems.add(f"{option} with {strategy}", strategy.no_compression_reason, fix)
         return strategy
     if device == "cuda" and compress != AUTO:
         problems.add(
             f"{option} on cuda", "vectors are compressed in host memory.", "Use device=cpu, or leave compress out."
         )
-    if strategy.compressed_by not in ("none", compress):
+    if strategy.compressor_spec not in ("none", compress):
         problems.add(f"{option} with {strategy}", "they contradict each other.", "Give only one of them.")
         return strategy
     if compress == AUTO:
@@ -168,13 +176,13 @@ def _with_compressor(plan: Plan, strategy: Strategy, device: str, problems: Prob
     return dataclasses.replace(strategy, **{"compress": compress})
 
 
-def _is_cut(plan: Plan, mesh: Mesh) -> bool:
-    named = plan.tensor is not None or plan.pipeline is not None or is_whole(plan.shard, 2)
+def _is_partitioned(plan: Plan, mesh: Mesh) -> bool:
+    named = plan.tensor is not None or plan.pipeline is not None or is_int_at_least(plan.shard, 2)
     return named or any(mesh[axis] > 1 for axis in mesh if axis != "data")
 
 
-def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problems) -> None:
-    if _is_cut(plan, mesh) or not can_guard(strategy, mesh["data"]):
+def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: ProblemList) -> None:
+    if _is_partitioned(plan, mesh) or not can_guard(strategy, mesh["data"]):
         problems.add(
             f"precision='float16' with strategy={strategy} on {mesh}",
             "all workers have to use the same loss scale, so each needs the whole mean gradient in every step.",
@@ -182,8 +190,8 @@ def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problem
         )
 
 
-def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problems) -> None:
-    if _is_cut(plan, mesh) or not strategy.identical:
+def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: ProblemList) -> None:
+    if _is_partitioned(plan, mesh) or not strategy.identical:
         problems.add(
             f"precision='flexpoint' with strategy={strategy.name} on {mesh}",
             "between two steps, every worker rounds whole weight tensors, and all workers have to round identically.",
@@ -191,7 +199,7 @@ def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Probl
         )
 
 
-def _check_names(plan: Plan, problems: Problems) -> list[UnknownName]:
+def _check_names(plan: Plan, problems: ProblemList) -> list[UnknownName]:
     unknown = []
     for kind, name, choices in (
         ("device", plan.device, DEVICES),
@@ -201,13 +209,13 @@ def _check_names(plan: Plan, problems: Problems) -> list[UnknownName]:
             continue
         if kind == "transport" and ":" in str(name):  # a user's own class
             try:
-                transport_named(name)
+                get_transport(name)
             except BadInput as e:
                 problems.add(f"transport={name}", str(e), "E.g. transport=auto.")
             continue
         unknown.append(UnknownName(kind, str(name), choices))
         problems.add(f"{kind}={name!r}", str(unknown[-1]), f"E.g. {kind}=auto.")
-    engine_problem = check_name(plan.engine)
+    engine_problem = find_engine_name_error(plan.engine)
     if isinstance(engine_problem, UnknownName):
         unknown.append(engine_problem)
         engine_problem = Problem(f"engine={plan.engine!r}", str(engine_problem), "E.g. engine=auto.")
@@ -216,7 +224,7 @@ def _check_names(plan: Plan, problems: Problems) -> list[UnknownName]:
     return unknown
 
 
-def _check_options(plan: Plan, problems: Problems) -> None:
+def _check_options(plan: Plan, problems: ProblemList) -> None:
     """Check options that are a number or one of a few words."""
 
     def check(name: str, valid: bool, rule: str, example: object) -> None:
@@ -227,12 +235,15 @@ def _check_options(plan: Plan, problems: Problems) -> None:
         value = getattr(plan, name)
         check(
             name,
-            value is None or is_whole(value, at_least),
+            value is None or is_int_at_least(value, at_least),
             f"{name} is an integer of at least {at_least}.",
             at_least + 1,
         )
     check(
-        "fetchers", plan.fetchers == "auto" or is_whole(plan.fetchers, 0), "it is auto or an integer of at least 0.", 2
+        "fetchers",
+        plan.fetchers == "auto" or is_int_at_least(plan.fetchers, 0),
+        "it is auto or an integer of at least 0.",
+        2,
     )
     check("timeout_s", is_positive(plan.timeout_s), "a deadline is a positive number of seconds.", 60)
     for name, choices in (("buffers", BUFFER_POLICIES), ("precision", PRECISIONS), ("allocator", ALLOCATORS)):

@@ -8,14 +8,14 @@ import torch
 
 from manyhands.cluster import Cluster
 from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.plan import Decided
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.plan import ResolvedPlan
 from manyhands.task import Task
 from manyhands.training.sampling.sampler import steps_per_epoch
 
 
 @dataclass(frozen=True, eq=False)
-class Given:
+class PredictionContext:
     """A task on a cluster, with the model and data built from it.
 
     ``model`` stays as its factory built it.
@@ -31,7 +31,7 @@ class Given:
     data_dir: str | None = None
 
     @property
-    def on_cores(self) -> bool:
+    def computes_on_cpu(self) -> bool:
         """Whether workers compute on CPU cores, so that their steps can be measured on this machine."""
         return self.here or self.cluster.device.kind == "cpu"
 
@@ -39,14 +39,14 @@ class Given:
     def steps_per_epoch(self) -> int:
         """The number of steps in one epoch."""
         data = self.splits.train
-        of_loader = data.epoch_steps if isinstance(data, Loaded) else None
+        of_loader = data.epoch_steps if isinstance(data, LoaderDataset) else None
         return of_loader or steps_per_epoch(len(data), self.task.batch_size)
 
     @property
     def epoch_samples(self) -> int:
         """The number of samples in one epoch; a data loader may drop some."""
         data = self.splits.train
-        return data.epoch_samples if isinstance(data, Loaded) else len(data)
+        return data.epoch_samples if isinstance(data, LoaderDataset) else len(data)
 
     @property
     def steps(self) -> int:
@@ -54,7 +54,7 @@ class Given:
         length = self.task.length
         return length["steps"] or (length["epochs"] or 1) * self.steps_per_epoch
 
-    def share(self, plan: Decided) -> float:
+    def samples_per_worker(self, plan: ResolvedPlan) -> float:
         """Return the samples per worker and step, assuming that the work is divided evenly among all workers."""
         batch_size = min(self.task.batch_size, len(self.splits.train))
-        return batch_size if plan.strategy.whole_batch else batch_size / plan.workers
+        return batch_size if plan.strategy.uses_whole_batch else batch_size / plan.workers

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from manyhands.interfaces import BUCKET_B, Piece, Ready
-from manyhands.replica.updates.slice_update import Span
+from manyhands.interfaces import BUCKET_B, GradientReadyHook, Piece
+from manyhands.replica.updates.slice_update import ParameterSpan
 
 
-def cut_into_buckets(
-    pieces: Sequence[Piece], spans: Sequence[Sequence[Span]], bucket_B: int = BUCKET_B
+def split_into_buckets(
+    pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B
 ) -> list[tuple[int, int, int]]:
     """Return buckets ``(piece, lo, hi)`` of at least ``bucket_B`` that end at parameter bounds, in reverse order."""
     buckets = []
@@ -28,18 +28,20 @@ def cut_into_buckets(
     return buckets
 
 
-def runs(pieces: Sequence[Piece], spans: Sequence[Sequence[Span]], bucket_B: int = BUCKET_B) -> int:
+def count_buckets(pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B) -> int:
     """Return the number of buckets; 1 if all gradients fit into one."""
     if sum(piece.grad.nbytes for piece in pieces) <= bucket_B:
         return 1
-    return len(cut_into_buckets(pieces, spans, bucket_B))
+    return len(split_into_buckets(pieces, spans, bucket_B))
 
 
-class Announcer:
+class BucketNotifier:
     """Counts the gradients of each bucket while backward runs, and announces full buckets."""
 
-    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]], bucket_B: int = BUCKET_B) -> None:
-        self._buckets = cut_into_buckets(pieces, spans, bucket_B)
+    def __init__(
+        self, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B
+    ) -> None:
+        self._buckets = split_into_buckets(pieces, spans, bucket_B)
         self._bucket_of = {
             id(s.parameter): b
             for b, (i, lo, hi) in enumerate(self._buckets)
@@ -49,7 +51,7 @@ class Announcer:
         self._parameters_in = [0] * len(self._buckets)
         for b in self._bucket_of.values():
             self._parameters_in[b] += 1
-        self._ready: Ready | None = None
+        self._ready: GradientReadyHook | None = None
         self._waiting: list[int] = []
         self._done = 0
         self._loss_and_count: tuple[Tensor, float] | None = None
@@ -57,7 +59,7 @@ class Announcer:
             for s in group:
                 s.parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
 
-    def begin(self, ready: Ready) -> None:
+    def begin(self, ready: GradientReadyHook) -> None:
         """Start a step; nothing is announced before `last_pass`."""
         self._ready, self._done, self._loss_and_count = ready, 0, None
         self._waiting = list(self._parameters_in)

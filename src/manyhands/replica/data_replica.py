@@ -24,23 +24,23 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import own_buffers
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.engines import engines
-from manyhands.engines.engine import Forward
+from manyhands.engines.engine import ForwardWithLoss
 from manyhands.errors import BadInput
-from manyhands.interfaces import BUCKET_B, Batch, Block, Piece, Ready, StateSlice, buffers_of
+from manyhands.interfaces import BUCKET_B, Batch, Block, GradientReadyHook, Piece, StateSlice, find_buffer_refs
 from manyhands.interfaces.guard import LossScale
-from manyhands.models.loss_counts import is_users
-from manyhands.models.loss_terms import UsersLoss
+from manyhands.models.loss_counts import is_user_loss
+from manyhands.models.loss_terms import UserLoss
 from manyhands.operators.common.user_code import find_user_method
 from manyhands.replica import views
-from manyhands.replica.buckets import Announcer, runs
+from manyhands.replica.buckets import BucketNotifier, count_buckets
 from manyhands.replica.flex16 import Flex16
 from manyhands.replica.parameter_usage import ParameterUsage
 from manyhands.replica.passes import ModelWithLoss
 from manyhands.replica.sparse_tables import take_gradient
-from manyhands.replica.verified_step import CheckedStep
+from manyhands.replica.verified_step import VerifiedStep
 
 if TYPE_CHECKING:
     from manyhands.engines.tape.follower import Follower
@@ -59,15 +59,15 @@ class DataReplica(ModelWithLoss):
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
     - ``engine``: name of the engine that computes the gradients (`manyhands.engines`); float32 only
     - ``in_step``: workers run the model at the same time and average gradients, so that a forward pass may exchange
-      rows with the others (see `whole_batch`); layers that communicate by themselves do not need it
+      rows with the others (see `uses_whole_batch`); layers that communicate by themselves do not need it
     """
 
     #: The runtime that a pipelined subclass runs its stages with; its type belongs to a higher layer.
     pipeline: Any = None
     #: False if this replica moves parameters itself.
-    parameters_stay = True
+    has_fixed_storage = True
     #: Whether a lone eager worker on a GPU may copy its gradients into the flat buffers after backward (see
-    #: `views.collecting`). A subclass that reads the flat gradients during its passes must set this to False.
+    #: `views.collect_gradients`). A subclass that reads the flat gradients during its passes must set this to False.
     supports_collected_gradients = True
 
     def __init__(
@@ -107,91 +107,97 @@ class DataReplica(ModelWithLoss):
         )
         self.clip = clip
         #: Computes the whole model's outputs, if all ranks of a replica call it with the same inputs.
-        self.answering: nn.Module = model
+        self.inference_model: nn.Module = model
         self.compute_s = self.count = 0.0
         self._usage = ParameterUsage(self.spans)
         self._has_warned_of_unused = False
         self._bucket_B = bucket_B
-        self._announcer: Announcer | None = None
+        self._announcer: BucketNotifier | None = None
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
-        self._homes = views.Homes(p for p, _ in self._views if self.parameters_stay)
+        self._storage_tracker = views.StorageTracker(p for p, _ in self._views if self.has_fixed_storage)
         # A gradient that is sent during backward, or accumulated over passes, must be in its flat buffer at once.
         one_pass = self.supports_collected_gradients and comm.size == micro_batches == 1 and engine == "eager"
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
         self._dense_views = [(p, grad) for p, grad in self._views if grad is not None]
         self._always_collects = collects
-        self._wrapped_forward: Forward | None = None
-        self._engine: CheckedStep | None = None
+        self._wrapped_forward: ForwardWithLoss | None = None
+        self._engine: VerifiedStep | None = None
         self._follower: Follower | None = None
         is_small = sum(piece.flat.numel() for piece in self.pieces) <= MAX_FLAT_NORM_ELEMENTS
         self._is_small_native = engine == "native" and is_small and not self._tables
         # Torch's calls cost more while a follower watches. A user's count may depend on the forward pass.
-        self._counts_first = engine == "native" and not (loss is None or isinstance(loss, UsersLoss) or is_users(loss))
+        self._counts_first = engine == "native" and not (
+            loss is None or isinstance(loss, UserLoss) or is_user_loss(loss)
+        )
         self._buffer_tables: list[Mapping[str, Any]] = []
         self._searched_at = (0, 0)  # checked passes and buffers at the last search for buffers
         self._was_recorded = False  # whether all passes of the last step were recorded
         if engine != "eager":
-            self._start(engine)
+            self._start_engine(engine)
 
-    def _start(self, name: str) -> None:
+    def _start_engine(self, name: str) -> None:
         """Let the engine ``name`` compute the gradients."""
         program = engines.load(name)().start(self.model, self.loss)
         self._callable_model = program.model
-        self.answering = program.answers or self.model
+        self.inference_model = program.answers or self.model
         self._follower = program.follower
         if program.wrap is not None:
             self._wrapped_forward = program.wrap(self._forward_unwrapped)
         if program.step is not None:
             parameters = [s.parameter for group in self.spans for s in group]
-            self._engine = CheckedStep(program.step, name, parameters, sums=self._sums(), warns=self._comm.rank == 0)
+            self._engine = VerifiedStep(
+                program.step, name, parameters, sums=self._is_loss_summed(), warns=self._comm.rank == 0
+            )
 
     # -- gradients -------------------------------------------------------------------------------------------------
 
     @property
     def runs(self) -> int:
-        return runs(self.pieces, self.spans, self._bucket_B)
+        return count_buckets(self.pieces, self.spans, self._bucket_B)
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         t0 = time.perf_counter()
-        self._decayed = False
-        if self._rests:
-            self._wake()
+        self._has_added_l2 = False
+        if self._uses_eval_weights:
+            self._use_train_weights()
         parameter, grad = next(self._view_cycle)
         if parameter.grad is not grad:
-            self._refuse_replaced(parameter)
-        self._whole.begin(batch)
-        result = None if self._engine is None or not batch.count else self._by_engine(self._engine, batch)
-        if result is None and not self._whole.is_used:
-            loss, count = self._by_torch(batch, ready)
+            self._raise_grad_replaced(parameter)
+        self._whole_batch.begin(batch)
+        result = None if self._engine is None or not batch.count else self._compute_with_engine(self._engine, batch)
+        if result is None and not self._whole_batch.is_used:
+            loss, count = self._compute_with_torch(batch, ready)
         else:
-            loss, count = result or self._by_torch(batch, None)
-            self._whole.follow()
+            loss, count = result or self._compute_with_torch(batch, None)
+            self._whole_batch.join_remaining_exchanges()
             if ready is not None:
-                self.announcing(ready).finish(loss, count)
+                self.begin_buckets(ready).finish(loss, count)
         self.compute_s += time.perf_counter() - t0
         if self.observe is not None and self.pipeline is None:  # a pipeline reports each of its actions
             self.observe("compute", t0)
         self.count = count
         return loss, count
 
-    def _by_engine(self, engine: CheckedStep, batch: Batch) -> tuple[Tensor, float] | None:
-        if engine.given_up or self.loss_scale is not None:  # its own backward pass would not be scaled
+    def _compute_with_engine(self, engine: VerifiedStep, batch: Batch) -> tuple[Tensor, float] | None:
+        if engine.is_disabled or self.loss_scale is not None:  # its own backward pass would not be scaled
             return None
         for piece in self.pieces:
             piece.entries = None
-        if engine.agreed:
-            return engine(batch, self._passes_for(batch), self._shares)
-        return engine.check(batch, self._passes_for(batch), self._shares, lambda: self._by_torch(batch, None))
+        if engine.is_verified:
+            return engine(batch, self._count_passes(batch), self._shares)
+        return engine.check(
+            batch, self._count_passes(batch), self._shares, lambda: self._compute_with_torch(batch, None)
+        )
 
-    def announcing(self, ready: Ready) -> Announcer:
+    def begin_buckets(self, ready: GradientReadyHook) -> BucketNotifier:
         """Start a step that calls ``ready`` for each bucket of final gradients."""
-        self._announcer = self._announcer or Announcer(self.pieces, self.spans, self._bucket_B)
+        self._announcer = self._announcer or BucketNotifier(self.pieces, self.spans, self._bucket_B)
         self._announcer.begin(ready)
         return self._announcer
 
-    def _by_torch(self, batch: Batch, ready: Ready | None) -> tuple[Tensor, float]:
+    def _compute_with_torch(self, batch: Batch, ready: GradientReadyHook | None) -> tuple[Tensor, float]:
         follower = self._follower
         replays = self._was_recorded and ready is None and not self._tables
         collects = self._is_collecting = replays or (self._always_collects and ready is None and not self.watching)
@@ -200,21 +206,21 @@ class DataReplica(ModelWithLoss):
                 piece.entries = None
             elif not piece.width:
                 _clear(piece)
-        for parameter in self._left_out:
+        for parameter in self._unoptimized:
             parameter.grad = None
-        announcer = None if ready is None else self.announcing(ready)
-        watching = self._collect() if collects else self._watch() if self.watching else _NOTHING
+        announcer = None if ready is None else self.begin_buckets(ready)
+        watching = self._collect_gradients() if collects else self._track_usage() if self.watching else _NOTHING
         native_before = 0 if follower is None else follower.statistics.native_steps
-        with watching, self._whole, _NOTHING if self._format is None else self._format.training():
+        with watching, self._whole_batch, _NOTHING if self._format is None else self._format.round_during_step():
             if follower is not None:
                 follower.homes.are_zero = not self._tables
             try:
-                loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
+                loss, count = self._run_passes(batch, _ignore if announcer is None else announcer.last_pass)
             finally:
                 if follower is not None:
                     follower.settle()
-                    self._was_recorded = follower.statistics.native_steps - native_before == self._passes_for(batch)
-            self._homes.bring_back()
+                    self._was_recorded = follower.statistics.native_steps - native_before == self._count_passes(batch)
+            self._storage_tracker.restore_storage()
             if announcer is not None:
                 announcer.finish(loss, count)
         for i in self._tables:
@@ -229,31 +235,33 @@ class DataReplica(ModelWithLoss):
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
         """Return the gradients' norm; for a small recorded model by one call instead of one per parameter."""
         # The choice must be the same on all ranks and after a resume, since it changes the rounding.
-        if not (self._is_small_native and self._may_vary) or any(s.unused for group in self.spans for s in group):
+        if not (self._is_small_native and self._usage_may_vary) or any(s.unused for group in self.spans for s in group):
             return super().norm(bounds)
         parts = [piece.grad[lo:hi] for piece, (lo, hi) in zip(self.pieces, bounds, strict=True)]
         norm: Tensor = torch.linalg.vector_norm(parts[0] if len(parts) == 1 else torch.cat(parts))
         return norm
 
     def _forward(self, inputs: Any, target: Any) -> Any:
-        if self._wrapped_forward is None or self._whole.is_used:
+        if self._wrapped_forward is None or self._whole_batch.is_used:
             return self._forward_unwrapped(inputs, target)
         return self._wrapped_forward(inputs, target)
 
     def _forward_unwrapped(self, inputs: Any, target: Any) -> Any:
-        if self._follower is not None and not (self._whole.is_used or (self._engine and self._engine.is_comparing)):
+        if self._follower is not None and not (
+            self._whole_batch.is_used or (self._engine and self._engine.is_comparing)
+        ):
             self._follower.begin()
         return super()._forward(inputs, target)
 
-    def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
+    def coded(self, compressor: Compressor, layout: VectorLayout, encoded: float, decoded: float) -> None:
         """Do nothing: only a simulation has to account for the time of compression."""
 
     # -- which parameters the loss depends on ------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _collect(self) -> Iterator[None]:
-        """Run the passes without existing gradients, so that none has to be zeroed first; replaces `_watch`."""
-        with views.collecting(self._dense_views) as unused:
+    def _collect_gradients(self) -> Iterator[None]:
+        """Run the passes without existing gradients, so that none has to be zeroed first; replaces `_track_usage`."""
+        with views.collect_gradients(self._dense_views) as unused:
             yield
         if not self.watching:
             return
@@ -263,10 +271,10 @@ class DataReplica(ModelWithLoss):
         if state != self._searched_at or not self._was_recorded:
             self._buffer_tables = list(map(own_buffers, self.model.modules()))
             self._searched_at = self.checked_passes, sum(map(len, self._buffer_tables))
-            self.places = buffers_of(self.model)
+            self.places = find_buffer_refs(self.model)
 
     @contextlib.contextmanager
-    def _watch(self) -> Iterator[None]:
+    def _track_usage(self) -> Iterator[None]:
         """Detect parameters that have had no gradient so far, and gradients that were replaced.
 
         Runs in every step as long as there are unused parameters, or after `watch_every_step`.
@@ -275,20 +283,20 @@ class DataReplica(ModelWithLoss):
             yield
         for parameter, view in self._views:
             if parameter.grad is not view and view is not None:
-                self._refuse_replaced(parameter)
-        self.places = buffers_of(self.model)  # the first forward pass may have created some
+                self._raise_grad_replaced(parameter)
+        self.places = find_buffer_refs(self.model)  # the first forward pass may have created some
 
     def watch_every_step(self) -> None:
         """Track unused parameters in every step, unless all of the model's code is torch's or ours."""
-        self._usage.resets_every_step = self._may_vary
+        self._usage.resets_every_step = self._usage_may_vary
 
     @functools.cached_property
-    def _may_vary(self) -> bool:
+    def _usage_may_vary(self) -> bool:
         """Whether the parameters that backward reaches may change from step to step."""
         # `WholeBatch` gives SyncBatchNorm a forward of ours.
         return any(find_user_method(m) for m in self.model.modules() if type(m) is not nn.SyncBatchNorm)
 
-    def _refuse_replaced(self, parameter: Tensor) -> None:
+    def _raise_grad_replaced(self, parameter: Tensor) -> None:
         name = next(s.name for group in self.spans for s in group if s.parameter is parameter)
         raise BadInput(
             f"Something replaced the .grad of parameter {name}, such as zero_grad() in a forward or a hook that sets "

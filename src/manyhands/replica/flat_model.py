@@ -21,26 +21,26 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import own_buffers
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.interfaces import (
-    OWN_STREAM,
+    RANK_RNG_BUFFER,
     Block,
-    Buffer,
+    BufferRef,
     Piece,
     StateSlice,
-    buffers_of,
-    carried,
-    put_down,
-    takes,
+    can_copy_into,
+    find_buffer_refs,
+    from_wire,
+    to_wire,
 )
-from manyhands.interfaces.guard import Guard, LossScale
+from manyhands.interfaces.guard import LossScale, StepGuard
 from manyhands.replica.backward import backward
-from manyhands.replica.sparse_tables import RowUpdate, before_lookup, tables, updates_rows_alone
-from manyhands.replica.updates.slice_update import Span, strides_of
-from manyhands.replica.updates.slices import Updates
-from manyhands.replica.views import Homes
+from manyhands.replica.sparse_tables import RowUpdate, find_sparse_tables, register_lookup_hook, supports_row_updates
+from manyhands.replica.updates.slice_update import ParameterSpan, get_dense_strides
+from manyhands.replica.updates.slices import SliceOptimizers
+from manyhands.replica.views import StorageTracker
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class FlatModel:
     """A worker's model and optimizer, with the parameters in ``comm``'s symmetric memory.
 
     - ``common``: one copy of the parameters may serve all workers, as the strategy keeps them equal
-    - ``l2``: factor of the L2 penalty, which is added to gradients and not to the loss
+    - ``get_l2_coefficient``: factor of the L2 penalty, which is added to gradients and not to the loss
     - ``sparse``: tables with sparse gradients become separate flat buffers if the optimizer allows it (see
       `sparse_tables`)
     - ``blocks``: the model's tensors that are partitioned along a mesh axis, see `parallelism.tensor`
@@ -86,19 +86,19 @@ class FlatModel:
         self._comm = comm
         self._divided = divided
         self._l2 = l2
-        self._decayed = False  # whether this step's gradients include the L2 term already
+        self._has_added_l2 = False  # whether this step's gradients include the L2 term already
         #: For each flat buffer, where its parameters lie.
-        self.spans: list[list[Span]] = []
-        self._updates = Updates(optimizer, self.pieces, self.spans)
+        self.spans: list[list[ParameterSpan]] = []
+        self._updates = SliceOptimizers(optimizer, self.pieces, self.spans)
         self._tables: dict[int, nn.Module] = {}  # for each sparse flat buffer, the module that looks up rows in it
         self._index: dict[int, int] = {}
-        self._left_out: list[nn.Parameter] = []
-        self._rests = False
-        _separate_elements(model)
+        self._unoptimized: list[nn.Parameter] = []
+        self._uses_eval_weights = False
+        _materialize_expanded_buffers(model)
         #: References to all of the model's buffers, including those that are None.
-        self.places: list[Buffer] = buffers_of(model)
-        self._lay_out(common, tables(model) if sparse and not l2 else {})
-        self._start_alike()
+        self.places: list[BufferRef] = find_buffer_refs(model)
+        self._build_flat_buffers(common, find_sparse_tables(model) if sparse and not l2 else {})
+        self._broadcast_other_tensors()
         if not self.pieces:
             raise BadInput("The optimizer has no trainable parameter; there is nothing to learn.")
         self._updates.begin()
@@ -110,38 +110,38 @@ class FlatModel:
         """The model's buffers, looked up at every call, as a forward pass may have replaced some."""
         return [x for b in self.places if (x := b.tensor) is not None]
 
-    def adopt(self, buffers: Sequence[Tensor]) -> None:
+    def set_buffers(self, buffers: Sequence[Tensor]) -> None:
         """Replace all `buffers` by these, which may have other shapes."""
         for b, value in zip([b for b in self.places if b.tensor is not None], buffers, strict=True):
             b.put(value)
 
-    def _lay_out(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
+    def _build_flat_buffers(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
         names = {id(p): name for name, p in self.model.named_parameters()}
         chunks: dict[tuple[int, torch.dtype, torch.device, frozenset[str], int], list[torch.nn.Parameter]] = {}
         for g, group in enumerate(self.optimizer.param_groups):
-            by_rows = updates_rows_alone(self.optimizer, g)
+            by_rows = supports_row_updates(self.optimizer, g)
             for p in group["params"]:
                 if p.requires_grad:
                     table = id(p) if by_rows and id(p) in sparse else 0
-                    axes = self._axes(names.get(id(p), ""))
+                    axes = self._get_replicated_axes(names.get(id(p), ""))
                     chunks.setdefault((g, p.dtype, p.device, axes, table), []).append(p)
         for (g, dtype, device, axes, table), parameters in chunks.items():
             numel = sum(p.numel() for p in parameters)
-            holders = self._comm.over(axes)
+            holders = self._comm.get_axis_group(axes)
             flat = self._allocate(holders, numel, dtype, device, common=common)
             grad = flat.new_empty(0) if table else self._allocate(holders, numel, dtype, device, common=False)
-            spans: list[Span] = []
+            spans: list[ParameterSpan] = []
             start = 0
             writes = holders.rank == 0 or not holders.is_common(flat)
             for p in parameters:
-                shape, strides = p.shape, strides_of(p)
+                shape, strides = p.shape, get_dense_strides(p)
                 view = flat[start : start + p.numel()].as_strided(shape, strides, start + flat.storage_offset())
                 if writes:
                     view.copy_(p.data)
                 p.data = view
                 if not table:
                     p.grad = grad[start : start + p.numel()].as_strided(shape, strides, start + grad.storage_offset())
-                spans.append(Span(names.get(id(p), f"group{g}.{len(spans)}"), p, start, start + p.numel()))
+                spans.append(ParameterSpan(names.get(id(p), f"group{g}.{len(spans)}"), p, start, start + p.numel()))
                 start += p.numel()
             holders.broadcast(flat).wait()
             self._index[id(flat)] = len(self.pieces)
@@ -155,7 +155,7 @@ class FlatModel:
             self.pieces.append(piece)
             self.spans.append(spans)
 
-    def _axes(self, name: str) -> frozenset[str]:
+    def _get_replicated_axes(self, name: str) -> frozenset[str]:
         """Return the axes of the mesh along which workers hold the same part of the tensor ``name``."""
         partitioned = self._divided | ({self.blocks[name].axis} if name in self.blocks else set())
         return frozenset(a for a in self._comm.mesh if a not in partitioned)
@@ -169,7 +169,7 @@ class FlatModel:
         memory = holders.allocate(numel, dtype, common=common)
         if memory.device == device:
             return memory
-        if self._comm.size > 1 and device.type not in transport_named(self._comm.transport).devices:
+        if self._comm.size > 1 and device.type not in get_transport(self._comm.transport).devices:
             advice = (
                 'Move the model and its batches there with .to(worker.device), or use mh.join(device="cpu").'
                 if memory.is_cuda
@@ -181,27 +181,27 @@ class FlatModel:
             )
         return torch.zeros(numel, dtype=dtype, device=device)
 
-    def _start_alike(self) -> None:
+    def _broadcast_other_tensors(self) -> None:
         """Broadcast from rank 0 what is in no flat buffer: module buffers, and parameters that are frozen or not
         optimized.
         """
         in_pieces = {id(s.parameter) for group in self.spans for s in group}
         others = [(name, p) for name, p in self.model.named_parameters() if id(p) not in in_pieces]
-        self._left_out = [p for _, p in others if p.requires_grad]
-        if self._left_out and self._comm.rank == 0:
+        self._unoptimized = [p for _, p in others if p.requires_grad]
+        if self._unoptimized and self._comm.rank == 0:
             names = ", ".join(name for name, p in others if p.requires_grad)
             log.warning("trainable parameters that the optimizer does not have are not updated: %s", names)
         if self._comm.size == 1:
             return
         for name, tensor in itertools.chain(others, self.model.named_buffers()):
-            if name.endswith(OWN_STREAM):  # the state of a rank's own random numbers
+            if name.endswith(RANK_RNG_BUFFER):  # the state of a rank's own random numbers
                 continue
-            shared = carried(tensor, f"{type(self.model).__name__}'s {name}")
-            self._comm.over(self._axes(name)).broadcast(shared).wait()
-            tensor.data.copy_(put_down(shared, tensor))
+            shared = to_wire(tensor, f"{type(self.model).__name__}'s {name}")
+            self._comm.get_axis_group(self._get_replicated_axes(name)).broadcast(shared).wait()
+            tensor.data.copy_(from_wire(shared, tensor))
 
     def before_lookup(self, piece: int, tell: Callable[[Tensor], None]) -> None:
-        before_lookup(self._tables[piece], tell)
+        register_lookup_hook(self._tables[piece], tell)
 
     # -- update ----------------------------------------------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class FlatModel:
             return
         t0 = time.perf_counter()
         i = self._index[id(piece.flat)]
-        if self._l2 and not self._decayed:
+        if self._l2 and not self._has_added_l2:
             self._add_l2(i, lo, hi)
         self._updates(i, lo, hi)
         self.updated += hi - lo
@@ -218,7 +218,7 @@ class FlatModel:
         if self.observe is not None:
             self.observe("update", t0)
 
-    def obey(self, guard: Guard) -> bool:
+    def attach_guard(self, guard: StepGuard) -> bool:
         """Put all steps under the control of ``guard``; return whether `apply` then skips failed updates by itself."""
         if (scale := self.loss_scale) is not None:
             self._backward = lambda loss: backward(loss * scale.factor)
@@ -228,18 +228,18 @@ class FlatModel:
         """Restrict updates of a flat buffer to the parameters whose entry in ``used`` is not 0."""
         for span, is_used in zip(self.spans[piece], used, strict=True):
             span.unused = not is_used
-        self._updates.look_again(piece)
+        self._updates.refresh_unused(piece)
 
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
-        if self._l2 and not self._decayed:
+        if self._l2 and not self._has_added_l2:
             for i, (lo, hi) in enumerate(bounds):
                 self._add_l2(i, lo, hi)
-            self._decayed = True
+            self._has_added_l2 = True
 
     def _add_l2(self, i: int, lo: int, hi: int) -> None:
         piece = self.pieces[i]
         # Parameters that are not updated must not count in the norm either.
-        runs = [s.within(lo, hi) for s in self.spans[i] if not s.unused] if self.watching else [(lo, hi)]
+        runs = [s.intersect(lo, hi) for s in self.spans[i] if not s.unused] if self.watching else [(lo, hi)]
         for start, stop in runs:
             if start < stop:
                 piece.grad[start:stop].add_(piece.flat[start:stop], alpha=self._l2)
@@ -249,9 +249,9 @@ class FlatModel:
         parts: dict[int, Tensor] = {}
         for piece, spans, (lo, hi) in zip(self.pieces, self.spans, bounds, strict=True):
             for s in spans:
-                start, stop = s.within(lo, hi)
+                start, stop = s.intersect(lo, hi)
                 if s.name in self.blocks:  # copied elements count only on the rank that owns them
-                    stop = min(stop, s.start + self.blocks[s.name].own)
+                    stop = min(stop, s.start + self.blocks[s.name].owned_numel)
                 # torch leaves out parameters without a gradient; another zero would change how the sum is rounded.
                 if start < stop and not s.unused:
                     whole = s.parameter.grad if (start, stop) == (s.start, s.stop) else None
@@ -262,13 +262,13 @@ class FlatModel:
         zero = self.pieces[0].flat.new_zeros(())
         return torch.nn.utils.get_total_norm(ordered) if ordered else zero
 
-    def _inner(self) -> Communicator:
+    def _get_replica_group(self) -> Communicator:
         """Return the ranks that hold parts of this replica."""
-        return self._comm.over(frozenset(self._comm.mesh) - {"data"})
+        return self._comm.get_axis_group(frozenset(self._comm.mesh) - {"data"})
 
     def own_norm(self) -> Tensor:
         bounds = [(0, piece.flat.numel()) for piece in self.pieces]
-        group, mesh = self._inner(), self._comm.mesh
+        group, mesh = self._get_replica_group(), self._comm.mesh
         if group.size == 1:
             return self.norm(bounds)
         square = self.pieces[0].flat.new_zeros(1, dtype=torch.float64)
@@ -276,30 +276,30 @@ class FlatModel:
             holders = math.prod(mesh[a] for a in mesh if a in piece.replicated_over and a != "data")
             alone = [bound if k == i else (0, 0) for k, bound in enumerate(bounds)]
             square += self.norm(alone).to(torch.float64).square() / holders
-        with group.counting("control"):
+        with group.count_as("control"):
             group.all_reduce(square).wait()
         return square.sqrt()[0]
 
     def any_of_us(self, flag: bool) -> bool:
-        group = self._inner()
+        group = self._get_replica_group()
         if group.size == 1:
             return flag
         flags = torch.tensor([float(flag)])
-        with group.counting("control"):
+        with group.count_as("control"):
             group.all_reduce(flags).wait()
         return bool(flags.item())
 
     def rest(self) -> None:
-        if not self._rests and self._updates.rest():
-            self._rests = True
-            self._meet_where_common()
+        if not self._uses_eval_weights and self._updates.use_eval_weights():
+            self._uses_eval_weights = True
+            self._barrier_if_shared()
 
-    def _wake(self) -> None:
-        self._updates.wake()
-        self._rests = False
-        self._meet_where_common()
+    def _use_train_weights(self) -> None:
+        self._updates.use_train_weights()
+        self._uses_eval_weights = False
+        self._barrier_if_shared()
 
-    def _meet_where_common(self) -> None:
+    def _barrier_if_shared(self) -> None:
         """Wait until each worker has written its slice of shared memory, which the others read."""
         if any(self._comm.is_common(piece.flat) for piece in self.pieces):
             self._comm.barrier()
@@ -313,13 +313,13 @@ class FlatModel:
     # -- the model, for evaluation and export ----------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def using(self, parameters: Sequence[Tensor], buffers: Sequence[Tensor] = ()) -> Any:
+    def use_parameters(self, parameters: Sequence[Tensor], buffers: Sequence[Tensor] = ()) -> Any:
         """Use the model with other parameters (such as a consensus) and buffers; restores this worker's own after."""
         places = [(b, b.tensor) for b in self.places]
         existing = [(b, x) for b, x in places if x is not None]
         pairs = [(p.flat, other) for p, other in zip(self.pieces, parameters, strict=True)]
         for (b, own), other in zip(existing, buffers or [x for _, x in existing], strict=True):
-            if takes(own, other):
+            if can_copy_into(own, other):
                 pairs.append((own, other))
             else:
                 b.holder[b.key] = other
@@ -328,11 +328,11 @@ class FlatModel:
         with torch.no_grad():
             for own, other in pairs:
                 own.copy_(other)
-        homes = Homes(s.parameter for spans in self.spans for s in spans)
+        homes = StorageTracker(s.parameter for spans in self.spans for s in spans)
         try:
             yield self.model
         finally:
-            homes.bring_back()
+            homes.restore_storage()
             for b, tensor in places:
                 b.holder[b.key] = tensor
             with torch.no_grad():
@@ -359,7 +359,7 @@ def _warn_of_cudnn_copies(model: nn.Module, in_flat_buffers: set[int]) -> None:
         )
 
 
-def _separate_elements(model: torch.nn.Module) -> None:
+def _materialize_expanded_buffers(model: torch.nn.Module) -> None:
     """Replace buffers made by ``expand`` with contiguous copies, so that averages and restored values fit."""
     copies: dict[int, Tensor] = {}
     for module in model.modules():

@@ -27,9 +27,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands.communication.autograd_collectives import conjugate
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.autograd_collectives import apply_conjugate
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.flexpoint import Flexpoint
 from manyhands.interfaces import is_finite
 
@@ -39,22 +39,22 @@ class Flex16:
 
     def __init__(self, model: nn.Module, scheme: Flexpoint | None = None) -> None:
         self._model, self._scheme = model, scheme or Flexpoint()
-        self._states: dict[str, State] = {}
+        self._states: dict[str, CompressorState] = {}
 
     @property
     def overflows(self) -> int:
         """The number of writes so far in which a value did not fit and was clipped."""
         return sum(int(state.numbers["overflows"]) for state in self._states.values())
 
-    def rounded(self, name: str, x: Tensor) -> Tensor:
+    def round_tensor(self, name: str, x: Tensor) -> Tensor:
         """Return a copy of ``x`` rounded with the exponent of the tensor ``name``, and update that exponent."""
         if not x.numel() or not is_finite(x):
             return x.clone()
         values = x.detach().to("cpu", torch.float64 if x.dtype == torch.float64 else torch.float32).reshape(-1)
-        state = self._state(name, Layout(((values.numel(),),), values.dtype))
+        state = self._state(name, VectorLayout(((values.numel(),),), values.dtype))
         return self._scheme.decode(self._scheme.encode(values, state), state).view(x.shape).to(x)
 
-    def _state(self, name: str, layout: Layout) -> State:
+    def _state(self, name: str, layout: VectorLayout) -> CompressorState:
         if name not in self._states:
             self._states[name] = self._scheme.start(layout)
         state = self._states[name]
@@ -62,14 +62,14 @@ class Flex16:
         return state
 
     @contextmanager
-    def training(self) -> Iterator[None]:
+    def round_during_step(self) -> Iterator[None]:
         """Round the weights now, and activations and gradients as long as the context is open."""
         with ExitStack() as hooks:
             with torch.no_grad():
                 for name, p in self._model.named_parameters():
-                    p.copy_(self.rounded(name, p))
+                    p.copy_(self.round_tensor(name, p))
                     if p.requires_grad:
-                        hooks.push(p.register_hook(partial(self.rounded, f"gradient of {name}")))  # type: ignore[no-untyped-call]
+                        hooks.push(p.register_hook(partial(self.round_tensor, f"gradient of {name}")))  # type: ignore[no-untyped-call]
             for name, module in self._model.named_modules():
                 if not any(True for _ in module.children()):
                     hooks.push(module.register_forward_hook(partial(self._round_output, f"output of {name}")))
@@ -80,7 +80,9 @@ class Flex16:
         if isinstance(output, tuple):
             return tuple(self._round_output(f"{name}.{i}", module, inputs, x) for i, x in enumerate(output))
         if isinstance(output, Tensor) and output.is_floating_point():
-            return conjugate(output, partial(self.rounded, name), partial(self.rounded, f"gradient of {name}"))
+            return apply_conjugate(
+                output, partial(self.round_tensor, name), partial(self.round_tensor, f"gradient of {name}")
+            )
         return output
 
     def state_dict(self) -> dict[str, Any]:
@@ -91,4 +93,4 @@ class Flex16:
         """Load a `state_dict`."""
         self._states.clear()
         for name, saved in state.items():
-            self._state(name, Layout(((1,),))).load_state_dict(saved)
+            self._state(name, VectorLayout(((1,),))).load_state_dict(saved)

@@ -10,16 +10,16 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from manyhands.replica.updates.slice_update import Span
+from manyhands.replica.updates.slice_update import ParameterSpan
 
 
 class ParameterUsage:
     """The parameters that a backward pass has reached, on this rank or, after `merge_flags`, on any.
 
-    ``spans`` has the parameters of each flat buffer. Recording a step sets their `Span.unused` flags.
+    ``spans`` has the parameters of each flat buffer. Recording a step sets their `ParameterSpan.unused` flags.
     """
 
-    def __init__(self, spans: Sequence[Sequence[Span]]) -> None:
+    def __init__(self, spans: Sequence[Sequence[ParameterSpan]]) -> None:
         self._spans = spans
         self._used: set[str] = set()
         #: The indices of the flat buffers that may still have unused parameters.
@@ -82,5 +82,5 @@ class ParameterUsage:
         if self.resets_every_step:
             self._used.clear()
 
-    def _mark_used(self, span: Span, _parameter: Tensor) -> None:
+    def _mark_used(self, span: ParameterSpan, _parameter: Tensor) -> None:
         self._used.add(span.name)

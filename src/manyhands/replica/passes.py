@@ -12,22 +12,22 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, rows_of
-from manyhands.models.loss_counts import counter, weight_of
-from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
+from manyhands.interfaces import Batch, slice_samples
+from manyhands.models.loss_counts import compute_loss_weight, make_loss_weight_fn
+from manyhands.models.loss_terms import LossTerms, UserLoss, get_model_loss
 from manyhands.replica.flat_model import FlatModel
 from manyhands.replica.precision import AUTOCAST
 from manyhands.replica.whole_batch import WholeBatch
 
 #: Called with the loss and its count right before the backward pass that makes gradients final.
-LastPass = Callable[[Tensor, float], None]
+LastPassHook = Callable[[Tensor, float], None]
 
 
 class ModelWithLoss(FlatModel):
     """A `FlatModel` that runs forward and backward passes in eager PyTorch; see `DataReplica` for the options."""
 
     #: The minimum size of a micro-batch: 2 if the model cannot normalize a single sample.
-    fewest = 1
+    min_micro_batch_size = 1
 
     def __init__(
         self,
@@ -46,10 +46,10 @@ class ModelWithLoss(FlatModel):
         super().__init__(model, optimizer, comm, l2=float(getattr(loss, "l2", 0.0)), **layout)
         self.loss = loss
         self._shares = comm.mesh["data"] if shares is None else shares
-        self._counter = counter(loss, model)
+        self._counter = make_loss_weight_fn(loss, model)
         #: The terms of a loss that names them.
-        self.terms = loss.terms if isinstance(loss, UsersLoss) else Terms(self._counter)
-        self._whole = WholeBatch(model, comm, micro_batches=micro_batches, in_step=in_step)
+        self.terms = loss.terms if isinstance(loss, UserLoss) else LossTerms(self._counter)
+        self._whole_batch = WholeBatch(model, comm, micro_batches=micro_batches, in_step=in_step)
         self._autocast: Callable[[], Any] = contextlib.nullcontext
         if precision in AUTOCAST:
             device = next((p.device.type for p in model.parameters()), "cpu")
@@ -58,77 +58,84 @@ class ModelWithLoss(FlatModel):
         self._counts_first = False  # whether the loss's weight is computed before the forward pass
         self._is_collecting = False  # whether this step's gradients are outside the flat buffers during backward
 
-    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
+    def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
         if batch.count == 0:
-            return torch.zeros(()), 1.0 if self._sums() else 0.0
+            return torch.zeros(()), 1.0 if self._is_loss_summed() else 0.0
         if self._micro_batches > 1:
-            return self._many_passes(batch, last_pass)
-        early_count = self._weight(batch.inputs, batch.target, batch.count) if self._counts_first else None
+            return self._run_micro_batches(batch, last_pass)
+        early_count = self._compute_loss_weight(batch.inputs, batch.target, batch.count) if self._counts_first else None
         result = self._forward(batch.inputs, batch.target)
         if isinstance(result, Tensor):
-            count = self._weight(batch.inputs, batch.target, batch.count) if early_count is None else early_count
-            objective = _mean(result, count)
+            count = (
+                self._compute_loss_weight(batch.inputs, batch.target, batch.count)
+                if early_count is None
+                else early_count
+            )
+            objective = _zero_if_weightless(result, count)
             loss = objective.detach()
         else:
             total, counted = result
-            count = 1.0 if counted is None else self._whole.count(float(counted))
-            objective = self._summed(total) if counted is None else total / (count or 1.0)
+            count = 1.0 if counted is None else self._whole_batch.count(float(counted))
+            objective = self._scale_summed_loss(total) if counted is None else total / (count or 1.0)
             loss = total.detach() / (count or 1.0)
-        self._whole.weight = count
-        if not self._whole.is_used:  # otherwise gradients would be sent between the exchanges within backward
+        self._whole_batch.weight = count
+        if not self._whole_batch.is_used:  # otherwise gradients would be sent between the exchanges within backward
             last_pass(loss, count)
         self._backward(objective)
         return loss, count
 
-    def _weight(self, inputs: Any, target: Any, samples: int) -> float:
+    def _compute_loss_weight(self, inputs: Any, target: Any, samples: int) -> float:
         """Return the weight of a mean loss over ``samples`` samples in a mean over shares."""
-        return weight_of(self._counter, inputs, target, samples)
+        return compute_loss_weight(self._counter, inputs, target, samples)
 
-    def _total(self, result: Any, inputs: Any, target: Any, samples: int) -> tuple[Tensor, float]:
+    def _compute_total_loss(self, result: Any, inputs: Any, target: Any, samples: int) -> tuple[Tensor, float]:
         """Return the loss summed over ``samples`` samples, and its count; ``result`` is what the loss returned for
         them.
         """
         if isinstance(result, Tensor):
-            weight = self._weight(inputs, target, samples)
-            return _mean(result, weight) * weight, weight
+            weight = self._compute_loss_weight(inputs, target, samples)
+            return _zero_if_weightless(result, weight) * weight, weight
         total, counted = result
         if counted is None:
-            self._summed(total)  # raises if the loss does not declare that it is a sum
+            self._scale_summed_loss(total)  # raises if the loss does not declare that it is a sum
         return total, float(samples if counted is None else counted)
 
-    def _passes_for(self, batch: Batch) -> int:
-        """Return the number of micro-batches. If passes exchange rows, it must not depend on `fewest`."""
-        return min(self._micro_batches, max(batch.count // (1 if self._whole.exchanges else self.fewest), 1))
+    def _count_passes(self, batch: Batch) -> int:
+        """Return the number of micro-batches. If passes exchange rows, it must not depend on `min_micro_batch_size`."""
+        return min(
+            self._micro_batches,
+            max(batch.count // (1 if self._whole_batch.exchanges else self.min_micro_batch_size), 1),
+        )
 
-    def _many_passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
+    def _run_micro_batches(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
         """Run forward and backward on (nearly) equal micro-batches, accumulating gradients in place."""
-        n, m = batch.count, self._passes_for(batch)
+        n, m = batch.count, self._count_passes(batch)
         loss, count, counts_itself = torch.zeros(()), 0.0, False
-        whole = self._weight(batch.inputs, batch.target, n)
+        whole = self._compute_loss_weight(batch.inputs, batch.target, n)
         for k in range(m):
             lo, hi = k * n // m, (k + 1) * n // m
-            inputs, target = rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi)
+            inputs, target = slice_samples(batch.inputs, lo, hi), slice_samples(batch.target, lo, hi)
             result = self._forward(inputs, target)
             if isinstance(result, Tensor):
-                weight = self._weight(inputs, target, hi - lo)
+                weight = self._compute_loss_weight(inputs, target, hi - lo)
                 count += weight
                 if weight == 0:  # the mean of nothing is NaN
                     del result
                     continue
-                self._whole.weight, objective = whole, result * (weight / whole)
+                self._whole_batch.weight, objective = whole, result * (weight / whole)
                 loss = loss + objective.detach()
             else:
                 total, counted = result
-                counts_itself, self._whole.weight = counted is not None, 1.0  # gradients are divided at the end
-                objective = self._summed(total) if counted is None else total
+                counts_itself, self._whole_batch.weight = counted is not None, 1.0  # gradients are divided at the end
+                objective = self._scale_summed_loss(total) if counted is None else total
                 loss, count = loss + total.detach(), count + float(counted) if counts_itself else 1.0
                 del total, counted
-            if k == m - 1 and not counts_itself and not self._whole.is_used:
+            if k == m - 1 and not counts_itself and not self._whole_batch.is_used:
                 last_pass(loss, count)
             self._backward(objective)
             del result, objective  # a CUDA graph cannot be captured while an earlier pass's nodes are alive
         if counts_itself:
-            count = self._whole.count(count)
+            count = self._whole_batch.count(count)
             for i, piece in enumerate(self.pieces):
                 is_scattered = piece.width or self._is_collecting
                 for grad in [s.parameter.grad for s in self.spans[i]] if is_scattered else [piece.grad]:
@@ -142,26 +149,26 @@ class ModelWithLoss(FlatModel):
         with self._autocast():
             if self.loss is not None:
                 return self.loss(self._callable_model(inputs), target)
-            outputs = self._callable_model(*arguments(inputs, target, self.loss))
-            return own_loss(outputs, target, self.terms)
+            outputs = self._callable_model(*get_model_arguments(inputs, target, self.loss))
+            return get_model_loss(outputs, target, self.terms)
 
-    def _sums(self) -> bool:
+    def _is_loss_summed(self) -> bool:
         return getattr(self.loss, "reduction", "mean") == "sum"
 
     def regroup(self, comm: Communicator) -> None:
         self._comm, self._shares = comm, comm.size
 
     def share(self, batch: Batch) -> float:
-        if self._sums() or batch.total is None:
+        if self._is_loss_summed() or batch.total is None:
             return 1 / self._shares
         return batch.count / batch.total
 
-    def _summed(self, total: Tensor) -> Tensor:
+    def _scale_summed_loss(self, total: Tensor) -> Tensor:
         """Scale a sum over a share, so that the mean over shares is the sum over the batch.
 
         The loss has to declare ``reduction='sum'``: a worker with an empty share never calls it, but must know this.
         """
-        if not self._sums():
+        if not self._is_loss_summed():
             raise BadInput(
                 "the loss returned (total, None), a sum over samples, but it has no reduction='sum'. Give it that "
                 "attribute (my_loss.reduction = 'sum'), or return a mean or (total, count)."
@@ -169,11 +176,11 @@ class ModelWithLoss(FlatModel):
         return total * self._shares if self._shares > 1 else total
 
 
-def _mean(result: Tensor, weight: float) -> Tensor:
+def _zero_if_weightless(result: Tensor, weight: float) -> Tensor:
     """Return the mean loss ``result``, or 0 where ``weight`` is 0, for which torch's mean is NaN."""
     return result if weight else result.nan_to_num(0.0)
 
 
-def arguments(inputs: Any, target: Any, loss: object) -> tuple[Any, ...]:
+def get_model_arguments(inputs: Any, target: Any, loss: object) -> tuple[Any, ...]:
     """Return the arguments for calling the model, which also gets the target if it computes its own loss."""
     return (inputs,) if loss is not None or target is None else (inputs, target)

@@ -12,7 +12,7 @@ AUTOCAST = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
 @contextlib.contextmanager
-def matrix_products_in(precision: str) -> Iterator[None]:
+def use_matmul_precision(precision: str) -> Iterator[None]:
     """Enable TensorFloat-32 matmuls on GPUs in the block if ``precision`` is tf32; convolutions use it anyway."""
     matmul = torch.backends.cuda.matmul
     # torch has a newer switch, too. Setting the older one sets both; reading it raises if they differ.

@@ -20,7 +20,7 @@ from manyhands._internal.torch_compat import has_step_hooks
 from manyhands.interfaces import Piece, StateSlice
 
 
-def tables(model: nn.Module) -> dict[int, nn.Module]:
+def find_sparse_tables(model: nn.Module) -> dict[int, nn.Module]:
     """Return the modules that look up rows in a weight with sparse gradients, by the weight's id."""
     modules: dict[int, nn.Module] = {}
     for module in model.modules():
@@ -29,7 +29,7 @@ def tables(model: nn.Module) -> dict[int, nn.Module]:
     return modules
 
 
-def updates_rows_alone(optimizer: torch.optim.Optimizer, group: int) -> bool:
+def supports_row_updates(optimizer: torch.optim.Optimizer, group: int) -> bool:
     """Return whether the optimizer leaves rows without a gradient unchanged, and `RowUpdate` can update the others."""
     options = optimizer.param_groups[group]
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adagrad) or isinstance(options["lr"], Tensor):
@@ -50,7 +50,7 @@ def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
         piece.rows, piece.grad = gradient.indices()[0], gradient.values().reshape(-1)
 
 
-def before_lookup(module: nn.Module, tell: Callable[[Tensor], None]) -> None:
+def register_lookup_hook(module: nn.Module, tell: Callable[[Tensor], None]) -> None:
     """Register a hook that calls ``tell`` before every training forward, with the unique rows that it will look up."""
 
     def report_rows(module: nn.Module, inputs: tuple[Any, ...]) -> None:

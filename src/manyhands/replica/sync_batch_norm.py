@@ -3,7 +3,7 @@
     m = Σ_p n_p m_p / N,    v = Σ_p n_p (v_p + (m_p − m)²) / N,    y = (x − m) / √(v + ε) · γ + β
 
 m_p, v_p are mean and (biased) variance of worker p's n_p values of a channel, N = Σ_p n_p. Backward, with the workers'
-weights w_p of `whole_batch` and y' = (x − m) / √(v + ε):
+weights w_p of `uses_whole_batch` and y' = (x − m) / √(v + ε):
 
     ∂x_q = γ / √(v + ε) · (∂y_q − Σ_p w_p Σ ∂y_p / (w_q N) − y'_q · Σ_p w_p Σ y'_p ∂y_p / (w_q N))
 
@@ -26,7 +26,7 @@ from manyhands._internal.torch_compat import BatchNormBase, check_input_dim
 from manyhands.communication.communicator import Communicator
 
 
-class Together(Protocol):
+class BatchNormGroup(Protocol):
     """The part of `whole_batch.WholeBatch` that is needed here."""
 
     group: Communicator
@@ -37,13 +37,13 @@ class Together(Protocol):
         ...
 
 
-def normalise(norm: nn.SyncBatchNorm, x: Tensor, step: Together) -> Tensor:
+def normalize(norm: nn.SyncBatchNorm, x: Tensor, step: BatchNormGroup) -> Tensor:
     """Normalize ``x`` by the statistics of all workers' samples, and update the running statistics of ``norm``."""
     check_input_dim(norm, x)
-    mean, variance, count = _moments(x.detach(), step)
+    mean, variance, count = _compute_moments(x.detach(), step)
     if norm.track_running_stats:
         track_statistics(norm, mean, variance, count)
-    return _Normalised.apply(x, norm.weight, norm.bias, mean, variance, norm.eps, count, step)  # type: ignore[no-untyped-call, no-any-return]
+    return _SyncBatchNormFunction.apply(x, norm.weight, norm.bias, mean, variance, norm.eps, count, step)  # type: ignore[no-untyped-call, no-any-return]
 
 
 @torch.no_grad()
@@ -57,10 +57,12 @@ def track_statistics(norm: BatchNormBase, mean: Tensor, variance: Tensor, count:
         norm.running_var.lerp_((variance * (count / max(count - 1, 1))).to(norm.running_var.dtype), new)
 
 
-def _moments(x: Tensor, step: Together) -> tuple[Tensor, Tensor, int]:
+def _compute_moments(x: Tensor, step: BatchNormGroup) -> tuple[Tensor, Tensor, int]:
     """Return mean and biased variance of each channel over all workers, in float64, and the number of values in it."""
     channels, count = x.shape[1], x.numel() // max(x.shape[1], 1)
-    variance, mean = torch.var_mean(_wide(x), _others(x), correction=0) if count else x.new_zeros(2, channels)
+    variance, mean = (
+        torch.var_mean(_upcast(x), _get_reduction_dims(x), correction=0) if count else x.new_zeros(2, channels)
+    )
     rows = torch.zeros(step.group.size, 2 * channels + 1, dtype=torch.float64, device=x.device)
     rows[step.group.rank] = torch.cat([mean, variance, mean.new_tensor([count])])
     step.sum_(rows)
@@ -71,7 +73,7 @@ def _moments(x: Tensor, step: Together) -> tuple[Tensor, Tensor, int]:
     return mean, (parts * (variances + (means - mean).square())).sum(0), total
 
 
-class _Normalised(torch.autograd.Function):
+class _SyncBatchNormFunction(torch.autograd.Function):
     @staticmethod
     def forward(
         ctx: Any,
@@ -82,9 +84,9 @@ class _Normalised(torch.autograd.Function):
         variance: Tensor,
         eps: float,
         count: int,
-        step: Together,
+        step: BatchNormGroup,
     ) -> Tensor:
-        dtype = _wide(x).dtype if weight is None else weight.dtype
+        dtype = _upcast(x).dtype if weight is None else weight.dtype
         mean, variance = mean.to(dtype), variance.to(dtype)
         ctx.step, ctx.count = step, count
         ctx.save_for_backward(x, weight, mean, (variance + eps).rsqrt())
@@ -94,9 +96,9 @@ class _Normalised(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> Any:
         x, weight, mean, scale = ctx.saved_tensors
         step, shape = ctx.step, [1, -1, *[1] * (x.dim() - 2)]
-        grad = _wide(grad)
-        hat = (_wide(x) - mean.view(shape)) * scale.view(shape)
-        sums = torch.stack([grad.sum(_others(x)), (grad * hat).sum(_others(x))])
+        grad = _upcast(grad)
+        hat = (_upcast(x) - mean.view(shape)) * scale.view(shape)
+        sums = torch.stack([grad.sum(_get_reduction_dims(x)), (grad * hat).sum(_get_reduction_dims(x))])
         grad_x = None
         if ctx.needs_input_grad[0]:
             all_sums = step.sum_(sums.double() * step.weight) / (ctx.count * (step.weight or 1.0))
@@ -107,10 +109,10 @@ class _Normalised(torch.autograd.Function):
         return grad_x, grad_weight, grad_bias, *[None] * 5
 
 
-def _others(x: Tensor) -> list[int]:
+def _get_reduction_dims(x: Tensor) -> list[int]:
     """Return all dims except the channels'."""
     return [0, *range(2, x.dim())]
 
 
-def _wide(x: Tensor) -> Tensor:
+def _upcast(x: Tensor) -> Tensor:
     return x.float() if x.dtype in (torch.float16, torch.bfloat16) else x

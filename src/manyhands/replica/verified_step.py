@@ -13,29 +13,29 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from manyhands.engines.engine import Remark, WholeStep
-from manyhands.interfaces import Batch, rows_of
+from manyhands.engines.engine import InformationalReason, WholeStep
+from manyhands.interfaces import Batch, slice_samples
 
 log = logging.getLogger(__name__)
 
 #: Relative differences that near-ties and rounding may cause: in the norm of a parameter's gradient, and in the loss.
-GRADIENT = 0.05
-LOSS = 1e-3
+GRADIENT_RTOL = 0.05
+LOSS_RTOL = 1e-3
 #: A parameter's gradient below this fraction of the norm of all gradients is rounding.
-SMALL = 1e-5
+NEGLIGIBLE_GRADIENT_FRACTION = 1e-5
 #: Number of batches in which the engine may disagree before it is given up.
-TRIES = 3
+MAX_ATTEMPTS = 3
 
 Passes = Callable[[], tuple[Tensor, float]]
 
 
-class CheckedStep:
-    """Runs an engine's ``step``; call `check` instead until it has been verified against torch (`agreed`)."""
+class VerifiedStep:
+    """Runs an engine's ``step``; call `check` instead until it has been verified against torch (`is_verified`)."""
 
     def __init__(self, step: WholeStep, engine: str, parameters: Sequence[Tensor], *, sums: bool, warns: bool) -> None:
         self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, warns
-        self.agreed = False
-        self.given_up = False
+        self.is_verified = False
+        self.is_disabled = False
         #: Whether the present pass has to be torch's own.
         self.is_comparing = False
         self._covers = False  # whether the step writes all gradients, so that none has to be set to zero before
@@ -69,7 +69,7 @@ class CheckedStep:
             lo, hi = k * n // m, (k + 1) * n // m
             share = 1.0 if self._sums else (hi - lo) / n
             loss = self._step(
-                rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi), part=part * share, add=k > 0
+                slice_samples(batch.inputs, lo, hi), slice_samples(batch.target, lo, hi), part=part * share, add=k > 0
             )
             if loss is None:
                 return None
@@ -84,10 +84,10 @@ class CheckedStep:
         why = "" if self._is_prepared else self._step.prepare(batch.inputs)
         self._is_prepared = True
         if why:
-            if isinstance(why, Remark):
-                self._give_up(f"the model's step is recorded, since {why}", logging.DEBUG)
+            if isinstance(why, InformationalReason):
+                self._disable(f"the model's step is recorded, since {why}", logging.DEBUG)
             else:
-                self._give_up(f"torch computes this model, since {why}")
+                self._disable(f"torch computes this model, since {why}")
             return None
         self._covers = all(id(p) in self._step.written for p in self._parameters)
         generator, buffers = torch.get_rng_state(), [buffer.clone() for buffer in self._step.changes]
@@ -105,11 +105,11 @@ class CheckedStep:
             loss, count = by_torch()
         finally:
             self.is_comparing = False
-        if not self._alike(gradients, result[0], loss):
-            if self._tries == TRIES:
-                self._give_up("torch computes this model, since its gradients differ from torch's")
+        if not self._matches_torch(gradients, result[0], loss):
+            if self._tries == MAX_ATTEMPTS:
+                self._disable("torch computes this model, since its gradients differ from torch's")
             return loss, count
-        self.agreed = True
+        self.is_verified = True
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
             if gradient is not None and parameter.grad is not None:
                 parameter.grad.copy_(gradient)
@@ -117,18 +117,19 @@ class CheckedStep:
             buffer.copy_(after)
         return result
 
-    def _alike(self, answer: Sequence[Tensor | None], loss: Tensor, expected_loss: Tensor) -> bool:
+    def _matches_torch(self, answer: Sequence[Tensor | None], loss: Tensor, expected_loss: Tensor) -> bool:
         pairs = [
             (g, p.grad) for g, p in zip(answer, self._parameters, strict=True) if g is not None and p.grad is not None
         ]
         total_norm = float(torch.nn.utils.get_total_norm([expected for _, expected in pairs]))
         near = all(
-            float((g - expected).norm()) <= GRADIENT * float(expected.norm()) + SMALL * total_norm
+            float((g - expected).norm())
+            <= GRADIENT_RTOL * float(expected.norm()) + NEGLIGIBLE_GRADIENT_FRACTION * total_norm
             for g, expected in pairs
         )
-        return near and abs(float(loss) - float(expected_loss)) <= LOSS * (1e-3 + abs(float(expected_loss)))
+        return near and abs(float(loss) - float(expected_loss)) <= LOSS_RTOL * (1e-3 + abs(float(expected_loss)))
 
-    def _give_up(self, why: str, level: int = logging.WARNING) -> None:
-        self.given_up = True
+    def _disable(self, why: str, level: int = logging.WARNING) -> None:
+        self.is_disabled = True
         if self._warns:
             log.log(level, "engine=%s: %s", self._engine, why)

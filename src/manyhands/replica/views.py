@@ -13,7 +13,7 @@ from manyhands._internal.torch_compat import foreach_copy_
 View = tuple[Tensor, Tensor]
 
 
-class Homes:
+class StorageTracker:
     """Tracks the storage of some parameters, to detect when they leave their flat buffer.
 
     A forward pass moves them by ``weight.data = …``, and on a GPU by an RNN's ``flatten_parameters()``. Updates would
@@ -25,7 +25,7 @@ class Homes:
         self._homes = [p.data for p in self._parameters]
         self._addresses = [home.data_ptr() for home in self._homes]
 
-    def bring_back(self) -> None:
+    def restore_storage(self) -> None:
         """Copy each parameter that has moved back into its original storage, and point it there again.
 
         A parameter that has changed its dtype or device is left where it is.
@@ -36,14 +36,14 @@ class Homes:
             if parameter.data_ptr() != address and (parameter.dtype, parameter.device) == (home.dtype, home.device):
                 parameter.data = home.copy_(parameter.data)
 
-    def have_changed_form(self) -> bool:
+    def has_changed_layout(self) -> bool:
         """Return whether a parameter has another dtype, device or shape than its place in the flat vector."""
         pairs = zip(self._parameters, self._homes, strict=True)
         return any((p.dtype, p.device, p.shape) != (home.dtype, home.device, home.shape) for p, home in pairs)
 
 
 @contextlib.contextmanager
-def collecting(grads: Sequence[View]) -> Iterator[list[Tensor]]:
+def collect_gradients(grads: Sequence[View]) -> Iterator[list[Tensor]]:
     """Let backward passes in the block allocate their own gradients, then copy all into their views at once.
 
     Accumulating into zeroed views takes one kernel per parameter, which slows down small steps on a GPU. A recorded

@@ -24,83 +24,83 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands.communication.communicator import DTYPES, Communicator
+from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, carried, put_down
-from manyhands.replica.sync_batch_norm import normalise
+from manyhands.interfaces import Batch, from_wire, to_wire
+from manyhands.replica.sync_batch_norm import normalize
 
 
 class WholeBatch:
     """The current step, through which a model or a loss reaches the samples of all workers."""
 
     def __init__(self, model: nn.Module, comm: Communicator, *, micro_batches: int, in_step: bool) -> None:
-        self.group = comm.over(frozenset({"data"}))
+        self.group = comm.get_axis_group(frozenset({"data"}))
         #: The weight of this worker's loss in the mean; known when its backward pass begins.
         self.weight = 1.0
         self._norms = [m for m in model.modules() if isinstance(m, nn.SyncBatchNorm)]
         self._used = bool(self._norms)
         self._tried = False  # whether all workers have run a forward pass, and so know whether this is used
         self._micro_batches, self._in_step = micro_batches, in_step
-        self._is_all = True
-        self._short = False
+        self._has_all_samples = True
+        self._is_short_batch = False
         self._token: Token[WholeBatch | str | None] | None = None
 
     def begin(self, batch: Batch) -> None:
         """Start a step on this share of the batch."""
         size = self.group.size
-        self._is_all = size == 1 or batch.count == batch.total
-        self._short = self._in_step and size > 1 and batch.total is not None
-        self._short = self._short and (batch.total or 0) < size * self._micro_batches
-        if self._short:
-            self._short = self._used or not self._tried
+        self._has_all_samples = size == 1 or batch.count == batch.total
+        self._is_short_batch = self._in_step and size > 1 and batch.total is not None
+        self._is_short_batch = self._is_short_batch and (batch.total or 0) < size * self._micro_batches
+        if self._is_short_batch:
+            self._is_short_batch = self._used or not self._tried
         else:
             self._tried = True
 
     @property
     def is_used(self) -> bool:
         """Whether workers exchange rows within this step, or may do so."""
-        return self._short or self.exchanges
+        return self._is_short_batch or self.exchanges
 
     @property
     def exchanges(self) -> bool:
         """Whether workers are known to exchange rows within this step."""
-        return self._used and not self._is_all
+        return self._used and not self._has_all_samples
 
     def __enter__(self) -> None:
-        if self._is_all:
+        if self._has_all_samples:
             return
-        self._token = _under_way.set(self)
+        self._token = _current_step.set(self)
         for norm in self._norms:
-            norm.__dict__["forward"] = functools.partial(self._normalise, norm)
+            norm.__dict__["forward"] = functools.partial(self._normalize, norm)
 
     def __exit__(self, *_: object) -> None:
         if self._token is None:
             return
-        _under_way.reset(self._token)
+        _current_step.reset(self._token)
         self._token = None
         for norm in self._norms:
             del norm.__dict__["forward"]
 
-    def follow(self) -> None:
+    def join_remaining_exchanges(self) -> None:
         """Contribute zeros to the other workers' exchanges until all are done; called after this worker's last pass."""
-        while self._short:
+        while self._is_short_batch:
             active, numel, kind = self._announce(0, 0, 0)
             if not active:
                 return
-            with self.group.counting("cut"):
-                self.group.all_reduce(torch.zeros(numel // active, dtype=DTYPES[kind // active])).wait()
+            with self.group.count_as("cut"):
+                self.group.all_reduce(torch.zeros(numel // active, dtype=SUMMABLE_DTYPES[kind // active])).wait()
 
     def sum_(self, x: Tensor) -> Tensor:
         """Replace the contiguous ``x`` by its sum over the workers."""
-        if self._short:
-            self._announce(1, x.numel(), DTYPES.index(x.dtype))
-        with self.group.counting("cut"):
+        if self._is_short_batch:
+            self._announce(1, x.numel(), SUMMABLE_DTYPES.index(x.dtype))
+        with self.group.count_as("cut"):
             self.group.all_reduce(x).wait()
         return x
 
     def _announce(self, *mine: int) -> list[int]:
         sums = torch.tensor(mine)
-        with self.group.counting("control"):
+        with self.group.count_as("control"):
             self.group.all_reduce(sums).wait()
         result: list[int] = sums.tolist()
         return result
@@ -111,7 +111,7 @@ class WholeBatch:
         If workers exchange rows it is the mean of all workers' counts: a worker whose own loss counts nothing may have
         rows that matter to the others.
         """
-        if self._is_all or not self._used:
+        if self._has_all_samples or not self._used:
             return counted
         total, workers = self.sum_(torch.tensor([counted, 1.0], dtype=torch.float64)).tolist()
         return float(total / workers)
@@ -129,9 +129,9 @@ class WholeBatch:
                 f"mh.gather of rows of shape {tuple(x.shape[1:])}: the workers' rows have {widths} elements, and only "
                 "rows of equal shape can be joined. Pad them to one length before."
             )
-        return _Gathered.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
+        return _GatherRowsFunction.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
 
-    def _normalise(self, norm: nn.SyncBatchNorm, x: Tensor) -> Tensor:
+    def _normalize(self, norm: nn.SyncBatchNorm, x: Tensor) -> Tensor:
         if not norm.training:
             return type(norm).forward(norm, x)
         self._check("nn.SyncBatchNorm")
@@ -140,7 +140,7 @@ class WholeBatch:
                 f"{type(norm).__name__} overrides the forward of nn.SyncBatchNorm, which would then only see this "
                 "worker's samples. Write a module that contains an nn.SyncBatchNorm instead of a subclass."
             )
-        return normalise(norm, x, self)
+        return normalize(norm, x, self)
 
     def _check(self, what: str) -> None:
         if not self._in_step:
@@ -152,37 +152,37 @@ class WholeBatch:
         self._used = True
 
 
-class _Gathered(torch.autograd.Function):
+class _GatherRowsFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, step: WholeBatch, lengths: Sequence[int]) -> Tensor:
         start = sum(lengths[: step.group.rank])
         ctx.step, ctx.start, ctx.stop = step, start, start + len(x)
-        own = carried(x, "the tensor given to mh.gather")
+        own = to_wire(x, "the tensor given to mh.gather")
         whole = own.new_zeros(sum(lengths), *own.shape[1:])
         whole[ctx.start : ctx.stop] = own
-        return put_down(step.sum_(whole), torch.empty(len(whole), *x.shape[1:], dtype=x.dtype, device="meta"))
+        return from_wire(step.sum_(whole), torch.empty(len(whole), *x.shape[1:], dtype=x.dtype, device="meta"))
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
         step = ctx.step
-        parts = carried(grad)
+        parts = to_wire(grad)
         wide = parts.float() if parts.dtype in (torch.float16, torch.bfloat16) else parts
         own = step.sum_(wide * step.weight)[ctx.start : ctx.stop] / (step.weight or 1.0)
-        return put_down(own.to(parts.dtype), grad[ctx.start : ctx.stop]), None, None
+        return from_wire(own.to(parts.dtype), grad[ctx.start : ctx.stop]), None, None
 
 
-_under_way: ContextVar[WholeBatch | str | None] = ContextVar("manyhands_step", default=None)
+_current_step: ContextVar[WholeBatch | str | None] = ContextVar("manyhands_step", default=None)
 
 
 @contextlib.contextmanager
-def provided_by(source: WholeBatch | str) -> Iterator[None]:
+def use_gather_source(source: WholeBatch | str) -> Iterator[None]:
     """Make `gather` use ``source`` in the block; if it is a string, `gather` raises in training with that reason."""
-    before = _under_way.get()
-    _under_way.set(source)
+    before = _current_step.get()
+    _current_step.set(source)
     try:
         yield
     finally:
-        _under_way.set(before)
+        _current_step.set(before)
 
 
 def gather(x: Tensor) -> Tensor:
@@ -193,7 +193,7 @@ def gather(x: Tensor) -> Tensor:
     Gradients flow back to the workers that own the rows, so the workers together learn what one worker would learn on
     the whole batch. Returns ``x`` itself on a single worker, in evaluations, and outside of a run.
     """
-    step = _under_way.get()
+    step = _current_step.get()
     if isinstance(step, str) and torch.is_grad_enabled():
         raise BadInput(f"mh.gather needs the whole batch, but {step}")
     return step.gather(x) if isinstance(step, WholeBatch) else x

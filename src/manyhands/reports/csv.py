@@ -8,27 +8,27 @@ import csv
 import io
 from collections.abc import Iterable, Sequence
 
-Value = str | int | float | bool | None
+CellValue = str | int | float | bool | None
 
 
-_FORMULA = ("=", "+", "-", "@", "\t", "\r")
+_FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 
-def as_csv(head: Sequence[str], rows: Iterable[Sequence[Value]]) -> str:
+def format_csv(head: Sequence[str], rows: Iterable[Sequence[CellValue]]) -> str:
     """Format the rows as CSV in which a spreadsheet finds no formulas. None becomes an empty cell."""
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)  # lines end in \r\n (RFC 4180), so that a value with either character is quoted
-    writer.writerow([_safe(x) for x in head])
-    writer.writerows([_safe(x) for x in row] for row in rows)
-    return encodable(buffer.getvalue())
+    writer.writerow([_escape_cell(x) for x in head])
+    writer.writerows([_escape_cell(x) for x in row] for row in rows)
+    return escape_surrogates(buffer.getvalue())
 
 
-def encodable(text: str) -> str:
+def escape_surrogates(text: str) -> str:
     """Escape lone surrogates, which file names may contain."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def _safe(value: Value) -> Value:
+def _escape_cell(value: CellValue) -> CellValue:
     if isinstance(value, bool):
         return str(value).lower()
-    return f"'{value}" if isinstance(value, str) and value.startswith(_FORMULA) else value
+    return f"'{value}" if isinstance(value, str) and value.startswith(_FORMULA_PREFIXES) else value

@@ -12,19 +12,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands.reports.formatting import number
+from manyhands.reports.formatting import format_number
 from manyhands.reports.table import Table
 
 if TYPE_CHECKING:  # it imports NumPy, which `manyhands list` does without
     from manyhands._internal.statistics import Estimate
 
 #: Whether a study's measurements support a claim.
-Outcome = Literal["supported", "not supported", "undecided"]
+ClaimOutcome = Literal["supported", "not supported", "undecided"]
 #: measured: results of this study; ideal, fit, published and computed are drawn as lines without points, simulated as
 #: dashed lines with hollow points.
-Role = Literal["measured", "ideal", "fit", "published", "simulated", "computed"]
+SeriesRole = Literal["measured", "ideal", "fit", "published", "simulated", "computed"]
 #: lines and points have numbers on the x axis; bars and stack (stacked bars) have names.
-Kind = Literal["lines", "points", "bars", "stack"]
+ChartKind = Literal["lines", "points", "bars", "stack"]
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Series:
 
     name: str
     points: tuple[Point, ...]
-    role: Role = "measured"
+    role: SeriesRole = "measured"
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class Chart:
     x: str  # axis with its unit
     y: str
     series: tuple[Series, ...]
-    kind: Kind = "lines"
+    kind: ChartKind = "lines"
     log_x: bool = False
     log_y: bool = False
     note: str = ""  # how to read it
@@ -76,7 +76,10 @@ class Chart:
         has_intervals = any(p.low is not None or p.high is not None for s in self.series for p in s.points)
         width = 5 if has_intervals else 3
         body = [
-            ["" if value is None else value if isinstance(value, str) else number(value, 5) for value in row[:width]]
+            [
+                "" if value is None else value if isinstance(value, str) else format_number(value, 5)
+                for value in row[:width]
+            ]
             for row in rows
         ]
         has_named_x = any(isinstance(p.x, str) for s in self.series for p in s.points)
@@ -88,13 +91,13 @@ class Verdict:
     """A study's claim, and whether the measurements support it."""
 
     claim: str
-    outcome: Outcome
+    outcome: ClaimOutcome
     why: str  # the numbers, in a sentence
     test: str  # the rule that turns the numbers into the outcome
 
 
 @dataclass(frozen=True)
-class Listing:
+class AnalysisTable:
     """A formatted table of an analysis; the first column holds names, the others are right-aligned."""
 
     title: str
@@ -112,7 +115,7 @@ class Analysis:
     verdicts: tuple[Verdict, ...] = ()
     command: str = ""  # the recommended command
     notes: tuple[str, ...] = ()  # further findings, in full
-    tables: tuple[Listing, ...] = ()
+    tables: tuple[AnalysisTable, ...] = ()
     left_out: str = ""  # what did not fit into the study's budget
     brief: tuple[str, ...] = ()  # if given, all that a terminal shows below the tables
     plan_names: tuple[str, ...] = ()  # if given, charts take their colours by these names instead of by strategy

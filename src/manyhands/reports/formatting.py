@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 #: Marks a missing value in a table.
-NONE = "–"
+MISSING_VALUE = "–"
 _SUPERSCRIPT = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
-def number(value: float, digits: int = 4) -> str:
+def format_number(value: float, digits: int = 4) -> str:
     """Format a number to ``digits`` significant digits; very large and very small ones get a power of ten.
 
     >>> number(1234.56), number(0.000012), number(3.0), number(2.5e9)
@@ -28,17 +28,17 @@ def number(value: float, digits: int = 4) -> str:
     return shown.replace("-", "−")
 
 
-def or_none(value: object, template: str = "{}") -> str:
-    """Format the value with ``template``, or return `NONE` if it is None."""
-    return NONE if value is None else template.format(value)
+def format_optional(value: object, template: str = "{}") -> str:
+    """Format the value with ``template``, or return `MISSING_VALUE` if it is None."""
+    return MISSING_VALUE if value is None else template.format(value)
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun: ``1 worker``, ``2 workers``."""
     return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('ch') else 's'}"
 
 
-def seconds(value: float) -> str:
+def format_seconds(value: float) -> str:
     """Format a duration with three digits and a unit.
 
     >>> seconds(0.00021), seconds(0.0042), seconds(12.34)
@@ -50,7 +50,7 @@ def seconds(value: float) -> str:
     return "0 s" if value <= 0 else "under 1 µs"
 
 
-def in_ms(seconds: float) -> str:
+def format_ms(seconds: float) -> str:
     """Format a duration as milliseconds with three digits, without the unit."""
     ms = 1e3 * seconds
     if not ms:
@@ -58,19 +58,19 @@ def in_ms(seconds: float) -> str:
     return f"{ms:.3f}" if ms < 1 else f"{ms:.2f}" if ms < 10 else f"{ms:.1f}" if ms < 100 else f"{ms:,.0f}"
 
 
-def percent(fraction: float | None) -> str:
+def format_percent(fraction: float | None) -> str:
     """Format a fraction as a percentage with one decimal."""
-    return NONE if fraction is None else f"{100 * fraction:.1f} %"
+    return MISSING_VALUE if fraction is None else f"{100 * fraction:.1f} %"
 
 
-def in_bytes(count: float | None) -> str:
+def format_bytes(count: float | None) -> str:
     """Format a number of bytes with three digits and a decimal unit.
 
     >>> in_bytes(115752), in_bytes(0), in_bytes(None)
     ('116 kB', '0 B', '–')
     """
     if count is None:
-        return NONE
+        return MISSING_VALUE
     for unit in ("B", "kB", "MB"):
         if count < 999.5:
             return f"{count:.3g} {unit}"
@@ -78,7 +78,7 @@ def in_bytes(count: float | None) -> str:
     return f"{count:.3g} GB"
 
 
-def rounded_percent(fraction: float) -> str:
+def format_rounded_percent(fraction: float) -> str:
     """Format a fraction as a percentage: two digits below 10 %, else an integer."""
     if fraction < 0.001:
         return "less than 0.1 %"

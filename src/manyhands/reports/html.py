@@ -19,8 +19,15 @@ from importlib import resources
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from manyhands.reports.charts import NARROW, WIDE, draw, drawable, left_out_words, strategy_colours
-from manyhands.reports.csv import as_csv, encodable
+from manyhands.reports.charts import (
+    NARROW_WIDTH_PX,
+    WIDE_WIDTH_PX,
+    assign_strategy_colors,
+    describe_omitted_points,
+    drop_undrawable_points,
+    render_chart_svg,
+)
+from manyhands.reports.csv import escape_surrogates, format_csv
 from manyhands.reports.document import Chart, Document
 from manyhands.reports.table import Table
 
@@ -67,7 +74,7 @@ class Page:
 
 def render_page(document: Document, frame: PageFrame, *, series_names: Sequence[str] = ()) -> Page:
     """Render the document; each of ``series_names`` has the same color in all charts."""
-    colors = strategy_colours(series_names)
+    colors = assign_strategy_colors(series_names)
     taken: set[str] = set()
     charts: list[DrawnChart] = []
 
@@ -87,18 +94,18 @@ def render_page(document: Document, frame: PageFrame, *, series_names: Sequence[
             digest=base64.b64encode(hashlib.sha256(style.encode()).digest()).decode(),
         )
     )
-    return Page(encodable(text) + "\n", tuple(charts))
+    return Page(escape_surrogates(text) + "\n", tuple(charts))
 
 
 def draw_chart(chart: Chart, name: str, colors: Mapping[str, str]) -> DrawnChart:
     """Draw the chart in both widths, and format its data."""
     table = chart.format_table()
-    notes = (chart.note, left_out_words(drawable(chart)[1]))
+    notes = (chart.note, describe_omitted_points(drop_undrawable_points(chart)[1]))
     return DrawnChart(
         name=name,
-        wide=draw(chart, width=WIDE, prefix=f"{name}-w", colours=colors),
-        narrow=draw(chart, width=NARROW, prefix=f"{name}-n", colours=colors),
-        csv=as_csv(*chart.table()),
+        wide=render_chart_svg(chart, width=WIDE_WIDTH_PX, prefix=f"{name}-w", colors=colors),
+        narrow=render_chart_svg(chart, width=NARROW_WIDTH_PX, prefix=f"{name}-n", colors=colors),
+        csv=format_csv(*chart.table()),
         note=" ".join(filter(None, notes)),
         table=dataclasses.replace(table, body=table.body[:_MAX_CHART_ROWS]),
         omitted_rows=max(0, len(table.body) - _MAX_CHART_ROWS),

@@ -19,59 +19,59 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-SIZE = 12  # font size in CSS pixels
-INK, SOFT, GREY, GRID, PAPER = "#1f2328", "#59636e", "#7d8590", "#e4e7eb", "#ffffff"
+FONT_SIZE_PX = 12  # font size in CSS pixels
+TEXT_COLOR, MUTED_TEXT_COLOR, GRAY, GRID_COLOR, BACKGROUND_COLOR = "#1f2328", "#59636e", "#7d8590", "#e4e7eb", "#ffffff"
 #: Okabe and Ito 2008, safe for color-blind readers. For dark mode page.css replaces each of them.
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#b0568d", "#56b4e9", "#e69f00")
+SERIES_COLORS = ("#0072b2", "#d55e00", "#009e73", "#b0568d", "#56b4e9", "#e69f00")
 #: For further strategies, of a lightness that shows on white and dark backgrounds. They are always labeled.
-MORE_COLOURS = (
+EXTRA_SERIES_COLORS = (
     *("#7b5cd6", "#d62f4b", "#7f9a1e", "#9c6644", "#12a5b8", "#ee74b8", "#4c6ef5", "#3d8040"),
     *("#c238d0", "#f08a6c", "#a394e8", "#5fc05a", "#a8861a", "#3c7f86", "#c79a94", "#7fb5a2"),
 )
 #: For the parts of a stack, where colors stand for strategies.
-SHADES = ("#b4bcc5", INK, GREY, SOFT, GRID)
+STACK_SHADES = ("#b4bcc5", TEXT_COLOR, GRAY, MUTED_TEXT_COLOR, GRID_COLOR)
 
 _FONTS = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
-_SETTINGS = {
+_RC_PARAMS = {
     "svg.fonttype": "none",  # text stays text
     "svg.hashsalt": "manyhands",  # ids are not random
     "text.parse_math": False,
-    "font.size": SIZE,
+    "font.size": FONT_SIZE_PX,
     "figure.dpi": 72,  # a point is a pixel
-    "text.color": INK,
-    "axes.edgecolor": GREY,
-    "axes.labelcolor": SOFT,
+    "text.color": TEXT_COLOR,
+    "axes.edgecolor": GRAY,
+    "axes.labelcolor": MUTED_TEXT_COLOR,
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.grid": True,
     "axes.axisbelow": True,
-    "grid.color": GRID,
-    "xtick.color": SOFT,
-    "ytick.color": SOFT,
-    "axes.titlecolor": SOFT,
+    "grid.color": GRID_COLOR,
+    "xtick.color": MUTED_TEXT_COLOR,
+    "ytick.color": MUTED_TEXT_COLOR,
+    "axes.titlecolor": MUTED_TEXT_COLOR,
     "axes.titlelocation": "left",
-    "axes.titlesize": SIZE,
+    "axes.titlesize": FONT_SIZE_PX,
     "errorbar.capsize": 3,
-    "hatch.color": PAPER,
+    "hatch.color": BACKGROUND_COLOR,
     "hatch.linewidth": 0.7,
     "legend.frameon": False,
     "lines.markeredgewidth": 1.2,
     "lines.markersize": 7,
 }
-_SVG, _LINK = "{http://www.w3.org/2000/svg}", "{http://www.w3.org/1999/xlink}href"
+_SVG_NAMESPACE, _XLINK_HREF = "{http://www.w3.org/2000/svg}", "{http://www.w3.org/1999/xlink}href"
 
 
 @contextlib.contextmanager
-def settings() -> Iterator[None]:
+def use_report_style() -> Iterator[None]:
     """Apply this file's Matplotlib settings, whatever the user configured."""
     import matplotlib.style
 
-    with matplotlib.style.context(["default", _SETTINGS]), warnings.catch_warnings():
+    with matplotlib.style.context(["default", _RC_PARAMS]), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # letters that DejaVu Sans lacks, and axes too small for their labels
         yield
 
 
-def sheet(width: float, height: float) -> tuple[Figure, Axes]:
+def create_canvas(width: float, height: float) -> tuple[Figure, Axes]:
     """Create an empty figure with CSS pixels as its unit, and the origin at the top left."""
     from matplotlib.figure import Figure
 
@@ -81,12 +81,12 @@ def sheet(width: float, height: float) -> tuple[Figure, Axes]:
     return figure, axes
 
 
-def printable(text: str) -> str:
+def replace_unprintable(text: str) -> str:
     """Replace characters that XML cannot contain by spaces."""
     return "".join(x if x.isprintable() else " " for x in text)
 
 
-def svg(figure: Figure, prefix: str, *, title: str, description: str) -> str:
+def render_svg(figure: Figure, prefix: str, *, title: str, description: str) -> str:
     """Render the figure as SVG text; element ids begin with ``prefix``, since a page has many figures."""
     buffer = io.StringIO()
     figure.savefig(buffer, format="svg", metadata={"Date": None})
@@ -96,35 +96,35 @@ def svg(figure: Figure, prefix: str, *, title: str, description: str) -> str:
             if child.tag.endswith(("metadata", "}style")):
                 parent.remove(child)
     for node in root.iter():
-        node.tag = node.tag.removeprefix(_SVG)
-        node.attrib = dict(_attributes(node, prefix))
+        node.tag = node.tag.removeprefix(_SVG_NAMESPACE)
+        node.attrib = dict(_convert_attributes(node, prefix))
         if node.tag != "text":
             node.text = None
         node.tail = None
     width, height = (72 * inches for inches in figure.get_size_inches())
     root.attrib = {
-        "xmlns": _SVG[1:-1],
+        "xmlns": _SVG_NAMESPACE[1:-1],
         "viewBox": f"0 0 {width:g} {height:g}",
         "width": f"{width:g}",
         "height": f"{height:g}",
         "role": "img",
-        "aria-label": printable(f"{title}. {description}"),
+        "aria-label": replace_unprintable(f"{title}. {description}"),
         "font-family": _FONTS,
-        "font-size": str(SIZE),
+        "font-size": str(FONT_SIZE_PX),
     }
     title_node = ElementTree.Element("title")
-    title_node.text = printable(title)
+    title_node.text = replace_unprintable(title)
     root.insert(0, title_node)
     return ElementTree.tostring(root, encoding="unicode")
 
 
-def _attributes(node: ElementTree.Element, prefix: str) -> Iterator[tuple[str, str]]:
+def _convert_attributes(node: ElementTree.Element, prefix: str) -> Iterator[tuple[str, str]]:
     styled = (part.split(":", 1) for part in node.get("style", "").split(";") if ":" in part)
     for key, value in {**node.attrib, **{k.strip(): v.strip() for k, v in styled}}.items():
         if key == "id":
             if node.tag != "g":  # nothing refers to a group
                 yield key, f"{prefix}-{value}"
-        elif key == _LINK:
+        elif key == _XLINK_HREF:
             yield "href", f"#{prefix}-{value[1:]}"
         elif key in ("d", "x", "y", "transform"):
             yield key, " ".join(re.sub(r"\d+\.\d+", lambda m: f"{float(m[0]):.1f}", value).split())

@@ -27,7 +27,7 @@ from manyhands.replica.data_replica import DataReplica
 log = logging.getLogger(__name__)
 
 #: The minimum number of workers for batching. Two are as fast one by one, and then bit-equal to two real ones.
-FEWEST = 8
+MIN_BATCHED_WORKERS = 8
 #: Largest difference, relative to a gradient's largest element, by dtype.
 TOLERANCE = {torch.float32: 1e-5, torch.float64: 1e-12}
 
@@ -44,7 +44,9 @@ class BatchedGradients:
         self._checked = False
         plain = not list(model.buffers()) and {p.dtype for p in model.parameters()} <= TOLERANCE.keys()
         #: Why workers compute one after the other; empty while batching works.
-        self.why_not = "" if plain else "the model has buffers, or parameters that are neither float32 nor float64"
+        self.disabled_reason = (
+            "" if plain else "the model has buffers, or parameters that are neither float32 nor float64"
+        )
 
         def mean_loss(parameters: dict[str, Tensor], inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
             value = loss(torch.func.functional_call(model, parameters, (inputs,)), target)
@@ -54,19 +56,21 @@ class BatchedGradients:
 
         self._all = torch.func.vmap(torch.func.grad(mean_loss, has_aux=True), in_dims=(None, 0, 0), randomness="error")
 
-    def take(self, replica: DataReplica, batch: Batch) -> tuple[Tensor, float] | None:
+    def load_gradients(self, replica: DataReplica, batch: Batch) -> tuple[Tensor, float] | None:
         """Set this worker's gradients and return its loss and sample count; None if it must compute them itself."""
         step, rank = replica._comm.step, replica._comm.rank
-        if self.why_not or replica.watching or step is None or batch.total != batch.count * self._workers:
+        if self.disabled_reason or replica.watching or step is None or batch.total != batch.count * self._workers:
             return None
-        if replica._weight(batch.inputs, batch.target, batch.count) != batch.count:  # some labels are ignored
+        if (
+            replica._compute_loss_weight(batch.inputs, batch.target, batch.count) != batch.count
+        ):  # some labels are ignored
             return None
         if step != self._step:
             self._step, self._gradients = step, self._compute(replica, step)
         if self._gradients is None:
             return None
         losses, gradients = self._gradients
-        if not self._checked and not self._agrees(replica, batch, gradients, rank):
+        if not self._checked and not self._matches_unbatched(replica, batch, gradients, rank):
             return None
         with torch.no_grad():
             for spans in replica.spans:
@@ -85,11 +89,11 @@ class BatchedGradients:
             by_worker = [tree_map(lambda t: t.view(shape + t.shape[1:]), tree) for tree in (inputs, target)]
             gradients, losses = self._all(parameters, *by_worker)
         except Exception as e:  # an operator without a batching rule, data-dependent control flow, dropout …
-            self._give_up(f"{type(e).__name__}: {str(e).splitlines()[0] if str(e) else ''}")
+            self._disable(f"{type(e).__name__}: {str(e).splitlines()[0] if str(e) else ''}")
             return None
         return losses, gradients
 
-    def _agrees(self, replica: DataReplica, batch: Batch, gradients: dict[str, Tensor], rank: int) -> bool:
+    def _matches_unbatched(self, replica: DataReplica, batch: Batch, gradients: dict[str, Tensor], rank: int) -> bool:
         """Compare the batched gradients, once, with what this worker computes itself."""
         self._checked = True
         DataReplica.gradients(replica, batch)  # a simulated replica would advance the virtual clock
@@ -99,10 +103,10 @@ class BatchedGradients:
                 assert plain is not None
                 scale = float(plain.abs().max()) or 1.0
                 if float((gradients[s.name][rank] - plain).abs().max()) > TOLERANCE[plain.dtype] * scale:
-                    self._give_up(f"the gradient of {s.name} differs if it is computed for all workers at once")
+                    self._disable(f"the gradient of {s.name} differs if it is computed for all workers at once")
                     return False
         return True
 
-    def _give_up(self, reason: str) -> None:
-        self.why_not, self._gradients = reason, None
+    def _disable(self, reason: str) -> None:
+        self.disabled_reason, self._gradients = reason, None
         log.info("workers compute their gradients one after the other, which takes longer: %s", reason)

@@ -8,7 +8,7 @@ any cluster.
 Guarantee: the same operators run on the same shapes as on a real rank, in the same order. The values differ from
 training: a gradient stays this rank's own, and slices that others would update do not change.
 
-Anything but a collective raises `NotAlike`, except for messages and servers in shared memory if the strategy declares
+Anything but a collective raises `AsymmetricRanksError`, except for messages and servers in shared memory if the strategy declares
 that its ranks are symmetric in those. Work under such a server's lock has its own cost and does not count as this
 rank's computing.
 """
@@ -28,16 +28,16 @@ from torch import Tensor
 from manyhands._internal.torch_compat import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.topology import Mesh
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.simulation.sized.folded import NotAlike, addressed
+from manyhands.simulation.sized.folded import AsymmetricRanksError, mirror_all_to_all
 
 #: A receive looks for a tensor of the same shape among this many of the last messages sent.
-SENT = 64
+MAX_REMEMBERED_SENDS = 64
 
 
 @dataclass
-class Spent:
+class MirrorOverhead:
     """The time spent on faking exchanges, which must not count as computation."""
 
     here_s: float = 0.0
@@ -51,7 +51,7 @@ class MirrorCommunicator(Communicator):
 
     - ``shares_memory``: as on the real transport
     - ``really``: a communicator between as many mirrors, for what they broadcast before the first step
-    - ``messages``: a receive returns the last similar tensor sent, for strategies whose ranks are `alike` in messages
+    - ``messages``: a receive returns the last similar tensor sent, for strategies whose ranks are `is_within_noise` in messages
     - ``served``: locks are always free, and all ranks' counters equal this one's, for strategies that push to common
       memory
     """
@@ -71,14 +71,14 @@ class MirrorCommunicator(Communicator):
         super().__init__(rank, size)
         self.transport, self.shares_memory = transport, shares_memory  # type: ignore[misc]
         self._messages, self._served = messages, served
-        self._sent: deque[Tensor] = deque(maxlen=SENT)
+        self._sent: deque[Tensor] = deque(maxlen=MAX_REMEMBERED_SENDS)
         #: A communicator for broadcasts while a run is set up; None afterwards.
         self.really = really
         self._members = tuple(range(size)) if members is None else members
         #: Times of exchanges inside the model's forward and backward, and of a strategy's own; over all groups.
-        self.spent_cut, self.spent = Spent(), Spent()
+        self.spent_cut, self.spent = MirrorOverhead(), MirrorOverhead()
         #: All exchanges, and how often each occurred.
-        self.exchanges: Counter[Operation] = Counter()
+        self.exchanges: Counter[CommOperation] = Counter()
         self._common: dict[int, Tensor] = {}
 
     @contextlib.contextmanager
@@ -86,13 +86,13 @@ class MirrorCommunicator(Communicator):
         """Record an exchange; the time inside this context does not count as this rank's computing."""
         start = time.perf_counter()
         purpose, size_B = self.context.purpose, 0 if x is None else x.nbytes
-        operation = Operation(name, size_B, self.size, self._members, root, None, self._holds_for_all(x), purpose)
+        operation = CommOperation(name, size_B, self.size, self._members, root, None, self._is_shared_copy(x), purpose)
         spent = self.spent_cut if purpose == "cut" else self.spent
         self.exchanges[operation] += 1
         yield
         spent.here_s += time.perf_counter() - start
 
-    def _holds_for_all(self, x: Tensor | None) -> bool:
+    def _is_shared_copy(self, x: Tensor | None) -> bool:
         """Return whether real ranks would share one copy of ``x``. Here each has its own, so `is_common` is false."""
         return x is not None and storage_id(x) in self._common
 
@@ -114,7 +114,7 @@ class MirrorCommunicator(Communicator):
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         with self._exchange("all_gather", x):
-            if not self._holds_for_all(x):
+            if not self._is_shared_copy(x):
                 own = x[slice(*bounds[self.rank])].clone()
                 for lo, hi in bounds:
                     if hi - lo <= len(own):
@@ -123,7 +123,7 @@ class MirrorCommunicator(Communicator):
 
     def _all_to_all(self, x: Tensor) -> Tensor:
         with self._exchange("all_to_all", x):
-            return addressed(x, self.rank, self.size)
+            return mirror_all_to_all(x, self.rank, self.size)
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
         with self._exchange("broadcast", x, root):
@@ -135,14 +135,14 @@ class MirrorCommunicator(Communicator):
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:
         if not self._messages:
-            raise NotAlike("send")
+            raise AsymmetricRanksError("send")
         with self._exchange("send", x):
             self._sent.append(x)
         return DONE
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         if not self._messages:
-            raise NotAlike("recv")
+            raise AsymmetricRanksError("recv")
         with self._exchange("recv", None):
             similar = (x for x in reversed(self._sent) if x.shape == like.shape and x.dtype == like.dtype)
             sent = next(similar, None)
@@ -152,25 +152,25 @@ class MirrorCommunicator(Communicator):
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
         if not self._served:
-            raise NotAlike(operation)
+            raise AsymmetricRanksError(operation)
         self.spent.visit.append(operation)
         with self._exchange(operation, x):
             pass
 
     def locks(self, count: int) -> list[Lock]:
-        """Return a server's locks, which are always free; raise `NotAlike` for other strategies."""
+        """Return a server's locks, which are always free; raise `AsymmetricRanksError` for other strategies."""
         if not self._served:
-            raise NotAlike("locks")
+            raise AsymmetricRanksError("locks")
         return [_FreeLock(self.spent) for _ in range(count)]
 
     def board(self) -> Board:
-        """Return a board on which no rank is behind; raise `NotAlike` for other strategies."""
+        """Return a board on which no rank is behind; raise `AsymmetricRanksError` for other strategies."""
         if not self._served:
-            raise NotAlike("board")
+            raise AsymmetricRanksError("board")
         return _EqualBoard(self.size)
 
     def window(self, size_B: int) -> object:  # type: ignore[override]
-        raise NotAlike("window")
+        raise AsymmetricRanksError("window")
 
     def _alone(self) -> Communicator:
         return SingleCommunicator()
@@ -184,14 +184,14 @@ class MirrorCommunicator(Communicator):
             for axes in map(frozenset, itertools.combinations(split_axes, count)):
                 own_color = mesh.color(self.rank, axes)
                 ranks = [p for p in range(self.size) if mesh.color(p, axes) == own_color]
-                group = groups[axes] = self._mirror_of(ranks)
+                group = groups[axes] = self._create_subgroup(ranks)
                 group.mesh = Mesh((a, mesh[a]) for a in mesh if a in axes)
         return groups
 
     def _split(self, color: int) -> Communicator:
-        return self._mirror_of(range(self.size))  # all ranks do the same, so all have the same color
+        return self._create_subgroup(range(self.size))  # all ranks do the same, so all have the same color
 
-    def _mirror_of(self, ranks: Sequence[int]) -> MirrorCommunicator:
+    def _create_subgroup(self, ranks: Sequence[int]) -> MirrorCommunicator:
         mirror = MirrorCommunicator(
             list(ranks).index(self.rank),
             len(ranks),
@@ -209,7 +209,7 @@ class MirrorCommunicator(Communicator):
 class _FreeLock:
     """A lock that is always free; the time while it is held does not count as this rank's computing."""
 
-    def __init__(self, spent: Spent) -> None:
+    def __init__(self, spent: MirrorOverhead) -> None:
         self._spent = spent
         self.lost: list[int] = []
 

@@ -19,7 +19,13 @@ from greenlet import getcurrent, greenlet
 from torch import Tensor
 
 from manyhands.communication.communicator import Board, Lock
-from manyhands.communication.transports.common.events import Counters, Elapsed, Group, Operation, Turns
+from manyhands.communication.transports.common.events import (
+    BoardState,
+    CommOperation,
+    ElapsedTimeEvent,
+    LockState,
+    RankGroup,
+)
 from manyhands.communication.transports.common.in_process import InProcessBoard, InProcessCommunicator, InProcessLock
 from manyhands.communication.transports.simulated import SimulatedCommunicator, SimulatedWorld
 from manyhands.errors import ManyhandsError, WorkerFailed
@@ -38,7 +44,7 @@ class GreenletWorld(SimulatedWorld):
         def body(rank: int) -> None:
             hub.switch()
             comm = self.communicator(rank)
-            self._set(*caller_state)
+            self._restore_torch_state(*caller_state)
             try:
                 results[rank] = fn(comm, *args)
             except BaseException as e:
@@ -54,12 +60,12 @@ class GreenletWorld(SimulatedWorld):
         for coroutine in self._ranks:
             coroutine.switch()  # runs to its first line now, so that it does not start inside another's stack
         try:
-            while (chosen := self._next()) is not None:
+            while (chosen := self._pick_next_rank()) is not None:
                 self._ranks[chosen].switch()  # returns when some rank has finished
         finally:
             self._ranks.clear()
             self.common.clear()
-            self._set(*caller_state)
+            self._restore_torch_state(*caller_state)
         if not failed:
             return [results[rank] for rank in range(self.size)]
         rank, error, step = failed[0]
@@ -68,17 +74,17 @@ class GreenletWorld(SimulatedWorld):
         text = "".join(traceback.format_exception(error))
         raise WorkerFailed(rank, step, f"{type(error).__name__}: {error}", text) from error
 
-    def _pass_turn(self, me: int) -> None:
-        chosen = self._next()
+    def _switch_rank(self, me: int) -> None:
+        chosen = self._pick_next_rank()
         if chosen == me:
             return
         assert chosen is not None, "a rank that waits is active"
         own_state = torch.get_rng_state(), torch.is_grad_enabled()
         self._ranks[chosen].switch()
-        self._set(*own_state)
+        self._restore_torch_state(*own_state)
 
     @staticmethod
-    def _set(generator: Tensor, grad: bool) -> None:
+    def _restore_torch_state(generator: Tensor, grad: bool) -> None:
         torch.set_rng_state(generator)
         torch.set_grad_enabled(grad)
 
@@ -92,29 +98,31 @@ class SizedCommunicator(SimulatedCommunicator):
     world: SizedWorld
 
     @property
-    def serves_in_line(self) -> bool:  # type: ignore[override]
+    def queues_server_accesses(self) -> bool:  # type: ignore[override]
         """Whether requests are served one after the other, without a cost for waking a waiting rank."""
-        return self.world.queue is not None and not self.world.woken_s
+        return self.world.queue is not None and not self.world.lock_wakeup_s
 
     def elapse(self, seconds: float, doing: str = "compute") -> None:
         world, me = self.world, self.world_rank
         start = world.clocks[me]
         ended = world.clocks[me] = start + seconds
         if world.observe is not None:
-            world.observe(self, Elapsed(ended, doing, seconds), start, ended)
+            world.observe(self, ElapsedTimeEvent(ended, doing, seconds), start, ended)
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
         me, moved_B, context = self.world_rank, x.nbytes, self.context
         place = self.group.members[at % self.size]
-        cost_s = self.world.do(self, Operation(operation, moved_B, 2, (me,), me, place, True, context.purpose))
+        cost_s = self.world.run_operation(
+            self, CommOperation(operation, moved_B, 2, (me,), me, place, True, context.purpose)
+        )
         counters = context.counters
         counters.communicate_s += cost_s
         counters.moved_B += moved_B
 
-    def _lock(self, turns: Turns) -> Lock:
+    def _lock(self, turns: LockState) -> Lock:
         return SizedLock(self, turns)
 
-    def _board(self, counters: Counters) -> Board:
+    def _board(self, counters: BoardState) -> Board:
         return SizedBoard(self, counters)
 
 
@@ -154,7 +162,9 @@ class SizedWorld(GreenletWorld):
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
         """Run ``fn`` on every rank with the garbage collector off: ranks create no reference cycles."""
-        self._requested: list[Operation | None] = [None] * self.size  # what each rank will do when it is the earliest
+        self._requested: list[CommOperation | None] = [
+            None
+        ] * self.size  # what each rank will do when it is the earliest
         self._cost_s = [0.0] * self.size  # cost of the operation that each rank began last
         collecting = gc.isenabled()
         gc.disable()
@@ -164,13 +174,13 @@ class SizedWorld(GreenletWorld):
             if collecting:
                 gc.enable()
 
-    def join(self, group: Group, index: int) -> SizedCommunicator:
+    def join(self, group: RankGroup, index: int) -> SizedCommunicator:
         return SizedCommunicator(self, group, index)
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
         return tensors.zeros(numel, dtype)
 
-    def do(self, comm: InProcessCommunicator, operation: Operation) -> float:
+    def run_operation(self, comm: InProcessCommunicator, operation: CommOperation) -> float:
         """Run ``operation`` once ``comm``'s rank is the earliest, and return its cost when it is over."""
         me = comm.world_rank
         before = at = self.clocks[me]
@@ -205,16 +215,16 @@ class SizedWorld(GreenletWorld):
             self.clocks[me] = at  # the turn stays here
         else:
             heapq.heappush(ready, (at, me, self._turns[me]))
-            self._pass_turn(me)
+            self._switch_rank(me)
 
-    def _pass_turn(self, me: int) -> None:
+    def _switch_rank(self, me: int) -> None:
         """Switch to the next rank without saving torch's state, which does not change if nothing is computed."""
-        chosen = self._next()
+        chosen = self._pick_next_rank()
         if chosen != me:
             assert chosen is not None, "a rank that waits is active"
             self._ranks[chosen].switch()
 
-    def _next(self) -> int | None:
+    def _pick_next_rank(self) -> int | None:
         """Choose the next rank as `SimulatedWorld` does, first starting requested operations in time order."""
         ready = self._ready
         while ready and self.failure is None:
@@ -227,15 +237,15 @@ class SizedWorld(GreenletWorld):
                 self._requested[rank] = None
                 ends, self._cost_s[rank] = self._begin(operation, clock)
                 heapq.heappush(ready, (ends, rank, turn))
-        return super()._next()
+        return super()._pick_next_rank()
 
     def _end_wait(self, comm: InProcessCommunicator, doing: str, before: float, cost_s: float) -> None:
         """Account for a wait that has ended."""
         if self.failure is not None:
-            raise self.lost(comm, doing)
+            raise self.make_abort_error(comm, doing)
         now = self.clocks[comm.world_rank]
         waited = now - before - cost_s
         if waited > 0:  # rounding may leave less
             comm.context.counters.wait_s += waited
         if self.observe is not None:
-            self.observe(comm, Elapsed(now, doing, cost_s), before, now)
+            self.observe(comm, ElapsedTimeEvent(now, doing, cost_s), before, now)

@@ -1,11 +1,11 @@
 """Replicas whose computing takes virtual time: one with values, one without.
 
 Strategies use both like the replica of real training. `TimedReplica` computes, and then advances the virtual clock as
-its `Pace` says. Gradients are taken at the parameters of the beginning of that time and arrive at its end, so races
-happen at their virtual times. `PricedReplica` computes nothing: its flat buffers have a size but no values
+its `ComputeClock` says. Gradients are taken at the parameters of the beginning of that time and arrive at its end, so races
+happen at their virtual times. `SizeOnlyReplica` computes nothing: its flat buffers have a size but no values
 (`sized.tensors`), and its loss is 0.
 
-Compressing and decompressing take time, too (`Coding`). Not counted: clipping and averaging (a strategy's own
+Compressing and decompressing take time, too (`CodecCost`). Not counted: clipping and averaging (a strategy's own
 arithmetic), and what a server in shared memory does with what is pushed.
 """
 
@@ -20,13 +20,13 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, Block, Buffer, Piece, Ready, StateSlice
+from manyhands.interfaces import Batch, Block, BufferRef, GradientReadyHook, Piece, StateSlice
 from manyhands.replica.data_replica import DataReplica
 from manyhands.simulation.batched import BatchedGradients
-from manyhands.simulation.costs.compute import Pace
+from manyhands.simulation.costs.compute import ComputeClock
 from manyhands.simulation.sized.folded import Vector
 
 
@@ -34,18 +34,18 @@ class TimedReplica(DataReplica):
     """A real replica in virtual time."""
 
     supports_collected_gradients = False
-    pace: Pace
+    pace: ComputeClock
     #: Computes the gradients of all workers at once, where the result is the same; see `batched`.
     batched: BatchedGradients | None = None
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         spent_before = self.compute_s
-        result = None if self.batched is None else self.batched.take(self, batch)
+        result = None if self.batched is None else self.batched.load_gradients(self, batch)
         if result is None:
             result = super().gradients(batch, ready)
         else:
             _, self.count = result
-            self._decayed = False
+            self._has_added_l2 = False
             for piece in self.pieces:
                 piece.entries = None
         self.compute_s = spent_before + self.pace.compute(batch.count)
@@ -56,12 +56,12 @@ class TimedReplica(DataReplica):
         super().apply(piece, lo, hi)
         self.update_s = spent_before + self.pace.update(lo, hi)
 
-    def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
+    def coded(self, compressor: Compressor, layout: VectorLayout, encoded: float, decoded: float) -> None:
         self.pace.code(compressor, layout.numel, encoded, decoded)
 
 
 @dataclass(frozen=True)
-class Sizes:
+class FlatBufferSpec:
     """The size, dtype and layout of a flat buffer, without its values."""
 
     name: str
@@ -72,7 +72,9 @@ class Sizes:
     shapes: tuple[tuple[int, ...], ...] = ()
 
 
-def sizes_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer, *, numbers: bool = False) -> list[Sizes]:
+def describe_flat_buffers(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, *, numbers: bool = False
+) -> list[FlatBufferSpec]:
     """Describe the flat buffers of a whole model: one per parameter group and dtype. Tables count as dense.
 
     Without ``numbers``, a model in float64 is rejected.
@@ -92,24 +94,24 @@ def sizes_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer, *, number
             )
         ends = torch.tensor([math.prod(shape) for shape in shapes]).cumsum(0).tolist()
         spans = tuple(zip([0, *ends[:-1]], ends, strict=True))
-        sizes.append(Sizes(f"group{g}.{str(dtype)[6:]}", g, ends[-1], dtype, spans, tuple(shapes)))
+        sizes.append(FlatBufferSpec(f"group{g}.{str(dtype)[6:]}", g, ends[-1], dtype, spans, tuple(shapes)))
     return sizes
 
 
 #: The loss and every norm. All ranks share one tensor, which stays in the cache while thousands take turns.
-_NOTHING = torch.zeros(())
+_ZERO = torch.zeros(())
 
 
-class PricedReplica:
+class SizeOnlyReplica:
     """A replica without values: its work only advances the virtual clock, and it has no norms and no state."""
 
     def __init__(
         self,
-        sizes: Sequence[Sizes],
+        sizes: Sequence[FlatBufferSpec],
         optimizer: torch.optim.Optimizer,
         comm: Communicator,
         *,
-        pace: Pace,
+        pace: ComputeClock,
         common: bool,
         clip: float | None = None,
         shares: int = 1,
@@ -117,7 +119,7 @@ class PricedReplica:
         self.optimizer, self.clip = optimizer, clip
         self.blocks: dict[str, Block] = {}
         self.buffers: list[Tensor] = []
-        self.places: list[Buffer] = []
+        self.places: list[BufferRef] = []
         self.watching = False
         self.runs = 1  # time passes at once
         self.compute_s = self.update_s = self.count = 0.0
@@ -137,16 +139,16 @@ class PricedReplica:
             for s in sizes
         ]
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         count = batch.count if self.samples_of_all is None else self.samples_of_all(batch.total or 0)
         self.compute_s = self.compute_s + self._pace.compute(count)
         self.count = float(batch.count)
-        return _NOTHING, self.count
+        return _ZERO, self.count
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
         self.update_s += self._pace.update(lo, hi)
 
-    def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
+    def coded(self, compressor: Compressor, layout: VectorLayout, encoded: float, decoded: float) -> None:
         self._comm.counters.compression.coding_s += self._pace.code(compressor, layout.numel, encoded, decoded)
 
     def share(self, batch: Batch) -> float:
@@ -169,10 +171,10 @@ class PricedReplica:
         """Do nothing: there are no values."""
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        return _NOTHING
+        return _ZERO
 
     def own_norm(self) -> Tensor:
-        return _NOTHING
+        return _ZERO
 
     def any_of_us(self, flag: bool) -> bool:
         """Return ``flag`` unchanged: the whole model is on one rank."""

@@ -6,13 +6,13 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands.communication.compression.common.meter import Meter
+from manyhands.communication.compression.common.meter import CompressionMeter
 from manyhands.communication.transports.simulated import SimulatedCommunicator
 from manyhands.interfaces import Replica, Worker
 
 
 @dataclass
-class Clocks:
+class VirtualTimes:
     """Virtual times of a run, in seconds since its first step began."""
 
     #: When rank 0 had finished each step.
@@ -25,7 +25,7 @@ class Clocks:
     update_s: float = 0.0
     staleness: Counter[int] = field(default_factory=Counter)
     sent_B: int = 0  # by rank 0
-    compression: Meter = field(default_factory=Meter)  # of rank 0; its time is real, not virtual
+    compression: CompressionMeter = field(default_factory=CompressionMeter)  # of rank 0; its time is real, not virtual
 
     def store(self, comm: SimulatedCommunicator, replica: Replica, worker: Worker) -> None:
         """Store the times of a rank that has done its last step."""
@@ -42,10 +42,10 @@ class Clocks:
 
 
 @dataclass
-class Outcome:
+class SimulationOutcome:
     """The result of a run in virtual time; ``history`` and ``state`` are empty if it was simulated without values."""
 
-    clocks: Clocks
+    clocks: VirtualTimes
     steps: int
     samples: int
     epochs: float

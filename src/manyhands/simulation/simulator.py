@@ -10,31 +10,38 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import process_memory
-from manyhands._internal.number_checks import is_positive, is_whole
-from manyhands._internal.timing import threads
+from manyhands._internal.number_checks import is_int_at_least, is_positive
+from manyhands._internal.timing import use_torch_threads
 from manyhands.cluster import Cluster
 from manyhands.communication.transports import SIMULATED
 from manyhands.data import Splits
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.interfaces import Measurement, Spread, StepParts
 from manyhands.optim import optimizers
-from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
 from manyhands.simulation import with_gradients
-from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.faults.failures import Failures, Wall, check_restarts, mean_wall, too_many, wall
-from manyhands.simulation.faults.stragglers import Delays, Stragglers, stragglers_from
-from manyhands.simulation.replica import Sizes, sizes_of
-from manyhands.simulation.result import Outcome
+from manyhands.simulation.costs.compute import ComputeCost
+from manyhands.simulation.faults.failures import (
+    Failures,
+    FailureTimeline,
+    check_restarts,
+    compute_expected_timeline,
+    has_too_many_events,
+    sample_timeline,
+)
+from manyhands.simulation.faults.stragglers import Delays, Stragglers, parse_stragglers
+from manyhands.simulation.replica import FlatBufferSpec, describe_flat_buffers
+from manyhands.simulation.result import SimulationOutcome
 from manyhands.simulation.sized import large
 from manyhands.simulation.sized import run as sized_run
-from manyhands.simulation.spans import Spans
-from manyhands.task import Task, described
-from manyhands.training.summary import versions
+from manyhands.simulation.spans import VirtualTrace
+from manyhands.task import Task, format_spec
+from manyhands.training.summary import get_versions
 
 
 @dataclass(frozen=True)
-class Options:
+class SimulationOptions:
     """The options of a simulation beside task, plan and cluster.
 
     ``compute_s`` and ``update_s`` are the seconds of a worker's step on its share of the batch (the largest share, if
@@ -49,7 +56,7 @@ class Options:
     evaluate: str | int = "epoch"
     traced: bool = False
     exact: bool = False
-    watcher: with_gradients.Watcher | None = None
+    watcher: with_gradients.EvaluationWatcher | None = None
 
     def check(self) -> None:
         """Raise `InvalidPlan` for impossible values."""
@@ -66,7 +73,7 @@ class Options:
                     "Give compute_s, too, or neither.",
                 )
             )
-        if self.evaluate not in ("epoch", "never") and not is_whole(self.evaluate, 1):
+        if self.evaluate not in ("epoch", "never") and not is_int_at_least(self.evaluate, 1):
             problems.append(
                 Problem(
                     f"evaluate={self.evaluate!r} in a simulation",
@@ -95,17 +102,17 @@ class Simulation:
     ``took_s``: real seconds of this process. ``state``: the final ``state_dict``, if there were values.
     """
 
-    plan: Decided
+    plan: ResolvedPlan
     cluster: str
     summary: Measurement
     history: list[dict[str, Any]]
     how: str
     took_s: float
-    cost: StepCost
-    failures: Wall | None = None
+    cost: ComputeCost
+    failures: FailureTimeline | None = None
     notes: tuple[str, ...] = ()
     state: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    trace: Spans | None = field(default=None, repr=False)
+    trace: VirtualTrace | None = field(default=None, repr=False)
     approximations: tuple[str, ...] = ()
 
     def as_dict(self) -> dict[str, Any]:
@@ -124,46 +131,48 @@ class Simulation:
         }
 
 
-def simulated(
-    task: Task, plan: Decided, cluster: Cluster, options: Options, model: torch.nn.Module, splits: Splits
+def run_simulation(
+    task: Task, plan: ResolvedPlan, cluster: Cluster, options: SimulationOptions, model: torch.nn.Module, splits: Splits
 ) -> Simulation:
     """Simulate a run of ``plan``, which must be decided; ``model`` and ``splits`` are built from ``task``."""
     start = time.perf_counter()
-    refuse_cuts(plan)
+    check_whole_replicas(plan)
     if options.failures is not None:
         check_restarts(options.failures, plan.workers)
     strategy = plan.strategy
-    workers, shares_memory = plan.workers, cluster.nodes_for(plan.workers) == 1
+    workers, shares_memory = plan.workers, cluster.count_nodes(plan.workers) == 1
     optimizer = optimizers.build(task.optimizer, model)
-    buffer_specs = sizes_of(model, optimizer, numbers=not options.sizes)
-    with threads(plan.threads or 1):
-        cost = _cost(task, plan, model, splits, options, sum(p.numel for p in buffer_specs))
-        spans = Spans() if options.traced else None
+    buffer_specs = describe_flat_buffers(model, optimizer, numbers=not options.sizes)
+    with use_torch_threads(plan.threads or 1):
+        cost = _get_compute_cost(task, plan, model, splits, options, sum(p.numel for p in buffer_specs))
+        spans = VirtualTrace() if options.traced else None
         if options.sizes:
-            sized = sized_of(task, plan, cluster, options, splits, buffer_specs, optimizer, cost)
+            sized = build_sized_run(task, plan, cluster, options, splits, buffer_specs, optimizer, cost)
             if options.exact or options.traced or not large.is_large(sized):
-                outcome = sized_run.run(sized, lambda: large.prices_for(strategy, cluster, workers), spans)
+                outcome = sized_run.run(sized, lambda: large.build_exchange_costs(strategy, cluster, workers), spans)
             else:
                 outcome = large.run(sized, cluster)
         else:
             delays = Delays(options.stragglers, workers, task.seed)
-            valued_run = with_gradients.Valued(
+            valued_run = with_gradients.GradientRun(
                 task, plan, splits, cost, delays, shares_memory, options.evaluate, model, options.watcher
             )
-            outcome = with_gradients.run(valued_run, large.prices_for(strategy, cluster, workers), spans)
+            outcome = with_gradients.run(valued_run, large.build_exchange_costs(strategy, cluster, workers), spans)
     failure_times = None
     if options.failures is not None:
         work_s = max(outcome.clocks.last)
-        expected = not options.exact and too_many(work_s, options.failures, workers)
+        expected = not options.exact and has_too_many_events(work_s, options.failures, workers)
         if expected:
-            failure_times = mean_wall(work_s, options.failures, workers)
+            failure_times = compute_expected_timeline(work_s, options.failures, workers)
             outcome.approximations.append("failures are too many to draw, so their totals are expected values")
         else:
-            failure_times = wall(work_s, options.failures, workers, task.seed)
+            failure_times = sample_timeline(work_s, options.failures, workers, task.seed)
         for record in outcome.history:
-            until = mean_wall(record["train_s"], options.failures, workers) if expected else failure_times
+            until = (
+                compute_expected_timeline(record["train_s"], options.failures, workers) if expected else failure_times
+            )
             record["wall_s"] = until.at(record["train_s"])
-    summary = summed_up(task, plan, splits, outcome, sum(p.numel() for p in model.parameters()), failure_times)
+    summary = summarize_outcome(task, plan, splits, outcome, sum(p.numel() for p in model.parameters()), failure_times)
     if outcome.approximations:
         outcome.notes.append(f"approximated (exact=True or --exact avoids it): {'; '.join(outcome.approximations)}")
     took_s = time.perf_counter() - start
@@ -183,18 +192,18 @@ def simulated(
     )
 
 
-def sized_of(
+def build_sized_run(
     task: Task,
-    plan: Decided,
+    plan: ResolvedPlan,
     cluster: Cluster,
-    options: Options,
+    options: SimulationOptions,
     splits: Splits,
-    buffer_specs: list[Sizes],
+    buffer_specs: list[FlatBufferSpec],
     optimizer: torch.optim.Optimizer,
-    cost: StepCost,
-) -> sized_run.Sized:
+    cost: ComputeCost,
+) -> sized_run.SizedRun:
     """Build the settings of a run without values."""
-    return sized_run.Sized(
+    return sized_run.SizedRun(
         plan.strategy,
         plan.workers,
         buffer_specs,
@@ -204,15 +213,17 @@ def sized_of(
         task.length,
         cost,
         Delays(options.stragglers, plan.workers, task.seed),
-        cluster.nodes_for(plan.workers) == 1,
+        cluster.count_nodes(plan.workers) == 1,
         task.clip,
     )
 
 
-def refuse_cuts(plan: Decided) -> None:
+def check_whole_replicas(plan: ResolvedPlan) -> None:
     """Raise `BadInput` unless every worker holds a whole model."""
-    if cut_of(plan).divides or plan.strategy.updates_within:
-        advice = "another strategy, e.g. synchronous" if plan.strategy.updates_within else f"mesh=data={plan.workers}"
+    if build_cut(plan).is_partitioned or plan.strategy.updates_during_passes:
+        advice = (
+            "another strategy, e.g. synchronous" if plan.strategy.updates_during_passes else f"mesh=data={plan.workers}"
+        )
         raise BadInput(
             f"simulate with {plan.strategy} on {plan.mesh}, shard={plan.shard}: workers that hold parts of a model are "
             f"not simulated yet, only whole replicas. Use {advice}. `manyhands plan` shows what each "
@@ -220,18 +231,23 @@ def refuse_cuts(plan: Decided) -> None:
         )
 
 
-def _cost(
-    task: Task, plan: Decided, model: torch.nn.Module, splits: Splits, options: Options, elements: int
-) -> StepCost:
+def _get_compute_cost(
+    task: Task, plan: ResolvedPlan, model: torch.nn.Module, splits: Splits, options: SimulationOptions, elements: int
+) -> ComputeCost:
     if options.compute_s is None:
-        return with_gradients.cost_here(task, plan, splits, model)
+        return with_gradients.measure_compute_cost(task, plan, splits, model)
     batch_size = task.batch_size if options.sizes else min(task.batch_size, len(splits.train))
-    share = batch_size if plan.strategy.whole_batch else -(-batch_size // plan.workers)
-    return StepCost(options.compute_s, options.update_s or 0.0, share, elements)
+    share = batch_size if plan.strategy.uses_whole_batch else -(-batch_size // plan.workers)
+    return ComputeCost(options.compute_s, options.update_s or 0.0, share, elements)
 
 
-def summed_up(
-    task: Task, plan: Decided, splits: Splits, outcome: Outcome, parameters: int, failures: Wall | None
+def summarize_outcome(
+    task: Task,
+    plan: ResolvedPlan,
+    splits: Splits,
+    outcome: SimulationOutcome,
+    parameters: int,
+    failures: FailureTimeline | None,
 ) -> Measurement:
     """Summarize a simulated run, with the fields of a real one."""
     clocks, steps = outcome.clocks, max(outcome.steps, 1)
@@ -240,7 +256,7 @@ def summed_up(
     last_record = outcome.history[-1] if outcome.history else {}
     return Measurement(
         strategy=str(plan.strategy),
-        model=described(task.model),
+        model=format_spec(task.model),
         data=splits.name,
         workers=plan.workers,
         transport=SIMULATED,
@@ -254,7 +270,7 @@ def summed_up(
         train_loss=last_record.get("train_loss"),
         test_accuracy=last_record.get("test_accuracy"),
         samples_per_s=outcome.samples / trained_s if trained_s else 0.0,
-        step_s=Spread.of(clocks.step_s),
+        step_s=Spread.from_values(clocks.step_s),
         step_parts_s=StepParts(
             clocks.compute_s / steps,
             clocks.communicate_s / steps,
@@ -263,9 +279,9 @@ def summed_up(
         ),
         sent_B_per_step=clocks.sent_B / steps,
         moved_B_per_step=None,
-        peak_memory_B=process_memory.peak_B(),
+        peak_memory_B=process_memory.get_peak_B(),
         wall_s=trained_s if failures is None else failures.wall_s[-1],
-        versions=versions(),
+        versions=get_versions(),
         wait_s_by_worker=[wait_s / steps for wait_s in clocks.wait_s],
         staleness_mean=sum(steps_late * n for steps_late, n in staleness.items()) / updates if updates else None,
         staleness_max=max(staleness) if updates else None,
@@ -276,9 +292,9 @@ def summed_up(
     )
 
 
-def kinds(value: Sequence[Stragglers | str] | Stragglers | str | None) -> tuple[Stragglers, ...]:
+def parse_straggler_list(value: Sequence[Stragglers | str] | Stragglers | str | None) -> tuple[Stragglers, ...]:
     """Parse straggler models from one description or several."""
     if value is None:
         return ()
     descriptions = [value] if isinstance(value, str | Stragglers) else value
-    return tuple(stragglers_from(description) for description in descriptions)
+    return tuple(parse_stragglers(description) for description in descriptions)

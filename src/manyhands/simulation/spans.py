@@ -6,19 +6,21 @@ from pathlib import Path
 
 import numpy as np
 
-from manyhands.communication.transports.common.events import Elapsed, Event, Meeting
+from manyhands._internal.renamed import keep_old_names
+from manyhands.communication.transports.common.events import CollectiveEvent, ElapsedTimeEvent, WaitEvent
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.simulation.sized.folded import FoldedObserver, Vector
-from manyhands.training.logging.trace import MOST, Span, write
+from manyhands.training.logging.trace import MAX_SPANS, TraceSpan, write
 
 
-class Spans:
-    """The spans of a run, at most `MOST`."""
+@keep_old_names(folded="make_folded_observer")
+class VirtualTrace:
+    """The spans of a run, at most `MAX_SPANS`."""
 
     def __init__(self) -> None:
-        self.spans: list[Span] = []
+        self.spans: list[TraceSpan] = []
         self.left_out = 0
-        self.step: int | None = None  # for `folded`
+        self.step: int | None = None  # for `make_folded_observer`
 
     def clear(self) -> None:
         """Discard all spans."""
@@ -29,21 +31,21 @@ class Spans:
         """Add a span, unless it takes no time."""
         if ended <= begun:
             return
-        if len(self.spans) < MOST:
-            self.spans.append(Span(rank, kind, name, begun, ended, step))
+        if len(self.spans) < MAX_SPANS:
+            self.spans.append(TraceSpan(rank, kind, name, begun, ended, step))
         else:
             self.left_out += 1
 
-    def observe(self, comm: InProcessCommunicator, event: Event, begun: float, ended: float) -> None:
+    def observe(self, comm: InProcessCommunicator, event: WaitEvent, begun: float, ended: float) -> None:
         """Record an event of a `SimulatedWorld` as a wait followed by work."""
         rank, step = comm.world_rank, comm.step
         works_from = max(begun, ended - event.cost_s)
-        name = event.operation.name if isinstance(event, Meeting) else str(event)
+        name = event.operation.name if isinstance(event, CollectiveEvent) else str(event)
         self.add(rank, "wait", name, begun, works_from, step)
-        own = isinstance(event, Elapsed) and event.doing in ("compute", "update")
+        own = isinstance(event, ElapsedTimeEvent) and event.doing in ("compute", "update")
         self.add(rank, name if own else "communicate", name, works_from, ended, step)
 
-    def folded(self, workers: int) -> FoldedObserver:
+    def make_folded_observer(self, workers: int) -> FoldedObserver:
         """Return an observer that records the events of a `FoldedCommunicator`."""
 
         def observe(name: str, begun: Vector, waited: Vector, ended: Vector) -> None:

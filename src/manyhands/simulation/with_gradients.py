@@ -9,7 +9,7 @@ Strategies that share one copy of the parameters have one for all workers. Activ
 computes at a time. Every worker has its own gradient.
 
 Guarantee: with one worker, and with strategies that work in lock-step on equal shares, the parameters equal those of
-training on shared memory with the same engine, bit for bit (with `batched` gradients, from `batched.FEWEST` workers, up
+training on shared memory with the same engine, bit for bit (with `batched` gradients, from `batched.MIN_BATCHED_WORKERS` workers, up
 to summation order).
 """
 
@@ -28,43 +28,43 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
 from manyhands.interfaces import Batch, Strategy
 from manyhands.models import losses, metrics
-from manyhands.models.factory import copied
+from manyhands.models.factory import copy_model
 from manyhands.optim import optimizers, schedules
-from manyhands.plan import Decided
+from manyhands.plan import ResolvedPlan
 from manyhands.replica.data_replica import DataReplica
-from manyhands.simulation.batched import FEWEST, BatchedGradients
-from manyhands.simulation.costs.compute import Pace, StepCost, measure_step
-from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.batched import MIN_BATCHED_WORKERS, BatchedGradients
+from manyhands.simulation.costs.compute import ComputeClock, ComputeCost, measure_step
+from manyhands.simulation.costs.exchange import ExchangeCosts
 from manyhands.simulation.faults.stragglers import Delays
 from manyhands.simulation.ranks import GreenletWorld
 from manyhands.simulation.replica import TimedReplica
-from manyhands.simulation.result import Clocks, Outcome
-from manyhands.simulation.spans import Spans
+from manyhands.simulation.result import SimulationOutcome, VirtualTimes
+from manyhands.simulation.spans import VirtualTrace
 from manyhands.strategies.common import buffers as buffer_policy
-from manyhands.strategies.common.running_state import running_state
+from manyhands.strategies.common.running_state import create_running_state
 from manyhands.task import Task
-from manyhands.training.callbacks import ASK_EVERY
+from manyhands.training.callbacks import STOP_CHECK_INTERVAL
 from manyhands.training.evaluation.evaluator import evaluate
-from manyhands.training.evaluation.metric_sums import Figures
-from manyhands.training.loop import advance
-from manyhands.training.partitioning import engine_of
-from manyhands.training.run import Since
+from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.loop import advance_schedule
+from manyhands.training.partitioning import get_engine_kwargs
+from manyhands.training.run import RunningLoss
 from manyhands.training.sampling import batchnorm_min_batch
-from manyhands.training.sampling.sampler import Sampler, Share, order
-from manyhands.training.setup import build_model, total_steps
+from manyhands.training.sampling.sampler import BatchShare, Sampler, make_permutation
+from manyhands.training.setup import build_model, count_total_steps
 
 #: The order of an epoch, cached, since it is the same for all workers, possibly thousands.
-_order = functools.lru_cache(maxsize=2)(order)
+_order = functools.lru_cache(maxsize=2)(make_permutation)
 
 
 class SharedSampler(Sampler):
     """A sampler whose workers, all in one process, share one order of samples."""
 
-    def _samples(self, epoch: int) -> Tensor:
+    def _get_epoch_order(self, epoch: int) -> Tensor:
         return _order(self.n, self.seed, epoch)
 
 
-class Watcher(Protocol):
+class EvaluationWatcher(Protocol):
     """Chooses when a run is evaluated, and sees each record. It may end the run by raising a `ManyhandsError`."""
 
     def is_due(self, step: int) -> bool:
@@ -75,80 +75,84 @@ class Watcher(Protocol):
 
 
 @dataclass(frozen=True)
-class Valued:
+class GradientRun:
     """The settings of a run with values."""
 
     task: Task
-    plan: Decided
+    plan: ResolvedPlan
     splits: Splits
-    cost: StepCost
+    cost: ComputeCost
     delays: Delays
     shares_memory: bool
     evaluate: str | int
     model: torch.nn.Module | None = None  # as the caller has built it from the task
-    watcher: Watcher | None = None  # replaces ``evaluate``
+    watcher: EvaluationWatcher | None = None  # replaces ``evaluate``
 
 
-def _unshared(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
+def _copy_if_live(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
     """Copy the model if building returned the same module again: that is the user's live one, which must not change."""
-    return copied(model) if model is built_before else model
+    return copy_model(model) if model is built_before else model
 
 
-def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int, fewest: int = 1) -> Sampler:
+def build_sampler(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int, fewest: int = 1) -> Sampler:
     """Build the sampler that divides batches among workers, or gives each the whole batch if the strategy needs it."""
-    if strategy.whole_batch:
+    if strategy.uses_whole_batch:
         workers, rank = 1, 0
     return SharedSampler(
         len(splits.train), batch_size=task.batch_size, workers=workers, rank=rank, seed=task.seed, fewest=fewest
     )
 
 
-def _fewest(task: Task, model: torch.nn.Module, splits: Splits, plan: Decided) -> int:
-    workers = 1 if plan.strategy.whole_batch else plan.workers
-    return batchnorm_min_batch.fewest(task, model, splits, workers, plan.micro_batches)
+def _find_min_batch_size(task: Task, model: torch.nn.Module, splits: Splits, plan: ResolvedPlan) -> int:
+    workers = 1 if plan.strategy.uses_whole_batch else plan.workers
+    return batchnorm_min_batch.find_min_samples(task, model, splits, workers, plan.micro_batches)
 
 
 @dataclass
-class _Shared:
+class _SharedRunState:
     """State shared between the virtual ranks; only one runs at a time."""
 
-    outcome: Outcome
+    outcome: SimulationOutcome
     sums: list[tuple[float, float]]  # loss and count since the last record, by rank
     ends: bool = False
     fewest: int = 0  # samples of a pass; 0: not known yet
     batched: BatchedGradients | None = None
 
 
-def run(settings: Valued, prices: Prices, spans: Spans | None = None) -> Outcome:
+def run(settings: GradientRun, prices: ExchangeCosts, spans: VirtualTrace | None = None) -> SimulationOutcome:
     """Simulate a run."""
     workers = settings.plan.workers
     world = GreenletWorld(workers, prices, queue=prices.queue, observe=None if spans is None else spans.observe)
-    world.woken_s = prices.woken_s
-    outcome = Outcome(Clocks(last=[0.0] * workers, wait_s=[0.0] * workers), 0, 0, 0.0, "values")
-    shared = _Shared(outcome, [(0.0, 0.0)] * workers)
+    world.lock_wakeup_s = prices.woken_s
+    outcome = SimulationOutcome(VirtualTimes(last=[0.0] * workers, wait_s=[0.0] * workers), 0, 0, 0.0, "values")
+    shared = _SharedRunState(outcome, [(0.0, 0.0)] * workers)
     with torch.random.fork_rng(devices=[]):
-        world.run(lambda comm: _Rank(settings, prices, shared, comm).run())
-    if shared.batched is not None and shared.batched.why_not:
+        world.run(lambda comm: _VirtualWorker(settings, prices, shared, comm).run())
+    if shared.batched is not None and shared.batched.disabled_reason:
         outcome.notes.append(
-            f"workers compute their gradients one after the other, which takes longer: {shared.batched.why_not}"
+            f"workers compute their gradients one after the other, which takes longer: {shared.batched.disabled_reason}"
         )
     outcome.epochs = outcome.samples / len(settings.splits.train)
     return outcome
 
 
-class _Rank:
+class _VirtualWorker:
     """One virtual worker."""
 
-    def __init__(self, settings: Valued, prices: Prices, shared: _Shared, comm: SimulatedCommunicator) -> None:
+    def __init__(
+        self, settings: GradientRun, prices: ExchangeCosts, shared: _SharedRunState, comm: SimulatedCommunicator
+    ) -> None:
         self._settings, self._prices, self._shared, self.comm = settings, prices, shared, comm
         comm.shares_memory = settings.shares_memory  # type: ignore[misc]
         task, strategy = settings.task, settings.plan.strategy
-        self._model = _unshared(build_model(task, settings.splits, comm, alike=strategy.whole_batch), settings.model)
+        self._model = _copy_if_live(
+            build_model(task, settings.splits, comm, alike=strategy.uses_whole_batch), settings.model
+        )
         self._loss = losses.build(task.loss)
         optimizer = optimizers.build(task.optimizer, self._model)
-        shared.fewest = shared.fewest or _fewest(task, self._model, settings.splits, settings.plan)
-        self._sampler = sampler_of(task, settings.splits, strategy, comm.size, comm.rank, shared.fewest)
-        self._schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, self._sampler))
+        shared.fewest = shared.fewest or _find_min_batch_size(task, self._model, settings.splits, settings.plan)
+        self._sampler = build_sampler(task, settings.splits, strategy, comm.size, comm.rank, shared.fewest)
+        self._schedule = schedules.build(task.schedule, optimizer, steps=count_total_steps(task, self._sampler))
         self.replica = TimedReplica(
             self._model,
             optimizer,
@@ -159,32 +163,37 @@ class _Rank:
             precision=settings.plan.precision,
             micro_batches=settings.plan.micro_batches,
             shares=self._sampler.workers,
-            sparse=strategy.sparse,
-            **engine_of(settings.plan),
+            sparse=strategy.supports_sparse_gradients,
+            **get_engine_kwargs(settings.plan),
         )
-        self.replica.fewest = shared.fewest
-        self.replica.pace = Pace(settings.cost, settings.delays.of(comm.rank), comm.elapse)
-        with comm.counting("control"):
+        self.replica.min_micro_batch_size = shared.fewest
+        self.replica.pace = ComputeClock(settings.cost, settings.delays.of(comm.rank), comm.elapse)
+        with comm.count_as("control"):
             self._worker = strategy.start(self.replica, comm)
-        self._since = Since(sums=losses.reduction(self._loss) == "sum")
+        self._since = RunningLoss(sums=losses.get_reduction(self._loss) == "sum")
         policy = settings.plan.buffers if strategy.identical else "local"
-        self._state = running_state(lambda: self.replica.places, comm, policy)
+        self._state = create_running_state(lambda: self.replica.places, comm, policy)
         if self._can_batch():
             if shared.batched is None:
-                rows = functools.lru_cache(maxsize=1)(self._rows)
+                rows = functools.lru_cache(maxsize=1)(self._load_global_batch)
                 assert self._loss is not None
                 shared.batched = BatchedGradients(self._model, self._loss, settings.plan.workers, rows)
-                undivided = sampler_of(task, settings.splits, strategy, 1, 0)
+                undivided = build_sampler(task, settings.splits, strategy, 1, 0)
                 self._whole_batches = undivided.batches(epochs=task.length["epochs"], steps=task.length["steps"])
             self.replica.batched = shared.batched
 
     def _can_batch(self) -> bool:
         plan, strategy = self._settings.plan, self._settings.plan.strategy
         plain = self._loss is not None and plan.micro_batches == 1 and plan.precision == "float32"
-        plain = plain and not engine_of(plan)
-        return plain and strategy.identical and not strategy.whole_batch and self._settings.plan.workers >= FEWEST
+        plain = plain and not get_engine_kwargs(plan)
+        return (
+            plain
+            and strategy.identical
+            and not strategy.uses_whole_batch
+            and self._settings.plan.workers >= MIN_BATCHED_WORKERS
+        )
 
-    def _rows(self, step: int) -> tuple[Any, Any, int]:
+    def _load_global_batch(self, step: int) -> tuple[Any, Any, int]:
         """Load the samples of all workers in a step, in the order of ranks."""
         share = next(s for s in self._whole_batches if s.before.step == step)
         inputs, target = self._settings.splits.train.rows(share.indices)
@@ -193,7 +202,7 @@ class _Rank:
     def run(self) -> None:
         """Train, evaluate and finish."""
         comm, worker, task = self.comm, self._worker, self._settings.task
-        with comm.counting("consensus"):
+        with comm.count_as("consensus"):
             comm.barrier()
         self._prices.begin()
         comm.context.counters = type(comm.counters)()
@@ -203,23 +212,23 @@ class _Rank:
             self._step(share)
             cursor = share.after
             if self._is_due(share):
-                worker.meet()
+                worker.synchronize()
                 self._record(share.before.epoch, cursor)
                 recorded = cursor.step
-            elif task.seconds is not None and cursor.step % ASK_EVERY == 0:
-                worker.meet()
-                self._agree(self.comm.now >= task.seconds)
+            elif task.seconds is not None and cursor.step % STOP_CHECK_INTERVAL == 0:
+                worker.synchronize()
+                self._broadcast_stop(self.comm.now >= task.seconds)
             if self._shared.ends:
                 break
         self._shared.outcome.clocks.store(comm, self.replica, worker)
         if comm.rank == 0:
             self._shared.outcome.clocks.compression = comm.counters.compression
         if recorded != cursor.step:
-            worker.meet()
+            worker.synchronize()
             self._record(share.before.epoch, cursor)
         self._finish()
 
-    def _step(self, share: Share) -> None:
+    def _step(self, share: BatchShare) -> None:
         comm, shared, count = self.comm, self._shared, len(share.indices)
         comm.step = share.before.step
         inputs, target = self._settings.splits.train.rows(share.indices)
@@ -227,47 +236,51 @@ class _Rank:
             self._state.begin()
         loss = self._worker.step(Batch(inputs, target, count, share.global_count))
         if self._state is not None:
-            self._state.join(count)
+            self._state.synchronize(count)
         if self._schedule is not None:
-            advance(self._schedule)
+            advance_schedule(self._schedule)
         self._since.add(float(loss), count if self._since.sums else self.replica.count)
         if comm.rank == 0:
             shared.outcome.clocks.ends.append(comm.now)
             shared.outcome.steps += 1
             shared.outcome.samples += share.global_count
 
-    def _is_due(self, share: Share) -> bool:
+    def _is_due(self, share: BatchShare) -> bool:
         every, watcher = self._settings.evaluate, self._settings.watcher
         if watcher is not None:
             return watcher.is_due(share.after.step)
         return share.after.epoch != share.before.epoch if isinstance(every, str) else share.after.step % every == 0
 
-    def _agree(self, ends: bool) -> None:
+    def _broadcast_stop(self, ends: bool) -> None:
         """Adopt rank 0's decision on whether to stop. Collective."""
         if self.comm.rank == 0:
             self._shared.ends = ends
-        with self.comm.counting("consensus"):
+        with self.comm.count_as("consensus"):
             self.comm.barrier()
 
     def _record(self, epoch: int, cursor: Any) -> None:
         """Record the mean loss since the last record and the test results, as real training does. Collective."""
         comm, shared, settings = self.comm, self._shared, self._settings
-        shared.sums[comm.rank] = self._since.so_far()
+        shared.sums[comm.rank] = self._since.get_totals()
         self._since.begin()
         now = comm.now
         parameters = self._worker.consensus()
-        synced_buffers = buffer_policy.agree(self.replica.places, comm, settings.plan.buffers)  # type: ignore[arg-type]
-        with comm.counting("consensus"):
+        synced_buffers = buffer_policy.synchronize_buffers(self.replica.places, comm, settings.plan.buffers)  # type: ignore[arg-type]
+        with comm.count_as("consensus"):
             comm.barrier()
         target = settings.task.target_accuracy
         if comm.rank == 0:
             total, count = (sum(column) for column in zip(*shared.sums, strict=True))
             accuracy = test_loss = None
-            figures = Figures(metrics.build(settings.task.metrics))
+            figures = MetricAccumulator(metrics.build(settings.task.metrics))
             if settings.splits.test is not None and settings.evaluate != "never":
-                with self.replica.using(parameters, synced_buffers):
+                with self.replica.use_parameters(parameters, synced_buffers):
                     accuracy, test_loss = evaluate(
-                        self.replica.answering, self._loss, settings.splits.test, SingleCommunicator(), figures=figures
+                        self.replica.inference_model,
+                        self._loss,
+                        settings.splits.test,
+                        SingleCommunicator(),
+                        figures=figures,
                     )
             shared.outcome.history.append(
                 {
@@ -278,29 +291,31 @@ class _Rank:
                     "train_loss": total / count if count else None,
                     "test_accuracy": accuracy,
                     "test_loss": test_loss,
-                    **({"metrics": figures.found} if figures.found else {}),
+                    **({"metrics": figures.results} if figures.results else {}),
                 }
             )
             if settings.watcher is not None:
                 settings.watcher.see(shared.outcome.history[-1])
         reached = target is not None and comm.rank == 0 and (shared.outcome.history[-1]["test_accuracy"] or 0) >= target
         out_of_time = settings.task.seconds is not None and now >= settings.task.seconds
-        self._agree(reached or out_of_time)
+        self._broadcast_stop(reached or out_of_time)
 
     def _finish(self) -> None:
         comm, replica = self.comm, self.replica
         self._worker.finish()
-        synced_buffers = buffer_policy.agree(replica.places, comm, self._settings.plan.buffers)  # type: ignore[arg-type]
+        synced_buffers = buffer_policy.synchronize_buffers(replica.places, comm, self._settings.plan.buffers)  # type: ignore[arg-type]
         if comm.rank == 0:
-            replica.adopt(synced_buffers)
+            replica.set_buffers(synced_buffers)
             self._shared.outcome.state = {name: x.detach().clone() for name, x in self._model.state_dict().items()}
 
 
-def cost_here(task: Task, plan: Decided, splits: Splits, model: torch.nn.Module | None = None) -> StepCost:
-    """Measure the cost of one worker's step in this process on its shares; ``model`` is as in `Valued`."""
+def measure_compute_cost(
+    task: Task, plan: ResolvedPlan, splits: Splits, model: torch.nn.Module | None = None
+) -> ComputeCost:
+    """Measure the cost of one worker's step in this process on its shares; ``model`` is as in `GradientRun`."""
     comm = SingleCommunicator()
     with torch.random.fork_rng(devices=[]):
-        model = _unshared(build_model(task, splits, comm), model)
+        model = _copy_if_live(build_model(task, splits, comm), model)
         optimizer = optimizers.build(task.optimizer, model)
         replica = DataReplica(
             model,
@@ -310,10 +325,10 @@ def cost_here(task: Task, plan: Decided, splits: Splits, model: torch.nn.Module 
             common=False,
             precision=plan.precision,
             micro_batches=plan.micro_batches,
-            **engine_of(plan),
+            **get_engine_kwargs(plan),
         )
-        replica.fewest = _fewest(task, replica.model, splits, plan)
-        sampler = sampler_of(task, splits, plan.strategy, plan.workers, 0, replica.fewest)
+        replica.min_micro_batch_size = _find_min_batch_size(task, replica.model, splits, plan)
+        sampler = build_sampler(task, splits, plan.strategy, plan.workers, 0, replica.min_micro_batch_size)
         shares = sampler.batches(epochs=10**9)
         batches = (Batch(*splits.train.rows(s.indices), len(s.indices), s.global_count) for s in shares)
         return measure_step(replica, batches)

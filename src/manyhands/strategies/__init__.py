@@ -7,9 +7,9 @@ strategy is one file and one line in `strategies`; an import in ``__init__.pyi``
 import pkgutil
 
 from manyhands._internal.lazy_exports import export_lazily
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-strategies = Catalogue(
+strategies = Registry(
     "strategy",
     {
         "synchronous": "manyhands.strategies.synchronous:Synchronous",

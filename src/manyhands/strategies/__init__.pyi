@@ -1,6 +1,6 @@
 # The names that __init__.py exports lazily, for type checkers and editors.
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 from manyhands.literature.ampnet.strategy import AMPNet as AMPNet
 from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream as PipeDream
 from manyhands.strategies.asynchronous import Asynchronous as Asynchronous
@@ -21,4 +21,4 @@ from manyhands.strategies.slice_update import SliceUpdate as SliceUpdate
 from manyhands.strategies.ssp import StaleSynchronous as StaleSynchronous
 from manyhands.strategies.synchronous import Synchronous as Synchronous
 
-strategies: Catalogue
+strategies: Registry

@@ -24,21 +24,21 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Reference, Replica, Worker
-from manyhands.strategies.parameter_server.strategy import OnShards
-from manyhands.strategies.parameter_server.worker import ServedWorker
+from manyhands.strategies.parameter_server.strategy import ShardedServerStrategy
+from manyhands.strategies.parameter_server.worker import ParameterServerWorker
 
 
 @dataclass(frozen=True)
-class Asynchronous(OnShards):
+class Asynchronous(ShardedServerStrategy):
     """Servers apply every gradient as it arrives; ``servers`` is the number of their shards."""
 
     name: ClassVar[str] = "asynchronous"
-    joinable: ClassVar[bool] = True
+    supports_adding_workers: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Agarwal & Duchi", "Distributed delayed stochastic optimization", 2011, "arXiv:1104.5525", survey="VI-A"
     )
-    sparse: ClassVar[bool] = True
-    steadier: ClassVar[str] = "with asynchronous, fewer workers or staleness_aware=True"
+    supports_sparse_gradients: ClassVar[bool] = True
+    divergence_hint: ClassVar[str] = "with asynchronous, fewer workers or staleness_aware=True"
 
     staleness_aware: bool = False
 
@@ -47,7 +47,7 @@ class Asynchronous(OnShards):
         return AsynchronousWorker(replica, comm, store)
 
 
-class AsynchronousWorker(ServedWorker):
+class AsynchronousWorker(ParameterServerWorker):
     """Pushes and pulls together, so that each shard is locked once in a step."""
 
     def step(self, batch: Batch) -> Tensor:

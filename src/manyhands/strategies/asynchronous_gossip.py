@@ -33,15 +33,15 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Parameters, Reference, Replica, Setting, Traffic, Worker
+from manyhands.interfaces import Batch, Parameters, PlanContext, Reference, Replica, Traffic, Worker
 from manyhands.strategies.common.independent import IndependentWorker
-from manyhands.strategies.common.neighbours import OverGraph
-from manyhands.strategies.common.peer_memory import Rows
+from manyhands.strategies.common.neighbours import GraphStrategy
+from manyhands.strategies.common.peer_memory import PeerRows
 
 Choice = Literal["complete", "ring", "torus", "random_regular"]
 
 
-def partner(neighbours: Sequence[int], rank: int, exchange: int, seed: int) -> int:
+def choose_partner(neighbours: Sequence[int], rank: int, exchange: int, seed: int) -> int:
     """Return the neighbor with whom ``rank`` averages in its own exchange number ``exchange``."""
     return random.Random(f"{seed} {rank} {exchange}").choice(neighbours)
 
@@ -53,7 +53,7 @@ def average_pair_(own: Tensor, other: Tensor, delta: Tensor) -> None:
 
 
 @dataclass(frozen=True)
-class AsynchronousGossip(OverGraph):
+class AsynchronousGossip(GraphStrategy):
     """Every ``every`` steps a worker averages with one neighbor in ``graph``, which goes on computing."""
 
     name: ClassVar[str] = "asynchronous_gossip"
@@ -65,8 +65,8 @@ class AsynchronousGossip(OverGraph):
         survey="VI-A",
     )
     deterministic: ClassVar[bool] = False
-    steadier: ClassVar[str] = "with asynchronous_gossip, a smaller every= or graph='complete'"
-    uncompressed: ClassVar[str] = (
+    divergence_hint: ClassVar[str] = "with asynchronous_gossip, a smaller every= or graph='complete'"
+    no_compression_reason: ClassVar[str] = (
         "two workers average while others compute, so neither knows what the other last received."
     )
     choices: ClassVar[tuple[str, ...]] = get_args(Choice)
@@ -77,7 +77,7 @@ class AsynchronousGossip(OverGraph):
         """Return the traffic of fetching n elements and writing n back."""
         return Traffic() if size == 1 else Traffic(2 * numel * itemsize, 2, every=self.every)
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the graph exists for so many workers, and that neighbors can reach each other's memory."""
         problems = super().problems(setting)
         if setting.shares_memory or setting.one_sided or setting.workers == 1:
@@ -99,25 +99,25 @@ class AsynchronousGossipWorker(IndependentWorker):
     def __init__(self, replica: Replica, comm: Communicator, strategy: AsynchronousGossip) -> None:
         super().__init__(replica, comm)
         self._strategy = strategy
-        self._lay_out()
+        self._allocate_rows()
 
-    def _lay_out(self) -> None:
+    def _allocate_rows(self) -> None:
         """Allocate a row and a lock for each worker of the group."""
         strategy = self._strategy
         self._alone = self.comm.size == 1
         vectors = zip(self.flats, self.groups, strict=True)
-        self._rows = [] if self._alone else [Rows(group, flat.numel(), flat.dtype) for flat, group in vectors]
+        self._rows = [] if self._alone else [PeerRows(group, flat.numel(), flat.dtype) for flat, group in vectors]
         self._locks = [] if self._alone else [group.locks(group.size) for group in self.groups]
         self._neighbours = [strategy.rounds(group.size)[0].receivers(group.rank) for group in self.groups]
         self._published = False  # whether the rows hold the workers' parameters
 
     def step(self, batch: Batch) -> Tensor:
         if self._alone:
-            return self.own_step(batch)
+            return self.local_step(batch)
         if not self._published:
             self._publish()
         before = [self._fetch(i) for i in range(len(self.groups))]
-        loss = self.own_step(batch)
+        loss = self.local_step(batch)
         is_exchange_due = self.steps % self._strategy.every == 0
         for i, start in enumerate(before):
             if is_exchange_due:
@@ -130,7 +130,7 @@ class AsynchronousGossipWorker(IndependentWorker):
         for piece, rows, group in zip(self.replica.pieces, self._rows, self.groups, strict=True):
             rows.get(group.rank).copy_(piece.flat)
             rows.put(group.rank)
-        with self.comm.counting("control"):
+        with self.comm.count_as("control"):
             self.comm.barrier()
         self._published = True
 
@@ -152,13 +152,13 @@ class AsynchronousGossipWorker(IndependentWorker):
     def _exchange(self, i: int, start: Tensor) -> None:
         flat, rank, rows, locks = self.replica.pieces[i].flat, self.groups[i].rank, self._rows[i], self._locks[i]
         exchange = self.steps // self._strategy.every
-        other = partner(self._neighbours[i], rank, exchange, self._strategy.seed)
+        other = choose_partner(self._neighbours[i], rank, exchange, self._strategy.seed)
         flat.sub_(start)
         with locks[min(rank, other)], locks[max(rank, other)]:
-            self.groups[i].access("pull", flat, at=other)
+            self.groups[i].record_access("pull", flat, at=other)
             own_row, partner_row = rows.get(rank), rows.get(other)
             average_pair_(own_row, partner_row, flat)
-            self.groups[i].access("push", flat, at=other)
+            self.groups[i].record_access("push", flat, at=other)
             rows.put(rank)
             rows.put(other)
             flat.copy_(own_row)
@@ -166,7 +166,7 @@ class AsynchronousGossipWorker(IndependentWorker):
     def consensus(self) -> Parameters:
         """Return the mean of the rows, once all workers have stopped writing."""
         if self._published:
-            with self.comm.counting("consensus"):
+            with self.comm.count_as("consensus"):
                 self.comm.barrier()
             self._adopt_row()
         return super().consensus()
@@ -185,7 +185,7 @@ class AsynchronousGossipWorker(IndependentWorker):
         """Keep each surviving worker's row. A lost worker's row is dropped, with what others had averaged into it."""
         self._adopt_row()
         super().regroup(comm)
-        self._lay_out()
+        self._allocate_rows()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, with the parameters of this worker's row. Called while no worker trains."""

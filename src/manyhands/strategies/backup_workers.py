@@ -34,27 +34,29 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Exchange, Partners, Reference, Replica, Setting, Worker
-from manyhands.strategies.common.option_checks import check_whole
-from manyhands.strategies.parameter_server.rounds import Outcome
-from manyhands.strategies.parameter_server.strategy import OnServers
-from manyhands.strategies.parameter_server.worker import ServedWorker
-from manyhands.strategies.robust.aggregation import Aggregation, aggregation_from, is_row_finite, too_few
+from manyhands.interfaces import Batch, Exchange, Partners, PlanContext, Reference, Replica, Worker
+from manyhands.strategies.common.option_checks import check_integer_option
+from manyhands.strategies.parameter_server.rounds import RoundOutcome
+from manyhands.strategies.parameter_server.strategy import ServerStrategy
+from manyhands.strategies.parameter_server.worker import ParameterServerWorker
+from manyhands.strategies.robust.aggregation import Aggregation, check_enough_vectors, is_row_finite, parse_aggregation
 from manyhands.strategies.synchronous import Synchronous
 
 log = logging.getLogger(__name__)
 
 
+@keep_old_names(waited_for="count_awaited_workers")
 @dataclass(frozen=True)
-class BackupWorkers(OnServers):
+class BackupWorkers(ServerStrategy):
     """Synchronous rounds without the ``backups`` slowest workers; ``aggregate`` is the rule that combines gradients."""
 
     name: ClassVar[str] = "backup_workers"
     paper: ClassVar[Reference] = Synchronous.paper
     exchange: ClassVar[Exchange] = Exchange(Partners.ROUND)
-    uncompressed: ClassVar[str] = (
+    no_compression_reason: ClassVar[str] = (
         "late gradients are dropped, and what compression left out of earlier ones would be lost with them."
     )
 
@@ -62,29 +64,29 @@ class BackupWorkers(OnServers):
     aggregate: str = "mean"
 
     def __post_init__(self) -> None:
-        check_whole("backups", self.backups, 0, "the workers that a round does not wait for")
+        check_integer_option("backups", self.backups, 0, "the workers that a round does not wait for")
         if self.aggregate != "mean":
             object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
 
     @property
-    def weighs_shares(self) -> bool:
+    def supports_uneven_shares(self) -> bool:
         """True unless a robust rule replaces the mean."""
         return self.aggregate == "mean"
 
     @property
     def rule(self) -> Aggregation:
         """The rule that ``aggregate`` names."""
-        return aggregation_from(self.aggregate)
+        return parse_aggregation(self.aggregate)
 
-    def waited_for(self, workers: int) -> int:
+    def count_awaited_workers(self, workers: int) -> int:
         """Return the number of gradients that complete a round."""
         return max(1, workers - self.backups)
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return True if rounds take the mean of all workers, and these do not clip their own gradients."""
         return setting.workers == 1 or (self.backups == 0 and self.aggregate == "mean" and not setting.clip)
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that a round waits for at least one worker, and for as many as a robust rule needs."""
         problems = super().problems(setting)
         if setting.workers > 1 and self.backups >= setting.workers:
@@ -96,52 +98,54 @@ class BackupWorkers(OnServers):
                 )
             )
         elif self.aggregate != "mean":
-            n, rule = self.waited_for(setting.workers), self.rule
+            n, rule = self.count_awaited_workers(setting.workers), self.rule
             whose = f"rounds that wait for {n} of {setting.workers} worker{'s' if setting.workers > 1 else ''}"
-            problems += too_few(rule, n, whose, f"workers={rule.fewest + self.backups} or more, or fewer backups")
+            problems += check_enough_vectors(
+                rule, n, whose, f"workers={rule.min_vectors + self.backups} or more, or fewer backups"
+            )
         return problems
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
         return BackupWorkersWorker(replica, comm, self)
 
 
-class BackupWorkersWorker(ServedWorker):
+class BackupWorkersWorker(ParameterServerWorker):
     """Sends its gradient to the current round, and waits for the end of the round if it was in time."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: BackupWorkers) -> None:
         super().__init__(replica, comm, strategy.open_store(replica, comm, replica.optimizer))
         self.rule = strategy.rule
-        self.rounds = self.store.rounds(strategy.waited_for(comm.size), self.rule)
+        self.rounds = self.store.start_rounds(strategy.count_awaited_workers(comm.size), self.rule)
         self._robust = strategy.aggregate != "mean"
         self._warned: set[str] = set()
         #: The number of this worker's gradients that were in time, and that were late.
         self.in_time = self.late = 0
 
     def step(self, batch: Batch) -> Tensor:
-        loss, usable, nonfinite = self.own_gradient(batch)
+        loss, usable, nonfinite = self.compute_local_gradient(batch)
         replica = self.replica
         gradients = [piece.grad for piece in replica.pieces]
         if usable and self._robust and not nonfinite and not is_row_finite([g[None] for g in gradients], 0):
             nonfinite = "gradient"
         if nonfinite and not self._robust:
-            self.diverge(nonfinite)
+            self.stop_on_divergence(nonfinite)
         if nonfinite == "loss":  # then its gradient means nothing, even if it is finite
             for gradient in gradients:
                 gradient.fill_(math.nan)
         if not usable and replica.count:  # a sum over no samples is 0 and enters the mean
             replica.add_l2([(0, g.numel()) for g in gradients])
-        late, outcome = self.rounds.bring(gradients, replica.count, votes=usable)
+        late, outcome = self.rounds.submit(gradients, replica.count, votes=usable)
         self.late += bool(late)
         self.in_time += not late
         if nonfinite:
-            if outcome is Outcome.SPOILT:
-                self.diverge(nonfinite)
+            if outcome is RoundOutcome.SPOILT:
+                self.stop_on_divergence(nonfinite)
             self._warn_once(
                 nonfinite, f"the {nonfinite} of worker {self.comm.rank} is not finite, so {self.rule} leaves it out"
             )
             replica.count = 0.0  # leaves its loss out of the mean, as for a worker without samples
             return torch.zeros(())
-        if outcome is Outcome.FEW and self.comm.rank == 0:
+        if outcome is RoundOutcome.FEW and self.comm.rank == 0:
             self._warn_once(
                 "few",
                 f"a round had too few gradients for {self.rule}, because workers had finished or had no samples; it "
@@ -154,12 +158,12 @@ class BackupWorkersWorker(ServedWorker):
             log.warning("step %s: %s (logged only once)", self.comm.step, message)
         self._warned.add(key)
 
-    def meet(self) -> None:
+    def synchronize(self) -> None:
         """Synchronize with the other workers. Rounds do not wait for this one meanwhile, as it may finish early."""
-        self.rounds.aside(1)
-        super().meet()
-        self.rounds.aside(-1)
-        with self.comm.counting("control"):
+        self.rounds.excuse(1)
+        super().synchronize()
+        self.rounds.excuse(-1)
+        with self.comm.count_as("control"):
             self.comm.barrier()  # no round may begin while another worker is still excused from rounds
 
     def state_dict(self) -> dict[str, Any]:

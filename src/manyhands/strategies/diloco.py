@@ -34,9 +34,9 @@ from manyhands._internal.number_checks import is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.interfaces import Batch, Exchange, Parameters, Reference, Replica, Traffic, Worker
-from manyhands.strategies.common.compressed import Compressing, compressor_of
+from manyhands.strategies.common.compressed import CompressibleStrategy, get_compressor
 from manyhands.strategies.common.independent import IndependentWorker, copy_all_
-from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.common.option_checks import check_integer_option
 
 
 def outer_step(centre: Tensor, mean: Tensor, velocity: Tensor, lr: float, momentum: float) -> tuple[Tensor, Tensor]:
@@ -47,16 +47,16 @@ def outer_step(centre: Tensor, mean: Tensor, velocity: Tensor, lr: float, moment
 
 
 @dataclass(frozen=True)
-class DiLoCo(Compressing):
+class DiLoCo(CompressibleStrategy):
     """Workers take ``inner`` steps alone, then one common step of Nesterov's SGD (``lr``, ``momentum``) along their
     average change; ``compress`` is what is sent for that.
     """
 
     name: ClassVar[str] = "diloco"
-    weighs_shares: ClassVar[bool] = True
-    joinable: ClassVar[bool] = True
-    moves: ClassVar[str] = "differences of parameters are"
-    bears_cuts: ClassVar[bool] = True
+    supports_uneven_shares: ClassVar[bool] = True
+    supports_adding_workers: ClassVar[bool] = True
+    payload_description: ClassVar[str] = "differences of parameters are"
+    supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Douillard et al.",
         "DiLoCo: distributed low-communication training of language models",
@@ -64,8 +64,8 @@ class DiLoCo(Compressing):
         "arXiv:2311.08105",
         survey="VI-A",
     )
-    plain_alone: ClassVar[bool] = False
-    steadier: ClassVar[str] = "with diloco, a smaller lr= or momentum="
+    single_worker_matches_optimizer: ClassVar[bool] = False
+    divergence_hint: ClassVar[str] = "with diloco, a smaller lr= or momentum="
 
     inner: int = 16
     lr: float = 0.7
@@ -73,8 +73,8 @@ class DiLoCo(Compressing):
     compress: str = "none"
 
     def __post_init__(self) -> None:
-        self._read_compress()
-        check_whole("inner", self.inner, 1, "the steps between outer steps")
+        self._normalize_compress()
+        check_integer_option("inner", self.inner, 1, "the steps between outer steps")
         if not is_positive(self.lr):
             raise ValueError(f"lr={self.lr}: the outer learning rate must be above 0; 1 takes the average as it is")
         if not (self.momentum == 0 or is_positive(self.momentum)) or self.momentum >= 1:
@@ -88,13 +88,13 @@ class DiLoCo(Compressing):
         return Exchange(every=self.inner)
 
     @property
-    def survives(self) -> bool:
+    def survives_worker_loss(self) -> bool:
         """True unless workers exchange in every step."""
         return not self.lockstep
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of one (compressed) all-reduce of n elements every ``inner`` steps."""
-        return Traffic(*self.mean_B(shapes, size, itemsize), every=self.inner)
+        return Traffic(*self.compute_mean_traffic(shapes, size, itemsize), every=self.inner)
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
         return DiLoCoWorker(replica, comm, self)
@@ -104,53 +104,53 @@ class DiLoCoWorker(IndependentWorker):
     """Trains alone, and takes an outer step every ``inner`` steps; every worker keeps the same center."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
-        super().__init__(replica, comm, compressor_of(strategy))
+        super().__init__(replica, comm, get_compressor(strategy))
         self._strategy = strategy
-        self._centre: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+        self._center: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
         self._velocity: list[Tensor] = []
 
     def step(self, batch: Batch) -> Tensor:
-        if not self._centre:
-            self._centre = self.copy_of_parameters()
+        if not self._center:
+            self._center = self.clone_parameters()
             self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats]
-        loss = self.lock_step(batch) if self._strategy.lockstep else self.own_step(batch)
+        loss = self.step_in_lockstep(batch) if self._strategy.lockstep else self.local_step(batch)
         if self.steps % self._strategy.inner == 0:
-            if self._strategy.survives:
-                self.leave_out_the_lost()
-            self.average_parameters(self._centre)
+            if self._strategy.survives_worker_loss:
+                self.drop_failed_ranks()
+            self.average_parameters(self._center)
             stepped = self._outer_steps(self.flats)
-            self._centre, self._velocity = [c for c, _ in stepped], [v for _, v in stepped]
-            copy_all_(self.flats, self._centre)
-            self.samples, self.alike = 0.0, True
+            self._center, self._velocity = [c for c, _ in stepped], [v for _, v in stepped]
+            copy_all_(self.flats, self._center)
+            self.samples, self.is_synchronized = 0.0, True
         return loss
 
     def _outer_steps(self, means: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
         lr, momentum = self._strategy.lr, self._strategy.momentum
         return [
-            outer_step(c, mean, v, lr, momentum) for c, mean, v in zip(self._centre, means, self._velocity, strict=True)
+            outer_step(c, mean, v, lr, momentum) for c, mean, v in zip(self._center, means, self._velocity, strict=True)
         ]
 
     def consensus(self) -> Parameters:
         """Return the center as an outer step taken now would leave it."""
-        mean = self.mean(self.seen)
-        return mean if self.alike or not self._centre else tuple(c for c, _ in self._outer_steps(mean))
+        mean = self.compute_mean(self.sample_weight)
+        return mean if self.is_synchronized or not self._center else tuple(c for c, _ in self._outer_steps(mean))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the center and its velocity."""
-        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
+        return {**super().state_dict(), "centre": self._center, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._load_centre(state)
+        self._load_center(state)
 
-    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+    def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Continue the period without an outer step; a new worker starts from worker 0's parameters."""
-        super().take_over(state, is_new=is_new)
+        super().restore_after_join(state, is_new=is_new)
         copy_all_(self.flats, state["parameters"])
         self.samples = 0.0 if is_new else state["samples"]
-        self._load_centre(state)
+        self._load_center(state)
 
-    def _load_centre(self, state: Mapping[str, Any]) -> None:
+    def _load_center(self, state: Mapping[str, Any]) -> None:
         devices = [piece.flat.device for piece in self.replica.pieces]
-        self._centre = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]
+        self._center = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]
         self._velocity = [x.to(d, copy=True) for x, d in zip(state["velocity"], devices, strict=False)]

@@ -30,30 +30,30 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, Reference, Replica, Setting, StateSlice, Traffic, Worker
+from manyhands.interfaces import Batch, PlanContext, Reference, Replica, StateSlice, Traffic, Worker
 from manyhands.optim import optimizers
-from manyhands.optim.update_rules import served
+from manyhands.optim.update_rules import is_supported_by_server
 from manyhands.strategies.common.clipping import update_all
 from manyhands.strategies.common.independent import copy_all_
-from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.common.option_checks import check_integer_option
 from manyhands.strategies.parameter_server import shards
-from manyhands.strategies.parameter_server.store import Store
-from manyhands.strategies.parameter_server.strategy import OnShards
-from manyhands.strategies.parameter_server.worker import ServedWorker
+from manyhands.strategies.parameter_server.store import ParameterStore
+from manyhands.strategies.parameter_server.strategy import ShardedServerStrategy
+from manyhands.strategies.parameter_server.worker import ParameterServerWorker
 
 
 @dataclass(frozen=True)
-class Downpour(OnShards):
+class Downpour(ShardedServerStrategy):
     """Workers fetch parameters every ``fetch`` steps and push summed gradients every ``push`` steps; ``server`` is the
     servers' optimizer, e.g. ``"adagrad(lr=0.05)"``, by default the user's.
     """
 
     name: ClassVar[str] = "downpour"
-    joinable: ClassVar[bool] = True
+    supports_adding_workers: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Dean et al.", "Large scale distributed deep networks", 2012, "NeurIPS 25", survey="VI-A"
     )
-    steadier: ClassVar[str] = "with downpour, smaller fetch= and push=, or server='adagrad(lr=…)'"
+    divergence_hint: ClassVar[str] = "with downpour, smaller fetch= and push=, or server='adagrad(lr=…)'"
 
     fetch: int = 1
     push: int = 1
@@ -61,56 +61,56 @@ class Downpour(OnShards):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_whole("fetch", self.fetch, 1, "a period in steps")
-        check_whole("push", self.push, 1, "a period in steps")
-        if self.server and not served(_trial(self.server)):
+        check_integer_option("fetch", self.fetch, 1, "a period in steps")
+        check_integer_option("push", self.push, 1, "a period in steps")
+        if self.server and not is_supported_by_server(_build_server_optimizer(self.server)):
             raise ValueError(f"server={self.server!r}: it must be sgd, adagrad, adam or adamw")
 
     @property
-    def plain_alone(self) -> bool:
+    def single_worker_matches_optimizer(self) -> bool:
         """True if every gradient is pushed at once, to the user's own optimizer."""
         return self.fetch == self.push == 1 and not self.server
 
     @property
-    def servers_optimizer(self) -> str:
+    def server_optimizer_spec(self) -> str:
         """The option ``server``."""
         return self.server
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of a pull every ``fetch`` steps and a (compressed) push every ``push`` steps."""
         pulls = shards.traffic(shapes, size, itemsize, self.shards, every=self.fetch)
         return pulls + self.push_traffic(shapes, size, itemsize, every=self.push)
 
-    def exact(self, setting: Setting) -> bool:
-        return setting.workers == 1 and self.plain_alone
+    def exact(self, setting: PlanContext) -> bool:
+        return setting.workers == 1 and self.single_worker_matches_optimizer
 
     def period(self, workers: int, steps: int) -> int:
         return max((every for every in (self.fetch, self.push) if every <= steps), default=1)
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        optimizer = _trial(self.server) if self.server else replica.optimizer
+        optimizer = _build_server_optimizer(self.server) if self.server else replica.optimizer
         store = self.open_store(replica, comm, optimizer)
         return DownpourWorker(replica, comm, store, self)
 
 
-def due(step: int, period: int) -> bool:
+def is_due(step: int, period: int) -> bool:
     """Return whether something done every ``period`` steps is due after ``step``, counted from 1 over the whole run."""
     return step % period == 0
 
 
 @functools.lru_cache
-def _trial(server: str) -> torch.optim.Optimizer:
+def _build_server_optimizer(server: str) -> torch.optim.Optimizer:
     """Return an instance of the servers' optimizer, from which its kind and hyperparameters are read."""
     try:
-        return optimizers.trial(server)
+        return optimizers.build_probe(server)
     except BadInput as e:
         raise ValueError(f"server={server!r}: {e}") from e
 
 
-class DownpourWorker(ServedWorker):
+class DownpourWorker(ParameterServerWorker):
     """Sums up gradients, and updates its own parameters between exchanges."""
 
-    def __init__(self, replica: Replica, comm: Communicator, store: Store, strategy: Downpour) -> None:
+    def __init__(self, replica: Replica, comm: Communicator, store: ParameterStore, strategy: Downpour) -> None:
         super().__init__(replica, comm, store)
         self._fetch, self._push = strategy.fetch, strategy.push
         self._sums = strategy.push > 1
@@ -119,12 +119,12 @@ class DownpourWorker(ServedWorker):
 
     def step(self, batch: Batch) -> Tensor:
         loss, usable = self.gradients(batch)
-        fetches = due(self.steps, self._fetch)
+        fetches = is_due(self.steps, self._fetch)
         if usable and self._sums:
             for accrued, piece in zip(self.accrued, self.replica.pieces, strict=True):
                 accrued.add_(piece.grad)
         self.pending |= usable
-        if self.pending and due(self.steps, self._push):
+        if self.pending and is_due(self.steps, self._push):
             self.store.push(self.accrued, pull=fetches)
             if self._sums:
                 for accrued in self.accrued:
@@ -148,9 +148,9 @@ class DownpourWorker(ServedWorker):
         super().load_state_dict(state)
         self._load_own(state)
 
-    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+    def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Restore the state; gradients that have not been pushed stay with the worker that computed them."""
-        super().take_over(state, is_new=is_new)
+        super().restore_after_join(state, is_new=is_new)
         if not is_new:
             self._load_own(state)
 

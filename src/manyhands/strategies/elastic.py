@@ -14,7 +14,7 @@ is given.
     synchronous   all workers at once: one all-reduce, and every worker keeps the same center
     round_robin   one after the other: the center goes from worker to worker in rank order. Each does
                   x_p ← … − α (x_p − c), c ← c + α (x_p − c), passes it on and continues to train. A worker whose
-                  loss is not finite passes it on unchanged; the others learn of it when all next call `meet`
+                  loss is not finite passes it on unchanged; the others learn of it when all next call `synchronize`
 
 ``momentum`` δ > 0 makes it EAMSGD, Nesterov's momentum on each worker (with a user's optimizer that has none):
 
@@ -44,46 +44,48 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Exchange, Parameters, Reference, Replica, Setting, Traffic, Worker
-from manyhands.strategies.common.compressed import Compressing, compressor_of
+from manyhands.interfaces import Batch, Exchange, Parameters, PlanContext, Reference, Replica, Traffic, Worker
+from manyhands.strategies.common.compressed import CompressibleStrategy, get_compressor
 from manyhands.strategies.common.independent import IndependentWorker, copy_all_
-from manyhands.strategies.common.option_checks import check_choice, check_whole
+from manyhands.strategies.common.option_checks import check_choice, check_integer_option
 
 #: The default of β = Pα, from the paper's experiments.
-BETA = 0.9
+DEFAULT_BETA = 0.9
 
 
-def pull(x: Tensor, centre: Tensor, alpha: float) -> Tensor:
+def compute_pull(x: Tensor, centre: Tensor, alpha: float) -> Tensor:
     """Return the vector that a spring subtracts from a worker and adds to the center."""
     return alpha * (x - centre)
 
 
-def stretch(xs: Sequence[Tensor], centre: Tensor, alpha: float) -> tuple[list[Tensor], Tensor]:
+def apply_elastic_update(xs: Sequence[Tensor], centre: Tensor, alpha: float) -> tuple[list[Tensor], Tensor]:
     """Return the workers and the center after one simultaneous elastic update, without gradients."""
-    pulls = [pull(x, centre, alpha) for x in xs]
+    pulls = [compute_pull(x, centre, alpha) for x in xs]
     return [x - p for x, p in zip(xs, pulls, strict=True)], centre + sum(pulls)
 
 
-def stable_alpha(lr: float, workers: int, *, together: bool) -> float:
+def compute_max_stable_alpha(lr: float, workers: int, *, together: bool) -> float:
     """Return the largest stable α on a quadratic of curvature 1 (see the module docstring), for 0 ≤ ``lr`` < 2."""
     if not together:
         return (4 - 2 * lr) / (4 - lr)
     return (4 - 2 * lr) / (workers * (2 - lr) + 2)
 
 
+@keep_old_names(pulls_to_new_centre="moves_center_first")
 @dataclass(frozen=True)
-class Elastic(Compressing):
+class Elastic(CompressibleStrategy):
     """Every ``every`` steps springs pull workers towards a common center, and the center towards them; options:
     ``alpha`` (the springs' stiffness), ``mode`` (all workers at once or one after the other), ``momentum`` (above 0:
     EAMSGD), ``compress`` (what is sent instead of the pulls), ``centre_first`` (the center moves before the workers).
     """
 
     name: ClassVar[str] = "elastic"
-    moves: ClassVar[str] = "differences of parameters are"
-    bears_cuts: ClassVar[bool] = True
+    payload_description: ClassVar[str] = "differences of parameters are"
+    supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Zhang, Choromanska & LeCun",
         "Deep learning with elastic averaging SGD",
@@ -91,7 +93,7 @@ class Elastic(Compressing):
         "arXiv:1412.6651",
         survey="VI-A",
     )
-    steadier: ClassVar[str] = "with elastic, a smaller alpha= or every="
+    divergence_hint: ClassVar[str] = "with elastic, a smaller alpha= or every="
 
     alpha: float | None = None
     every: int = 4
@@ -101,14 +103,14 @@ class Elastic(Compressing):
     centre_first: bool | None = None
 
     def __post_init__(self) -> None:
-        self._read_compress()
+        self._normalize_compress()
         alpha, momentum = self.alpha, self.momentum
         if alpha is not None and not (_is_zero(alpha) or (is_positive(alpha) and alpha <= 1)):
             raise ValueError(
                 f"alpha={alpha}: it must lie between 0 (workers train alone) and 1; training is stable up to (4 − "
                 "2·lr)/(4 − lr). If it is left out, it is 0.9 divided by the number of workers"
             )
-        check_whole("every", self.every, 1, "the steps from one pull to the next")
+        check_integer_option("every", self.every, 1, "the steps from one pull to the next")
         check_choice("mode", self.mode, ("synchronous", "round_robin"))
         if not (self.centre_first is None or isinstance(self.centre_first, bool)):
             raise ValueError(f"centre_first={self.centre_first!r}: it must be True or False")
@@ -128,27 +130,27 @@ class Elastic(Compressing):
         return super().lockstep and self.mode == "synchronous"
 
     @property
-    def pulls_to_new_centre(self) -> bool:
+    def moves_center_first(self) -> bool:
         """Whether the center moves before the workers: the option ``centre_first``, or its default."""
         return self.alpha is None and not self.momentum if self.centre_first is None else self.centre_first
 
     def stiffness(self, size: int) -> float:
         """Return α for ``size`` workers."""
-        return BETA / size if self.alpha is None else self.alpha
+        return DEFAULT_BETA / size if self.alpha is None else self.alpha
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of a (compressed) all-reduce, or of sending the center, every ``every`` steps."""
         if size == 1:
             return Traffic()
         if self.mode == "round_robin":
             return Traffic(sum(map(math.prod, shapes)) * itemsize, 1, every=self.every)
-        return Traffic(*self.mean_B(shapes, size, itemsize), every=self.every)
+        return Traffic(*self.compute_mean_traffic(shapes, size, itemsize), every=self.every)
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return True for a single worker without ``momentum``."""
         return setting.workers == 1 and self.momentum == 0
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the springs are not too stiff for so many workers, and that momentum is not applied twice."""
         problems = []
         if self.compresses and self.mode == "round_robin":
@@ -162,14 +164,14 @@ class Elastic(Compressing):
         else:
             problems += super().problems(setting)
         if self.mode == "synchronous" and setting.workers > 1:
-            most = stable_alpha(0.0, setting.workers, together=True)
+            most = compute_max_stable_alpha(0.0, setting.workers, together=True)
             if self.stiffness(setting.workers) > most:
                 problems.append(
                     Problem(
                         f"elastic(alpha={self.alpha}) with {setting.workers} workers",
                         f"when all workers pull at once, alpha must be at most 2/(workers + 1) = {most:.3g}. Beyond it "
                         "the centre oscillates with growing swings at any learning rate.",
-                        f"Leave alpha out (0.9/workers = {BETA / setting.workers:.3g}), or use mode='round_robin'.",
+                        f"Leave alpha out (0.9/workers = {DEFAULT_BETA / setting.workers:.3g}), or use mode='round_robin'.",
                     )
                 )
         if self.momentum and not setting.stateless:
@@ -191,7 +193,7 @@ class ElasticWorker(IndependentWorker):
     """Trains alone; every few steps all springs pull at once. Every worker keeps the same center."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
-        super().__init__(replica, comm, compressor_of(strategy))
+        super().__init__(replica, comm, get_compressor(strategy))
         self._strategy = strategy
         self._alphas = [strategy.stiffness(group.size) for group in self.groups]
         # Memory that collectives can use without a copy.
@@ -200,25 +202,25 @@ class ElasticWorker(IndependentWorker):
             for flat, group in zip(self.flats, self.groups, strict=True)
             if comm.size > 1 and strategy.mode == "synchronous" and not strategy.compresses
         ]
-        self._centre: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+        self._center: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
         self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats if strategy.momentum]
 
     def step(self, batch: Batch) -> Tensor:
         strategy, flats = self._strategy, self.flats
-        if not self._centre:
-            self._centre = [flat.clone() for flat in flats]
+        if not self._center:
+            self._center = [flat.clone() for flat in flats]
         before = [flat.clone() for flat in flats if strategy.momentum]
         self._look_ahead()
-        loss = self.own_gradient(batch)
+        loss = self.compute_local_gradient(batch)
         if before:
             copy_all_(flats, before)  # the exchange uses these, and a worker that stops updating stays at them
         pulls: list[Tensor] = []
         if self.comm.size > 1 and self.steps % strategy.every == 0:
             pulls = self._exchange(flats)
-        if self.stands_still:
+        if self.halted_on_nonfinite:
             return loss
         self._look_ahead()
-        self.own_update()
+        self.apply_local_update()
         for velocity, flat, x in zip(self._velocity, flats, before, strict=False):
             velocity.copy_(flat).sub_(x)
         for flat, spring_pull in zip(flats, pulls, strict=False):
@@ -231,37 +233,37 @@ class ElasticWorker(IndependentWorker):
 
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
         """Move the center, and return what the springs subtract from this worker."""
-        weight = math.inf if self.stands_still else 1.0
-        centre_first = self._strategy.pulls_to_new_centre
-        pulls = [] if centre_first and self.compressed_mean is None else self._pulls(flats)
+        weight = math.inf if self.halted_on_nonfinite else 1.0
+        centre_first = self._strategy.moves_center_first
+        pulls = [] if centre_first and self.compressed_mean is None else self._compute_pulls(flats)
         if self.compressed_mean is not None:
             arrived = [spring_pull.clone() for spring_pull in pulls]
-            self.compressed_mean.average_(arrived, self.agreed_weights(arrived, weight))
-            for centre, mean, group in zip(self._centre, arrived, self.groups, strict=True):
+            self.compressed_mean.average_(arrived, self.exchange_weights(arrived, weight))
+            for centre, mean, group in zip(self._center, arrived, self.groups, strict=True):
                 centre.add_(mean, alpha=group.size)
         else:
             copy_all_(self._means, flats)
             self.average_(self._means, weight)
-            for centre, mean, alpha, group in zip(self._centre, self._means, self._alphas, self.groups, strict=True):
+            for centre, mean, alpha, group in zip(self._center, self._means, self._alphas, self.groups, strict=True):
                 centre.add_(mean.sub_(centre), alpha=alpha * group.size)
-        return self._pulls(flats) if centre_first else pulls
+        return self._compute_pulls(flats) if centre_first else pulls
 
-    def _pulls(self, flats: Sequence[Tensor]) -> list[Tensor]:
-        return [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
+    def _compute_pulls(self, flats: Sequence[Tensor]) -> list[Tensor]:
+        return [compute_pull(x, c, alpha) for x, c, alpha in zip(flats, self._center, self._alphas, strict=True)]
 
     def consensus(self) -> Parameters:
         """Return the center; for a single worker, its parameters."""
-        if self.comm.size == 1 or not self._centre:
+        if self.comm.size == 1 or not self._center:
             return Worker.consensus(self)
-        return tuple(centre.clone() for centre in self._centre)
+        return tuple(centre.clone() for centre in self._center)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the center and the velocity."""
-        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
+        return {**super().state_dict(), "centre": self._center, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._centre = [c.to(flat.device, copy=True) for c, flat in zip(state["centre"], self.flats, strict=False)]
+        self._center = [c.to(flat.device, copy=True) for c, flat in zip(state["centre"], self.flats, strict=False)]
         copy_all_(self._velocity, state["velocity"])
 
 
@@ -278,15 +280,15 @@ class RoundRobinWorker(ElasticWorker):
 
         A worker that has stopped updating passes it on unchanged.
         """
-        self._await_centre()
+        self._await_center()
         pulls = []
-        for i, (x, centre, alpha, group) in enumerate(zip(flats, self._centre, self._alphas, self.groups, strict=True)):
+        for i, (x, centre, alpha, group) in enumerate(zip(flats, self._center, self._alphas, self.groups, strict=True)):
             if group.rank > 0:
                 group.recv(centre, group.rank - 1, tag=i)
-            spring_pull = pull(x, centre, 0.0 if self.stands_still else alpha)
+            spring_pull = compute_pull(x, centre, 0.0 if self.halted_on_nonfinite else alpha)
             centre.add_(spring_pull)
             work = group.send(centre, (group.rank + 1) % group.size, tag=i)
-            pulls.append(spring_pull.mul_(1 - alpha) if self._strategy.pulls_to_new_centre else spring_pull)
+            pulls.append(spring_pull.mul_(1 - alpha) if self._strategy.moves_center_first else spring_pull)
             if group.rank == group.size - 1:
                 self._returning.append(work)  # the first worker takes it when it needs it
             else:
@@ -294,25 +296,25 @@ class RoundRobinWorker(ElasticWorker):
         self._centre_away = True
         return pulls
 
-    def _await_centre(self) -> None:
+    def _await_center(self) -> None:
         """Wait until the first worker has the center."""
-        for i, (centre, group) in enumerate(zip(self._centre, self.groups, strict=False)):
+        for i, (centre, group) in enumerate(zip(self._center, self.groups, strict=False)):
             if self._centre_away and group.rank == 0:
                 group.recv(centre, group.size - 1, tag=i)
         for work in self._returning:
             work.wait()
         self._centre_away, self._returning = False, []
 
-    def meet(self) -> None:
-        self._await_centre()
-        super().meet()
+    def synchronize(self) -> None:
+        self._await_center()
+        super().synchronize()
 
     def consensus(self) -> Parameters:
         """Return the first worker's center; for a single worker, its parameters."""
-        self._await_centre()
+        self._await_center()
         centre = super().consensus()
-        if self.comm.size > 1 and self._centre:
-            with self.comm.counting("consensus"):
+        if self.comm.size > 1 and self._center:
+            with self.comm.count_as("consensus"):
                 for c, group in zip(centre, self.groups, strict=True):
                     group.broadcast(c).wait()
         return centre

@@ -31,7 +31,7 @@ M. Jaggi 2019, Decentralized stochastic optimization and gossip algorithms with 
 arXiv:1902.00340, algorithms 2 and 6). What is not sent remains in θ_p − x̂_p, so no other residual is needed. Since W
 is doubly stochastic, Σ_p (m_p − x̂_p) = 0, and an exchange conserves Σ_p θ_p whatever C leaves out. All neighbors must
 receive every q_p, so the graph has to stay the same, and a lost worker ends the run. The less C sends, the smaller
-``gamma`` (γ) has to be. By default it is twice the fraction of values that is sent (`ratio`, `most`), and at most 0.4,
+``gamma`` (γ) has to be. By default it is twice the fraction of values that is sent (`estimate_paired_ratio`, `most`), and at most 0.4,
 also for schemes that send all values. s is 1, or 1/(1 + ω) for schemes that are unbiased with variance ω, which makes
 them contractions.
 
@@ -59,13 +59,13 @@ from torch import Tensor
 from manyhands._internal.number_checks import is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import Shape
-from manyhands.communication.compression.compressor import Compressor, compressor_from
-from manyhands.communication.graphs import Mixing
+from manyhands.communication.compression.compressor import Compressor, parse_compressor
+from manyhands.communication.graphs import MixingRound
 from manyhands.communication.reduction import reduce_into
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Reference, Replica, Setting, Traffic, Worker
-from manyhands.strategies.common.compressed import Compressing, Parcels, layout_for, layout_of
-from manyhands.strategies.common.neighbours import NeighbourWorker, OverGraph
+from manyhands.interfaces import Batch, PlanContext, Reference, Replica, Traffic, Worker
+from manyhands.strategies.common.compressed import CompressibleStrategy, PayloadCodec, get_buffer_layout, make_layout
+from manyhands.strategies.common.neighbours import GraphStrategy, NeighborWorker
 
 Choice = Literal["ring", "torus", "exponential", "complete", "random_regular", "one_peer", "matching"]
 
@@ -75,7 +75,7 @@ def mix_(own: Tensor, rank: int, others: Mapping[int, Tensor], shares: Mapping[i
     reduce_into(own, [own if p == rank else others[p] for p in shares], list(shares.values()))
 
 
-def left_of(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> dict[int, float]:
+def remove_lost_shares(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> dict[int, float]:
     """Return row ``rank`` of W without the ``lost`` workers, whose shares go to ``rank`` so that it still sums to 1.
 
     If W is symmetric, the matrix of the remaining rows is symmetric and doubly stochastic, too.
@@ -86,15 +86,15 @@ def left_of(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> di
 
 
 @dataclass(frozen=True)
-class Gossip(Compressing, OverGraph):
+class Gossip(CompressibleStrategy, GraphStrategy):
     """Every ``every`` steps workers average with their neighbors in ``graph``; options: ``degree`` and ``seed`` (of
     random_regular), ``compress`` (what is sent instead of parameters), ``gamma`` (the step size of compressed
     averaging).
     """
 
     name: ClassVar[str] = "gossip"
-    moves: ClassVar[str] = "differences of parameters are"
-    bears_cuts: ClassVar[bool] = True
+    payload_description: ClassVar[str] = "differences of parameters are"
+    supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Lian, Zhang, Zhang, Hsieh, Zhang & Liu",
         "Can decentralized algorithms outperform centralized algorithms? A case study for decentralized parallel SGD",
@@ -102,7 +102,7 @@ class Gossip(Compressing, OverGraph):
         "arXiv:1705.09056",
         survey="VI-A",
     )
-    steadier: ClassVar[str] = "with gossip, a denser graph= or a smaller every="
+    divergence_hint: ClassVar[str] = "with gossip, a denser graph= or a smaller every="
     choices: ClassVar[tuple[str, ...]] = get_args(Choice)
 
     graph: Choice = "ring"
@@ -111,7 +111,7 @@ class Gossip(Compressing, OverGraph):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._read_compress()
+        self._normalize_compress()
         if self.gamma is not None and not (is_positive(self.gamma) and self.gamma <= 1):
             raise ValueError(f"gamma={self.gamma}: the step size of compressed averaging must be above 0 and at most 1")
         if self.gamma is not None and not self.compresses:
@@ -121,25 +121,25 @@ class Gossip(Compressing, OverGraph):
             )
 
     @property
-    def survives(self) -> bool:
+    def survives_worker_loss(self) -> bool:
         """False with compression, because only the neighbors of a lost worker know what it has sent so far."""
-        return not self.compresses and super().survives
+        return not self.compresses and super().survives_worker_loss
 
     @property
-    def joinable(self) -> bool:
-        """Whether a worker can be added; as for `survives`, the graph must exist for any number of workers."""
-        return self.survives
+    def supports_adding_workers(self) -> bool:
+        """Whether a worker can be added; as for `survives_worker_loss`, the graph must exist for any number of workers."""
+        return self.survives_worker_loss
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of d messages or payloads per exchange, where a worker sends to d ranks."""
-        dense = OverGraph.traffic(self, sum(map(math.prod, shapes)), size, itemsize)
+        dense = GraphStrategy.traffic(self, sum(map(math.prod, shapes)), size, itemsize)
         if not self.compresses:
             return dense
-        return replace(dense, sent_B=dense.messages * self.compressor.payload_B(layout_for(shapes, itemsize)))
+        return replace(dense, sent_B=dense.messages * self.compressor.payload_B(make_layout(shapes, itemsize)))
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the graph exists for so many workers; compression also needs a graph that does not change."""
-        problems, asked = OverGraph.problems(self, setting), f"compress={self.compress} with {self.name}"
+        problems, asked = GraphStrategy.problems(self, setting), f"compress={self.compress} with {self.name}"
         if not self.compresses:
             return problems
         if self.graph in ("one_peer", "matching"):
@@ -151,9 +151,9 @@ class Gossip(Compressing, OverGraph):
                     "Use graph=ring, torus, exponential, random_regular or complete.",
                 )
             )
-        compressor_problems = self.problems_of_compressor(setting)
+        compressor_problems = self.find_compressor_problems(setting)
         problems += compressor_problems
-        if not compressor_problems and not approaches(self.compressor):
+        if not compressor_problems and not is_contractive(self.compressor):
             problems.append(
                 Problem(
                     asked,
@@ -171,41 +171,43 @@ class Gossip(Compressing, OverGraph):
 #: γ if all values are sent, and the largest default. Of the values from 0.01 to 1 it was stable for schemes that
 #: quantize, on a ring, an exponential and a complete graph of 8. For top-k 2δ was stable, with δ = 0.01 and 0.1 (it
 #: breaks at 4δ to 10δ).
-MOST_GAMMA = 0.4
-#: Unbiased schemes with a larger variance become contractions that are too weak for `MOST_GAMMA`.
-MOST_VARIANCE = 10.0
+MAX_GAMMA = 0.4
+#: Unbiased schemes with a larger variance become contractions that are too weak for `MAX_GAMMA`.
+MAX_VARIANCE = 10.0
 
 
-def approaches(compressor: Compressor) -> bool:
+def is_contractive(compressor: Compressor) -> bool:
     """Return whether repeated differences bring the receiver's copy closer to the sender's parameters."""
-    return compressor.approaches or (compressor.unbiased and compressor.variance(1 << 20) <= MOST_VARIANCE)
+    return compressor.is_contractive or (compressor.unbiased and compressor.variance(1 << 20) <= MAX_VARIANCE)
 
 
-def gamma_for(compressor: Compressor) -> float:
+def get_default_gamma(compressor: Compressor) -> float:
     """Return the default for γ."""
-    inner = compressor_from(getattr(compressor, "of", compressor))
-    return min(MOST_GAMMA, 2 * getattr(inner, "ratio", getattr(inner, "most", 1.0)))
+    inner = parse_compressor(getattr(compressor, "of", compressor))
+    return min(MAX_GAMMA, 2 * getattr(inner, "ratio", getattr(inner, "most", 1.0)))
 
 
-class GossipWorker(NeighbourWorker):
+class GossipWorker(NeighborWorker):
     """Averages its parameters with those of its neighbors, weighted by its row of W."""
 
-    def mix(self, i: int, mixing: Mixing) -> None:
+    def mix(self, i: int, mixing: MixingRound) -> None:
         own, rank = self.replica.pieces[i].flat, self.groups[i].rank
         others = {p: theta for p, (theta, _) in self.swap(i, mixing, own).items()}
-        shares = mixing.taken(rank)
-        mix_(own, rank, others, left_of(shares, rank, self.broken[i]) if self.broken[i] else shares)
+        shares = mixing.get_incoming_weights(rank)
+        mix_(own, rank, others, remove_lost_shares(shares, rank, self.broken[i]) if self.broken[i] else shares)
 
 
-class ChocoWorker(NeighbourWorker):
+class ChocoWorker(NeighborWorker):
     """Sends compressed differences between its parameters and the estimate that its neighbors have of them."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Gossip) -> None:
         super().__init__(replica, comm, strategy)
-        compressor, self._layouts = strategy.compressor, [layout_of(piece) for piece in replica.pieces]
-        self._parcels = Parcels(replica, comm, compressor, self._layouts, feedback=False)
-        self._gamma = gamma_for(compressor) if strategy.gamma is None else strategy.gamma
-        self._scales = [1.0 if compressor.approaches else 1 / (1 + compressor.variance(x.numel)) for x in self._layouts]
+        compressor, self._layouts = strategy.compressor, [get_buffer_layout(piece) for piece in replica.pieces]
+        self._parcels = PayloadCodec(replica, comm, compressor, self._layouts, feedback=False)
+        self._gamma = get_default_gamma(compressor) if strategy.gamma is None else strategy.gamma
+        self._scales = [
+            1.0 if compressor.is_contractive else 1 / (1 + compressor.variance(x.numel)) for x in self._layouts
+        ]
         self._varies, self._most_B = compressor.variable, [compressor.payload_B(x) for x in self._layouts]
         flats = [piece.flat for piece in replica.pieces]
         self.allocate_messages(
@@ -221,7 +223,7 @@ class ChocoWorker(NeighbourWorker):
             self._mean = [x.clone() for x in self._known]
         return super().step(batch)
 
-    def mix(self, i: int, mixing: Mixing) -> None:
+    def mix(self, i: int, mixing: MixingRound) -> None:
         own, known, mean, rank = self.replica.pieces[i].flat, self._known[i], self._mean[i], self.groups[i].rank
         change = own.to(known.dtype) - known
         payload = self._parcels.pack_(i, change, copies=len(mixing.receivers(rank)))
@@ -231,7 +233,7 @@ class ChocoWorker(NeighbourWorker):
             arrived = {p: payload_of_p for p, (payload_of_p, _) in self.swap(i, mixing, payload).items()}
         scale = self._scales[i]
         known.add_(change, alpha=scale)
-        for p, share in mixing.taken(rank).items():
+        for p, share in mixing.get_incoming_weights(rank).items():
             mean.add_(change if p == rank else self._parcels.read(i, arrived[p]), alpha=scale * share)
         own.add_(mean - known, alpha=self._gamma)
 

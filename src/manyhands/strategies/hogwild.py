@@ -36,7 +36,7 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator, Lock
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import (
@@ -44,9 +44,9 @@ from manyhands.interfaces import (
     Exchange,
     Parameters,
     Partners,
+    PlanContext,
     Reference,
     Replica,
-    Setting,
     Strategy,
     Traffic,
     Worker,
@@ -55,7 +55,7 @@ from manyhands.strategies.common.independent import IndependentWorker
 from manyhands.strategies.common.option_checks import check_choice
 
 #: Maximum number of locks for a table. Rows of a larger one share locks: row r has lock r mod this number.
-MOST_LOCKS = 4096
+MAX_LOCKS_PER_TABLE = 4096
 
 
 @dataclass(frozen=True)
@@ -71,10 +71,10 @@ class Hogwild(Strategy):
         survey="VI-A",
     )
     exchange: ClassVar[Exchange] = Exchange(Partners.MEMORY)
-    sparse: ClassVar[bool] = True
-    steadier: ClassVar[str] = "with hogwild, fewer workers"
+    supports_sparse_gradients: ClassVar[bool] = True
+    divergence_hint: ClassVar[str] = "with hogwild, fewer workers"
     parameters: ClassVar[Literal["common", "own"]] = "common"  # one copy, to which all workers write
-    uncompressed: ClassVar[str] = "workers write into one memory, and nothing is sent."
+    no_compression_reason: ClassVar[str] = "workers write into one memory, and nothing is sent."
 
     lock: Literal["none", "one", "coordinate", "round_robin"] = "none"
 
@@ -82,7 +82,7 @@ class Hogwild(Strategy):
         check_choice("lock", self.lock, ("none", "one", "coordinate", "round_robin"))
 
     @property
-    def needs_the_loop(self) -> str:
+    def user_loop_unsupported_reason(self) -> str:
         holds = self.lock in ("one", "coordinate")
         return "it would hold a lock while the loop's code runs, which may wait for other workers." if holds else ""
 
@@ -90,10 +90,10 @@ class Hogwild(Strategy):
         """Return no traffic: workers write into shared memory."""
         return Traffic()
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         return setting.workers == 1
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that all workers share memory."""
         if setting.shares_memory:
             return []
@@ -120,33 +120,33 @@ class HogwildWorker(IndependentWorker):
         self._turns = comm.board() if lock == "round_robin" else None
         self._turn = 0
         # These locks keep the others out, and virtual workers never write during another's pass.
-        self._may_write = comm.size == 1 or lock in ("one", "coordinate") or transport_named(comm.transport).virtual
+        self._may_write = comm.size == 1 or lock in ("one", "coordinate") or get_transport(comm.transport).virtual
 
     def step(self, batch: Batch) -> Tensor:
         if self._lock is not None:
             with self._lock:
-                return self.own_step(batch)
-        return self.own_step(batch)
+                return self.local_step(batch)
+        return self.local_step(batch)
 
-    def own_update(self) -> None:
+    def apply_local_update(self) -> None:
         """Update, in the order of ranks with ``lock='round_robin'``."""
         if not self._may_write:
-            with self.comm.counting("control"):
+            with self.comm.count_as("control"):
                 self.comm.barrier()
             self._may_write = True
         if self._turns is None:
-            super().own_update()
+            super().apply_local_update()
             return
         rank, size = self.comm.rank, self.comm.size
         turn = self._turn * size + rank  # counted over the turns of all workers
         self._turns.wait(turn, "hogwild (until its turn)", rank=(rank - 1) % size)
-        super().own_update()
+        super().apply_local_update()
         self._turns.post(turn + 1)
         self._turn += 1
 
     def consensus(self) -> Parameters:
         """Return the shared parameters, once all workers have stopped writing."""
-        with self.comm.counting("consensus"):
+        with self.comm.count_as("consensus"):
             self.comm.barrier()
         return tuple(piece.flat for piece in self.replica.pieces)
 
@@ -162,7 +162,7 @@ class CoordinateLockedWorker(HogwildWorker):
         for i, piece in enumerate(replica.pieces):
             if piece.width:
                 rows = piece.flat.numel() // piece.width
-                replica.before_lookup(i, functools.partial(self._take_rows, comm.locks(min(rows, MOST_LOCKS))))
+                replica.before_lookup(i, functools.partial(self._take_rows, comm.locks(min(rows, MAX_LOCKS_PER_TABLE))))
             else:
                 self._dense += comm.locks(max(len(piece.spans), 1))
 
@@ -171,7 +171,7 @@ class CoordinateLockedWorker(HogwildWorker):
         with self._held:
             for lock in self._dense:
                 self._held.enter_context(lock)
-            return self.own_step(batch)
+            return self.local_step(batch)
 
     def _take_rows(self, locks: list[Lock], rows: Tensor) -> None:
         if id(locks) in self._tables_held:

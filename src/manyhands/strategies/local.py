@@ -44,34 +44,36 @@ from typing import Any, ClassVar, Literal
 
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Exchange, Parameters, Reference, Replica, Setting, Traffic, Worker
-from manyhands.strategies.common.compressed import Compressing, compressor_of
+from manyhands.interfaces import Batch, Exchange, Parameters, PlanContext, Reference, Replica, Traffic, Worker
+from manyhands.strategies.common.compressed import CompressibleStrategy, get_compressor
 from manyhands.strategies.common.independent import IndependentWorker, copy_all_
 from manyhands.strategies.common.moments import average_state
-from manyhands.strategies.common.option_checks import check_choice, check_whole
+from manyhands.strategies.common.option_checks import check_choice, check_integer_option
 from manyhands.strategies.synchronous import ReplicatedWorker
 
 
+@keep_old_names(meets="is_sync_step")
 @dataclass(frozen=True)
-class Local(Compressing):
+class Local(CompressibleStrategy):
     """Workers train alone for ``every`` steps, then average their parameters; options: ``state`` (what happens to
     momentum and moments), ``compress`` (what is sent instead of parameters), ``warmup`` and ``switch`` (how many first
     steps exchange every time).
     """
 
     name: ClassVar[str] = "local"
-    weighs_shares: ClassVar[bool] = True
-    joinable: ClassVar[bool] = True
-    moves: ClassVar[str] = "differences of parameters are"
-    bears_cuts: ClassVar[bool] = True
+    supports_uneven_shares: ClassVar[bool] = True
+    supports_adding_workers: ClassVar[bool] = True
+    payload_description: ClassVar[str] = "differences of parameters are"
+    supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Stich", "Local SGD converges fast and communicates little", 2019, "arXiv:1805.09767", survey="VI-A"
     )
-    steadier: ClassVar[str] = "with local, a smaller every="
+    divergence_hint: ClassVar[str] = "with local, a smaller every="
 
     every: int = 16
     state: Literal["local", "average", "reset"] = "local"
@@ -80,11 +82,11 @@ class Local(Compressing):
     compress: str = "none"
 
     def __post_init__(self) -> None:
-        self._read_compress()
-        check_whole("every", self.every, 1, "the steps from one average to the next")
+        self._normalize_compress()
+        check_integer_option("every", self.every, 1, "the steps from one average to the next")
         check_choice("state", self.state, ("local", "average", "reset"))
         for name, value in (("warmup", self.warmup), ("switch", self.switch)):
-            if not is_whole(value, 0):
+            if not is_int_at_least(value, 0):
                 raise ValueError(f"{name}={value}: it must be an integer number of steps at the beginning, 0 for none")
         if self.warmup and self.switch:
             raise ValueError(
@@ -104,21 +106,21 @@ class Local(Compressing):
         return Exchange(every=self.every)
 
     @property
-    def survives(self) -> bool:
+    def survives_worker_loss(self) -> bool:
         """True unless workers exchange in every step; losing a worker in the first ``switch`` steps ends the run."""
         return not self.lockstep
 
-    def after_warm_up(self) -> tuple[int, Local]:
+    def split_warmup(self) -> tuple[int, Local]:
         return max(self.warmup, self.switch), replace(self, warmup=0, switch=0)
 
-    def meets(self, steps: int) -> bool:
+    def is_sync_step(self, steps: int) -> bool:
         """Return whether all workers hold the same parameters after ``steps`` steps."""
         first = max(self.warmup, self.switch)
         return steps <= first or (steps - first) % self.every == 0
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of the averages: 2(P−1)/P · n elements each, or what the compressor sends."""
-        sent_B, messages = self.mean_B(shapes, size, itemsize)
+        sent_B, messages = self.compute_mean_traffic(shapes, size, itemsize)
         first = max(self.warmup, self.switch)
         later = Traffic(sent_B, messages, every=self.every, first=first + self.every)
         if not first:
@@ -126,12 +128,12 @@ class Local(Compressing):
         # Traffic has no last step, so that of the first steps is subtracted again from there on.
         return Traffic(sent_B, messages) + Traffic(-sent_B, -messages, first=first + 1) + later
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return True with every=1, if the update is stateless and workers do not clip their own gradients."""
         sums = self.every == 1 and setting.stateless and not setting.clip
         return setting.workers == 1 or (sums and self.compressor.lossless)
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the optimizer's state can be averaged, element by element."""
         problems = super().problems(setting)
         if self.state != "average" or setting.elementwise or setting.workers == 1:
@@ -153,35 +155,37 @@ class LocalWorker(IndependentWorker):
     """Trains alone, and averages parameters every few steps."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Local) -> None:
-        super().__init__(replica, comm, compressor_of(strategy))
-        self._strategy, self._survives = strategy, strategy.survives
+        super().__init__(replica, comm, get_compressor(strategy))
+        self._strategy, self._survives = strategy, strategy.survives_worker_loss
         self._synchronous = ReplicatedWorker(replica, comm)
-        self._agreed: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+        self._last_synchronized: list[
+            Tensor
+        ] = []  # set in the first step, because a resume changes the parameters before it
 
     def step(self, batch: Batch) -> Tensor:
         strategy = self._strategy
         if self.comm.size == 1:
-            return self.own_step(batch)
-        if self.compressed_mean is not None and not self._agreed:
-            self._agreed = self.copy_of_parameters()
+            return self.local_step(batch)
+        if self.compressed_mean is not None and not self._last_synchronized:
+            self._last_synchronized = self.clone_parameters()
         if self.steps < strategy.switch:
             self.steps += 1
-            self.alike = True
+            self.is_synchronized = True
             return self._synchronous.step(batch)
-        if self.alike and self.steps > strategy.switch:
+        if self.is_synchronized and self.steps > strategy.switch:
             self._renew_optimizer_state()
-        loss = self.lock_step(batch) if strategy.lockstep else self.own_step(batch)
-        if strategy.meets(self.steps):
-            self._check_for_losses()
-            self.average_parameters(self._agreed)
-            if self._agreed:
-                copy_all_(self._agreed, self.flats)
-            self.alike = True
+        loss = self.step_in_lockstep(batch) if strategy.lockstep else self.local_step(batch)
+        if strategy.is_sync_step(self.steps):
+            self._drop_lost_workers()
+            self.average_parameters(self._last_synchronized)
+            if self._last_synchronized:
+                copy_all_(self._last_synchronized, self.flats)
+            self.is_synchronized = True
         return loss
 
-    def _check_for_losses(self) -> None:
+    def _drop_lost_workers(self) -> None:
         if self._survives:
-            self.leave_out_the_lost()
+            self.drop_failed_ranks()
 
     def regroup(self, comm: Communicator) -> None:
         super().regroup(comm)
@@ -193,23 +197,23 @@ class LocalWorker(IndependentWorker):
         So a checkpoint at a synchronization holds the state from before it, and a resume repeats this.
         """
         if self._strategy.state == "average":
-            self._check_for_losses()
-            average_state(self.replica, self.comm, self.seen)
+            self._drop_lost_workers()
+            average_state(self.replica, self.comm, self.sample_weight)
         elif self._strategy.state == "reset":
             self.replica.load_optimizer_state([])
         self.samples = 0.0
 
     def consensus(self) -> Parameters:
         """Return the mean that an uncompressed synchronization would give now."""
-        return self.mean(self.seen)
+        return self.compute_mean(self.sample_weight)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, which with compression includes the last synchronized parameters."""
         if self.compressed_mean is None:
             return super().state_dict()
-        return {**super().state_dict(), "agreed": self._agreed}
+        return {**super().state_dict(), "agreed": self._last_synchronized}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
         if self.compressed_mean is not None:
-            self._agreed = [x.clone() for x in state["agreed"]]
+            self._last_synchronized = [x.clone() for x in state["agreed"]]

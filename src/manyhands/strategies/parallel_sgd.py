@@ -24,7 +24,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Batch, Exchange, Reference, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.interfaces import Batch, Exchange, PlanContext, Reference, Replica, Strategy, Traffic, Worker
 from manyhands.strategies.common.independent import IndependentWorker
 
 
@@ -34,8 +34,8 @@ class ParallelSGD(Strategy):
 
     name: ClassVar[str] = "parallel_sgd"
     exchange: ClassVar[Exchange] = Exchange(every=None)
-    bears_cuts: ClassVar[bool] = True
-    uncompressed: ClassVar[str] = "its workers send nothing until the end, and the average is exact."
+    supports_model_parallel: ClassVar[bool] = True
+    no_compression_reason: ClassVar[str] = "its workers send nothing until the end, and the average is exact."
     paper: ClassVar[Reference] = Reference(
         "Zinkevich, Weimer, Smola & Li", "Parallelized stochastic gradient descent", 2010, "NeurIPS 23", survey="V-A"
     )
@@ -44,7 +44,7 @@ class ParallelSGD(Strategy):
         """Return no traffic: nothing is sent before the end."""
         return Traffic()
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         return setting.workers == 1
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -55,4 +55,4 @@ class ParallelSGDWorker(IndependentWorker):
     """Trains alone; the consensus is the mean of all workers with equal weights."""
 
     def step(self, batch: Batch) -> Tensor:
-        return self.own_step(batch)
+        return self.local_step(batch)

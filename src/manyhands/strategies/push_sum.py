@@ -34,15 +34,15 @@ from typing import Any, ClassVar, Literal, get_args
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.graphs import Mixing
+from manyhands.communication.graphs import MixingRound
 from manyhands.communication.reduction import reduce_into
 from manyhands.interfaces import Parameters, Reference, Replica, Worker
-from manyhands.strategies.common.neighbours import NeighbourWorker, OverGraph
+from manyhands.strategies.common.neighbours import GraphStrategy, NeighborWorker
 
 Choice = Literal["one_peer", "exponential", "directed_ring", "random_directed"]
 
 
-def gather_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Tensor, float]]) -> float:
+def merge_shares_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Tensor, float]]) -> float:
     """Set ``own`` to Σ x_p / Σ w_p, summed in rank order, and return the new weight Σ w_p.
 
     ``own`` and ``weight`` are the share that ``rank`` kept for itself, ``others`` those that arrived.
@@ -55,19 +55,19 @@ def gather_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Te
     return total
 
 
-def own_shares(mixing: Mixing, rank: int, lost: Collection[int]) -> int:
+def count_kept_shares(mixing: MixingRound, rank: int, lost: Collection[int]) -> int:
     """Return the number of equal shares that ``rank`` keeps: its own, and those for ``lost`` workers."""
     return 1 + sum(q in lost for q in mixing.receivers(rank))
 
 
 @dataclass(frozen=True)
-class PushSum(OverGraph):
+class PushSum(GraphStrategy):
     """Every ``every`` steps workers push shares of their parameters along a directed ``graph``; options: ``degree`` and
     ``seed`` (of random_directed).
     """
 
     name: ClassVar[str] = "push_sum"
-    bears_cuts: ClassVar[bool] = True
+    supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Assran, Loizou, Ballas & Rabbat",
         "Stochastic gradient push for distributed deep learning",
@@ -75,8 +75,8 @@ class PushSum(OverGraph):
         "arXiv:1811.10792",
         survey="VI-A",
     )
-    steadier: ClassVar[str] = "with push_sum, a denser graph= or a smaller every="
-    uncompressed: ClassVar[str] = (
+    divergence_hint: ClassVar[str] = "with push_sum, a denser graph= or a smaller every="
+    no_compression_reason: ClassVar[str] = (
         "a worker sends away a share of its parameters, and what compression left out of it would be lost."
     )
     choices: ClassVar[tuple[str, ...]] = get_args(Choice)
@@ -87,38 +87,38 @@ class PushSum(OverGraph):
         return PushSumWorker(replica, comm, self)
 
 
-class PushSumWorker(NeighbourWorker):
+class PushSumWorker(NeighborWorker):
     """Keeps a weight for each flat buffer; its parameters are the de-biased ones."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: PushSum) -> None:
         super().__init__(replica, comm, strategy)
         self.weights = [1.0] * len(replica.pieces)
 
-    def own_update(self) -> None:
+    def apply_local_update(self) -> None:
         """Update z. The optimizer's change Δ applies to x, so z changes by Δ / w."""
         pieces = self.replica.pieces
         uneven = [(piece.flat, piece.flat.clone(), w) for piece, w in zip(pieces, self.weights, strict=True) if w != 1]
-        super().own_update()
+        super().apply_local_update()
         for z, before, w in uneven:
             z.sub_(before).div_(w).add_(before)
 
-    def mix(self, i: int, mixing: Mixing) -> None:
+    def mix(self, i: int, mixing: MixingRound) -> None:
         z, rank = self.replica.pieces[i].flat, self.groups[i].rank
         share = mixing.shares[rank][rank]  # all are equal
         pushed = share * self.weights[i]
         z.mul_(pushed)
         arrived = self.swap(i, mixing, z, pushed)
-        shares = own_shares(mixing, rank, self.broken[i])
+        shares = count_kept_shares(mixing, rank, self.broken[i])
         if shares > 1:
             z.mul_(shares)
-        self.weights[i] = gather_(z, rank, shares * pushed, arrived)
+        self.weights[i] = merge_shares_(z, rank, shares * pushed, arrived)
 
     def consensus(self) -> Parameters:
         """Return Σ x_p / Σ w_p, the mean of z weighted by w."""
         if self.comm.size == 1:
             return super().consensus()
-        mean = self.copy_of_parameters()
-        with self.comm.counting("consensus"):
+        mean = self.clone_parameters()
+        with self.comm.count_as("consensus"):
             works = [g.all_reduce(z, weight=w) for g, z, w in zip(self.groups, mean, self.weights, strict=True)]
             for work in works:
                 work.wait()

@@ -24,17 +24,17 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import reference_B
-from manyhands.communication.reduction import coefficients, reduce_into
-from manyhands.interfaces import Batch, Reference, Replica, Setting, StateSlice, Strategy, Traffic, Worker
-from manyhands.strategies.common.clipping import clip_and_update, clip_own_, update_all
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.communication.reduction import normalize_weights, reduce_into
+from manyhands.interfaces import Batch, PlanContext, Reference, Replica, StateSlice, Strategy, Traffic, Worker
+from manyhands.strategies.common.clipping import clip_and_update, clip_local_, update_all
 from manyhands.strategies.common.option_checks import check_choice
-from manyhands.strategies.common.sliced_update import Slicing
+from manyhands.strategies.common.sliced_update import SlicedUpdateStrategy
 from manyhands.strategies.common.step_sync import (
+    compute_gradients_in_lockstep,
     gather_rows_,
     gather_weights,
-    gradients_together,
-    ranks_over,
+    get_group_ranks,
 )
 
 
@@ -43,11 +43,13 @@ class ReplicaAverage(Strategy):
     """Every worker gathers the whole vectors of all others and averages them; ``what`` is gradients or parameters."""
 
     name: ClassVar[str] = "replica_average"
-    weighs_shares: ClassVar[bool] = True
-    paper: ClassVar[Reference] = Slicing.paper
-    bears_cuts: ClassVar[bool] = True
+    supports_uneven_shares: ClassVar[bool] = True
+    paper: ClassVar[Reference] = SlicedUpdateStrategy.paper
+    supports_model_parallel: ClassVar[bool] = True
     identical: ClassVar[bool] = True
-    uncompressed: ClassVar[str] = "it is the baseline in which every worker receives the whole vectors of all others."
+    no_compression_reason: ClassVar[str] = (
+        "it is the baseline in which every worker receives the whole vectors of all others."
+    )
 
     what: Literal["gradients", "parameters"] = "gradients"
 
@@ -55,14 +57,14 @@ class ReplicaAverage(Strategy):
         check_choice("what", self.what, ("gradients", "parameters"))
 
     @property
-    def joins_gradients(self) -> bool:
+    def aggregates_gradients(self) -> bool:
         return self.what == "gradients"
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of an all-gather of P vectors: (P−1) · n elements."""
-        return Traffic(reference_B("all_gather", size * numel * itemsize, size), size - 1)
+        return Traffic(compute_reference_bytes("all_gather", size * numel * itemsize, size), size - 1)
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return True for gradients; for parameters only if the update is stateless and workers do not clip by
         themselves.
         """
@@ -78,8 +80,8 @@ class ReplicaAverageWorker(Worker):
     def __init__(self, replica: Replica, comm: Communicator, what: str) -> None:
         super().__init__(replica, comm)
         self._averages_parameters = what == "parameters"
-        self._groups = [comm.over(piece.replicated_over) for piece in replica.pieces]
-        self._members = [ranks_over(comm, piece.replicated_over) for piece in replica.pieces]
+        self._groups = [comm.get_axis_group(piece.replicated_over) for piece in replica.pieces]
+        self._members = [get_group_ranks(comm, piece.replicated_over) for piece in replica.pieces]
         # Each row has one writer, so one copy of the matrix serves all workers where memory is shared.
         self._rows = [
             group.allocate(group.size * piece.flat.numel(), piece.flat.dtype, common=True)
@@ -90,9 +92,9 @@ class ReplicaAverageWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica = self.replica
-        loss, count = gradients_together(replica, self.comm, batch)
+        loss, count = compute_gradients_in_lockstep(replica, self.comm, batch)
         if self._averages_parameters:
-            finite = not count or clip_own_(replica)
+            finite = not count or clip_local_(replica)
             what = "loss" if replica.clip is None else "loss or the gradient"
             weights = gather_weights(self.comm, loss, count if finite else math.inf, what=what)
             if count:
@@ -118,4 +120,4 @@ class ReplicaAverageWorker(Worker):
             return
         for vector, rows, group, members in zip(vectors, self._rows, self._groups, self._members, strict=True):
             gather_rows_(rows, vector, group)
-            reduce_into(vector, list(rows), coefficients([weights[rank] for rank in members]))
+            reduce_into(vector, list(rows), normalize_weights([weights[rank] for rank in members]))

@@ -40,14 +40,14 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import reference_B
-from manyhands.communication.reduction import reduce_into, slices
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.communication.reduction import compute_slice_bounds, reduce_into
 from manyhands.errors import NonFiniteLoss, Problem
-from manyhands.interfaces import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker, rows_of
+from manyhands.interfaces import Batch, PlanContext, Reference, Replica, Strategy, Traffic, Worker, slice_samples
 from manyhands.strategies.common.clipping import clip_
-from manyhands.strategies.common.lbfgs import History
-from manyhands.strategies.common.option_checks import check_whole
-from manyhands.strategies.common.step_sync import agree_on_unused, gather_weights
+from manyhands.strategies.common.lbfgs import LBFGSHistory
+from manyhands.strategies.common.option_checks import check_integer_option
+from manyhands.strategies.common.step_sync import gather_weights, sync_used_parameters
 from manyhands.strategies.common.work_units import WorkUnits
 
 
@@ -60,33 +60,37 @@ class Sandblaster(Strategy):
         "Dean et al.", "Large scale distributed deep networks", 2012, "NeurIPS 25", survey="VI-A"
     )
     identical: ClassVar[bool] = True
-    whole_batch: ClassVar[bool] = True
-    needs_the_loop: ClassVar[str] = "it hands out parts of a batch to whichever worker is free."
-    plain_alone: ClassVar[bool] = False
-    sends_at_most: ClassVar[bool] = True  # the last slices are smaller, and a batch of few samples has fewer units
-    steadier: ClassVar[str] = "with sandblaster, larger batches or a smaller lr"
+    uses_whole_batch: ClassVar[bool] = True
+    user_loop_unsupported_reason: ClassVar[str] = "it hands out parts of a batch to whichever worker is free."
+    single_worker_matches_optimizer: ClassVar[bool] = False
+    traffic_is_upper_bound: ClassVar[bool] = (
+        True  # the last slices are smaller, and a batch of few samples has fewer units
+    )
+    divergence_hint: ClassVar[str] = "with sandblaster, larger batches or a smaller lr"
     parameters: ClassVar[Literal["common", "own"]] = "common"  # each element is written by one worker only
-    uncompressed: ClassVar[str] = "L-BFGS compares the exact gradients of one step with those of the step before."
+    no_compression_reason: ClassVar[str] = (
+        "L-BFGS compares the exact gradients of one step with those of the step before."
+    )
 
     units: int = 4
     history: int = 10
     backups: int = 1
 
     def __post_init__(self) -> None:
-        check_whole("units", self.units, 1, "the work units of each worker")
-        check_whole("history", self.history, 1, "the pairs that L-BFGS keeps")
-        check_whole("backups", self.backups, 0, "how often a unit may be done again")
+        check_integer_option("units", self.units, 1, "the work units of each worker")
+        check_integer_option("history", self.history, 1, "the pairs that L-BFGS keeps")
+        check_integer_option("backups", self.backups, 0, "how often a unit may be done again")
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of pulling a slice of every unit's gradient, and of an all-gather of slices."""
         if size == 1:
             return Traffic()
-        lo, hi = slices(numel, size)[0]
+        lo, hi = compute_slice_bounds(numel, size)[0]
         pulled_B = size * self.units * (hi - lo) * itemsize
-        gathered_B = reference_B("all_gather", numel * itemsize, size)
+        gathered_B = compute_reference_bytes("all_gather", numel * itemsize, size)
         return Traffic(pulled_B + gathered_B, messages=1 + (size - 1))
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that workers share memory, and that the optimizer is plain SGD, since L-BFGS replaces its update."""
         problems = []
         if setting.workers > 1 and not setting.shares_memory:
@@ -131,31 +135,31 @@ class SandblasterWorker(Worker):
             comm.allocate(most * p.flat.numel(), p.flat.dtype, common=True).view(most, -1).to(p.flat.device)
             for p in pieces
         ]
-        self._bounds = [slices(p.flat.numel(), comm.size)[comm.rank] for p in pieces]
-        self._history = History(strategy.history, [hi - lo for lo, hi in self._bounds], [p.flat for p in pieces])
+        self._bounds = [compute_slice_bounds(p.flat.numel(), comm.size)[comm.rank] for p in pieces]
+        self._history = LBFGSHistory(strategy.history, [hi - lo for lo, hi in self._bounds], [p.flat for p in pieces])
         #: Whether the loss is a sum, which has a share even without samples; units are then added, not averaged.
         self._sums = replica.share(Batch(None, None, 0, total=1)) > 0
         #: The number of units that this worker computed, and how many of those results were dropped.
         self.done = self.dropped = 0
 
     def step(self, batch: Batch) -> Tensor:
-        replica, comm, units = self.replica, self.comm, min(self._units.most, batch.count)
+        replica, comm, units = self.replica, self.comm, min(self._units.max_units, batch.count)
         finite = self._work(batch, units)
         if replica.watching:
-            agree_on_unused(replica, comm)
+            sync_used_parameters(replica, comm)
         # This returns only after all workers have called it, with their results written, so all units are complete now.
         gather_weights(comm, torch.zeros(()), 1.0 if finite else math.inf)
         loss = self._join(units)
         replica.add_l2(self._bounds)
         gradients = [piece.grad[lo:hi] for piece, (lo, hi) in zip(replica.pieces, self._bounds, strict=True)]
         newest = self._history.add_gradient(gradients)
-        with comm.counting("control"):
+        with comm.count_as("control"):
             comm.all_reduce(newest).wait()
         if not bool(newest.isfinite().all()):
             raise NonFiniteLoss(comm.step, what="gradient")
         if comm.rank == 0:
             self._units.clear()  # all workers have added up, and none begins the next batch before the all-gather
-        for grad, direction in zip(gradients, self._history.direction(newest), strict=True):
+        for grad, direction in zip(gradients, self._history.compute_direction(newest), strict=True):
             grad.copy_(direction)
         clip_(replica, comm, self._bounds, sliced=True)
         for piece, change, (lo, hi) in zip(replica.pieces, self._history.displacements, self._bounds, strict=True):
@@ -171,13 +175,13 @@ class SandblasterWorker(Worker):
         """Compute units until none are left; return whether all losses were finite."""
         rank, replica = self.comm.rank, self.replica
         if rank < units:
-            unit: int | None = self._units.own(rank)
+            unit: int | None = self._units.begin_own(rank)
         else:  # fewer samples than workers: clear the gradients of the last step
             replica.gradients(Batch(None, None, 0, batch.total))
             unit = self._units.take(units)
         while unit is not None:
             lo, hi = unit * batch.count // units, (unit + 1) * batch.count // units
-            part = Batch(rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi), hi - lo, batch.total)
+            part = Batch(slice_samples(batch.inputs, lo, hi), slice_samples(batch.target, lo, hi), hi - lo, batch.total)
             loss, count = replica.gradients(part)
             self.done += 1
             if not math.isfinite(value := loss.item()):
@@ -198,12 +202,12 @@ class SandblasterWorker(Worker):
         factors = [count / total if total else 0.0 for count in counts]
         for results, piece, (lo, hi) in zip(self._results, self.replica.pieces, self._bounds, strict=True):
             own_slices = results[:units, lo:hi]
-            self.comm.access("pull", own_slices)
+            self.comm.record_access("pull", own_slices)
             reduce_into(piece.grad[lo:hi], list(own_slices), factors)
         self.replica.count = total
         return torch.tensor(sum(f * x for f, x in zip(factors, self._losses[:units].tolist(), strict=True)))
 
-    def rebase(self) -> None:
+    def reset_derived_state(self) -> None:
         """Forget the history, since it describes other parameters."""
         self._history.clear()
 

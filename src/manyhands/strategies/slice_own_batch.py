@@ -15,11 +15,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from manyhands.strategies.common.sliced_update import Slicing
+from manyhands.strategies.common.sliced_update import SlicedUpdateStrategy
 
 
 @dataclass(frozen=True)
-class SliceOwnBatch(Slicing):
+class SliceOwnBatch(SlicedUpdateStrategy):
     """Each worker updates its slice by the gradient of its own share of the batch."""
 
     name: ClassVar[str] = "slice_own_batch"

@@ -14,13 +14,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from manyhands.strategies.common.sliced_update import Slicing
+from manyhands.strategies.common.sliced_update import SlicedUpdateStrategy
 
 
 @dataclass(frozen=True)
-class SliceUpdate(Slicing):
+class SliceUpdate(SlicedUpdateStrategy):
     """Each worker computes the whole batch and updates its slice of the parameters."""
 
     name: ClassVar[str] = "slice_update"
-    bears_cuts: ClassVar[bool] = True
-    whole_batch: ClassVar[bool] = True
+    supports_model_parallel: ClassVar[bool] = True
+    uses_whole_batch: ClassVar[bool] = True

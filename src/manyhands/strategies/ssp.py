@@ -13,8 +13,8 @@ step that it was allowed to begin.)
 
 A worker that took fewer steps would stop the others s steps later, because its clock would not advance. This cannot
 happen in a run. All workers take equally many steps; one whose share is empty adds 0 and advances its clock. And no
-worker passes a `meet` (after the last step, or at an evaluation or checkpoint), which is an all_gather, before all have
-reached it. Only the clock of a killed worker is ∞, see `communicator.NEVER`.
+worker passes a `wait_for_ranks` (after the last step, or at an evaluation or checkpoint), which is an all_gather, before all have
+reached it. Only the clock of a killed worker is ∞, see `communicator.FAILED_RANK_COUNTER`.
 
 ``compress`` compresses δ for the write, and keeps the rest for the next (`parameter_server.strategy`). Until its next
 read a worker sees the whole of its own δ.
@@ -34,33 +34,33 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Batch, Parameters, Reference, Replica, Setting, Worker
+from manyhands.interfaces import Batch, Parameters, PlanContext, Reference, Replica, Worker
 from manyhands.strategies.common.independent import IndependentWorker, copy_all_
-from manyhands.strategies.parameter_server.strategy import OnShards
+from manyhands.strategies.parameter_server.strategy import ShardedServerStrategy
 
 
-def needed(clock: int, staleness: int) -> int:
+def get_required_clock(clock: int, staleness: int) -> int:
     """Return the clock that every worker must have reached before a worker at ``clock`` may compute: c − s."""
     return clock - staleness
 
 
 def must_read(seen: int, clock: int, staleness: int) -> bool:
     """Return whether a cache that holds all updates stamped below ``seen`` is too old to compute with at ``clock``."""
-    return seen < needed(clock, staleness)
+    return seen < get_required_clock(clock, staleness)
 
 
 @dataclass(frozen=True)
-class StaleSynchronous(OnShards):
+class StaleSynchronous(ShardedServerStrategy):
     """Workers may be at most ``staleness`` steps apart; with ``cached`` they pull parameters only when that bound
     requires it, else in every step.
     """
 
     name: ClassVar[str] = "ssp"
-    weighs_shares: ClassVar[bool] = True
-    joinable: ClassVar[bool] = True
-    servers_add: ClassVar[bool] = True
+    supports_uneven_shares: ClassVar[bool] = True
+    supports_adding_workers: ClassVar[bool] = True
+    servers_only_add: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Ho, Cipar, Cui, Kim, Lee, Gibbons, Gibson, Ganger & Xing",
         "More effective distributed ML via a stale synchronous parallel parameter server",
@@ -68,26 +68,26 @@ class StaleSynchronous(OnShards):
         "NeurIPS 26",
         survey="VI-A",
     )
-    steadier: ClassVar[str] = "with ssp, a smaller staleness="
-    moves: ClassVar[str] = "changes of parameters are"
+    divergence_hint: ClassVar[str] = "with ssp, a smaller staleness="
+    payload_description: ClassVar[str] = "changes of parameters are"
 
     staleness: int = 3
     cached: bool = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_whole(self.staleness, 0):
+        if not is_int_at_least(self.staleness, 0):
             raise ValueError(
                 f"staleness={self.staleness!r}: it must be an integer of at least 0 (lockstep), the "
                 "steps that workers may be apart"
             )
 
     @property
-    def sends_at_most(self) -> bool:
+    def traffic_is_upper_bound(self) -> bool:
         """True with ``cached``, which saves the first pull, and others as long as no worker is late."""
         return self.cached
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return True with staleness=0, if the update is stateless and workers do not clip their own gradients."""
         sums = self.staleness == 0 and setting.stateless and not setting.clip
         return setting.workers == 1 or (sums and self.compressor.lossless)
@@ -103,20 +103,20 @@ class StaleSynchronousWorker(IndependentWorker):
         super().__init__(replica, comm)
         self._bound, self._cached = strategy.staleness, strategy.cached
         self.store = strategy.open_store(replica, comm)
-        self._clocks = self.store.board()
-        self._reads = self.store.board() if strategy.staleness == 0 else None  # who has read for which step
+        self._clocks = self.store.create_board()
+        self._reads = self.store.create_board() if strategy.staleness == 0 else None  # who has read for which step
         self._offset = 0  # the step of the last resume, from which clocks count
         self._seen = 0  # the cache has every update stamped below this
-        self._before = self.copy_of_parameters()
+        self._before = self.clone_parameters()
         self._staleness: Counter[int] = Counter()
 
     def step(self, batch: Batch) -> Tensor:
         if self.comm.size == 1:
-            return self.own_step(batch)
+            return self.local_step(batch)
         clock = self.steps - self._offset
         self._read(clock)
         copy_all_(self._before, self.flats)
-        loss = self.own_step(batch)
+        loss = self.local_step(batch)
         fraction = self.replica.share(batch)
         changes = []
         for before, flat in zip(self._before, self.flats, strict=True):
@@ -133,7 +133,7 @@ class StaleSynchronousWorker(IndependentWorker):
         bound = self._bound
         if not self._cached or must_read(self._seen, clock, bound):
             doing = f"ssp (until no worker is more than {bound} steps behind)"
-            self._seen = self._clocks.wait(needed(clock, bound), doing)
+            self._seen = self._clocks.wait(get_required_clock(clock, bound), doing)
             assert not must_read(self._seen, clock, bound), "what a worker reads is never staler than the bound"
             self.store.pull()
         self._staleness[max(clock - self._seen, 0)] += 1
@@ -154,7 +154,7 @@ class StaleSynchronousWorker(IndependentWorker):
         super().regroup(comm)
         self.store.regroup(comm)
 
-    def rebase(self) -> None:
+    def reset_derived_state(self) -> None:
         """Give the replicas' parameters to the servers."""
         self.store.rebase()
 
@@ -170,7 +170,7 @@ class StaleSynchronousWorker(IndependentWorker):
         self._seen = -state["behind"]
         self.store.load_residuals(state)
 
-    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+    def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Restart the clocks at 0, with a fresh cache."""
-        super().take_over(state, is_new=is_new)
+        super().restore_after_join(state, is_new=is_new)
         self._offset = self.steps

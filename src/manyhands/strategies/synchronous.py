@@ -39,19 +39,19 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.communication.compression.common.layout import Shape
-from manyhands.communication.counting import reference_B
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
-from manyhands.interfaces import Batch, Ready, Reference, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.interfaces import Batch, GradientReadyHook, PlanContext, Reference, Replica, Strategy, Traffic, Worker
 from manyhands.strategies.common.clipping import clip_, clip_and_update
-from manyhands.strategies.common.compressed import CompressedWorker, Compressing, problems_of
+from manyhands.strategies.common.compressed import CompressedWorker, CompressibleStrategy, check_compressor
 from manyhands.strategies.common.option_checks import check_choice
-from manyhands.strategies.common.step_sync import agree_on_unused, gradients_together, weight_of
-from manyhands.strategies.robust.aggregation import Aggregation, aggregation_from, too_few
+from manyhands.strategies.common.step_sync import compute_gradients_in_lockstep, get_mean_weight, sync_used_parameters
+from manyhands.strategies.robust.aggregation import Aggregation, check_enough_vectors, parse_aggregation
 from manyhands.strategies.robust.lockstep import RobustWorker
 
 
 @dataclass(frozen=True)
-class Synchronous(Compressing, Strategy):
+class Synchronous(CompressibleStrategy, Strategy):
     """All workers average their gradients in every step; options: ``update`` (who applies the mean), ``aggregate`` (the
     rule that combines gradients), ``compress`` (what is sent instead of gradients).
     """
@@ -65,7 +65,7 @@ class Synchronous(Compressing, Strategy):
         survey="VI-A",
     )
     identical: ClassVar[bool] = True
-    joins_gradients: ClassVar[bool] = True
+    aggregates_gradients: ClassVar[bool] = True
 
     update: Literal["auto", "sharded", "replicated"] = "auto"
     aggregate: str = "mean"
@@ -75,10 +75,10 @@ class Synchronous(Compressing, Strategy):
         check_choice("update", self.update, ("auto", "sharded", "replicated"))
         if self.aggregate != "mean":
             object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
-        self._read_compress()
+        self._normalize_compress()
 
     @property
-    def bears_cuts(self) -> bool:
+    def supports_model_parallel(self) -> bool:
         """True for the mean, which works element by element; a robust rule compares whole vectors."""
         return self.aggregate == "mean"
 
@@ -88,22 +88,22 @@ class Synchronous(Compressing, Strategy):
         return self.aggregate == "mean"
 
     @property
-    def weighs_shares(self) -> bool:
+    def supports_uneven_shares(self) -> bool:
         """True unless a robust rule or a vote of signs replaces the mean."""
-        return self.aggregate == "mean" and not self.compressor.votes
+        return self.aggregate == "mean" and not self.compressor.is_sign_vote
 
     @property
     def rule(self) -> Aggregation:
         """The rule that ``aggregate`` names."""
-        return aggregation_from(self.aggregate)
+        return parse_aggregation(self.aggregate)
 
     @property
-    def sparse(self) -> bool:
+    def supports_sparse_gradients(self) -> bool:
         """Whether gradients may be row-sparse: only with compression, and not if its momentum has to reach all rows."""
         return self.compresses and not self.compressor.replaces_optimizer
 
     @property
-    def plain_alone(self) -> bool:
+    def single_worker_matches_optimizer(self) -> bool:
         """False for compression schemes with their own momentum; otherwise a single worker compresses nothing."""
         return not self.compressor.replaces_optimizer
 
@@ -113,35 +113,38 @@ class Synchronous(Compressing, Strategy):
         alone = self.update == "replicated" or self.aggregate != "mean" or self.compresses
         return "own" if alone else "common"
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return `traffic`, or with compression what the compressor sends for tensors of these shapes."""
         if not self.compresses:
-            return super().traffic_of(shapes, size, itemsize)
-        return Traffic(*self.mean_B(shapes, size, itemsize))
+            return super().traffic_for_shapes(shapes, size, itemsize)
+        return Traffic(*self.compute_mean_traffic(shapes, size, itemsize))
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of 2(P−1)/P · n elements for either kind of update; (P−1) · n under a robust rule."""
         if self.compresses:
-            return self.traffic_of(((numel,),), size, itemsize)
+            return self.traffic_for_shapes(((numel,),), size, itemsize)
         n_B = numel * itemsize
         if self.aggregate != "mean":
-            return Traffic(reference_B("all_gather", size * n_B, size), size - 1)
+            return Traffic(compute_reference_bytes("all_gather", size * n_B, size), size - 1)
         if self.update == "replicated":
-            return Traffic(reference_B("all_reduce", n_B, size), 2 * (size - 1))
-        return Traffic(reference_B("reduce_scatter", n_B, size) + reference_B("all_gather", n_B, size), 2 * (size - 1))
+            return Traffic(compute_reference_bytes("all_reduce", n_B, size), 2 * (size - 1))
+        return Traffic(
+            compute_reference_bytes("reduce_scatter", n_B, size) + compute_reference_bytes("all_gather", n_B, size),
+            2 * (size - 1),
+        )
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return True with the mean and a lossless compressor, and for a single worker with a robust rule."""
         if setting.workers == 1:
-            return self.plain_alone
+            return self.single_worker_matches_optimizer
         return self.aggregate == "mean" and self.compressor.lossless
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the optimizer can update slices, a robust rule has enough workers, and options are compatible."""
         if self.compresses:
-            return list(self._problems_of_compressor(setting))
+            return list(self._find_compression_problems(setting))
         if self.aggregate != "mean":
-            return list(self._problems_of_rule(setting))
+            return list(self._find_aggregation_problems(setting))
         if self.update == "sharded" and not setting.elementwise and setting.workers > 1:
             return [
                 Problem(
@@ -152,7 +155,7 @@ class Synchronous(Compressing, Strategy):
             ]
         return []
 
-    def _problems_of_compressor(self, setting: Setting) -> Iterator[Problem]:
+    def _find_compression_problems(self, setting: PlanContext) -> Iterator[Problem]:
         asked = f"compress={self.compress}"
         if self.aggregate != "mean":
             yield Problem(
@@ -172,12 +175,12 @@ class Synchronous(Compressing, Strategy):
                 "the scheme applies momentum itself, so the optimizer must not.",
                 "Use plain SGD, e.g. optimizer=sgd(lr=0.1), and the scheme's momentum=.",
             )
-        yield from problems_of(self.compressor, asked, setting)
+        yield from check_compressor(self.compressor, asked, setting)
 
-    def _problems_of_rule(self, setting: Setting) -> Iterator[Problem]:
+    def _find_aggregation_problems(self, setting: PlanContext) -> Iterator[Problem]:
         rule, workers = self.rule, setting.workers
-        yield from too_few(
-            rule, workers, f"{workers} worker{'s' if workers > 1 else ''}", f"workers={rule.fewest} or more"
+        yield from check_enough_vectors(
+            rule, workers, f"{workers} worker{'s' if workers > 1 else ''}", f"workers={rule.min_vectors} or more"
         )
         if self.update == "sharded":
             yield Problem(
@@ -187,7 +190,7 @@ class Synchronous(Compressing, Strategy):
                 "Leave update (and shard) out, or use aggregate=mean.",
             )
 
-    def resolve(self, setting: Setting) -> Synchronous:
+    def resolve(self, setting: PlanContext) -> Synchronous:
         """Choose ``sharded`` where memory is shared and the optimizer allows it, else ``replicated``, which can overlap
         with backward.
         """
@@ -197,7 +200,7 @@ class Synchronous(Compressing, Strategy):
         sharded = setting.elementwise and setting.shares_memory and plain
         return replace(self, update="sharded" if sharded else "replicated")
 
-    def with_state_shared(self, shared: bool) -> Synchronous:
+    def with_sharded_state(self, shared: bool) -> Synchronous:
         """Return this strategy with ``update`` set to sharded or replicated."""
         return replace(self, update="sharded" if shared else "replicated")
 
@@ -214,12 +217,12 @@ class ShardedWorker(Worker):
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
-        self._pieces = [(piece, comm.over(piece.replicated_over)) for piece in replica.pieces]
+        self._pieces = [(piece, comm.get_axis_group(piece.replicated_over)) for piece in replica.pieces]
 
     def step(self, batch: Batch) -> Tensor:
         replica = self.replica
-        loss, count = gradients_together(replica, self.comm, batch)
-        weight = weight_of(loss, count)
+        loss, count = compute_gradients_in_lockstep(replica, self.comm, batch)
+        weight = get_mean_weight(loss, count)
         try:
             bounds = [group.reduce_scatter(piece.grad, weight=weight) for piece, group in self._pieces]
         except Vetoed:
@@ -238,7 +241,7 @@ class ReplicatedWorker(Worker):
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
-        self._groups = [comm.over(piece.replicated_over) for piece in replica.pieces]
+        self._groups = [comm.get_axis_group(piece.replicated_over) for piece in replica.pieces]
         self._overlap = replica.runs > 1 and all(group.overlaps and group.size > 1 for group in self._groups)
 
     def step(self, batch: Batch) -> Tensor:
@@ -246,7 +249,7 @@ class ReplicatedWorker(Worker):
 
         def exchange(i: int, lo: int, hi: int, loss: Tensor, count: float) -> None:
             grad = replica.pieces[i].grad[lo:hi]
-            works.append(self._groups[i].all_reduce(grad, weight=weight_of(loss, count)))
+            works.append(self._groups[i].all_reduce(grad, weight=get_mean_weight(loss, count)))
 
         try:
             loss, _ = self._compute_and_send(batch, exchange)
@@ -260,17 +263,17 @@ class ReplicatedWorker(Worker):
         clip_and_update(replica, self.comm)
         return loss
 
-    def _compute_and_send(self, batch: Batch, exchange: Ready) -> tuple[Tensor, float]:
+    def _compute_and_send(self, batch: Batch, exchange: GradientReadyHook) -> tuple[Tensor, float]:
         """Compute the gradients, and call ``exchange`` for each bucket or flat buffer."""
         replica = self.replica
         if self._overlap:
-            with self.comm.counting("buckets"):
+            with self.comm.count_as("buckets"):
                 loss, count = replica.gradients(batch, ready=exchange)
             self._count_pieces()
         else:
             loss, count = replica.gradients(batch)
         if replica.watching:
-            agree_on_unused(replica, self.comm)
+            sync_used_parameters(replica, self.comm)
         if not self._overlap:
             for i, piece in enumerate(replica.pieces):
                 exchange(i, 0, piece.grad.numel(), loss, count)
@@ -283,4 +286,4 @@ class ReplicatedWorker(Worker):
         for piece, group in zip(self.replica.pieces, self._groups, strict=True):
             tally.calls += 1
             tally.messages += 2 * (group.size - 1)
-            tally.sent_B += reference_B("all_reduce", piece.grad.nbytes, group.size)
+            tally.sent_B += compute_reference_bytes("all_reduce", piece.grad.nbytes, group.size)

@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from manyhands.studies.runner.rounds import run as run
     from manyhands.studies.store import Row as Row
 
-_WHERE = {"Cell": "grid", "Study": "grid", "Row": "store", "StudyResult": "result", "run": "runner.rounds"}
+_MODULE_BY_EXPORT = {"Cell": "grid", "Study": "grid", "Row": "store", "StudyResult": "result", "run": "runner.rounds"}
 
 __all__ = ["Cell", "Row", "Study", "StudyResult", "analyses", "run", "studies"]
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _WHERE:
+    if name not in _MODULE_BY_EXPORT:
         raise AttributeError(f"module 'manyhands.studies' has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_WHERE[name]}"), name)
+    return getattr(importlib.import_module(f"{__name__}.{_MODULE_BY_EXPORT[name]}"), name)

@@ -15,7 +15,7 @@ from typing import Any
 
 from manyhands._internal.files import atomic_path
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.reports.csv import Value, as_csv
+from manyhands.reports.csv import CellValue, format_csv
 from manyhands.studies.store import Row
 
 SUFFIXES = (".csv", ".parquet")
@@ -28,11 +28,11 @@ def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
         raise BadInput(
             f"{path}: rows are exported as CSV or Parquet. Give a file name that ends in {' or '.join(SUFFIXES)}."
         )
-    head, body = flat(rows)
+    head, body = flatten_rows(rows)
     try:
         with atomic_path(path) as new_path:
             if path.suffix == ".csv":
-                new_path.write_text(as_csv(head, body), encoding="utf-8", newline="")
+                new_path.write_text(format_csv(head, body), encoding="utf-8", newline="")
             else:
                 _write_parquet(head, body, new_path)
     except OSError as e:
@@ -40,35 +40,35 @@ def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
     return path
 
 
-def flat(rows: Iterable[Row]) -> tuple[list[str], list[list[Value]]]:
+def flatten_rows(rows: Iterable[Row]) -> tuple[list[str], list[list[CellValue]]]:
     """Flatten rows into column names, in order of appearance, and one list of values per row."""
-    tables = [dict(_flat(row.as_dict())) for row in rows]
+    tables = [dict(_flatten_table(row.as_dict())) for row in rows]
     head = list(dict.fromkeys(name for table in tables for name in table))
     return head, [[table.get(name) for name in head] for table in tables]
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterable[tuple[str, Value]]:
+def _flatten_table(table: Mapping[str, Any], prefix: str = "") -> Iterable[tuple[str, CellValue]]:
     for name, value in table.items():
         key = "measured" if name == "measurement" and not prefix else name
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{key}.")
+            yield from _flatten_table(value, f"{prefix}{key}.")
         elif isinstance(value, list | tuple):
             yield f"{prefix}{key}", json.dumps(value)
         elif value is not None or not prefix:
             yield f"{prefix}{key}", value
 
 
-def _write_parquet(head: Sequence[str], body: Sequence[Sequence[Value]], path: Path) -> None:
+def _write_parquet(head: Sequence[str], body: Sequence[Sequence[CellValue]], path: Path) -> None:
     try:
         import pyarrow
         import pyarrow.parquet
     except ImportError:
         raise BadInput("Parquet needs pyarrow: pip install pyarrow. CSV needs nothing more.") from None
-    columns = {name: _as_one_type([row[i] for row in body]) for i, name in enumerate(head)}
+    columns = {name: _unify_types([row[i] for row in body]) for i, name in enumerate(head)}
     pyarrow.parquet.write_table(pyarrow.table(columns), path)
 
 
-def _as_one_type(values: Sequence[Value]) -> list[Value]:
+def _unify_types(values: Sequence[CellValue]) -> list[CellValue]:
     """Convert a column to one type: mixed numbers become floats, and other mixtures (4 and "auto") strings."""
     kinds = {type(v) for v in values if v is not None}
     if kinds == {int, float}:

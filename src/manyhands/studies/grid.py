@@ -55,7 +55,7 @@ from typing import Any, Literal, get_args
 
 from manyhands._internal import files
 from manyhands._internal.limits import MAX_CELLS, MAX_REPEATS
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, UnknownName
 from manyhands.plan import Plan
@@ -68,22 +68,22 @@ Measure = Literal["train", "noise", "simulate"]
 MEASURES: tuple[str, ...] = get_args(Measure)
 
 #: Not a field of `Task`: a cell turns it into ``batch_size`` = batch_per_worker × workers.
-PER_WORKER = "batch_per_worker"
+BATCH_PER_WORKER = "batch_per_worker"
 
-TASK_KEYS = (*(f.name for f in dataclasses.fields(Task)), PER_WORKER)
+TASK_KEYS = (*(f.name for f in dataclasses.fields(Task)), BATCH_PER_WORKER)
 PLAN_KEYS = tuple(f.name for f in dataclasses.fields(Plan))
-HEAD = ("name", "repeats", "limit_s", "evaluate", "analysis", "keep", "cluster", "budget_s")
+STUDY_KEYS = ("name", "repeats", "limit_s", "evaluate", "analysis", "keep", "cluster", "budget_s")
 #: What is kept of a run beside its row: its folder with the trained model, or nothing.
-KEEP = ("runs", "rows")
-GRID_HEAD = ("name", "repeats", "measure", "evaluate", "timed", "priority")
+KEEP_CHOICES = ("runs", "rows")
+GRID_KEYS = ("name", "repeats", "measure", "evaluate", "timed", "priority")
 FACTORS = (*(f"plan.{k}" for k in PLAN_KEYS), *(f"task.{k}" for k in TASK_KEYS))
 
 #: Keys that set the same thing: a factor of one replaces the other in ``[task]``.
-ALTERNATIVES = ({"batch_size", PER_WORKER}, {"epochs", "steps"})
+EXCLUSIVE_KEYS = ({"batch_size", BATCH_PER_WORKER}, {"epochs", "steps"})
 
 
 @dataclass(frozen=True)
-class Grid:
+class FactorGrid:
     """Factors with their values; every combination is a cell."""
 
     factors: Mapping[str, tuple[Value, ...]] = field(default_factory=dict)
@@ -141,36 +141,38 @@ class Cell:
         """Build the task and the plan; raise `BadInput` if they are invalid."""
         plan = from_table(Plan, self.plan, "[plan]")
         table = dict(self.task)
-        per_worker = table.pop(PER_WORKER, None)
+        per_worker = table.pop(BATCH_PER_WORKER, None)
         if per_worker is not None:
-            table["batch_size"] = _global_batch(per_worker, plan, table)
+            table["batch_size"] = _compute_global_batch(per_worker, plan, table)
         return from_table(Task, table, "[task]"), plan
 
 
-def _global_batch(per_worker: Value, plan: Plan, table: Mapping[str, Value]) -> int:
+def _compute_global_batch(per_worker: Value, plan: Plan, table: Mapping[str, Value]) -> int:
     if "batch_size" in table:
         raise BadInput(
-            f"batch_size={table['batch_size']!r} and {PER_WORKER}={per_worker!r}: both set the global batch. "
+            f"batch_size={table['batch_size']!r} and {BATCH_PER_WORKER}={per_worker!r}: both set the global batch. "
             "Give one of them."
         )
-    if not isinstance(per_worker, int) or not is_whole(per_worker, 1):
-        raise BadInput(f"{PER_WORKER}={per_worker!r}: it must be an integer of at least 1. E.g. {PER_WORKER}=50.")
+    if not isinstance(per_worker, int) or not is_int_at_least(per_worker, 1):
+        raise BadInput(
+            f"{BATCH_PER_WORKER}={per_worker!r}: it must be an integer of at least 1. E.g. {BATCH_PER_WORKER}=50."
+        )
     workers = plan.mesh.size if isinstance(plan.mesh, Mesh) and plan.workers is None else plan.workers
     if not isinstance(workers, int):
         raise BadInput(
-            f"{PER_WORKER}={per_worker} without workers: the global batch is their product. Give plan.workers too."
+            f"{BATCH_PER_WORKER}={per_worker} without workers: the global batch is their product. Give plan.workers too."
         )
     return per_worker * workers
 
 
 @dataclass(frozen=True)
 class Study:
-    """A named set of grids of tasks and plans, with the number of repeats. `parse` reads what `to_toml` writes."""
+    """A named set of grids of tasks and plans, with the number of repeats. `parse_study` reads what `to_toml` writes."""
 
     name: str
     task: Mapping[str, Value] = field(default_factory=dict)
     plan: Mapping[str, Value] = field(default_factory=dict)
-    grids: tuple[Grid, ...] = ()
+    grids: tuple[FactorGrid, ...] = ()
     repeats: int = 3
     limit_s: float | None = None  # start no further round of repeats that would end later
     evaluate: str | int = "end"
@@ -185,13 +187,13 @@ class Study:
         _check_repeats("[study]", self.repeats)
         _check_seconds("limit_s", self.limit_s)
         _check_seconds("budget_s", self.budget_s)
-        _check("[task]", self.task, TASK_KEYS, self.task.values())
-        _check("[plan]", self.plan, PLAN_KEYS, self.plan.values())
+        _check_table("[task]", self.task, TASK_KEYS, self.task.values())
+        _check_table("[plan]", self.plan, PLAN_KEYS, self.plan.values())
         _check_evaluate("[study]", self.evaluate)
         if self.analysis not in analyses:
             raise UnknownName("analysis", str(self.analysis), analyses)
-        if self.keep not in KEEP:
-            raise UnknownName("keep in [study]", str(self.keep), KEEP)
+        if self.keep not in KEEP_CHOICES:
+            raise UnknownName("keep in [study]", str(self.keep), KEEP_CHOICES)
         if type(self.cluster) is not str:
             raise BadInput(
                 f'cluster={self.cluster!r} in [study]: it must be a name or a file. E.g. cluster = "ethernet_1g".'
@@ -208,7 +210,7 @@ class Study:
                 raise BadInput(f'name={grid.name!r} in [grid]: it must be a text. E.g. name = "speed".')
             if grid.measure not in MEASURES:
                 raise UnknownName("measure in [grid]", str(grid.measure), MEASURES)
-            _check("[grid]", grid.factors, FACTORS, itertools.chain.from_iterable(grid.factors.values()))
+            _check_table("[grid]", grid.factors, FACTORS, itertools.chain.from_iterable(grid.factors.values()))
             for factor, values in grid.factors.items():
                 if not values:
                     raise BadInput(
@@ -224,15 +226,15 @@ class Study:
     def cells(self) -> list[Cell]:
         """Return every distinct cell, in the order of the file."""
         cells: dict[str, Cell] = {}
-        for grid in self.grids or (Grid(),):
+        for grid in self.grids or (FactorGrid(),):
             names = (grid.name,) if grid.name else ()
             for values in itertools.product(*grid.factors.values()):
                 settings = dict(zip(grid.factors, values, strict=True))
                 task = {k.removeprefix("task."): v for k, v in settings.items() if k.startswith("task.")}
                 plan = {k.removeprefix("plan."): v for k, v in settings.items() if k.startswith("plan.")}
                 cell = Cell(
-                    overridden(self.task, task),
-                    overridden(self.plan, plan),
+                    apply_overrides(self.task, task),
+                    apply_overrides(self.plan, plan),
                     tuple(grid.factors),
                     grid.measure,
                     self.repeats if grid.repeats is None else grid.repeats,
@@ -241,23 +243,23 @@ class Study:
                     grid.timed,
                     grid.priority,
                 )
-                cells[cell.id] = _joined(cells[cell.id], cell) if cell.id in cells else cell
+                cells[cell.id] = _merge_cells(cells[cell.id], cell) if cell.id in cells else cell
         return list(cells.values())
 
     def to_toml(self) -> str:
         """Serialize the study as TOML."""
         import tomli_w
 
-        head = {"name": self.name, "repeats": self.repeats} | _not_default(self, HEAD)
-        grids = [_not_default(grid, GRID_HEAD) | dict(grid.factors) for grid in self.grids]
+        head = {"name": self.name, "repeats": self.repeats} | _get_non_default_fields(self, STUDY_KEYS)
+        grids = [_get_non_default_fields(grid, GRID_KEYS) | dict(grid.factors) for grid in self.grids]
         tables = {"study": head, "task": dict(self.task), "plan": dict(self.plan), "grid": grids}
         return tomli_w.dumps({k: v for k, v in tables.items() if v})
 
 
 def _check_repeats(where: str, repeats: object) -> None:
-    if not is_whole(repeats, 1):
+    if not is_int_at_least(repeats, 1):
         raise BadInput(f"repeats={repeats!r} in {where}: it must be an integer of at least 1. E.g. repeats = 3.")
-    if is_whole(repeats, MAX_REPEATS + 1):
+    if is_int_at_least(repeats, MAX_REPEATS + 1):
         raise BadInput(f"repeats={repeats} in {where}: the limit is {MAX_REPEATS:,}. E.g. repeats = 3.")
 
 
@@ -272,58 +274,58 @@ def _check_priority(priority: object) -> None:
 
 
 def _check_evaluate(where: str, evaluate: object) -> None:
-    if evaluate not in ("end", "epoch", "never") and not is_whole(evaluate, 1):
+    if evaluate not in ("end", "epoch", "never") and not is_int_at_least(evaluate, 1):
         raise BadInput(
             f"evaluate={evaluate!r} in {where}: it must be end, epoch, never, or a positive integer number of steps."
         )
 
 
-def _often(evaluate: str | int) -> tuple[int, int]:
+def _evaluation_sort_key(evaluate: str | int) -> tuple[int, int]:
     """Return a sort key for evaluation frequency: never < end < epoch < every n steps."""
     return (3, -evaluate) if isinstance(evaluate, int) else (("never", "end", "epoch").index(evaluate), 0)
 
 
-def _joined(first: Cell, second: Cell) -> Cell:
+def _merge_cells(first: Cell, second: Cell) -> Cell:
     """Merge a cell that occurs in two grids, keeping the higher repeat count and evaluation frequency."""
     return dataclasses.replace(
         first,
         factors=tuple(dict.fromkeys((*first.factors, *second.factors))),
         repeats=max(first.repeats, second.repeats),
         grids=tuple(dict.fromkeys((*first.grids, *second.grids))),
-        evaluate=max(first.evaluate, second.evaluate, key=_often),
+        evaluate=max(first.evaluate, second.evaluate, key=_evaluation_sort_key),
         timed=first.timed or second.timed,
         priority=max(first.priority, second.priority),
     )
 
 
-def _not_default(record: Study | Grid, keys: tuple[str, ...]) -> dict[str, Any]:
+def _get_non_default_fields(record: Study | FactorGrid, keys: tuple[str, ...]) -> dict[str, Any]:
     fields = [f for f in dataclasses.fields(record) if f.name in keys]
     return {f.name: getattr(record, f.name) for f in fields if getattr(record, f.name) != f.default}
 
 
-def overridden(base: Mapping[str, Value], changes: Mapping[str, Value]) -> dict[str, Value]:
+def apply_overrides(base: Mapping[str, Value], changes: Mapping[str, Value]) -> dict[str, Value]:
     """Return ``base`` updated with ``changes``, without the keys that are mutually exclusive with a changed key."""
-    replaced = with_alternatives(changes)
+    replaced = expand_exclusive_keys(changes)
     return {k: v for k, v in base.items() if k not in replaced} | dict(changes)
 
 
-def with_alternatives(changes: Iterable[str]) -> set[str]:
+def expand_exclusive_keys(changes: Iterable[str]) -> set[str]:
     """Return the given ``[task]`` keys together with the keys that are mutually exclusive with them."""
     keys = set(changes)
-    return keys.union(*(pair for pair in ALTERNATIVES if pair & keys))
+    return keys.union(*(pair for pair in EXCLUSIVE_KEYS if pair & keys))
 
 
-def _check(where: str, table: Mapping[str, Any], known: Iterable[str], values: Iterable[Any]) -> None:
+def _check_table(where: str, table: Mapping[str, Any], known: Iterable[str], values: Iterable[Any]) -> None:
     for key in table:
         if key not in known:
-            also = f"A grid also takes {', '.join(GRID_HEAD)}." if where == "[grid]" else ""
+            also = f"A grid also takes {', '.join(GRID_KEYS)}." if where == "[grid]" else ""
             raise UnknownName(f"factor in {where}" if where == "[grid]" else f"key in {where}", key, known, also=also)
     for value in values:
         if not isinstance(value, str | int | float):
             raise BadInput(f"{where} has the value {value!r}: it must be a text, a number, true or false.")
 
 
-def parse(text: str, *, name: str = "study", where: str = "the study") -> Study:
+def parse_study(text: str, *, name: str = "study", where: str = "the study") -> Study:
     """Read a study from TOML; ``name`` is used if the text has none."""
     try:
         table = files.parse_toml(text)
@@ -339,17 +341,17 @@ def parse(text: str, *, name: str = "study", where: str = "the study") -> Study:
             raise BadInput(f"{where} has {part!r} where a table must be: [study], [task], [plan] or [grid].")
     head = {"name": name} | table.get("study", {})
     for key in head:
-        if key not in HEAD:
-            raise UnknownName("key in [study]", key, HEAD)
-    return Study(task=table.get("task", {}), plan=table.get("plan", {}), grids=tuple(map(_grid, grids)), **head)
+        if key not in STUDY_KEYS:
+            raise UnknownName("key in [study]", key, STUDY_KEYS)
+    return Study(task=table.get("task", {}), plan=table.get("plan", {}), grids=tuple(map(_parse_grid, grids)), **head)
 
 
-def _grid(table: Mapping[str, Any]) -> Grid:
-    head = {k: v for k, v in table.items() if k in GRID_HEAD}
-    return Grid(_factors({k: v for k, v in table.items() if k not in GRID_HEAD}), **head)
+def _parse_grid(table: Mapping[str, Any]) -> FactorGrid:
+    head = {k: v for k, v in table.items() if k in GRID_KEYS}
+    return FactorGrid(_parse_factors({k: v for k, v in table.items() if k not in GRID_KEYS}), **head)
 
 
-def _factors(grid: Mapping[str, Any]) -> dict[str, tuple[Value, ...]]:
+def _parse_factors(grid: Mapping[str, Any]) -> dict[str, tuple[Value, ...]]:
     """Read factors such as ``plan.workers = [1, 2]``, with or without quotes around the key, in the file's order."""
     factors: dict[str, tuple[Value, ...]] = {}
     for key, value in grid.items():

@@ -9,18 +9,18 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from manyhands._internal import files
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.errors import BadInput, UnknownName
-from manyhands.reports.formatting import counted
-from manyhands.studies.grid import Study, Value, overridden, parse, with_alternatives
+from manyhands.reports.formatting import format_count
+from manyhands.studies.grid import Study, Value, apply_overrides, expand_exclusive_keys, parse_study
 from manyhands.studies.registry import studies
-from manyhands.studies.runner.budget import QUICK_S
+from manyhands.studies.runner.budget import QUICK_BUDGET_S
 
 #: For analyses that depend on what their own study varies: the only keys of the task that may be changed.
-CHANGEABLE = {"xin-ma": ("data",)}
+OVERRIDABLE_TASK_KEYS = {"xin-ma": ("data",)}
 
 
-def find(
+def find_study(
     name_or_file: str | os.PathLike[str] | Study | None = None,
     *,
     workers: int | None = None,
@@ -33,16 +33,16 @@ def find(
     ``workers``: the largest number of workers. ``quick``: the short form of a built-in study. ``task`` replaces the
     study's own, key by key, even where a grid varies it. ``data_dir``: where a built-in study may find its data.
     """
-    if workers is not None and not is_whole(workers, 1):
+    if workers is not None and not is_int_at_least(workers, 1):
         raise BadInput(f"workers={workers!r}: the largest number of workers must be an integer of at least 1.")
     source = "default" if name_or_file is None else name_or_file
     if isinstance(source, str) and source in studies:
-        study = _preset(source, workers, quick=quick, context={"task": task or {}, "data_dir": data_dir})
+        study = _build_preset(source, workers, quick=quick, context={"task": task or {}, "data_dir": data_dir})
     else:
         study = _load(source, workers, quick=quick)
     if not task:
         return study
-    changeable = CHANGEABLE.get(study.analysis)
+    changeable = OVERRIDABLE_TASK_KEYS.get(study.analysis)
     for key, value in task.items():
         if changeable is not None and key not in changeable:
             raise BadInput(
@@ -50,12 +50,12 @@ def find(
                 f"lengths and seeds that the study sets. Only {', '.join(changeable)} can be changed. For a task of "
                 "your own use manyhands study compare."
             )
-    fixed_factors = {f"task.{key}" for key in with_alternatives(task)}
+    fixed_factors = {f"task.{key}" for key in expand_exclusive_keys(task)}
     grids = (
         dataclasses.replace(grid, factors={k: v for k, v in grid.factors.items() if k not in fixed_factors})
         for grid in study.grids
     )
-    return dataclasses.replace(study, task=overridden(study.task, task), grids=tuple(grids))
+    return dataclasses.replace(study, task=apply_overrides(study.task, task), grids=tuple(grids))
 
 
 def _load(source: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool) -> Study:
@@ -63,7 +63,7 @@ def _load(source: str | os.PathLike[str] | Study, workers: int | None, *, quick:
         name = f"study {source.name}" if isinstance(source, Study) else os.fspath(source)
         raise BadInput(f"quick with {name}: only built-in studies have a short form, e.g. default (--quick).")
     if isinstance(source, Study):
-        return _at_most(source, workers)
+        return _limit_workers(source, workers)
     source = os.fspath(source)
     path = Path(source)
     if not (source.endswith(".toml") or os.path.isfile(path)):
@@ -75,10 +75,10 @@ def _load(source: str | os.PathLike[str] | Study, workers: int | None, *, quick:
     except (OSError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) else e
         raise BadInput(f"study {source} cannot be read ({reason}). A study is a TOML file.") from e
-    return _at_most(parse(text, name=path.stem, where=source), workers)
+    return _limit_workers(parse_study(text, name=path.stem, where=source), workers)
 
 
-def _preset(name: str, workers: int | None, *, quick: bool, context: Mapping[str, object]) -> Study:
+def _build_preset(name: str, workers: int | None, *, quick: bool, context: Mapping[str, object]) -> Study:
     """Build a built-in study, passing it the entries of ``context`` for which it has a parameter."""
     preset = studies.load(name)
     parameters = inspect.signature(preset).parameters
@@ -87,30 +87,35 @@ def _preset(name: str, workers: int | None, *, quick: bool, context: Mapping[str
     arguments = ({"quick": True} if quick else {}) | {k: v for k, v in context.items() if k in parameters}
     study = preset(workers, **arguments)
     assert isinstance(study, Study)
-    return dataclasses.replace(study, budget_s=QUICK_S, limit_s=None) if quick else study
+    return dataclasses.replace(study, budget_s=QUICK_BUDGET_S, limit_s=None) if quick else study
 
 
-def _at_most(study: Study, workers: int | None) -> Study:
+def _limit_workers(study: Study, workers: int | None) -> Study:
     """Return the study without the plans that have more than ``workers`` workers."""
     if workers is None:
         return study
     grids = [
         dataclasses.replace(
-            grid, factors={k: _up_to(v, workers) if k == "plan.workers" else v for k, v in grid.factors.items()}
+            grid,
+            factors={
+                k: _filter_worker_counts(v, workers) if k == "plan.workers" else v for k, v in grid.factors.items()
+            },
         )
         if grid.measure != "simulate"
         else grid
         for grid in study.grids
     ]
     # The plan's own number applies to grids that do not set workers.
-    too_many = "workers" in study.plan and not _up_to([study.plan["workers"]], workers)
+    too_many = "workers" in study.plan and not _filter_worker_counts([study.plan["workers"]], workers)
     remaining = tuple(
         grid for grid in grids if all(grid.factors.values()) and ("plan.workers" in grid.factors or not too_many)
     )
     if not remaining and (study.grids or too_many):
-        raise BadInput(f"study {study.name} has no plan of at most {counted(workers, 'worker')}. Give a larger number.")
+        raise BadInput(
+            f"study {study.name} has no plan of at most {format_count(workers, 'worker')}. Give a larger number."
+        )
     return dataclasses.replace(study, grids=remaining)
 
 
-def _up_to(values: Iterable[Value], max_workers: int) -> tuple[Value, ...]:
+def _filter_worker_counts(values: Iterable[Value], max_workers: int) -> tuple[Value, ...]:
     return tuple(v for v in values if not isinstance(v, int | float) or v <= max_workers)

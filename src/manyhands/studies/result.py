@@ -1,4 +1,4 @@
-"""The result of a study: its rows, one summary per cell, the findings, and the page ``report.html``.
+"""The result of a study: its rows, one summary per cell, the findings, and the page ``rebuild_report.html``.
 
 report.html    sentences, verdicts, charts, table, failures, circumstances; one file, for any browser
 figures/       each chart as NAME.svg and NAME.csv
@@ -21,26 +21,26 @@ from manyhands._internal import files
 from manyhands._internal.records import to_plain
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.reports.document import Analysis, Chart, CodeBlock, Document, Element, Point, Remark, Series
-from manyhands.reports.formatting import counted
+from manyhands.reports.formatting import format_count
 from manyhands.reports.table import Table
 from manyhands.reports.terminal import format_blocks, print_styled, render_text
-from manyhands.studies.analysis.cell_summary import Line, summarize
-from manyhands.studies.grid import Study, parse
+from manyhands.studies.analysis.cell_summary import CellSummary, summarize
+from manyhands.studies.grid import Study, parse_study
 from manyhands.studies.registry import analyses
-from manyhands.studies.report.cell_table import listed, table
+from manyhands.studies.report.cell_table import build_cell_table, convert_listing
 from manyhands.studies.runner import resolved_cells
-from manyhands.studies.runner.budget import left_out
-from manyhands.studies.store import STUDY, Row, read, write
+from manyhands.studies.runner.budget import describe_skipped_runs
+from manyhands.studies.store import STUDY_FILE, Row, read_rows, write_file
 
-REPORT, FIGURES = "report.html", "figures"
+REPORT_FILE, FIGURES_DIR = "report.html", "figures"
 
 
 #: A terminal shows no table with more rows than this, about a screen.
-MOST_SHOWN = 40
+MAX_TERMINAL_ROWS = 40
 #: A report takes about as long as this many small charts: up to ten larger ones, and a margin.
-SMALL_CHARTS = 35
+REPORT_COST_IN_CHARTS = 35
 #: The same for analyses with fewer charts.
-SMALL_CHARTS_BY_ANALYSIS = {"speedup": 14}
+REPORT_COST_BY_ANALYSIS = {"speedup": 14}
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class StudyResult:
     study: Study
     folder: Path
     rows: tuple[Row, ...]
-    summary: tuple[Line, ...]
+    summary: tuple[CellSummary, ...]
     analysis: Analysis
     drawn: Table
     data_dir: str | os.PathLike[str] | None = None  # as it was given to the study
@@ -68,7 +68,7 @@ class StudyResult:
     @property
     def tables(self) -> tuple[Table, ...]:
         """The analysis's own tables, or the table of all cells if it has none."""
-        own = [listed(listing) for listing in self.analysis.tables]
+        own = [convert_listing(listing) for listing in self.analysis.tables]
         if self.analysis.brief:
             own = [dataclasses.replace(shown, remarks=()) for shown in own]
         return tuple(own) or (self.drawn,)
@@ -82,8 +82,8 @@ class StudyResult:
 
     @property
     def report(self) -> Path:
-        """The path of ``report.html``."""
-        return self.folder / REPORT
+        """The path of ``rebuild_report.html``."""
+        return self.folder / REPORT_FILE
 
     @property
     def exit_code(self) -> int:
@@ -122,8 +122,8 @@ def build_document(result: StudyResult) -> Document:
     """Build what the commands ``study`` and ``report`` print: tables, findings and the page's path."""
     blocks: list[Element] = []
     for shown in result.tables:
-        if len(shown.body) > MOST_SHOWN:
-            text = f"{counted(len(shown.body), 'row')}: the table is in the report."
+        if len(shown.body) > MAX_TERMINAL_ROWS:
+            text = f"{format_count(len(shown.body), 'row')}: the table is in the report."
             blocks.append(f"{shown.title}, {text}" if shown.title else text)
         else:
             blocks.append(shown)
@@ -142,13 +142,13 @@ def _build_findings(result: StudyResult) -> list[Element]:
     if engines := sorted({line.engine for line in result.summary if line.engine}):
         blocks.append(f"Engine: {', '.join(engines)}.")
     if analysis.left_out:
-        blocks += [analysis.left_out, Remark("To continue:", command(result.folder, result.data_dir))]
+        blocks += [analysis.left_out, Remark("To continue:", format_resume_command(result.folder, result.data_dir))]
     if analysis.command:
         blocks.append(CodeBlock(analysis.command, title="Recommended"))
     return blocks
 
 
-def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
+def build_result(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
     """Build the result from the ``rows`` that belong to ``study``; a folder may hold others."""
     cells = {cell.id: cell for cell in study.cells()}
     own = tuple(row for row in rows if row.cell in cells and row.repeat <= cells[row.cell].repeats)
@@ -157,43 +157,43 @@ def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
     trained = [line for line in summary if line.cell.measure == "train"]
     analysis = dataclasses.replace(
         analysis,
-        charts=(*analysis.charts, *resolved_cells.prediction_charts(trained)),
-        notes=(*analysis.notes, *resolved_cells.prediction_sentences(trained)),
-        left_out=left_out(study, own),
+        charts=(*analysis.charts, *resolved_cells.plot_predictions(trained)),
+        notes=(*analysis.notes, *resolved_cells.describe_predictions(trained)),
+        left_out=describe_skipped_runs(study, own),
     )
-    return StudyResult(study, folder, own, summary, analysis, table(summary))
+    return StudyResult(study, folder, own, summary, analysis, build_cell_table(summary))
 
 
-def report(folder: str | os.PathLike[str]) -> StudyResult:
-    """Write ``report.html`` and its charts again from the rows in a study's folder."""
+def rebuild_report(folder: str | os.PathLike[str]) -> StudyResult:
+    """Write ``rebuild_report.html`` and its charts again from the rows in a study's folder."""
     study_folder = Path(folder)
-    rows = read(study_folder)
+    rows = read_rows(study_folder)
     try:
-        text = files.read(study_folder / STUDY)
+        text = files.read(study_folder / STUDY_FILE)
     except (OSError, ValueError) as e:
-        raise BadInput(f"{study_folder} has no readable {STUDY} ({e}). Name the folder of a study.") from e
-    result = result_of(parse(text, where=str(study_folder / STUDY)), study_folder, rows)
+        raise BadInput(f"{study_folder} has no readable {STUDY_FILE} ({e}). Name the folder of a study.") from e
+    result = build_result(parse_study(text, where=str(study_folder / STUDY_FILE)), study_folder, rows)
     write_page(result)
     return result
 
 
 def write_page(result: StudyResult) -> None:
-    """Write ``report.html`` and the charts, each file atomically."""
+    """Write ``rebuild_report.html`` and the charts, each file atomically."""
     from manyhands.studies.report.page import render_report  # imports matplotlib, which is slow
 
-    page = render_report(result, command(result.folder))
+    page = render_report(result, format_resume_command(result.folder))
     if page.charts:
         try:
-            (result.folder / FIGURES).mkdir(parents=True, exist_ok=True)
+            (result.folder / FIGURES_DIR).mkdir(parents=True, exist_ok=True)
         except OSError as e:
-            raise ManyhandsError(f"{result.folder / FIGURES} cannot be created ({e.strerror or e}).") from e
+            raise ManyhandsError(f"{result.folder / FIGURES_DIR} cannot be created ({e.strerror or e}).") from e
     for chart in page.charts:
-        write(result.folder / FIGURES, f"{chart.name}.svg", chart.wide)
-        write(result.folder / FIGURES, f"{chart.name}.csv", chart.csv)
-    write(result.folder, REPORT, page.text)
+        write_file(result.folder / FIGURES_DIR, f"{chart.name}.svg", chart.wide)
+        write_file(result.folder / FIGURES_DIR, f"{chart.name}.csv", chart.csv)
+    write_file(result.folder, REPORT_FILE, page.text)
 
 
-def report_s(analysis: str) -> float:
+def estimate_report_s(analysis: str) -> float:
     """Estimate the duration of `write_page` in seconds by timing one small chart."""
     from manyhands.reports.html import draw_chart
 
@@ -201,16 +201,16 @@ def report_s(analysis: str) -> float:
     draw_chart(chart, chart.name, {})  # loads matplotlib and its fonts
     start_s = time.monotonic()
     draw_chart(chart, chart.name, {})
-    return SMALL_CHARTS_BY_ANALYSIS.get(analysis, SMALL_CHARTS) * (time.monotonic() - start_s)
+    return REPORT_COST_BY_ANALYSIS.get(analysis, REPORT_COST_IN_CHARTS) * (time.monotonic() - start_s)
 
 
-def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:
+def format_resume_command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:
     """Format the shell command that resumes the study in ``folder``."""
     data = [] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
-    return shlex.join(["manyhands", "study", str(folder / STUDY), "--out", str(folder), *data])
+    return shlex.join(["manyhands", "study", str(folder / STUDY_FILE), "--out", str(folder), *data])
 
 
-def _convert_line(line: Line) -> dict[str, Any]:
+def _convert_line(line: CellSummary) -> dict[str, Any]:
     return {
         "cell": line.cell.id,
         "measure": line.cell.measure,

@@ -22,18 +22,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_type_hints
 
-from manyhands._internal.files import parse_json, replacing
+from manyhands._internal.files import open_atomic, parse_json
 from manyhands._internal.host.folder_lock import FolderLock
 from manyhands._internal.records import JsonRecord
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.interfaces import Measurement, Spread, StepParts
 from manyhands.studies.grid import Cell, Measure, Study
-from manyhands.training.logging.run_log import json_text
+from manyhands.training.logging.run_log import format_json
 
-STUDY, ROWS, LINES = "study.toml", "rows.sqlite", "rows.jsonl"
+STUDY_FILE, DATABASE_FILE, JSONL_FILE = "study.toml", "rows.sqlite", "rows.jsonl"
 
 #: The version of the table's format, for information only: rows are read by the columns that exist.
-VERSION = 4
+SCHEMA_VERSION = 4
 
 
 T = TypeVar("T")
@@ -113,37 +113,37 @@ def _build(kind: type[T], values: Mapping[str, Any]) -> T:
 
 
 # Column names come from our own classes; values are passed only as SQL parameters.
-_OWN = {name: hint for name, hint in get_type_hints(Row).items() if name != "measurement"}
-_MEASURED = _measurement_columns()
-COLUMNS = {**_OWN, **{name: hint for name, (_, hint) in _MEASURED.items()}}
+_ROW_COLUMNS = {name: hint for name, hint in get_type_hints(Row).items() if name != "measurement"}
+_MEASUREMENT_COLUMNS = _measurement_columns()
+COLUMNS = {**_ROW_COLUMNS, **{name: hint for name, (_, hint) in _MEASUREMENT_COLUMNS.items()}}
 #: The columns as SQL declares them.
-DECLARED = {name: f"{name} {_sql_type(hint)}" for name, hint in COLUMNS.items()}
+COLUMN_DECLARATIONS = {name: f"{name} {_sql_type(hint)}" for name, hint in COLUMNS.items()}
 #: Columns that every table of rows has; a table of another version may lack others, or have more.
-NEEDED = frozenset(f.name for f in dataclasses.fields(Row) if not _has_default(f))
-CREATE = f"CREATE TABLE rows ({', '.join(DECLARED.values())}, PRIMARY KEY (cell, repeat))"
-INSERT = f"INSERT OR REPLACE INTO rows ({', '.join(COLUMNS)}) VALUES ({', '.join('?' * len(COLUMNS))})"
+REQUIRED_COLUMNS = frozenset(f.name for f in dataclasses.fields(Row) if not _has_default(f))
+CREATE_ROWS_SQL = f"CREATE TABLE rows ({', '.join(COLUMN_DECLARATIONS.values())}, PRIMARY KEY (cell, repeat))"
+INSERT_ROW_SQL = f"INSERT OR REPLACE INTO rows ({', '.join(COLUMNS)}) VALUES ({', '.join('?' * len(COLUMNS))})"
 
 
-def _by_column(row: Row) -> dict[str, Any]:
+def _encode_row(row: Row) -> dict[str, Any]:
     """Convert a row to a dict of column values, with dicts and lists encoded as JSON."""
     table = row.as_dict()
     measured = table.pop("measurement")
-    for column, (path, _) in _MEASURED.items():
+    for column, (path, _) in _MEASUREMENT_COLUMNS.items():
         table[column] = None if measured is None else functools.reduce(operator.getitem, path, measured)
     return {k: json.dumps(v) if isinstance(v, Mapping | list) else v for k, v in table.items()}
 
 
-def _read(value: Any, hint: Any) -> Any:
+def _decode_value(value: Any, hint: Any) -> Any:
     if value is None:
         return None
     return parse_json(value) if _is_json(hint) else bool(value) if hint is bool else value
 
 
-def _row_of(values: tuple[Any, ...]) -> Row:
-    """Rebuild a row from the column values that `_by_column` produced."""
-    table = {name: _read(value, hint) for (name, hint), value in zip(COLUMNS.items(), values, strict=True)}
+def _decode_row(values: tuple[Any, ...]) -> Row:
+    """Rebuild a row from the column values that `_encode_row` produced."""
+    table = {name: _decode_value(value, hint) for (name, hint), value in zip(COLUMNS.items(), values, strict=True)}
     measured: dict[str, Any] = {}
-    for column, (path, _) in _MEASURED.items():
+    for column, (path, _) in _MEASUREMENT_COLUMNS.items():
         value = table.pop(column)
         if len(path) == 1:
             measured[path[0]] = value
@@ -156,11 +156,11 @@ def _row_of(values: tuple[Any, ...]) -> Row:
     return _build(Row, {**table, "measurement": _build(Measurement, measured)})
 
 
-#: A table of other values, see `Rows.remember`; older folders get it when they are opened.
-_CREATE_KNOWN = "CREATE TABLE IF NOT EXISTS known (name TEXT PRIMARY KEY, value REAL)"
+#: A table of other values, see `RowStore.store_value`; older folders get it when they are opened.
+_CREATE_VALUES_SQL = "CREATE TABLE IF NOT EXISTS known (name TEXT PRIMARY KEY, value REAL)"
 
 
-class Rows:
+class RowStore:
     """The database of a study's rows, locked and open for writing; a context manager."""
 
     def __init__(self, folder: Path, study: Study) -> None:
@@ -169,17 +169,17 @@ class Rows:
             folder.mkdir(parents=True, exist_ok=True)
             self._lock = FolderLock(folder, "the study's")
         except OSError as e:
-            raise _unwritable(folder, e.strerror or e) from e
+            raise _make_open_error(folder, e.strerror or e) from e
         with contextlib.ExitStack() as opened:
             opened.callback(self._lock.release)
             try:
-                self._db = opened.enter_context(contextlib.closing(sqlite3.connect(folder / ROWS)))
+                self._db = opened.enter_context(contextlib.closing(sqlite3.connect(folder / DATABASE_FILE)))
                 self._prepare_tables()
             except sqlite3.Error as e:
-                raise _unwritable(folder, e) from e
+                raise _make_open_error(folder, e) from e
             self._check_study(study)
-            write(folder, STUDY, study.to_toml())
-            write(folder, LINES, "".join(_line(row) for row in self.all()))
+            write_file(folder, STUDY_FILE, study.to_toml())
+            write_file(folder, JSONL_FILE, "".join(_format_json_line(row) for row in self.all()))
             opened.pop_all()
 
     def _check_study(self, study: Study) -> None:
@@ -193,20 +193,25 @@ class Rows:
 
     def _prepare_tables(self) -> None:
         """Create both tables or neither, or add what those of another version lack."""
-        existing = _columns(self._db, self.folder / ROWS)
+        existing = _read_columns(self._db, self.folder / DATABASE_FILE)
         with self._db:
             if existing:
-                for name in DECLARED.keys() - existing:
-                    self._db.execute(f"ALTER TABLE rows ADD COLUMN {DECLARED[name]}")
+                for name in COLUMN_DECLARATIONS.keys() - existing:
+                    self._db.execute(f"ALTER TABLE rows ADD COLUMN {COLUMN_DECLARATIONS[name]}")
             else:  # a new file, or one whose writer was killed at once
-                for statement in ("BEGIN IMMEDIATE", f"PRAGMA user_version = {VERSION}", CREATE, _CREATE_KNOWN):
+                for statement in (
+                    "BEGIN IMMEDIATE",
+                    f"PRAGMA user_version = {SCHEMA_VERSION}",
+                    CREATE_ROWS_SQL,
+                    _CREATE_VALUES_SQL,
+                ):
                     self._db.execute(statement)
-        with contextlib.suppress(sqlite3.OperationalError):  # see `remember`
-            self._db.execute(_CREATE_KNOWN)
+        with contextlib.suppress(sqlite3.OperationalError):  # see `store_value`
+            self._db.execute(_CREATE_VALUES_SQL)
 
     def all(self) -> list[Row]:
         """Return every row, in the order of writing."""
-        return _select(self._db, self.folder / ROWS)
+        return _select_rows(self._db, self.folder / DATABASE_FILE)
 
     def add(self, *rows: Row) -> None:
         """Store ``rows``, all or none; each replaces an earlier one of the same cell and repeat.
@@ -217,30 +222,30 @@ class Rows:
             with self._db:
                 accepted = [row for row in rows if row.status == "done" or not self._is_done(row)]
                 self._db.executemany(
-                    INSERT, ([values[name] for name in COLUMNS] for values in map(_by_column, accepted))
+                    INSERT_ROW_SQL, ([values[name] for name in COLUMNS] for values in map(_encode_row, accepted))
                 )
-            with open(self.folder / LINES, "a", encoding="utf-8") as file:
-                file.writelines(map(_line, accepted))
+            with open(self.folder / JSONL_FILE, "a", encoding="utf-8") as file:
+                file.writelines(map(_format_json_line, accepted))
         except (sqlite3.Error, OSError) as e:
-            raise lost(self.folder, e) from e
+            raise make_write_error(self.folder, e) from e
 
     def _is_done(self, row: Row) -> bool:
         statuses = self._db.execute("SELECT status FROM rows WHERE cell = ? AND repeat = ?", (row.cell, row.repeat))
         return bool(statuses.fetchone() == ("done",))
 
     def done(self) -> set[tuple[str, int]]:
-        """Return the (cell, repeat) pairs of all successful runs; see `finished` for those that need not run again."""
+        """Return the (cell, repeat) pairs of all successful runs; see `find_finished_runs` for those that need not run again."""
         return set(self._db.execute("SELECT cell, repeat FROM rows WHERE status = ?", ("done",)))
 
-    def recall(self, name: str) -> float | None:
-        """Return the value that `remember` stored under ``name``, or None."""
+    def load_value(self, name: str) -> float | None:
+        """Return the value that `store_value` stored under ``name``, or None."""
         try:
             stored = self._db.execute("SELECT value FROM known WHERE name = ?", (name,)).fetchone()
         except sqlite3.Error:
             return None
         return None if stored is None else float(stored[0])
 
-    def remember(self, name: str, value: float) -> None:
+    def store_value(self, name: str, value: float) -> None:
         """Store a study-wide value for use when the study is resumed.
 
         A full disk is ignored here; it ends the study at its next row.
@@ -253,44 +258,44 @@ class Rows:
         self._db.close()
         self._lock.release()
 
-    def __enter__(self) -> Rows:
+    def __enter__(self) -> RowStore:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
-def lie_in(folder: Path) -> bool:
+def has_rows(folder: Path) -> bool:
     """Return whether ``folder`` contains a study's rows; raise `BadInput` if it cannot be accessed."""
     try:
-        return (folder / ROWS).is_file()
+        return (folder / DATABASE_FILE).is_file()
     except OSError as e:
         raise BadInput(f"the study's folder {folder} cannot be opened ({e.strerror or e}). Name another folder.") from e
 
 
-def read(folder: Path) -> list[Row]:
+def read_rows(folder: Path) -> list[Row]:
     """Read the rows in a study's folder; this is safe while the study runs."""
-    path = folder / ROWS
-    if not lie_in(folder):
+    path = folder / DATABASE_FILE
+    if not has_rows(folder):
         raise BadInput(
-            f"{folder} holds no {ROWS}. Name the folder of a study, e.g. one that `manyhands study` printed."
+            f"{folder} holds no {DATABASE_FILE}. Name the folder of a study, e.g. one that `manyhands study` printed."
         )
     try:
-        return _read_as(path, "ro")
-    except _Unready:  # a writer was killed within a row; undoing that needs write access
-        return _read_as(path, "rw")
+        return _read_with_mode(path, "ro")
+    except _DatabaseBusy:  # a writer was killed within a row; undoing that needs write access
+        return _read_with_mode(path, "rw")
 
 
-def _read_as(path: Path, mode: str) -> list[Row]:
+def _read_with_mode(path: Path, mode: str) -> list[Row]:
     try:
         db = sqlite3.connect(f"{path.absolute().as_uri()}?mode={mode}", uri=True)
     except sqlite3.Error as e:
-        raise _unreadable(path, e) from None
+        raise _make_read_error(path, e) from None
     with contextlib.closing(db):
-        return _select(db, path)
+        return _select_rows(db, path)
 
 
-def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]:
+def find_finished_runs(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]:
     """Return the (cell, repeat) pairs that need not run again: successful, and evaluated as often as ``cells`` require.
 
     Rejected and failed runs are tried again, as the cause may be fixed.
@@ -299,11 +304,11 @@ def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]
     return {
         (row.cell, row.repeat)
         for row in rows
-        if row.status == "done" and (row.cell not in evaluations or _evaluated_enough(row, evaluations[row.cell]))
+        if row.status == "done" and (row.cell not in evaluations or _has_enough_evaluations(row, evaluations[row.cell]))
     }
 
 
-def _evaluated_enough(row: Row, evaluate: str | int) -> bool:
+def _has_enough_evaluations(row: Row, evaluate: str | int) -> bool:
     """Return whether the row was evaluated as often as ``evaluate`` requires.
 
     Always true without any accuracy or test loss: there may be no test set, and another run would not change that.
@@ -318,46 +323,46 @@ def _evaluated_enough(row: Row, evaluate: str | int) -> bool:
     return bool(evaluated) and len(evaluated) >= evaluated[-1]["step"] // evaluate
 
 
-class _Unready(BadInput):
+class _DatabaseBusy(BadInput):
     """The file cannot be read now, but perhaps after its writer has finished or its last change was undone."""
 
 
-def _unreadable(path: Path, e: Exception) -> BadInput:
+def _make_read_error(path: Path, e: Exception) -> BadInput:
     """Build the error for a database that SQLite cannot read."""
     damaged = not isinstance(e, sqlite3.Error) or any(word in str(e) for word in ("malformed", "decode"))
     if isinstance(e, sqlite3.OperationalError) and not damaged:
-        return _Unready(
+        return _DatabaseBusy(
             f"{path} cannot be read now ({e}): another process may be writing it, or was killed while it did. Try "
             "again as a user who may write in its folder."
         )
     if damaged:
         return BadInput(
-            f"{path} is damaged ({e}). {LINES} beside it holds the same rows as text. Choose another folder with out= "
+            f"{path} is damaged ({e}). {JSONL_FILE} beside it holds the same rows as text. Choose another folder with out= "
             "(--out)."
         )
     return BadInput(f"{path} is not a file of rows ({e}). Choose another folder with out= (--out).")
 
 
-def _select(db: sqlite3.Connection, path: Path) -> list[Row]:
-    existing = _columns(db, path)
+def _select_rows(db: sqlite3.Connection, path: Path) -> list[Row]:
+    existing = _read_columns(db, path)
     if not existing:
         return []
     names = ", ".join(name if name in existing else f"NULL AS {name}" for name in COLUMNS)
     try:
-        return [_row_of(values) for values in db.execute(f"SELECT {names} FROM rows ORDER BY rowid")]
+        return [_decode_row(values) for values in db.execute(f"SELECT {names} FROM rows ORDER BY rowid")]
     except (sqlite3.Error, ValueError, TypeError) as e:
-        raise _unreadable(path, e) from None
+        raise _make_read_error(path, e) from None
 
 
-def _columns(db: sqlite3.Connection, path: Path) -> set[str]:
+def _read_columns(db: sqlite3.Connection, path: Path) -> set[str]:
     """Return the column names of the rows table (empty for a new file); raise `BadInput` for an unrelated database."""
     try:
         if not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
             return set()
         columns = {column[1] for column in db.execute("PRAGMA table_info(rows)")}
     except sqlite3.Error as e:
-        raise _unreadable(path, e) from None
-    if missing := NEEDED - columns:
+        raise _make_read_error(path, e) from None
+    if missing := REQUIRED_COLUMNS - columns:
         raise BadInput(
             f"{path} is no table of a study's rows: it has no column {', '.join(sorted(missing))}. Choose another "
             "folder with out= (--out)."
@@ -365,22 +370,22 @@ def _columns(db: sqlite3.Connection, path: Path) -> set[str]:
     return columns
 
 
-def write(folder: Path, name: str, text: str) -> None:
+def write_file(folder: Path, name: str, text: str) -> None:
     """Write a file of the study's folder atomically."""
     try:
-        with replacing(folder / name) as file:
+        with open_atomic(folder / name) as file:
             file.write(text)
     except OSError as e:
-        raise lost(folder, e) from e
+        raise make_write_error(folder, e) from e
 
 
-def _unwritable(folder: Path, reason: object) -> BadInput:
+def _make_open_error(folder: Path, reason: object) -> BadInput:
     return BadInput(
         f"the study's folder {folder} cannot be written ({reason}). Choose another folder with out= (--out)."
     )
 
 
-def lost(folder: Path, e: Exception) -> ManyhandsError:
+def make_write_error(folder: Path, e: Exception) -> ManyhandsError:
     """Build the error that ends a study whose folder can no longer be written."""
     return ManyhandsError(
         f"the study's folder {folder} cannot be written ({e}). The rows so far are kept: free some space and "
@@ -388,5 +393,5 @@ def lost(folder: Path, e: Exception) -> ManyhandsError:
     )
 
 
-def _line(row: Row) -> str:
-    return json_text(row.as_dict()) + "\n"
+def _format_json_line(row: Row) -> str:
+    return format_json(row.as_dict()) + "\n"

@@ -1,7 +1,7 @@
 """Callbacks: user objects that are called after steps, evaluations and checkpoints, and may stop the run.
 
 They live in worker 0's process. If the strategy communicates in every step, all workers learn of a stop request in the
-same step; otherwise at the next synchronization (`ASK_EVERY`). A run without callbacks sends no extra messages.
+same step; otherwise at the next synchronization (`STOP_CHECK_INTERVAL`). A run without callbacks sends no extra messages.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from typing import Any
 
 import torch
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 
 #: The methods that a callback may have; each is called with a `Moment`.
-METHODS = ("on_step", "on_evaluate", "on_checkpoint")
+CALLBACK_METHODS = ("on_step", "on_evaluate", "on_checkpoint")
 #: How often, in steps, workers check together whether to stop: if its time is limited, and for callbacks if the
 #: strategy does not exchange in every step.
-ASK_EVERY = 16
+STOP_CHECK_INTERVAL = 16
 
 
 @dataclass(frozen=True)
@@ -39,36 +39,38 @@ class Moment:
     checkpoint: Path | None = None  # the newest that this run has written
 
 
-def check(callbacks: Sequence[Any], transport: str = "") -> tuple[str, ...]:
+def check_callbacks(callbacks: Sequence[Any], transport: str = "") -> tuple[str, ...]:
     """Return the names of the methods that ``callbacks`` define; reject invalid or unsendable callbacks."""
     if not isinstance(callbacks, list | tuple):
         raise BadInput(f"callbacks={callbacks!r}: it must be a list of objects, e.g. callbacks=[my_callback].")
     for callback in callbacks:
         if isinstance(callback, type):
             raise BadInput(f"callbacks: {callback.__name__} is a class. Pass an object: {callback.__name__}(…).")
-        if not any(callable(getattr(callback, name, None)) for name in METHODS):
-            raise BadInput(f"callbacks: a {type(callback).__name__} has none of the methods {', '.join(METHODS)}.")
-    if callbacks and transport and not transport_named(transport).takes_objects():
+        if not any(callable(getattr(callback, name, None)) for name in CALLBACK_METHODS):
+            raise BadInput(
+                f"callbacks: a {type(callback).__name__} has none of the methods {', '.join(CALLBACK_METHODS)}."
+            )
+    if callbacks and transport and not get_transport(transport).accepts_live_objects():
         raise BadInput(
             f"callbacks with transport={transport}: mpiexec starts processes that receive only text, so an object "
             "cannot be sent. Use transport=shared or gloo, or start your own script with mpirun."
         )
-    return tuple(name for name in METHODS if any(hasattr(callback, name) for callback in callbacks))
+    return tuple(name for name in CALLBACK_METHODS if any(hasattr(callback, name) for callback in callbacks))
 
 
-class Callbacks:
+class CallbackRunner:
     """Calls the user's callbacks on worker 0. All workers know which methods exist, and so when to synchronize."""
 
     def __init__(self, objects: Sequence[Any], out: str | None, *, rank: int, lockstep: bool) -> None:
-        methods = check(objects)
+        methods = check_callbacks(objects)
         self._objects = tuple(objects) if rank == 0 else ()
         self._has_methods = bool(methods)
-        self._meet_every = 0 if "on_step" not in methods else 1 if lockstep else ASK_EVERY
+        self._sync_interval = 0 if "on_step" not in methods else 1 if lockstep else STOP_CHECK_INTERVAL
         self._moment = Moment(0, 0, None, None, out=None if out is None else Path(out))
         self._run_is_over = False
 
     @classmethod
-    def none(cls) -> Callbacks:
+    def none(cls) -> CallbackRunner:
         """Return an instance without callbacks."""
         return cls((), None, rank=0, lockstep=True)
 
@@ -76,7 +78,7 @@ class Callbacks:
         """Return whether this process has callbacks to call."""
         return bool(self._objects)
 
-    def tell(self, method: str, **updates: Any) -> None:
+    def notify(self, method: str, **updates: Any) -> None:
         """Update the `Moment` with ``updates``, and pass it to each callback that defines ``method``."""
         if not self._objects:
             return
@@ -85,24 +87,24 @@ class Callbacks:
             if hasattr(callback, method) and getattr(callback, method)(self._moment) is True:
                 self._run_is_over = True
 
-    def meet_at(self, step: int) -> bool:
+    def needs_sync_at(self, step: int) -> bool:
         """Return whether all workers synchronize after ``step`` to check for a stop request."""
-        return self._meet_every > 0 and step % self._meet_every == 0
+        return self._sync_interval > 0 and step % self._sync_interval == 0
 
-    def end(self, comm: Communicator, step: int, *, together: bool) -> bool:
+    def should_stop(self, comm: Communicator, step: int, *, together: bool) -> bool:
         """Return whether a callback has asked to stop the run. Collective if callbacks exist.
 
         ``together`` means that all workers synchronize at this step anyway.
         """
-        if not self._has_methods or not (together or self.meet_at(step)):
+        if not self._has_methods or not (together or self.needs_sync_at(step)):
             return False
         stop_flag = torch.tensor([float(self._run_is_over)])
-        with comm.counting("control"):
+        with comm.count_as("control"):
             comm.broadcast(stop_flag).wait()
         return bool(stop_flag.item())
 
 
-def evaluated(record: Mapping[str, Any]) -> dict[str, float | None]:
+def get_evaluation_metrics(record: Mapping[str, Any]) -> dict[str, float | None]:
     """Return the metrics in a history record, by name."""
     standard: dict[str, float | None] = {name: record[name] for name in ("train_loss", "test_loss", "test_accuracy")}
     terms = {f"train_{name}": value for name, value in record.get("terms", {}).items()}

@@ -14,55 +14,57 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import process_memory
-from manyhands.communication.compression.common.meter import Meter
-from manyhands.launch.interruption import NEVER
+from manyhands.communication.compression.common.meter import CompressionMeter
+from manyhands.launch.interruption import UNREACHABLE_STEP
 from manyhands.launch.transfer import object_migration
-from manyhands.launch.worker_process import Member
-from manyhands.training.json_collectives import from_first, gather
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.logging.step_timer import STEP_TIMES, Cost
-from manyhands.training.results import TAKEN_OVER, Handover, JoinRejected, WorkerTotals
-from manyhands.training.run import Run
+from manyhands.training.logging.step_timer import MAX_STEP_TIMES, StepTimer
+from manyhands.training.results import TAKEN_OVER, JoinRejected, RunHandover, WorkerTotals
+from manyhands.training.run import RunState
 
 
-def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> Handover | JoinRejected | None:
+def hand_over(
+    run: RunState, cost: StepTimer, member: WorkerContext, metrics: MetricsLog
+) -> RunHandover | JoinRejected | None:
     """Hand the run over, after a checkpoint. Collective.
 
-    Return `JoinRejected` on all ranks if the workers have to continue; otherwise the `Handover` on rank 0.
+    Return `JoinRejected` on all ranks if the workers have to continue; otherwise the `RunHandover` on rank 0.
     """
     obstacle, callbacks = "", None
     if run.comm.rank == 0:
         obstacle = run.checkpoints.write_error or ("the run is about to end." if run.finished else "")
         try:
-            callbacks = object_migration.pack(run.callbacks, _live_parts(run))
-            object_migration.unpack(callbacks, _live_parts(run))
+            callbacks = object_migration.pack(run.callbacks, _get_shared_objects(run))
+            object_migration.unpack(callbacks, _get_shared_objects(run))
         except Exception as e:  # whatever the user's objects raise
             obstacle = (
                 f"the run's callbacks cannot be sent to a new process ({type(e).__name__}: {e}). Leave open files, "
                 "locks and the like out of their state, with __getstate__."
             )
-    member.halt.settle(NEVER)  # on all workers, before the launcher receives a rejection and may ask again
-    totals = gather(run.comm, _measure_totals(run, whole_cost(run, cost)))
-    if obstacle := from_first(run.comm, obstacle):
+    member.halt.settle(UNREACHABLE_STEP)  # on all workers, before the launcher receives a rejection and may ask again
+    totals = gather(run.comm, _measure_totals(run, merge_earlier_timing(run, cost)))
+    if obstacle := broadcast_value(run.comm, obstacle):
         metrics.event("join_refused", step=run.progress.cursor.step, reason=obstacle)
         if run.comm.rank == 0:
             member.report(JoinRejected(obstacle))
         return JoinRejected(obstacle)
-    return None if totals is None else Handover(step=run.progress.cursor.step, workers=totals, callbacks=callbacks)
+    return None if totals is None else RunHandover(step=run.progress.cursor.step, workers=totals, callbacks=callbacks)
 
 
-def take_over(run: Run, member: Member, metrics: MetricsLog) -> None:
+def take_over(run: RunState, member: WorkerContext, metrics: MetricsLog) -> None:
     """Restore the callbacks of the previous worker group, if there was one, and report the handover as done."""
     handover = run.options.handover
     if handover is None or run.comm.rank != 0:
         return
-    run.callbacks = object_migration.unpack(handover.callbacks, _live_parts(run))
+    run.callbacks = object_migration.unpack(handover.callbacks, _get_shared_objects(run))
     grown = run.comm.size > len(handover.workers)
     metrics.event("worker_joined" if grown else "join_failed", step=run.progress.cursor.step, workers=run.comm.size)
     member.report(TAKEN_OVER)
 
 
-def whole_cost(run: Run, cost: Cost) -> Cost:
+def merge_earlier_timing(run: RunState, cost: StepTimer) -> StepTimer:
     """Return ``cost`` extended by the steps of the workers that this one has replaced."""
     earlier = _get_earlier_totals(run)
     if earlier is None:
@@ -76,34 +78,34 @@ def whole_cost(run: Run, cost: Cost) -> Cost:
         sent_before_B=cost.sent_before_B - earlier.sent_B,
         parts_before=tuple(x - spent for x, spent in zip(cost.parts_before, earlier.parts_s, strict=True)),
         parts_from=cost.parts_from + earlier.warm_up,
-        times=[*warm_up, *earlier.times.tolist(), *later][:STEP_TIMES],
+        times=[*warm_up, *earlier.times.tolist(), *later][:MAX_STEP_TIMES],
         seen=cost.seen + earlier.seen,
         moved_B=cost.moved_B + earlier.moved_B,
-        compressed_before=cost.compressed_before - Meter(**earlier.compression),
+        compressed_before=cost.compressed_before - CompressionMeter(**earlier.compression),
     )
 
 
-def whole_staleness(run: Run) -> Counter[int]:
+def compute_total_staleness(run: RunState) -> Counter[int]:
     """Return `Worker.staleness` of this worker and its predecessors."""
     earlier = _get_earlier_totals(run)
     return Counter(run.worker.staleness) + Counter({} if earlier is None else earlier.staleness)
 
 
-def whole_peak_B(run: Run) -> int:
+def compute_total_peak_B(run: RunState) -> int:
     """Return the largest resident set of this worker and its predecessors."""
     earlier = _get_earlier_totals(run)
-    return max(process_memory.peak_B(), 0 if earlier is None else earlier.peak_B)
+    return max(process_memory.get_peak_B(), 0 if earlier is None else earlier.peak_B)
 
 
-def _get_earlier_totals(run: Run) -> WorkerTotals | None:
+def _get_earlier_totals(run: RunState) -> WorkerTotals | None:
     """Return the totals of this worker's predecessor, if it has one."""
     workers = [] if run.options.handover is None else run.options.handover.workers
     rank = run.membership.ranks[run.comm.rank]
     return workers[rank] if rank < len(workers) else None
 
 
-def _measure_totals(run: Run, cost: Cost) -> WorkerTotals:
-    now = Cost.begun(run)
+def _measure_totals(run: RunState, cost: StepTimer) -> WorkerTotals:
+    now = StepTimer.start(run)
     return WorkerTotals(
         first_step=cost.first_step,
         began=cost.began,
@@ -115,12 +117,12 @@ def _measure_totals(run: Run, cost: Cost) -> WorkerTotals:
         seen=cost.seen,
         moved_B=cost.moved_B,
         compression=dataclasses.asdict(now.compressed_before - cost.compressed_before),
-        staleness={int(by): times for by, times in whole_staleness(run).items()},
-        peak_B=whole_peak_B(run),
+        staleness={int(by): times for by, times in compute_total_staleness(run).items()},
+        peak_B=compute_total_peak_B(run),
     )
 
 
-def _live_parts(run: Run) -> dict[str, Any]:
+def _get_shared_objects(run: RunState) -> dict[str, Any]:
     """Return the objects that a callback may share with the run, by name."""
     tensors_and_modules = [
         *run.setup.model.named_modules(),

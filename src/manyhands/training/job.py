@@ -9,35 +9,35 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from manyhands.communication import transport_named
-from manyhands.engines.native import end_native
+from manyhands.communication import get_transport
+from manyhands.engines.native import stop_native_engine
 from manyhands.launch.transfer.messages import message_type
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided
-from manyhands.replica.precision import matrix_products_in
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import ResolvedPlan
+from manyhands.replica.precision import use_matmul_precision
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.task import Task, from_table
 from manyhands.training import handover
-from manyhands.training.callbacks import Callbacks
-from manyhands.training.checkpoints.save_and_resume import keep_plan
-from manyhands.training.logging.quiet import without_warnings
+from manyhands.training.callbacks import CallbackRunner
+from manyhands.training.checkpoints.save_and_resume import save_plan
+from manyhands.training.logging.quiet import suppress_warnings
 from manyhands.training.logging.run_log import MetricsLog, Sink
-from manyhands.training.logging.trackers import trackers
-from manyhands.training.loop import Loop
-from manyhands.training.results import Handover, RunOutcome
-from manyhands.training.run import Options, Run
-from manyhands.training.setup import prepare
+from manyhands.training.logging.trackers import create_tracker_sinks
+from manyhands.training.loop import TrainingLoop
+from manyhands.training.results import RunHandover, RunOutcome
+from manyhands.training.run import RunOptions, RunState
+from manyhands.training.setup import prepare_run
 
-#: `run_job`, as `Team.run` names it.
+#: `run_job`, as `WorkerGroup.run` names it.
 TRAIN_JOB = f"{__name__}:run_job"
 
 
 @dataclass(frozen=True)
 class TrainRequest:
-    """What to train and how. It may hold live objects, so workers get it when they start, as `Member.live`."""
+    """What to train and how. It may hold live objects, so workers get it when they start, as `WorkerContext.live`."""
 
     task: Task
-    plan: Decided
+    plan: ResolvedPlan
     callbacks: Sequence[Any] = ()
 
 
@@ -51,34 +51,38 @@ class RequestTables:
 
     def parse(self) -> TrainRequest:
         """Return the request that the tables describe."""
-        return TrainRequest(from_table(Task, self.task, "[task]"), from_table(Decided, self.plan, "[plan]"))
+        return TrainRequest(from_table(Task, self.task, "[task]"), from_table(ResolvedPlan, self.plan, "[plan]"))
 
 
-def run_job(member: Member, options: Options, tables: RequestTables | None = None) -> RunOutcome | Handover | None:
-    """Train as ``tables``, or else ``member.live``, requests; return the result of `Loop.train`. Collective."""
+def run_job(
+    member: WorkerContext, options: RunOptions, tables: RequestTables | None = None
+) -> RunOutcome | RunHandover | None:
+    """Train as ``tables``, or else ``member.live``, requests; return the result of `TrainingLoop.train`. Collective."""
     request: TrainRequest = member.live if tables is None else tables.parse()
     plan = request.plan
-    quiet = contextlib.nullcontext() if options.short_s is None else without_warnings()
-    with quiet, serving(member.comm, member.comm.size - plan.workers) as comm:
+    quiet = contextlib.nullcontext() if options.short_s is None else suppress_warnings()
+    with quiet, run_servers(member.comm, member.comm.size - plan.workers) as comm:
         if comm is None:  # a server, whose work is done
             return None
         member = dataclasses.replace(member, comm=comm)
-        run = prepare(member, request.task, plan, options)
-        if transport_named(comm.transport).alone():  # in the launcher's process, which has built such a model, too
+        run = prepare_run(member, request.task, plan, options)
+        if get_transport(
+            comm.transport
+        ).is_single_worker():  # in the launcher's process, which has built such a model, too
             member.report(run.setup.model)
-        run.callbacks = Callbacks(request.callbacks, options.out, rank=comm.rank, lockstep=plan.strategy.lockstep)
+        run.callbacks = CallbackRunner(request.callbacks, options.out, rank=comm.rank, lockstep=plan.strategy.lockstep)
         if not (options.resume and run.finished):
-            keep_plan(run)
+            save_plan(run)
         try:
-            with _open_log(run) as metrics, matrix_products_in(plan.precision):
+            with _open_log(run) as metrics, use_matmul_precision(plan.precision):
                 handover.take_over(run, member, metrics)
-                return Loop(run, metrics, member).train()
+                return TrainingLoop(run, metrics, member).train()
         finally:
-            end_native(run.setup.model)  # it may be the user's own
+            stop_native_engine(run.setup.model)  # it may be the user's own
 
 
 @contextlib.contextmanager
-def _open_log(run: Run) -> Iterator[MetricsLog]:
+def _open_log(run: RunState) -> Iterator[MetricsLog]:
     """Open the run's log, which only rank 0 writes. If the run fails, log that before closing it."""
     options = run.options
     folder = Path(options.out or ".")
@@ -86,7 +90,7 @@ def _open_log(run: Run) -> Iterator[MetricsLog]:
     sinks: list[Sink] = []
     if options.log and rank == 0:
         about = {"task": run.task.as_table(), "plan": run.plan.as_table()}
-        sinks = trackers(options.log, folder, resumed=options.resume, about=about)
+        sinks = create_tracker_sinks(options.log, folder, resumed=options.resume, about=about)
     resumed_step = run.progress.cursor.step if options.resume else None
     tensorboard = options.log is None or "tensorboard" in options.log
     with MetricsLog(folder, rank=rank, resumed_step=resumed_step, tensorboard=tensorboard, more=sinks) as metrics:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import ManyhandsError
-from manyhands.launch.failure_reports import family, rebuilt
+from manyhands.launch.failure_reports import get_error_class_name, rebuild_error
 from manyhands.launch.transfer.messages import decode, encode
 
 #: Messages carry 64-bit words, which every transport moves.
@@ -27,10 +27,10 @@ def gather(comm: Communicator, value: Any) -> list[Any] | None:
         return [value]
     data = encode(value) if comm.rank != 0 else b""  # it may be a whole optimizer state: copy only what is sent
     length = torch.tensor([len(data)], dtype=torch.int64)
-    with comm.counting("consensus"):
+    with comm.count_as("consensus"):
         if comm.rank != 0:
             comm.send(length, 0, _TAG).wait()
-            comm.send(_words(data), 0, _TAG).wait()
+            comm.send(_pack_words(data), 0, _TAG).wait()
             return None
         result = [value]
         for source in range(1, comm.size):
@@ -42,22 +42,22 @@ def gather(comm: Communicator, value: Any) -> list[Any] | None:
         return result
 
 
-def from_first(comm: Communicator, value: Any, *, first: int = 0) -> Any:
+def broadcast_value(comm: Communicator, value: Any, *, first: int = 0) -> Any:
     """Return the ``value`` of rank ``first`` on every rank. Collective, counted as ``control``."""
     if comm.size == 1:
         return value
     sends = comm.rank == first
     data = encode(value) if sends else b""
     length = torch.tensor([len(data)], dtype=torch.int64)
-    with comm.counting("control"):
+    with comm.count_as("control"):
         comm.broadcast(length, first).wait()
         n = int(length)
-        words = _words(data) if sends else torch.zeros(-(-n // _WORD_B), dtype=torch.int64)
+        words = _pack_words(data) if sends else torch.zeros(-(-n // _WORD_B), dtype=torch.int64)
         comm.broadcast(words, first).wait()
     return value if sends else decode(words.numpy().tobytes()[:n])
 
 
-def first_decides(comm: Communicator, decide: Callable[[], Any]) -> Any:
+def decide_on_rank_zero(comm: Communicator, decide: Callable[[], Any]) -> Any:
     """Return rank 0's result of ``decide`` on every rank; an error that it raises there is raised on all ranks."""
     result: Any = None
     error: ManyhandsError | None = None
@@ -66,14 +66,14 @@ def first_decides(comm: Communicator, decide: Callable[[], Any]) -> Any:
             result = decide()
         except ManyhandsError as e:
             error = e
-    kind = None if error is None else family(error)
-    kind, message, result = from_first(comm, [kind, str(error), result])
+    kind = None if error is None else get_error_class_name(error)
+    kind, message, result = broadcast_value(comm, [kind, str(error), result])
     if error is not None:
         raise error
     if kind is not None:
-        raise rebuilt(kind, message)
+        raise rebuild_error(kind, message)
     return result
 
 
-def _words(data: bytes) -> Tensor:
+def _pack_words(data: bytes) -> Tensor:
     return torch.frombuffer(bytearray(data + bytes(-len(data) % _WORD_B)), dtype=torch.int64)

@@ -1,6 +1,6 @@
 """The training loop that every worker runs: fetch a batch, take a step, then do what is due.
 
-It depends on no particular strategy, transport or partitioning, only on `Worker.step` and `Worker.meet`.
+It depends on no particular strategy, transport or partitioning, only on `Worker.step` and `Worker.synchronize`.
 """
 
 from __future__ import annotations
@@ -16,27 +16,33 @@ import torch
 
 from manyhands._internal.torch_compat import mark_stepped
 from manyhands.errors import NonFiniteLoss
-from manyhands.interfaces import Batch, Kept
-from manyhands.launch.worker_process import Member
-from manyhands.strategies.common.running_state import running_state
+from manyhands.interfaces import Batch, BufferSnapshot
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.strategies.common.running_state import create_running_state
 from manyhands.training import handover
-from manyhands.training.callbacks import ASK_EVERY
-from manyhands.training.checkpoints.save_and_resume import newest, newest_finite, save
-from manyhands.training.gpu.deferred_losses import backlog_of
+from manyhands.training.callbacks import STOP_CHECK_INTERVAL
+from manyhands.training.checkpoints.save_and_resume import find_newest_checkpoint, find_newest_finite_checkpoint, save
+from manyhands.training.gpu.deferred_losses import create_backlog
 from manyhands.training.logging.progress import Progress
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.step_log import StepLog
-from manyhands.training.logging.step_timer import Cost
-from manyhands.training.logging.trace_recorder import Recorder
-from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip, suspects
-from manyhands.training.results import HALTED, PAUSED, Handover, JoinRejected, RunOutcome
-from manyhands.training.run import Membership, Run, replicas
-from manyhands.training.sampling.auto_shares import Step, balanced
-from manyhands.training.sampling.batches import Fed, fed
-from manyhands.training.sampling.sampler import Share
-from manyhands.training.setup import sampler_of, total_steps
-from manyhands.training.short_run import Stopwatch
-from manyhands.training.summary import conclude, record
+from manyhands.training.logging.step_timer import StepTimer
+from manyhands.training.logging.trace_recorder import TraceRecorder
+from manyhands.training.nonfinite import (
+    find_nonfinite_samples,
+    format_nonfinite_samples,
+    gather_nonfinite_indices,
+    may_skip,
+    record_skipped_step,
+)
+from manyhands.training.results import HALTED, PAUSED, JoinRejected, RunHandover, RunOutcome
+from manyhands.training.run import Membership, RunState, get_replica_group
+from manyhands.training.sampling.auto_shares import StepFunction, wrap_with_balancer
+from manyhands.training.sampling.batches import FetchedBatch, iter_batches
+from manyhands.training.sampling.sampler import BatchShare
+from manyhands.training.setup import build_sampler, count_total_steps
+from manyhands.training.short_run import ShortRunTimer
+from manyhands.training.summary import finish_run, record_evaluation
 
 _UNTRACED = contextlib.nullcontext()
 
@@ -50,37 +56,37 @@ class DueWork(NamedTuple):
     stopwatch: bool  # decide whether a short run has timed enough steps
 
 
-class Loop:
+class TrainingLoop:
     """The steps of a run on one rank, and what happens between them."""
 
-    def __init__(self, run: Run, metrics: MetricsLog, member: Member, *, reads_late: bool = True) -> None:
-        """Set up the loop; with ``reads_late``, losses on a GPU may be read later through a `Backlog`."""
+    def __init__(self, run: RunState, metrics: MetricsLog, member: WorkerContext, *, reads_late: bool = True) -> None:
+        """Set up the loop; with ``reads_late``, losses on a GPU may be read later through a `LossBacklog`."""
         self._run = run
         self._metrics = metrics
         self._member = member
         policy = run.plan.buffers if run.plan.strategy.identical else "local"
-        self._running_state = running_state(lambda: run.replica.places, replicas(run.comm), policy)
-        self._recorder = None if run.options.trace is None else Recorder.of(run)
-        self._cost = Cost.begun(run)
-        self._stopwatch = Stopwatch(run, self._cost)
-        self._backlog = backlog_of(run, metrics, self._cost) if reads_late else None
+        self._running_state = create_running_state(lambda: run.replica.places, get_replica_group(run.comm), policy)
+        self._recorder = None if run.options.trace is None else TraceRecorder.attach(run)
+        self._cost = StepTimer.start(run)
+        self._stopwatch = ShortRunTimer(run, self._cost)
+        self._backlog = create_backlog(run, metrics, self._cost) if reads_late else None
         self._failed = None if self._backlog is None else self._backlog.failed
-        self._buffers_before_step = Kept() if self._backlog is None else self._backlog.buffers
-        self._buffers_before_step.take(run.replica.places)
+        self._buffers_before_step = BufferSnapshot() if self._backlog is None else self._backlog.buffers
+        self._buffers_before_step.capture(run.replica.places)
         self._log = StepLog(run, metrics, self._cost)
         self._saved_step = run.progress.cursor.step if run.options.resume else None
         self._recorded_step = run.progress.cursor.step
         self._is_handed_over = False
-        self._handover: Handover | None = None  # on rank 0 only
+        self._handover: RunHandover | None = None  # on rank 0 only
 
-    def train(self) -> RunOutcome | Handover | None:
+    def train(self) -> RunOutcome | RunHandover | None:
         """Train until the run ends or is handed over; return the result on rank 0. An interrupted run has none."""
         try:
             if not self._run_steps():
                 if not self._is_handed_over:
                     self._save_interrupted()
                 return self._handover
-            cost = handover.whole_cost(self._run, self._cost)
+            cost = handover.merge_earlier_timing(self._run, self._cost)
             measured = self._measure_steps(cost)
         except NonFiniteLoss as e:
             raise self._stop_at_nonfinite(e) from None
@@ -89,8 +95,8 @@ class Loop:
     def _run_steps(self) -> bool:
         """Take the remaining steps; return False if the launcher has stopped them."""
         run, halt = self._run, self._member.halt
-        step = balanced(self._step, run, self._metrics, self._synchronize)
-        with contextlib.closing(fed(run)) as batches, self._open_progress_bar() as bar:
+        step = wrap_with_balancer(self._step, run, self._metrics, self._synchronize)
+        with contextlib.closing(iter_batches(run)) as batches, self._open_progress_bar() as bar:
             for batch in batches:
                 if halt.due(batch.share.before.step) and self._stop_for_launcher(bar):
                     return False
@@ -105,12 +111,12 @@ class Loop:
     def _open_progress_bar(self) -> Progress:
         run = self._run
         rank = run.comm.rank if run.options.progress else 1  # only rank 0 shows it
-        steps = total_steps(run.task, run.sampler)
+        steps = count_total_steps(run.task, run.sampler)
         return Progress(steps, epochs=run.task.length["epochs"], first_step=self._cost.first_step, rank=rank)
 
     # -- one step ------------------------------------------------------------------------------------------------------
 
-    def _train_on(self, batch: Fed, step: Step, bar: Progress, *, synchronize: bool) -> None:
+    def _train_on(self, batch: FetchedBatch, step: StepFunction, bar: Progress, *, synchronize: bool) -> None:
         """Take a step, advance weight average and schedule, and count it. A synchronization is part of its time."""
         run, comm = self._run, self._member.comm
         share, inputs, target, began = batch
@@ -119,24 +125,24 @@ class Loop:
         loss = step(share, inputs, target, began)
         if synchronize:
             self._synchronize()
-        if run.setup.average is not None and not run.worker.stands_still and loss is not None:
+        if run.setup.average is not None and not run.worker.halted_on_nonfinite and loss is not None:
             run.setup.average.step(run.comm, self._failed)
         if run.schedule is not None:
-            advance(run.schedule)
+            advance_schedule(run.schedule)
         self._cost.moved_B += comm.counters.moved_B - moved_before_B
         self._count_step(share, loss, bar, step_s=time.perf_counter() - began)
         if self._backlog is not None and (synchronize or self._backlog.due or self._recorder is not None):
             self._read_backlog(bar)
 
-    def take(self, share: Share, inputs: Any, target: Any, began: float, progress: Progress) -> None:
+    def take(self, share: BatchShare, inputs: Any, target: Any, began: float, progress: Progress) -> None:
         """Take one step and count it, for a caller that fetches the samples and profiles the step."""
         self._run.comm.step = share.before.step
         loss = self._step(share, inputs, target, began)
         if self._run.schedule is not None:
-            advance(self._run.schedule)
+            advance_schedule(self._run.schedule)
         self._count_step(share, loss, progress, step_s=time.perf_counter() - began)
 
-    def _step(self, share: Share, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
+    def _step(self, share: BatchShare, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
         """Run the strategy's step; return this worker's loss, or None if the step was skipped."""
         run = self._run
         count = len(share.indices)
@@ -144,8 +150,8 @@ class Loop:
         run.timing.fetch_s += fetched - began
         if self._recorder is not None:
             self._recorder.add("fetch", "fetch", began, fetched)
-        if run.replica.places and not run.worker.stands_still:
-            self._buffers_before_step.take(run.replica.places)
+        if run.replica.places and not run.worker.halted_on_nonfinite:
+            self._buffers_before_step.capture(run.replica.places)
         if self._running_state is not None:
             self._running_state.begin()
         try:
@@ -153,56 +159,60 @@ class Loop:
                 loss = run.worker.step(Batch(inputs, target, count, share.global_count))
         except NonFiniteLoss as e:
             self._drop_lost_workers()  # the workers may have synchronized within the step
-            samples = blamed(run, share, suspects(share, inputs, target)) if e.rank is None else []
+            samples = (
+                gather_nonfinite_indices(run, share, find_nonfinite_samples(share, inputs, target))
+                if e.rank is None
+                else []
+            )
             if not may_skip(run, e):
-                e.samples = blame_text(samples)
+                e.samples = format_nonfinite_samples(samples)
                 raise
-            self._buffers_before_step.put_back()
-            skip(run, share.before.step, samples, self._metrics)
+            self._buffers_before_step.restore()
+            record_skipped_step(run, share.before.step, samples, self._metrics)
             return None
         if self._running_state is not None:
-            self._running_state.join(count)
+            self._running_state.synchronize(count)
         if self._backlog is None:
             run.progress.skipped_in_a_row = 0
         else:
             self._backlog.add(share, inputs, target)
         return loss
 
-    def _count_step(self, share: Share, loss: torch.Tensor | None, bar: Progress, *, step_s: float) -> None:
+    def _count_step(self, share: BatchShare, loss: torch.Tensor | None, bar: Progress, *, step_s: float) -> None:
         """Add a finished step to the run's progress and timing; with a backlog, its loss follows when that is read."""
         run, cost = self._run, self._cost
         run.timing.trained_s += step_s
-        cost.took(run, step_s)
+        cost.add_step(run, step_s)
         run.progress.cursor = share.after
         cost.seen += share.global_count
         if self._backlog is not None:
             return
         value, counted = math.nan, 0.0
         if loss is not None:
-            value, counted = float(loss), run.counted(share)
-            run.progress.since.add(value, counted)
+            value, counted = float(loss), run.get_loss_weight(share)
+            run.progress.running_loss.add(value, counted)
         self._report_step(share, bar, loss=value, counted=counted, step_s=step_s)
 
     def _read_backlog(self, bar: Progress) -> None:
-        """Read the backlog, if there is one. Collective; raises `NonFiniteLoss` as `Backlog.read` does."""
+        """Read the backlog, if there is one. Collective; raises `NonFiniteLoss` as `LossBacklog.read` does."""
         if self._backlog is not None:
             with self._trace("compute"):
                 last = self._backlog.read()
             if last is not None:
                 self._report_step(last.share, bar, loss=last.loss, counted=last.counted, step_s=last.step_s)
 
-    def _report_step(self, share: Share, bar: Progress, *, loss: float, counted: float, step_s: float) -> None:
+    def _report_step(self, share: BatchShare, bar: Progress, *, loss: float, counted: float, step_s: float) -> None:
         """Report the newest step to progress bar, log and callbacks."""
         run = self._run
         step, epoch = run.progress.cursor.step, share.before.epoch
         bar.update(step, epoch, self._cost.seen, loss)
         batch_loss = self._log.add(loss, counted, share, step_s=step_s)
         if run.callbacks:
-            run.callbacks.tell("on_step", step=step, epoch=epoch, loss=batch_loss, lr=run.lr)
+            run.callbacks.notify("on_step", step=step, epoch=epoch, loss=batch_loss, lr=run.lr)
 
     # -- what is due after a step --------------------------------------------------------------------------------------
 
-    def _find_due_work(self, share: Share) -> DueWork | None:
+    def _find_due_work(self, share: BatchShare) -> DueWork | None:
         """Return what is due after the step of ``share``, the same on all ranks; None if nothing is."""
         run, step = self._run, share.after.step
         evaluate, save_at = run.options.evaluate, run.options.checkpoint
@@ -210,13 +220,13 @@ class Loop:
         # Every epoch has a record of its training loss, also if the test set is evaluated only at the end or never.
         evaluation = ends_epoch if isinstance(evaluate, str) else step % evaluate == 0
         checkpoint = (ends_epoch and save_at == "epoch") if isinstance(save_at, str) else step % save_at == 0
-        time_limit = run.task.seconds is not None and step % ASK_EVERY == 0
+        time_limit = run.task.seconds is not None and step % STOP_CHECK_INTERVAL == 0
         stopwatch = step == self._stopwatch.due
-        if not (evaluation or checkpoint or time_limit or stopwatch or run.callbacks.meet_at(step)):
+        if not (evaluation or checkpoint or time_limit or stopwatch or run.callbacks.needs_sync_at(step)):
             return None
         return DueWork(evaluation=evaluation, checkpoint=checkpoint, time_limit=time_limit, stopwatch=stopwatch)
 
-    def _do_due_work(self, share: Share, due: DueWork) -> str | None:
+    def _do_due_work(self, share: BatchShare, due: DueWork) -> str | None:
         """Evaluate, save and check the time, as far as it is due; return why the run ends here, if it does."""
         run, step = self._run, share.after.step
         reason = None
@@ -231,28 +241,28 @@ class Loop:
             self._save()
         if reason is not None:
             return reason
-        if (due.time_limit and _is_out_of_time(run)) or (due.stopwatch and self._stopwatch.ends()):
+        if (due.time_limit and _is_out_of_time(run)) or (due.stopwatch and self._stopwatch.should_stop()):
             return "seconds"
-        if run.callbacks.end(run.comm, step, together=due.evaluation or due.checkpoint):
+        if run.callbacks.should_stop(run.comm, step, together=due.evaluation or due.checkpoint):
             return "callback"
         return None
 
     def _record(self, epoch: int, *, cut_short: bool = False) -> None:
-        with self._cost.aside(self._run), self._trace("evaluate"):
-            record(self._run, epoch, self._metrics, cut_short=cut_short)
+        with self._cost.exclude(self._run), self._trace("evaluate"):
+            record_evaluation(self._run, epoch, self._metrics, cut_short=cut_short)
         self._recorded_step = self._run.progress.cursor.step
 
     def _save(self) -> None:
-        with self._cost.aside(self._run), self._trace("checkpoint"):
+        with self._cost.exclude(self._run), self._trace("checkpoint"):
             save(self._run, self._run.progress.cursor, self._metrics)
         self._saved_step = self._run.progress.cursor.step
 
     def _trace(self, kind: str) -> AbstractContextManager[None]:
-        return _UNTRACED if self._recorder is None else self._recorder.during(kind)
+        return _UNTRACED if self._recorder is None else self._recorder.record_span(kind)
 
     def _synchronize(self) -> None:
-        """Synchronize all workers; raises `NonFiniteLoss` as `Worker.meet` does."""
-        self._run.worker.meet()
+        """Synchronize all workers; raises `NonFiniteLoss` as `Worker.synchronize` does."""
+        self._run.worker.synchronize()
         self._drop_lost_workers()
 
     def _drop_lost_workers(self) -> None:
@@ -269,25 +279,25 @@ class Loop:
         run.membership = Membership(left, run.comm)
         run.replica.regroup(run.comm)
         previous = run.sampler
-        run.sampler = sampler_of(
+        run.sampler = build_sampler(
             run.task, run.splits, run.plan.strategy, run.comm, processes=run.setup.fetchers, fewest=previous.fewest
         )
         if previous.proportions is not None:
-            run.sampler.proportions = previous.proportions.among([before.index(rank) for rank in left])
+            run.sampler.proportions = previous.proportions.select_ranks([before.index(rank) for rank in left])
         lost = [rank for rank in before if rank not in left]
         self._metrics.event("workers_lost", step=run.comm.step, ranks=lost, left=left)
 
     # -- how a run ends ------------------------------------------------------------------------------------------------
 
-    def _measure_steps(self, cost: Cost) -> dict[str, Any]:
+    def _measure_steps(self, cost: StepTimer) -> dict[str, Any]:
         """Wait for all workers to finish their steps; return the summary's measurements of them. Collective."""
         run = self._run
         if run.progress.cursor.step not in (self._recorded_step, cost.first_step):
             began = time.perf_counter()
-            with cost.aside(run):
+            with cost.exclude(run):
                 self._synchronize()
             run.timing.trained_s += time.perf_counter() - began  # others were still training
-        return cost.measured(run, time.perf_counter() - cost.began)
+        return cost.summarize(run, time.perf_counter() - cost.began)
 
     def _finish(self, measured: dict[str, Any], *, mean_step_s: float) -> RunOutcome | None:
         """Write the last record, the last checkpoint and the trace; return the outcome on rank 0. Collective."""
@@ -298,7 +308,7 @@ class Loop:
         if self._saved_step != cursor.step:
             self._save()
         trace_error = "" if self._recorder is None else self._recorder.write(run, Path(run.options.trace or ""))
-        return conclude(run, measured, self._metrics, mean_step_s=mean_step_s, trace_error=trace_error)
+        return finish_run(run, measured, self._metrics, mean_step_s=mean_step_s, trace_error=trace_error)
 
     def _stop_for_launcher(self, bar: Progress) -> bool:
         """Prepare to stop as the launcher has asked; return False if it wants a handover that is impossible."""
@@ -306,7 +316,7 @@ class Loop:
         if not self._member.halt.pauses:
             return True
         self._member.report(PAUSED)
-        with self._cost.aside(self._run):
+        with self._cost.exclude(self._run):
             self._synchronize()
         self._save()
         result = handover.hand_over(self._run, self._cost, self._member, self._metrics)
@@ -329,37 +339,37 @@ class Loop:
         """Save the last good state, and return the error to raise. Collective."""
         run = self._run
         self._drop_lost_workers()  # workers may also synchronize within a step
-        self._buffers_before_step.put_back()  # the forward pass has put the bad batch into running statistics
+        self._buffers_before_step.restore()  # the forward pass has put the bad batch into running statistics
         spoilt = _has_nonfinite_parameters(run)
         if not spoilt and self._saved_step != run.progress.cursor.step:
             self._save()  # ends with a barrier, so the newest is the same for every rank
-        kept = newest_finite(run) if spoilt else newest(run)
+        kept = find_newest_finite_checkpoint(run) if spoilt else find_newest_checkpoint(run)
         step = run.progress.cursor.step if e.rank is None else e.step
-        steadier = run.plan.strategy.steadier
+        steadier = run.plan.strategy.divergence_hint
         return NonFiniteLoss(
             step, kept or "", what=e.what, spoilt=spoilt, rank=e.rank, steadier=steadier, samples=e.samples
         )
 
 
-def advance(schedule: Any) -> None:
+def advance_schedule(schedule: Any) -> None:
     """Advance the learning-rate schedule by one step."""
     # torch warns if a schedule advances before optimizer.step(); here clones of the optimizer have updated slices.
     mark_stepped(schedule.optimizer)
     schedule.step()
 
 
-def _is_out_of_time(run: Run) -> bool:
+def _is_out_of_time(run: RunState) -> bool:
     """Return whether time is up by rank 0's clock, so that all ranks end at the same step. Collective."""
     assert run.task.seconds is not None
     over = torch.tensor([float(run.timing.trained_s >= run.task.seconds)])
-    with run.comm.counting("control"):
+    with run.comm.count_as("control"):
         run.comm.broadcast(over).wait()
     return bool(over.item())
 
 
-def _has_nonfinite_parameters(run: Run) -> bool:
+def _has_nonfinite_parameters(run: RunState) -> bool:
     """Return whether parameters of some worker's consensus are NaN or infinite. Collective."""
     bad = torch.tensor([float(not all(bool(p.isfinite().all()) for p in run.worker.consensus()))])
-    with run.comm.counting("consensus"):
+    with run.comm.count_as("consensus"):
         run.comm.all_reduce(bad).wait()
     return bool(bad.item())

@@ -11,18 +11,18 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import NonFiniteLoss
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.run import Run
-from manyhands.training.sampling.sampler import Share
+from manyhands.training.run import RunState
+from manyhands.training.sampling.sampler import BatchShare
 
 log = logging.getLogger(__name__)
 
 #: The maximum number of consecutive skipped steps: beyond that, single samples are not the cause.
-MOST = 20
+MAX_CONSECUTIVE_SKIPS = 20
 #: The maximum number of samples per worker that a message names.
-NAMED = 4
+MAX_REPORTED_SAMPLES = 4
 
 
-def suspects(share: Share, inputs: Any, target: Any) -> Tensor | None:
+def find_nonfinite_samples(share: BatchShare, inputs: Any, target: Any) -> Tensor | None:
     """Return a mask of the samples that contain NaN or infinity, on their device; None if they cannot be identified."""
     if not isinstance(share.indices, Tensor) or not (n := len(share.indices)):
         return None
@@ -32,35 +32,35 @@ def suspects(share: Share, inputs: Any, target: Any) -> Tensor | None:
     return ~torch.stack(finite).all(0) if finite else None
 
 
-def blamed(run: Run, share: Share, bad: Tensor | None) -> list[int]:
-    """Return the data set indices of the samples that `suspects` has flagged on any worker. Collective."""
+def gather_nonfinite_indices(run: RunState, share: BatchShare, bad: Tensor | None) -> list[int]:
+    """Return the data set indices of the samples that `find_nonfinite_samples` has flagged on any worker. Collective."""
     # Each rank fills its own row, so the sum holds all of them. Sample numbers are shifted by one: zero is a free slot.
-    slots = torch.zeros((run.comm.size, NAMED), dtype=torch.int64)
+    slots = torch.zeros((run.comm.size, MAX_REPORTED_SAMPLES), dtype=torch.int64)
     if bad is not None:
-        own = share.indices[bad.cpu()][:NAMED]
+        own = share.indices[bad.cpu()][:MAX_REPORTED_SAMPLES]
         slots[run.comm.rank, : len(own)] = own + 1
-    with run.comm.counting("control"):
+    with run.comm.count_as("control"):
         run.comm.all_reduce(slots).wait()
     return sorted(int(slot) - 1 for slot in slots.flatten() if slot > 0)
 
 
-def may_skip(run: Run, e: NonFiniteLoss) -> bool:
+def may_skip(run: RunState, e: NonFiniteLoss) -> bool:
     """Return whether the run may skip this step and continue. The result is the same on all workers."""
     strategy = run.plan.strategy
     is_in_lockstep = strategy.lockstep and e.rank is None
-    return run.task.nonfinite == "skip" and is_in_lockstep and run.progress.skipped_in_a_row < MOST
+    return run.task.nonfinite == "skip" and is_in_lockstep and run.progress.skipped_in_a_row < MAX_CONSECUTIVE_SKIPS
 
 
-def skip(run: Run, step: int, samples: list[int], metrics: MetricsLog) -> None:
+def record_skipped_step(run: RunState, step: int, samples: list[int], metrics: MetricsLog) -> None:
     """Count a skipped step; no worker has applied an update."""
     run.progress.skipped += 1
     run.progress.skipped_in_a_row += 1
     metrics.event("skipped", step=step, samples=samples)
     if run.comm.rank == 0:
-        log.warning("step %s is skipped: its loss is not finite%s", step, blame_text(samples))
+        log.warning("step %s is skipped: its loss is not finite%s", step, format_nonfinite_samples(samples))
 
 
-def blame_text(samples: list[int]) -> str:
+def format_nonfinite_samples(samples: list[int]) -> str:
     """Return a suffix for a message that names the non-finite samples; empty if there are none."""
     if not samples:
         return ""

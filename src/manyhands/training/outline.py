@@ -20,17 +20,17 @@ from manyhands.communication.topology import Mesh
 from manyhands.data import Splits
 from manyhands.interfaces import Block
 from manyhands.optim import optimizers
-from manyhands.parallelism.cut import Held
+from manyhands.parallelism.cut import RankOutline
 from manyhands.parallelism.pipeline.scheduling import schedule as schedules
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
-from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task
-from manyhands.training.partitioning import workload
+from manyhands.training.partitioning import make_workload
 
 
 @dataclass(frozen=True)
-class Part:
+class WorkerOutline:
     """The memory and traffic of one worker. Memory that several workers share counts for each of them."""
 
     rank: int
@@ -56,16 +56,16 @@ class Part:
 class Outline:
     """A decided plan, and what each of its workers holds and sends."""
 
-    plan: Decided
+    plan: ResolvedPlan
     notes: tuple[str, ...]
     whole: dict[str, tuple[int, ...]]  # the user's parameters
-    parts: list[Part]
-    schedule: Schedule | None  # of a pipeline
+    parts: list[WorkerOutline]
+    schedule: PipelineSchedule | None  # of a pipeline
 
     @property
     def bubble(self) -> float | None:
         """The schedule's bubble, if all stages cost the same."""
-        return None if self.schedule is None else schedules.bubble(self.schedule)
+        return None if self.schedule is None else schedules.compute_bubble_fraction(self.schedule)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the outline as JSON-compatible values."""
@@ -78,9 +78,9 @@ class Outline:
         }
 
 
-def outline(
+def build_outline(
     task: Task,
-    plan: Decided,
+    plan: ResolvedPlan,
     notes: Sequence[str],
     model: nn.Module,
     splits: Splits,
@@ -89,20 +89,28 @@ def outline(
 ) -> Outline:
     """Return the memory and traffic of the workers ``ranks`` (None: all), without modifying ``model``."""
     mesh = plan.mesh
-    cut, slots = cut_of(plan), _slots(task, model)
-    held_by_rank = cut.outline(model, workload(task, splits.train), range(mesh.size) if ranks is None else ranks)
-    parts = [_part(plan, mesh, held, model, slots) for held in held_by_rank]
+    cut, slots = build_cut(plan), _count_optimizer_slots(task, model)
+    held_by_rank = cut.outline_ranks(
+        model, make_workload(task, splits.train), range(mesh.size) if ranks is None else ranks
+    )
+    parts = [_outline_worker(plan, mesh, held, model, slots) for held in held_by_rank]
     shapes = {name: tuple(p.shape) for name, p in model.named_parameters()}
     return Outline(plan, tuple(notes), shapes, parts, cut.schedule)
 
 
-def _part(plan: Decided, mesh: Mesh, held: Held, whole: nn.Module, slots: int) -> Part:
+def _outline_worker(plan: ResolvedPlan, mesh: Mesh, held: RankOutline, whole: nn.Module, slots: int) -> WorkerOutline:
     """Return the memory and traffic of one worker."""
     where = {axis: at for axis, at in mesh.coordinates(held.rank).items() if mesh[axis] > 1}
     blocks, stages, nodes = held.division.blocks, held.division.stages, held.division.nodes
     holds = {name: blocks.get(name) for name, _ in held.model.named_parameters()}
-    part = Part(
-        held.rank, where, stages, *_memory_and_payload(plan, mesh, held.model, holds, slots), held.sent_B, nodes, holds
+    part = WorkerOutline(
+        held.rank,
+        where,
+        stages,
+        *_compute_memory_and_payload(plan, mesh, held.model, holds, slots),
+        held.sent_B,
+        nodes,
+        holds,
     )
     if not held.keeps_parameters:
         return part
@@ -110,8 +118,8 @@ def _part(plan: Decided, mesh: Mesh, held: Held, whole: nn.Module, slots: int) -
     return dataclasses.replace(part, parameters=elements, parameters_B=size_B, holds=dict.fromkeys(holds))
 
 
-def _memory_and_payload(
-    plan: Decided, mesh: Mesh, model: nn.Module, holds: dict[str, Block | None], slots: int
+def _compute_memory_and_payload(
+    plan: ResolvedPlan, mesh: Mesh, model: nn.Module, holds: dict[str, Block | None], slots: int
 ) -> tuple[int, int, int, int, float]:
     """Return the parameter count; the bytes of parameters, gradients and optimizer state; the bytes sent per step."""
     strategy = plan.strategy
@@ -128,15 +136,17 @@ def _memory_and_payload(
     for (axes, itemsize), shapes in shape_groups.items():
         holders = math.prod(mesh[axis] for axis in axes)
         state += slots * sum(map(math.prod, shapes)) * itemsize / (holders if shared else 1)
-        sent += strategy.traffic_of(shapes, holders if strategy.lockstep else mesh["data"], itemsize).sent_B_per_step
+        sent += strategy.traffic_for_shapes(
+            shapes, holders if strategy.lockstep else mesh["data"], itemsize
+        ).sent_B_per_step
     held_B = sum(p.nbytes for p in model.parameters())
     trained_B = sum(p.nbytes for p in model.parameters() if p.requires_grad)
     return sum(p.numel() for p in model.parameters()), held_B, trained_B, math.ceil(state), sent
 
 
-def _slots(task: Task, model: nn.Module) -> int:
+def _count_optimizer_slots(task: Task, model: nn.Module) -> int:
     """Return how many tensors of a parameter's size the optimizer keeps for it."""
-    trial = optimizers.trial(task.optimizer, lambda: copy.deepcopy(model))
+    trial = optimizers.build_probe(task.optimizer, lambda: copy.deepcopy(model))
     parameter = trial.param_groups[0]["params"][0]
     parameter.grad = torch.zeros_like(parameter)
     trial.step()

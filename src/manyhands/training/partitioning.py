@@ -10,32 +10,32 @@ import torch
 from manyhands.communication.communicator import Communicator
 from manyhands.data.dataset import Dataset
 from manyhands.errors import InvalidPlan, Problem
-from manyhands.interfaces import carried, put_down
-from manyhands.parallelism.cut import Cut, MakesReplica, Workload
-from manyhands.plan import Decided, Resolved
+from manyhands.interfaces import from_wire, to_wire
+from manyhands.parallelism.cut import Cut, ReplicaFactory, Workload
+from manyhands.plan import PlanResolution, ResolvedPlan
 from manyhands.plan.engines import AUTO, EAGER
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task
 
 
-def workload(task: Task, train: Dataset) -> Workload:
+def make_workload(task: Task, train: Dataset) -> Workload:
     """Return the properties of a task that a partitioning may depend on."""
     return Workload(train, task.batch_size, task.steps, task.loss, task.optimizer)
 
 
-def rehearsed(decided: Resolved, model: torch.nn.Module, task: Task, train: Dataset) -> Resolved:
+def fit_partitioning(decided: PlanResolution, model: torch.nn.Module, task: Task, train: Dataset) -> PlanResolution:
     """Fit the plan's partitioning to the model before workers start, adding notes; reject one that does not fit."""
     plan, notes = decided.plan, list(decided.notes)
-    cut = cut_of(plan)
-    _check_synchronised(cut, model)
-    plan = dataclasses.replace(plan, **cut.fit(model, workload(task, train), notes))  # type: ignore[arg-type]
+    cut = build_cut(plan)
+    _check_sync_batchnorm(cut, model)
+    plan = dataclasses.replace(plan, **cut.fit(model, make_workload(task, train), notes))  # type: ignore[arg-type]
     return dataclasses.replace(decided, plan=plan, notes=tuple(notes))
 
 
-def _check_synchronised(cut: Cut, model: torch.nn.Module) -> None:
+def _check_sync_batchnorm(cut: Cut, model: torch.nn.Module) -> None:
     """Reject `SyncBatchNorm` unless all workers run their forward passes at the same time."""
     strategy, mesh = cut.asked.strategy, cut.asked.mesh
-    if mesh["data"] == 1 or strategy.whole_batch or cut.in_step:
+    if mesh["data"] == 1 or strategy.uses_whole_batch or cut.runs_in_lockstep:
         return
     names = [name for name, m in model.named_modules() if isinstance(m, torch.nn.SyncBatchNorm)]
     if names:
@@ -50,23 +50,25 @@ def _check_synchronised(cut: Cut, model: torch.nn.Module) -> None:
         )
 
 
-def divide(model: torch.nn.Module, plan: Decided, task: Task, train: Dataset, comm: Communicator) -> MakesReplica:
+def partition_model(
+    model: torch.nn.Module, plan: ResolvedPlan, task: Task, train: Dataset, comm: Communicator
+) -> ReplicaFactory:
     """Reduce ``model`` to this rank's partition, and return a factory for its replica. Collective."""
-    cut = cut_of(plan)
-    if cut.divides:  # otherwise the replica does it
-        _copy_from_first(model, comm)
-    return cut.divide(model, workload(task, train), comm).replica
+    cut = build_cut(plan)
+    if cut.is_partitioned:  # otherwise the replica does it
+        _broadcast_model(model, comm)
+    return cut.divide(model, make_workload(task, train), comm).replica
 
 
-def _copy_from_first(model: torch.nn.Module, comm: Communicator) -> None:
+def _broadcast_model(model: torch.nn.Module, comm: Communicator) -> None:
     """Copy rank 0's parameters and buffers to all ranks, so that the parts belong to one model. Collective."""
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, torch.Tensor):
-            shared = carried(tensor, name)
+            shared = to_wire(tensor, name)
             comm.broadcast(shared).wait()
-            tensor.data.copy_(put_down(shared, tensor))
+            tensor.data.copy_(from_wire(shared, tensor))
 
 
-def engine_of(plan: Decided) -> dict[str, Any]:
+def get_engine_kwargs(plan: ResolvedPlan) -> dict[str, Any]:
     """Return the argument ``engine`` for a replica of the whole model; an undecided ``auto`` means eager."""
     return {} if plan.engine in (AUTO, EAGER) else {"engine": plan.engine}

@@ -18,19 +18,19 @@ import sys
 import threading
 from multiprocessing import forkserver
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 
-SERVES = any("multiprocessing.forkserver" in word for word in sys.orig_argv)
+IS_FORK_SERVER = any("multiprocessing.forkserver" in word for word in sys.orig_argv)
 _imported = threading.Event()
 
 
-def _watch(launcher: int) -> None:
+def _watch_launcher(launcher: int) -> None:
     while not _imported.wait(0.02):
         if os.getppid() != launcher:
             os._exit(0)
 
 
-def _leave() -> None:
+def _clean_up_and_exit() -> None:
     address = forkserver._forkserver._forkserver_address  # type: ignore[attr-defined]
     if address:
         with contextlib.suppress(OSError):  # the launcher has removed them
@@ -39,12 +39,12 @@ def _leave() -> None:
     os._exit(0)
 
 
-if SERVES:
-    atexit.register(_leave)
-    watch = threading.Thread(target=_watch, args=(os.getppid(),), daemon=True)
+if IS_FORK_SERVER:
+    atexit.register(_clean_up_and_exit)
+    watch = threading.Thread(target=_watch_launcher, args=(os.getppid(),), daemon=True)
     watch.start()
 
-with importing():
+with paused_gc():
     # With the default transport and strategy, which each worker of each group would otherwise import for itself.
     import manyhands.communication.transports.shared.communicator
     import manyhands.launch.groups.forked
@@ -52,6 +52,6 @@ with importing():
     import manyhands.strategies.synchronous
     import manyhands.training.job  # noqa: F401
 
-if SERVES:  # a process that forks should have no other thread
+if IS_FORK_SERVER:  # a process that forks should have no other thread
     _imported.set()
     watch.join()

@@ -1,4 +1,4 @@
-"""What the workers of a run send to its launcher: reports on the way, and a `RunOutcome` or `Handover` at the end."""
+"""What the workers of a run send to its launcher: reports on the way, and a `RunOutcome` or `RunHandover` at the end."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.launch.transfer.messages import message_type
-from manyhands.training.evaluation.best import Best
+from manyhands.training.evaluation.best import BestEvaluation
 
 #: Reported by each worker that has stopped because the run is interrupted.
 HALTED = "halted"
@@ -31,7 +31,7 @@ class RunOutcome:
 
     summary: dict[str, Any]  # the content of ``summary.json``
     history: list[dict[str, Any]]
-    best: Best | None
+    best: BestEvaluation | None
     model: dict[str, Tensor]  # the whole model's ``state_dict``
     ema: dict[str, Tensor] | None  # the same for the averaged weights
     mean_step_s: float  # after the warm-up
@@ -61,7 +61,7 @@ class WorkerTotals:
 
 @message_type
 @dataclass(frozen=True, kw_only=True)
-class Handover:
+class RunHandover:
     """What the next worker group needs beside the checkpoint; rank 0's result of a run that a worker joins."""
 
     step: int

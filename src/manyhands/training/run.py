@@ -9,26 +9,26 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.gpus import take_gpu
+from manyhands.communication.gpus import select_gpu
 from manyhands.data import Splits
 from manyhands.interfaces import Worker
 from manyhands.launch import environment
 from manyhands.launch.transfer.messages import message_type
-from manyhands.models.loss_terms import Terms
-from manyhands.plan import Decided
+from manyhands.models.loss_terms import LossTerms
+from manyhands.plan import ResolvedPlan
 from manyhands.replica.data_replica import DataReplica
 from manyhands.task import Task
-from manyhands.training.callbacks import Callbacks, evaluated
-from manyhands.training.checkpoints.compatibility import Signature
-from manyhands.training.evaluation.best import Best, best_of
-from manyhands.training.evaluation.weight_average import Average
-from manyhands.training.results import Handover
-from manyhands.training.sampling.sampler import START, Cursor, Sampler, Share
+from manyhands.training.callbacks import CallbackRunner, get_evaluation_metrics
+from manyhands.training.checkpoints.compatibility import TensorSignature
+from manyhands.training.evaluation.best import BestEvaluation, find_best_evaluation
+from manyhands.training.evaluation.weight_average import WeightAverage
+from manyhands.training.results import RunHandover
+from manyhands.training.sampling.sampler import START, BatchShare, Cursor, Sampler
 
 
 @message_type
 @dataclass(frozen=True, kw_only=True)
-class Options:
+class RunOptions:
     """How a run is evaluated, saved and shown. It is sent to the workers."""
 
     out: str | None = None
@@ -43,30 +43,30 @@ class Options:
     progress: bool = True
     described: str = ""  # content of plan.toml
     inherited: dict[str, list[str]] | None = None  # a resumed run's defaults (`plan.defaults.format_defaults`)
-    data: list[Any] | None = None  # the launcher's `signature` of the data; None: rank 0's is used
+    data: list[Any] | None = None  # the launcher's `get_data_signature` of the data; None: rank 0's is used
     log: list[str] | None = None  # trackers; None: TensorBoard, if it is installed
     trace: str | None = None  # file that will show what each worker did when
     first_steps: int | None = None  # take this many steps instead of the task's, with the task's schedule
     short_s: float | None = None  # end when steps have been timed for this long (`training.short_run`)
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
-    handover: Handover | None = None  # from the previous worker group, if a worker has joined (`training.handover`)
+    handover: RunHandover | None = None  # from the previous worker group, if a worker has joined (`training.handover`)
 
 
 @dataclass
-class Since:
+class RunningLoss:
     """This worker's training loss since the last record."""
 
     sums: bool  # the loss is a sum over samples; it is reported per sample, as in evaluation
     total: float = 0.0
     samples: float = 0
-    terms: Terms = field(default_factory=Terms)  # of a loss that names its terms
+    terms: LossTerms = field(default_factory=LossTerms)  # of a loss that names its terms
 
     def add(self, loss: float, count: float) -> None:
         """Add a step: its loss, and the number of samples or of what else the loss is a mean over."""
         self.total += loss if self.sums else loss * count
         self.samples += count
 
-    def so_far(self) -> tuple[float, float]:
+    def get_totals(self) -> tuple[float, float]:
         """Return the loss total and the sample count."""
         return self.total, float(self.samples)
 
@@ -77,7 +77,7 @@ class Since:
 
     def state(self) -> list[Any]:
         """Return the arguments with which `begin` restores this state."""
-        return [*self.so_far(), {name: list(pair) for name, pair in self.terms.sums.items()}]
+        return [*self.get_totals(), {name: list(pair) for name, pair in self.terms.sums.items()}]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,8 +87,8 @@ class RunSetup:
     model: torch.nn.Module  # this rank's part of it
     loss: Any
     metrics: Mapping[str, Any]  # of the test set, by name
-    average: Average | None  # of the weights
-    shapes: dict[str, Signature]  # of the user's whole ``state_dict``
+    average: WeightAverage | None  # of the weights
+    shapes: dict[str, TensorSignature]  # of the user's whole ``state_dict``
     parameters: int  # elements of the user's whole model
     fetchers: int  # processes that fetch samples for this worker
 
@@ -97,7 +97,7 @@ class RunSetup:
 class RunProgress:
     """How far training has come; a checkpoint stores it."""
 
-    since: Since
+    running_loss: RunningLoss
     cursor: Cursor = START
     history: list[dict[str, Any]] = field(default_factory=list)
     cut_short: bool = False  # the newest record was made because the run ended, not because it was due
@@ -137,18 +137,18 @@ class Membership(NamedTuple):
 
 
 @dataclass(kw_only=True)
-class Run:
+class RunState:
     """A run on one rank: what was requested, the objects that take the steps, and records of its state by role."""
 
     task: Final[Task]
-    plan: Final[Decided]
-    options: Final[Options]
+    plan: Final[ResolvedPlan]
+    options: Final[RunOptions]
 
     splits: Final[Splits]
     replica: Final[DataReplica]
     schedule: Final[Any]
     worker: Worker  # wrapped in a guard on a GPU
-    callbacks: Callbacks = field(default_factory=Callbacks.none)
+    callbacks: CallbackRunner = field(default_factory=CallbackRunner.none)
 
     # These three are replaced when a worker is lost.
     comm: Communicator
@@ -166,15 +166,15 @@ class Run:
         rate = self.replica.optimizer.param_groups[0].get("lr")
         return None if rate is None else float(rate)
 
-    def counted(self, share: Share) -> float:
-        """Return the weight that the loss of the step just taken has in `since`."""
-        return len(share.indices) if self.progress.since.sums else self.replica.count
+    def get_loss_weight(self, share: BatchShare) -> float:
+        """Return the weight that the loss of the step just taken has in `running_loss`."""
+        return len(share.indices) if self.progress.running_loss.sums else self.replica.count
 
-    def tell_of_evaluation(self, record: Mapping[str, Any]) -> None:
+    def notify_evaluation(self, record: Mapping[str, Any]) -> None:
         """Pass the results of an evaluation to the callbacks."""
         if self.callbacks:
             values = {"step": record["step"], "epoch": record["epoch"], "loss": record["train_loss"], "lr": self.lr}
-            self.callbacks.tell("on_evaluate", **values, metrics=evaluated(record))
+            self.callbacks.notify("on_evaluate", **values, metrics=get_evaluation_metrics(record))
 
     @property
     def at_full_length(self) -> bool:
@@ -204,20 +204,20 @@ class Run:
         return target is not None and accuracy is not None and accuracy >= target
 
     @property
-    def best(self) -> Best | None:
+    def best(self) -> BestEvaluation | None:
         """The best evaluation so far."""
         return (
             None
             if self.options.judge is None
-            else best_of(self.progress.history, self.options.judge, self.setup.metrics)
+            else find_best_evaluation(self.progress.history, self.options.judge, self.setup.metrics)
         )
 
     @property
-    def best_due(self) -> Best | None:
+    def best_due(self) -> BestEvaluation | None:
         """The best scheduled evaluation. One made only because the run ended is ignored, since a resume drops it."""
         if not self.progress.cut_short or self.options.judge is None:
             return self.best
-        return best_of(self.progress.history[:-1], self.options.judge, self.setup.metrics)
+        return find_best_evaluation(self.progress.history[:-1], self.options.judge, self.setup.metrics)
 
     @property
     def out_of_patience(self) -> bool:
@@ -226,12 +226,12 @@ class Run:
         return best is not None and best.since >= (self.options.patience or 0)
 
 
-def replicas(comm: Communicator) -> Communicator:
+def get_replica_group(comm: Communicator) -> Communicator:
     """Return the group of ranks that hold the same part of the model as this one, each with its own batches."""
-    return comm.over(frozenset({"data"}))
+    return comm.get_axis_group(frozenset({"data"}))
 
 
-def device_of(plan: Decided, comm: Communicator) -> str:
+def get_device(plan: ResolvedPlan, comm: Communicator) -> str:
     """Return this rank's device: the GPU that its transport has taken, or else one by its place on this host.
 
     It keeps that GPU when ranks get new numbers because a worker is lost.
@@ -239,9 +239,9 @@ def device_of(plan: Decided, comm: Communicator) -> str:
     if plan.device != "cuda":
         return "cpu"
     if comm.context.gpu is None:
-        launched = environment.launched()
+        launched = environment.detect_launcher()
         if launched is not None:
-            comm.context.gpu = take_gpu(launched.local_rank)
+            comm.context.gpu = select_gpu(launched.local_rank)
         else:  # a single worker is the user's own process, which may have chosen a GPU
-            comm.context.gpu = take_gpu(comm.rank) if comm.size > 1 else torch.cuda.current_device()
+            comm.context.gpu = select_gpu(comm.rank) if comm.size > 1 else torch.cuda.current_device()
     return f"cuda:{comm.context.gpu}"

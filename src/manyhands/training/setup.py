@@ -12,78 +12,89 @@ import torch
 from manyhands import data as data_sets
 from manyhands import models
 from manyhands._internal.host import process_memory
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.prefetch import can_fetch
-from manyhands.data.loaders.random_state import seed_all, seed_pythons
-from manyhands.data.loading import opened_anew
-from manyhands.data.stream import Stream
+from manyhands.data.loaders.random_state import seed_all, seed_python_and_numpy
+from manyhands.data.loading import reopen_data
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses, metrics
-from manyhands.models.factory import copied, fitted
+from manyhands.models.factory import adapt_to_data, copy_model
 from manyhands.optim import optimizers, schedules
-from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
-from manyhands.plan.shares import EQUAL, proportions
-from manyhands.task import Task, described
-from manyhands.training.checkpoints.compatibility import Signature
-from manyhands.training.checkpoints.run_state import own_process
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
+from manyhands.plan.shares import EQUAL_SHARES, parse_proportions
+from manyhands.task import Task, format_spec
+from manyhands.training.checkpoints.compatibility import TensorSignature
+from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.checkpoints.save_and_resume import resume
-from manyhands.training.evaluation.weight_average import Average
-from manyhands.training.json_collectives import from_first
-from manyhands.training.partitioning import divide
-from manyhands.training.run import Membership, Options, Run, RunProgress, RunSetup, Since, device_of, replicas
+from manyhands.training.evaluation.weight_average import WeightAverage
+from manyhands.training.json_collectives import broadcast_value
+from manyhands.training.partitioning import partition_model
+from manyhands.training.run import (
+    Membership,
+    RunningLoss,
+    RunOptions,
+    RunProgress,
+    RunSetup,
+    RunState,
+    get_device,
+    get_replica_group,
+)
 from manyhands.training.sampling import batchnorm_min_batch
 from manyhands.training.sampling.loader_sampler import LoaderSampler
 from manyhands.training.sampling.proportions import Proportions
-from manyhands.training.sampling.sampler import Sampler, worker_seed
+from manyhands.training.sampling.sampler import Sampler, derive_worker_seed
 from manyhands.training.sampling.stream_sampler import StreamSampler
 
-_BUILDING = threading.Lock()  # workers that are threads share torch's global generator
+_BUILD_LOCK = threading.Lock()  # workers that are threads share torch's global generator
 
 
-def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
+def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: RunOptions) -> RunState:
     """Build data, model, optimizer, replica and worker; on a resume, restore them from the newest checkpoint."""
-    process_memory.forget_peak()
+    process_memory.reset_peak()
     comm = member.comm
     comm.mesh = plan.mesh
-    strategy, device = plan.strategy, device_of(plan, comm)  # before any factory of the user's says "cuda"
+    strategy, device = plan.strategy, get_device(plan, comm)  # before any factory of the user's says "cuda"
     # Random numbers that a factory draws without a seed of its own are the same on all workers. A live data set draws
     # them when it is read, and there each worker has its own.
     is_live = not isinstance(task.data, str) and hasattr(task.data, "__getitem__")
-    data_seed = worker_seed(task.seed, comm.rank, 0) if is_live else task.seed
-    if own_process(comm):
-        seed_pythons(data_seed)
-    data = opened_anew(task.data) if transport_named(comm.transport).races() else task.data
+    data_seed = derive_worker_seed(task.seed, comm.rank, 0) if is_live else task.seed
+    if has_own_process(comm):
+        seed_python_and_numpy(data_seed)
+    data = reopen_data(task.data) if get_transport(comm.transport).has_concurrent_threads() else task.data
     splits = data_sets.load(data, folder=Path(options.data_dir) if options.data_dir else None)
     check_same_data(splits, options.data, comm)
-    cut = cut_of(plan)
-    model = build_model(task, splits, comm, alike=strategy.whole_batch, cut=cut.divides)
-    if transport_named(comm.transport).races():  # no thread may draw samples while another seeds the common generator
-        with comm.counting("control"):
+    cut = build_cut(plan)
+    model = build_model(task, splits, comm, alike=strategy.uses_whole_batch, cut=cut.is_partitioned)
+    if get_transport(
+        comm.transport
+    ).has_concurrent_threads():  # no thread may draw samples while another seeds the common generator
+        with comm.count_as("control"):
             comm.barrier()
-    shapes: dict[str, Signature] = {
+    shapes: dict[str, TensorSignature] = {
         name: (tuple(value.shape), value.dtype) for name, value in model.state_dict().items()
     }
     parameters = sum(p.numel() for p in model.parameters())
-    make_replica = divide(model, plan, task, splits.train, comm)
+    make_replica = partition_model(model, plan, task, splits.train, comm)
     model.to(device)
     loss = losses.build(task.loss, device=device)
     optimizer = optimizers.build(task.optimizer, model)
     fetchers = plan.fetchers if isinstance(plan.fetchers, int) else 0
-    sharing = 1 if strategy.whole_batch else replicas(comm).size
-    divided = not cut.divides and sharing * plan.micro_batches > 1
-    fewest = batchnorm_min_batch.fewest(task, model, splits, sharing, plan.micro_batches) if divided else 1
-    sampler = sampler_of(task, splits, strategy, comm, processes=fetchers, fewest=fewest)
-    if plan.shares != EQUAL and sampler.workers > 1:
+    sharing = 1 if strategy.uses_whole_batch else get_replica_group(comm).size
+    divided = not cut.is_partitioned and sharing * plan.micro_batches > 1
+    fewest = batchnorm_min_batch.find_min_samples(task, model, splits, sharing, plan.micro_batches) if divided else 1
+    sampler = build_sampler(task, splits, strategy, comm, processes=fetchers, fewest=fewest)
+    if plan.shares != EQUAL_SHARES and sampler.workers > 1:
         # Every worker makes all passes, in which layers may exchange rows, and a variance needs two samples.
-        least = plan.micro_batches * (2 if batchnorm_min_batch.normalises(model) else 1)
-        sampler.proportions = Proportions(proportions(plan.shares) or (1,) * sampler.workers, least)
-    schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, sampler))
+        least = plan.micro_batches * (2 if batchnorm_min_batch.has_batchnorm(model) else 1)
+        sampler.proportions = Proportions(parse_proportions(plan.shares) or (1,) * sampler.workers, least)
+    schedule = schedules.build(task.schedule, optimizer, steps=count_total_steps(task, sampler))
     replica = make_replica(
         model,
         optimizer,
@@ -94,24 +105,24 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
         precision=plan.precision,
         shares=sampler.workers,
     )
-    replica.fewest = fewest
-    process_memory.give_back()
-    with comm.counting("control"):
-        worker = strategy.start(replica, replicas(comm) if strategy.bears_stages else comm)
+    replica.min_micro_batch_size = fewest
+    process_memory.trim_heap()
+    with comm.count_as("control"):
+        worker = strategy.start(replica, get_replica_group(comm) if strategy.supports_pipeline else comm)
     replica.terms.keeps = True
-    since = Since(sums=losses.reduction(loss) == "sum", terms=replica.terms)
+    since = RunningLoss(sums=losses.get_reduction(loss) == "sum", terms=replica.terms)
     setup = RunSetup(
         model=model,
         loss=loss,
         metrics=metrics.build(task.metrics),
-        average=None if task.ema is None else Average(replica, comm, task.ema, identical=strategy.identical),
+        average=None if task.ema is None else WeightAverage(replica, comm, task.ema, identical=strategy.identical),
         shapes=shapes,
         parameters=parameters,
-        fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, Stream) else 0,
+        fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, SampleStream) else 0,
     )
     if options.first_steps is not None:
         task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
-    run = Run(
+    run = RunState(
         task=task,
         plan=plan,
         options=options,
@@ -123,26 +134,26 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
         sampler=sampler,
         membership=Membership(list(range(comm.size)), worker.comm),
         setup=setup,
-        progress=RunProgress(since=since),
+        progress=RunProgress(running_loss=since),
     )
     if options.resume:
         resume(run)
     return run
 
 
-def sampler_of(
+def build_sampler(
     task: Task, splits: Splits, strategy: Strategy, comm: Communicator, *, processes: int = 0, fewest: int = 1
 ) -> Sampler:
     """Return the sampler that divides the batches among the workers of ``comm``.
 
     A worker gets at least ``fewest`` samples of a batch, or none. ``processes`` read a stream ahead.
     """
-    whole_batch, group = strategy.whole_batch, replicas(comm)
+    whole_batch, group = strategy.uses_whole_batch, get_replica_group(comm)
     common = {"workers": 1 if whole_batch else group.size, "rank": 0 if whole_batch else group.rank}
     common |= {"seed": task.seed, "fewest": fewest}
-    if isinstance(splits.train, Loaded):
+    if isinstance(splits.train, LoaderDataset):
         return LoaderSampler(splits.train, **common)
-    if isinstance(splits.train, Stream):
+    if isinstance(splits.train, SampleStream):
         return StreamSampler(splits.train, batch_size=task.batch_size, processes=processes, **common)
     return Sampler(len(splits.train), batch_size=task.batch_size, **common)
 
@@ -156,25 +167,25 @@ def build_model(
     does, because they compute on the same samples; ranks of one replica always do. ``cut``: the model will be split, so
     a live model of the user's is copied for rank 0, too.
     """
-    replica = replicas(comm).rank
-    with _BUILDING:
-        seed_all(task.seed, own_process=own_process(comm))
+    replica = get_replica_group(comm).rank
+    with _BUILD_LOCK:
+        seed_all(task.seed, own_process=has_own_process(comm))
         model = models.build(task.model, inputs=splits.inputs, classes=splits.classes)
-        fitted(model, splits, loss=task.loss, name=described(task.model))
+        adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
         # Threads share one module, and splitting it would change the user's.
-        races = transport_named(comm.transport).races()
+        races = get_transport(comm.transport).has_concurrent_threads()
         shared = races and isinstance(task.model, torch.nn.Module)
         if shared and (comm.rank > 0 or cut):
-            model = copied(model)
+            model = copy_model(model)
         if replica > 0 and not races and not alike:
-            own_seed = worker_seed(task.seed, replica, 0)
-            seed_all(own_seed, own_process=own_process(comm))
+            own_seed = derive_worker_seed(task.seed, replica, 0)
+            seed_all(own_seed, own_process=has_own_process(comm))
     if not any(p.requires_grad for p in model.parameters()):
-        raise BadInput(f"model {described(task.model)} has no trainable parameters; there is nothing to learn.")
+        raise BadInput(f"model {format_spec(task.model)} has no trainable parameters; there is nothing to learn.")
     return model.train()
 
 
-def signature(splits: Splits) -> list[Any]:
+def get_data_signature(splits: Splits) -> list[Any]:
     """Return the name, sizes, input shape and class count of the data, by which ranks compare what they loaded."""
     tested = None if splits.test is None else len(splits.test)
     shape = None if splits.inputs is None else list(splits.inputs)
@@ -183,22 +194,22 @@ def signature(splits: Splits) -> list[Any]:
 
 def check_same_data(splits: Splits, expected: list[Any] | None, comm: Communicator) -> None:
     """Raise `BadInput` if this worker has loaded different data than the launcher or rank 0. Collective."""
-    own = signature(splits)
-    first = from_first(comm, own if expected is None else expected)
+    own = get_data_signature(splits)
+    first = broadcast_value(comm, own if expected is None else expected)
     if own != first:
         raise BadInput(
-            f"worker {comm.rank} has loaded different data ({_signature_text(own)}, from {splits.source}) than "
-            f"the first process ({_signature_text(first)}). All need the same: name the folder with data_dir= "
+            f"worker {comm.rank} has loaded different data ({_format_signature(own)}, from {splits.source}) than "
+            f"the first process ({_format_signature(first)}). All need the same: name the folder with data_dir= "
             "(--data-dir), and make a factory of your own return the same samples at every call."
         )
 
 
-def _signature_text(signature: list[Any]) -> str:
+def _format_signature(signature: list[Any]) -> str:
     name, train, test, shape, classes = signature
     return f"{name}: {train} + {test or 0} samples of shape {shape}, {classes} classes"
 
 
-def total_steps(task: Task, sampler: Sampler) -> int:
+def count_total_steps(task: Task, sampler: Sampler) -> int:
     """Return the number of steps of the whole run; 0 if it is unknown."""
     length = task.length
     if length["steps"] is not None:
@@ -206,7 +217,7 @@ def total_steps(task: Task, sampler: Sampler) -> int:
     if sampler.epoch_steps is None:
         if task.schedule is not None:
             raise BadInput(
-                f"schedule {described(task.schedule)} with data of unknown length: a schedule needs the number of "
+                f"schedule {format_spec(task.schedule)} with data of unknown length: a schedule needs the number of "
                 "steps of the whole run. Give steps= (--steps)."
             )
         return 0

@@ -12,54 +12,58 @@ from collections.abc import Sequence
 
 import torch
 
-from manyhands.training.logging.step_timer import Cost
-from manyhands.training.run import Run
+from manyhands.training.logging.step_timer import StepTimer
+from manyhands.training.run import RunState
 
-#: The step of the first check. If that step takes `SLOW_S`, the warm-up ends there: allocations then weigh little.
-FIRST_LOOK, SLOW_S = 2, 0.1
-#: The minimum number of timed steps, unless they take longer than `LONG_S` together.
-FEWEST_STEPS, LONG_S = 3, 1.0
+#: The step of the first check. If that step takes `SLOW_STEP_S`, the warm-up ends there: allocations then weigh little.
+FIRST_CHECK_STEP, SLOW_STEP_S = 2, 0.1
+#: The minimum number of timed steps, unless they take longer than `MIN_STEPS_BUDGET_S` together.
+MIN_TIMED_STEPS, MIN_STEPS_BUDGET_S = 3, 1.0
 #: A check is at most this many times as far into the run as the one before, in case the first steps were quick by luck.
-GROWTH = 8
+MAX_CHECK_GROWTH = 8
 #: A run is made up to this many times as long to reach an exchange that is rare.
-STRETCH = 10
+MAX_STRETCH = 10
 #: Stop at a time check once this fraction of the target steps is done.
-ENOUGH = 0.8
+MIN_TIMED_FRACTION = 0.8
 #: The maximum number of steps of a short run.
-MOST_STEPS = 100_000
+MAX_STEPS = 100_000
 
 
-def next_look(times_s: Sequence[float], warm_up: int, seconds: float, period: int) -> int:
+def choose_next_check(times_s: Sequence[float], warm_up: int, seconds: float, period: int) -> int:
     """Return the step of the next time check, given the step times so far; 0 if the run stops now.
 
     The run takes whole periods between exchanges if there is time for that.
     """
     steps = len(times_s)
     if steps <= warm_up:
-        return warm_up + max(1, min(FEWEST_STEPS, int(LONG_S / times_s[-1])))
+        return warm_up + max(1, min(MIN_TIMED_STEPS, int(MIN_STEPS_BUDGET_S / times_s[-1])))
     step_s = statistics.fmean(times_s[warm_up:])
     timed = seconds / step_s
-    last = steps if steps - warm_up >= ENOUGH * timed else min(warm_up + math.ceil(timed), GROWTH * steps)
-    if period * step_s <= STRETCH * seconds:
+    last = (
+        steps
+        if steps - warm_up >= MIN_TIMED_FRACTION * timed
+        else min(warm_up + math.ceil(timed), MAX_CHECK_GROWTH * steps)
+    )
+    if period * step_s <= MAX_STRETCH * seconds:
         last = math.ceil(last / period) * period
     return 0 if last == steps else last
 
 
-class Stopwatch:
-    """Decides when a short run stops. Call `ends` after step ``due``, which is 0 in a normal run."""
+class ShortRunTimer:
+    """Decides when a short run stops. Call `should_stop` after step ``due``, which is 0 in a normal run."""
 
-    def __init__(self, run: Run, cost: Cost) -> None:
+    def __init__(self, run: RunState, cost: StepTimer) -> None:
         self._run, self._cost = run, cost
-        self.due = 0 if run.options.short_s is None else FIRST_LOOK
+        self.due = 0 if run.options.short_s is None else FIRST_CHECK_STEP
 
-    def ends(self) -> bool:
+    def should_stop(self) -> bool:
         """Return whether the run stops now. Collective; the workers must have synchronized."""
         run, cost = self._run, self._cost
         assert run.options.short_s is not None
-        warm_up = FIRST_LOOK if cost.times[FIRST_LOOK - 1] >= SLOW_S else cost.warm_up
-        next_check = next_look(cost.times, warm_up, run.options.short_s, run.plan.strategy.exchange.every or 1)
+        warm_up = FIRST_CHECK_STEP if cost.times[FIRST_CHECK_STEP - 1] >= SLOW_STEP_S else cost.warm_up
+        next_check = choose_next_check(cost.times, warm_up, run.options.short_s, run.plan.strategy.exchange.every or 1)
         decision = torch.tensor([next_check, warm_up])
-        with cost.aside(run), run.comm.counting("control"):
+        with cost.exclude(run), run.comm.count_as("control"):
             run.comm.broadcast(decision).wait()
         self.due, warm_up = decision.tolist()
         if warm_up != cost.warm_up and run.progress.cursor.step != run.task.steps:

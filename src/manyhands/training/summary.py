@@ -16,31 +16,36 @@ from manyhands._internal.host import process_memory
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
 from manyhands.interfaces import Measurement, Spread
-from manyhands.models.loss_terms import Terms, added
+from manyhands.models.loss_terms import LossTerms, merge_term_sums
 from manyhands.parallelism.pipeline.scheduling import gpipe, schedule
 from manyhands.plan.defaults import omit_defaults, parse_defaults
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.common import buffers as buffer_policy
-from manyhands.task import described
+from manyhands.task import format_spec
 from manyhands.training import handover
-from manyhands.training.checkpoints.save_and_resume import folder_lost
-from manyhands.training.checkpoints.whole_model import averaged_model, together
-from manyhands.training.evaluation.best import EMA
-from manyhands.training.evaluation.evaluator import NO_CLASSES, chunk_of, evaluate, never_reached
-from manyhands.training.evaluation.metric_sums import Figures
-from manyhands.training.json_collectives import from_first, gather
+from manyhands.training.checkpoints.save_and_resume import describe_missing_folder
+from manyhands.training.checkpoints.whole_model import gather_ema_state_dict, gather_state_dict
+from manyhands.training.evaluation.best import EMA_SUFFIX
+from manyhands.training.evaluation.evaluator import (
+    NO_CLASSES_REASON,
+    choose_chunk_size,
+    evaluate,
+    format_unreachable_target,
+)
+from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.logging.run_log import MetricsLog, read_summary
 from manyhands.training.results import RunOutcome
-from manyhands.training.run import Run, device_of, replicas
+from manyhands.training.run import RunState, get_device, get_replica_group
 from manyhands.version import VERSION
 
 log = logging.getLogger(__name__)
 
 #: Entries that summaries of older versions may lack.
-LATER = {"metrics", "peak_gpu_memory_B"}
+OPTIONAL_SUMMARY_KEYS = {"metrics", "peak_gpu_memory_B"}
 
 
-def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False) -> None:
+def record_evaluation(run: RunState, epoch: int, metrics: MetricsLog, *, cut_short: bool = False) -> None:
     """Record the mean training loss since the last record and, if requested, results on the test set. Collective.
 
     ``train_s`` is measured by rank 0's clock, without evaluations and checkpoints. ``cut_short``: the run ends here,
@@ -48,12 +53,12 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
     """
     cursor, comm = run.progress.cursor, run.comm
     run.replica.rest()
-    since = run.progress.since
-    sums = torch.tensor([*since.so_far(), float(bool(since.terms.sums))], dtype=torch.float64)
-    with comm.counting("consensus"):
+    since = run.progress.running_loss
+    sums = torch.tensor([*since.get_totals(), float(bool(since.terms.sums))], dtype=torch.float64)
+    with comm.count_as("consensus"):
         comm.all_reduce(sums).wait()
     total, samples, ranks_with_terms = sums.tolist()
-    terms = _means_of_terms(run) if ranks_with_terms else {}
+    terms = _compute_term_means(run) if ranks_with_terms else {}
     run.progress.cut_short = cut_short
     if not cut_short:
         since.begin()
@@ -61,17 +66,17 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
     test_metrics: dict[str, float | None] = dict.fromkeys(run.setup.metrics)
     if run.splits.test is not None and run.options.evaluate not in ("end", "never"):
         parameters = run.worker.consensus()
-        group = replicas(comm)
-        synced_buffers = buffer_policy.agree(run.replica.places, group, run.plan.buffers)  # type: ignore[arg-type]
-        with run.replica.using(parameters, synced_buffers):
-            model = run.replica.answering
-            accuracy, test_loss, test_metrics = _test_figures(run, model, run.splits.test, group)
-        test_metrics |= _averaged_figures(run, synced_buffers, group)
+        group = get_replica_group(comm)
+        synced_buffers = buffer_policy.synchronize_buffers(run.replica.places, group, run.plan.buffers)  # type: ignore[arg-type]
+        with run.replica.use_parameters(parameters, synced_buffers):
+            model = run.replica.inference_model
+            accuracy, test_loss, test_metrics = _evaluate_test_set(run, model, run.splits.test, group)
+        test_metrics |= _evaluate_ema(run, synced_buffers, group)
         if run.options.judge is not None:  # rank 0's exact values, so that all ranks end at the same step
-            accuracy, test_loss, test_metrics = from_first(comm, [accuracy, test_loss, test_metrics])
+            accuracy, test_loss, test_metrics = broadcast_value(comm, [accuracy, test_loss, test_metrics])
         target = run.task.target_accuracy
         if target is not None and accuracy is None and not (run.progress.history or run.options.warned or comm.rank):
-            log.warning("%s", never_reached(target, NO_CLASSES))
+            log.warning("%s", format_unreachable_target(target, NO_CLASSES_REASON))
     entry: dict[str, Any] = {
         "epoch": epoch,
         "step": cursor.step,
@@ -91,7 +96,7 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
     run.progress.history.append(entry)
     metrics.event("record" if cursor.position else "epoch", **entry)
     if run.options.evaluate not in ("end", "never"):
-        run.tell_of_evaluation(entry)
+        run.notify_evaluation(entry)
     comm.barrier()
 
 
@@ -103,65 +108,70 @@ def _log_test_metrics(record: dict[str, Any], metrics: MetricsLog) -> None:
         metrics.metrics(record["step"], {"epoch": record["epoch"], **test_values, **standard})
 
 
-def _averaged_figures(run: Run, buffers: Sequence[torch.Tensor], group: Communicator) -> dict[str, float | None]:
+def _evaluate_ema(run: RunState, buffers: Sequence[torch.Tensor], group: Communicator) -> dict[str, float | None]:
     """Return the test metrics of the averaged weights, if any, such as ``accuracy_ema``. Collective."""
     if run.setup.average is None or run.setup.loss is None or run.splits.test is None:
         return {}
-    with run.setup.average.shown(run.comm, buffers):
-        accuracy, loss, test_metrics = _test_figures(run, run.replica.answering, run.splits.test, group)
-    return {f"{name}{EMA}": value for name, value in {**test_metrics, "accuracy": accuracy, "loss": loss}.items()}
+    with run.setup.average.use_averaged_weights(run.comm, buffers):
+        accuracy, loss, test_metrics = _evaluate_test_set(run, run.replica.inference_model, run.splits.test, group)
+    return {
+        f"{name}{EMA_SUFFIX}": value for name, value in {**test_metrics, "accuracy": accuracy, "loss": loss}.items()
+    }
 
 
-def _means_of_terms(run: Run) -> dict[str, float]:
+def _compute_term_means(run: RunState) -> dict[str, float]:
     """Return the mean of each named term of the loss, over all samples since the last record. Collective."""
-    all_ranks, terms = gather(run.comm, run.progress.since.terms.sums), Terms()
-    terms.sums = added(all_ranks or [])
-    means: dict[str, float] = from_first(run.comm, terms.means())
+    all_ranks, terms = gather(run.comm, run.progress.running_loss.terms.sums), LossTerms()
+    terms.sums = merge_term_sums(all_ranks or [])
+    means: dict[str, float] = broadcast_value(run.comm, terms.compute_means())
     return means
 
 
-def _test_figures(
-    run: Run, model: torch.nn.Module, test: Dataset, group: Communicator
+def _evaluate_test_set(
+    run: RunState, model: torch.nn.Module, test: Dataset, group: Communicator
 ) -> tuple[float | None, float | None, dict[str, float | None]]:
     """Return accuracy, loss and the requested metrics."""
-    accumulator, device = Figures(run.setup.metrics) if run.setup.metrics else None, device_of(run.plan, run.comm)
-    chunk = chunk_of(run.sampler.largest)
+    accumulator, device = (
+        MetricAccumulator(run.setup.metrics) if run.setup.metrics else None,
+        get_device(run.plan, run.comm),
+    )
+    chunk = choose_chunk_size(run.sampler.largest)
     accuracy, loss = evaluate(model, run.setup.loss, test, group, device=device, chunk=chunk, figures=accumulator)
-    return accuracy, loss, accumulator.found if accumulator else {}
+    return accuracy, loss, accumulator.results if accumulator else {}
 
 
-def conclude(
-    run: Run, measured: dict[str, Any], metrics: MetricsLog, *, mean_step_s: float, trace_error: str
+def finish_run(
+    run: RunState, measured: dict[str, Any], metrics: MetricsLog, *, mean_step_s: float, trace_error: str
 ) -> RunOutcome | None:
     """Adopt the consensus parameters; return the run's outcome on rank 0, and None elsewhere. Collective."""
     comm = run.comm
     run.replica.rest()
     run.worker.finish()
-    synced_buffers = buffer_policy.agree(run.replica.places, replicas(comm), run.plan.buffers)  # type: ignore[arg-type]
+    synced_buffers = buffer_policy.synchronize_buffers(run.replica.places, get_replica_group(comm), run.plan.buffers)  # type: ignore[arg-type]
     if run.plan.buffers != "local":
-        run.replica.adopt(synced_buffers)
+        run.replica.set_buffers(synced_buffers)
     accuracy = run.progress.history[-1]["test_accuracy"] if run.progress.history else None
     test_metrics = run.progress.history[-1].get("metrics", {}) if run.progress.history else {}
     if run.options.evaluate == "end" and run.splits.test is not None:
-        model, test = run.replica.answering, run.splits.test
-        accuracy, loss, test_metrics = _test_figures(run, model, test, replicas(comm))
-        test_metrics |= _averaged_figures(run, run.replica.buffers, replicas(comm))
+        model, test = run.replica.inference_model, run.splits.test
+        accuracy, loss, test_metrics = _evaluate_test_set(run, model, test, get_replica_group(comm))
+        test_metrics |= _evaluate_ema(run, run.replica.buffers, get_replica_group(comm))
         last = run.progress.history[-1]
         last |= {"test_accuracy": accuracy, "test_loss": loss} | ({"metrics": test_metrics} if test_metrics else {})
         if test_metrics:
             _log_test_metrics(last, metrics)
         metrics.event("evaluated", **last)
-        run.tell_of_evaluation(last)
-    measured |= _figures_of_workers(
+        run.notify_evaluation(last)
+    measured |= _gather_worker_measurements(
         run, measured["step_s"], measured["step_parts_s"].wait, measured["bubble_by_worker"]
     )
-    values = together(run.setup.model.state_dict(), run.replica.blocks, run.setup.shapes, comm)
-    averaged = averaged_model(run, run.replica.buffers)
+    values = gather_state_dict(run.setup.model.state_dict(), run.replica.blocks, run.setup.shapes, comm)
+    averaged = gather_ema_state_dict(run, run.replica.buffers)
     if values is None:  # not rank 0
         return None
-    summary = _kept_summary(run)
+    summary = _load_previous_summary(run)
     if summary is None:
-        summary = summarized(run, measured | {"metrics": test_metrics}, accuracy)
+        summary = build_summary(run, measured | {"metrics": test_metrics}, accuracy)
         metrics.summary(summary)  # writes it to the run's folder
     return RunOutcome(
         summary=summary,
@@ -171,18 +181,18 @@ def conclude(
         ema=averaged,
         mean_step_s=mean_step_s,
         was_complete=run.is_at_resume_point,
-        checkpoint_error=run.checkpoints.write_error or folder_lost(run),
+        checkpoint_error=run.checkpoints.write_error or describe_missing_folder(run),
         trace_error=trace_error,
     )
 
 
-def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> dict[str, Any]:
+def build_summary(run: RunState, measured: dict[str, Any], accuracy: float | None) -> dict[str, Any]:
     """Return the content of ``summary.json``."""
     task, cursor = run.task, run.progress.cursor
     return Measurement(
         # A run's summaries name its strategy identically, even if a default has changed between two of them.
         strategy=omit_defaults("strategy", str(run.plan.strategy), parse_defaults(run.options.inherited or {})),
-        model=described(task.model),
+        model=format_spec(task.model),
         data=run.splits.name,
         workers=run.comm.size,
         transport=run.comm.transport,
@@ -196,34 +206,38 @@ def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> di
         seed=task.seed,
         train_loss=run.progress.history[-1]["train_loss"] if run.progress.history else None,
         test_accuracy=accuracy,
-        versions=versions(),
+        versions=get_versions(),
         **measured,
     ).as_dict()
 
 
-def _kept_summary(run: Run) -> dict[str, Any] | None:
+def _load_previous_summary(run: RunState) -> dict[str, Any] | None:
     """Return the old summary of a finished run that was resumed, because nothing has been measured since."""
     if run.options.out is None or not run.is_at_resume_point:
         return None
     saved = read_summary(Path(run.options.out))
     names = {f.name for f in dataclasses.fields(Measurement)}
-    if saved is None or saved.get("steps") != run.progress.cursor.step or not names - LATER <= saved.keys():
+    if (
+        saved is None
+        or saved.get("steps") != run.progress.cursor.step
+        or not names - OPTIONAL_SUMMARY_KEYS <= saved.keys()
+    ):
         return None
     return {name: saved[name] for name in names & saved.keys()}
 
 
-def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[float]) -> dict[str, Any]:
+def _gather_worker_measurements(run: RunState, step_s: Spread, wait_s: float, bubble: list[float]) -> dict[str, Any]:
     """Return the summary entries that combine the measurements of all workers. Collective.
 
     ``peak_memory_B`` is the largest resident set of any worker during the run, without GPU memory. Where workers
     do not wait for each other in every step, ``step_s`` is that of the slowest, who decides when the run ends.
     """
-    comm, staleness = run.comm, handover.whole_staleness(run)
+    comm, staleness = run.comm, handover.compute_total_staleness(run)
     updates, late = sum(staleness.values()), sum(by * times for by, times in staleness.items())
-    peaks_B = handover.whole_peak_B(run), process_memory.gpu_peak_B(device_of(run.plan, comm))
+    peaks_B = handover.compute_total_peak_B(run), process_memory.get_gpu_peak_B(get_device(run.plan, comm))
     own = [*dataclasses.astuple(step_s), *peaks_B, wait_s, updates, late, max(staleness, default=0), *bubble]
     gathered = torch.tensor([own] * comm.size, dtype=torch.float64)
-    with comm.counting("consensus"):
+    with comm.count_as("consensus"):
         comm.all_gather(gathered, [(p * len(own), (p + 1) * len(own)) for p in range(comm.size)]).wait()
     medians, lows, highs, memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T.tolist()
     slowest = Spread(*max(zip(medians, lows, highs, strict=True)))
@@ -235,22 +249,22 @@ def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[fl
         "staleness_mean": sum(all_late) / sum(all_updates) if sum(all_updates) else None,
         "staleness_max": int(max(latest)) if sum(all_updates) else None,
         "bubble_by_worker": bubbles[0] if bubbles else [],
-        **_schedule_bubbles(run.replica),
+        **_compute_schedule_bubbles(run.replica),
     }
 
 
-def _schedule_bubbles(replica: DataReplica) -> dict[str, Any]:
+def _compute_schedule_bubbles(replica: DataReplica) -> dict[str, Any]:
     """Return the theoretical pipeline bubbles, assuming equally expensive stages and no other overhead."""
     if replica.pipeline is None:
         return {}
     order = replica.pipeline.schedule
     return {
-        "bubble_of_schedule": schedule.bubble(order),
-        "bubble_of_flush": gpipe.bubble(order.ranks, order.micro_batches),
+        "bubble_of_schedule": schedule.compute_bubble_fraction(order),
+        "bubble_of_flush": gpipe.bubble_fraction(order.ranks, order.micro_batches),
     }
 
 
-def versions() -> dict[str, str]:
+def get_versions() -> dict[str, str]:
     """Return the versions and the system that a run's measurements depend on."""
     return {
         "manyhands": VERSION,

@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 import torch
 
-_TORCH = os.path.dirname(torch.__file__) + os.sep
-_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_LOOP = os.path.dirname(__file__) + os.sep
+_TORCH_DIR = os.path.dirname(torch.__file__) + os.sep
+_PACKAGE_DIR = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_USER_LOOP_DIR = os.path.dirname(__file__) + os.sep
 #: These files of the native engine pass the user's own calls on to torch.
-_PASSING_ON = tuple(os.path.join(_PACKAGE, "engines", "tape", f"{name}.py") for name in ("follower", "log"))
-_INSTALLED = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
+_FORWARDING_FILES = tuple(os.path.join(_PACKAGE_DIR, "engines", "tape", f"{name}.py") for name in ("follower", "log"))
+_INSTALLED_DIRS = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
 
 
 class CallSite(NamedTuple):
@@ -40,10 +40,10 @@ class CallSite(NamedTuple):
 def find_call_site() -> CallSite:
     """Return the site of the current call."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and _origin(frame.f_code.co_filename) == "ours":
+    while frame.f_back is not None and _classify_path(frame.f_code.co_filename) == "ours":
         frame = frame.f_back
     users: FrameType | None = frame
-    while users is not None and _origin(users.f_code.co_filename) != "user":
+    while users is not None and _classify_path(users.f_code.co_filename) != "user":
         users = users.f_back
     users = users or frame
     return CallSite(frame.f_code, frame.f_lasti, users.f_code, users.f_lasti)
@@ -52,17 +52,19 @@ def find_call_site() -> CallSite:
 def is_called_by_manyhands() -> bool:
     """Return whether the current call into torch comes from an engine or another part of the library."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _LOOP, *_PASSING_ON)):
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(
+        (_TORCH_DIR, _USER_LOOP_DIR, *_FORWARDING_FILES)
+    ):
         frame = frame.f_back
-    return frame.f_code.co_filename.startswith(_PACKAGE)
+    return frame.f_code.co_filename.startswith(_PACKAGE_DIR)
 
 
 @functools.cache
-def _origin(path: str) -> str:
+def _classify_path(path: str) -> str:
     return (
         "ours"
-        if path.startswith((_TORCH, _PACKAGE, "<frozen"))
+        if path.startswith((_TORCH_DIR, _PACKAGE_DIR, "<frozen"))
         else "installed"
-        if path.startswith(_INSTALLED)
+        if path.startswith(_INSTALLED_DIRS)
         else "user"
     )

@@ -20,7 +20,7 @@ from manyhands._internal.torch_compat import mark_stepped
 from manyhands.data.loaders import random_state
 from manyhands.errors import BadInput
 from manyhands.training.checkpoints import checkpoint, migrations, run_state
-from manyhands.training.checkpoints.compatibility import check_same_model, optimizer_name
+from manyhands.training.checkpoints.compatibility import check_same_model, format_optimizer_name
 from manyhands.training.checkpoints.schema import (
     OptimizerEntries,
     UserLoopEntries,
@@ -28,7 +28,7 @@ from manyhands.training.checkpoints.schema import (
     UserOptimizerState,
     is_from_user_loop,
 )
-from manyhands.training.json_collectives import first_decides
+from manyhands.training.json_collectives import decide_on_rank_zero
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 
@@ -46,20 +46,22 @@ def save(
     """Write a checkpoint into ``folder``; ``others`` are schedulers and the like. Collective."""
     comm, learners = coordinator.comm, coordinator.learners
     _check_prepared(coordinator, "save")
-    coordinator.meet(Event.SAVE)
+    coordinator.announce(Event.SAVE)
     states: list[UserOptimizerState] = []  # on rank 0 only
     with coordinator.local_state():
         for learner in learners:
             learner.end_passes()
-            groups = [run_state.hyperparameters(group) for group in learner.optimizer.param_groups]
-            entries = OptimizerEntries(kind=optimizer_name(learner.optimizer), options=groups, steps=learner.steps)
+            groups = [run_state.get_hyperparameters(group) for group in learner.optimizer.param_groups]
+            entries = OptimizerEntries(
+                kind=format_optimizer_name(learner.optimizer), options=groups, steps=learner.steps
+            )
             common = run_state.collect(learner.worker, learner.strategy, comm, None, device=device, since=[0, 0])
             if common is not None:
                 states.append({**entries, **common})
             if "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in others):
                 message = "the scheduler is not saved, because worker.prepare() has not got it"
                 coordinator.warn_main("scheduler", message)
-    model = _all_models(coordinator).state_dict()
+    model = _combine_models(coordinator).state_dict()
 
     def write() -> str:
         _check_folder(folder, learners[0].steps, resumed=resumed)
@@ -68,12 +70,12 @@ def save(
             loaders=[passes.state_dict() for passes in coordinator.loaders],
             others=[other.state_dict() for other in others],
             values=dict(values),
-            draws_alike=coordinator.random.are_alike,
+            draws_alike=coordinator.random.are_identical,
         )
         whole: UserLoopState = {**states[0], "loop": loop}
         return str(checkpoint.save(folder / "checkpoints", learners[0].steps, model=model, state=whole, keep=keep))
 
-    return Path(first_decides(comm, write))
+    return Path(decide_on_rank_zero(comm, write))
 
 
 def _check_folder(folder: Path, step: int, *, resumed: bool) -> None:
@@ -87,7 +89,7 @@ def _check_folder(folder: Path, step: int, *, resumed: bool) -> None:
             f"worker.save() into {folder}, which holds a run of mh.train ({newest.name}): saving there would replace "
             "its checkpoints. Choose another folder."
         )
-    if not resumed and newest > checkpoint.path_of(folder / "checkpoints", step):
+    if not resumed and newest > checkpoint.get_checkpoint_path(folder / "checkpoints", step):
         raise BadInput(
             f"worker.save() at step {step}, but {folder} holds a longer run ({newest.name}). Continue that with "
             "worker.load(), remove it, or choose another folder."
@@ -100,11 +102,11 @@ def load(
     """Continue from the newest good checkpoint in ``folder``; return the values that were saved with it. Collective."""
     comm, learners = coordinator.comm, coordinator.learners
     _check_prepared(coordinator, "load")
-    coordinator.meet(Event.LOAD)
-    loaded = run_state.load_on_all_ranks(comm, lambda: _read(folder, missing_ok=missing_ok))
+    coordinator.announce(Event.LOAD)
+    loaded = run_state.load_on_all_ranks(comm, lambda: _read_newest(folder, missing_ok=missing_ok))
     if loaded is None:
         return {}
-    model = _all_models(coordinator)
+    model = _combine_models(coordinator)
     check_same_model(model.state_dict(), loaded.model, source=loaded.path)
     if not is_from_user_loop(loaded.state):
         _load_weights_only(coordinator, loaded)
@@ -112,9 +114,13 @@ def load(
     state: UserLoopState = loaded.state
     loop = state["loop"]
     states = [state, *loop["optimizers"]]
-    saved = _contents([s["kind"] for s in states], [s["options"] for s in states], loop["loaders"], loop["others"])
+    saved = _describe_contents(
+        [s["kind"] for s in states], [s["options"] for s in states], loop["loaders"], loop["others"]
+    )
     optimizers = [learner.optimizer for learner in learners]
-    now = _contents(map(optimizer_name, optimizers), [o.param_groups for o in optimizers], coordinator.loaders, others)
+    now = _describe_contents(
+        map(format_optimizer_name, optimizers), [o.param_groups for o in optimizers], coordinator.loaders, others
+    )
     if saved != now:
         raise BadInput(
             f"The checkpoint {loaded.path} has {saved}, but this script has prepared {now}. Prepare the same in "
@@ -133,16 +139,16 @@ def load(
             if own["workers"] == comm.size and not migrations.is_same_strategy(own, learner.strategy):
                 coordinator.warn_main(
                     "strategy",
-                    f"the checkpoint was written with strategy={migrations.stored_strategies(own)[-1]}, and the script "
+                    f"the checkpoint was written with strategy={migrations.list_stored_strategies(own)[-1]}, and the script "
                     f"continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
                 )
-            learner.worker.rebase()
+            learner.worker.reset_derived_state()
             run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)
-            run_state.put_hyperparameters(learner.optimizer, own["options"])
+            run_state.set_hyperparameters(learner.optimizer, own["options"])
             learner.steps = own["steps"]
             mark_stepped(learner.optimizer)  # its scheduler may be the next to step
         for holder, stored in zip([*coordinator.loaders, *others], [*loop["loaders"], *loop["others"]], strict=True):
-            holder.load_state_dict(_with_types_of(holder.state_dict(), stored))
+            holder.load_state_dict(_restore_counters(holder.state_dict(), stored))
         comm.step = loaded.step
         coordinator.random.adopt(are_alike=are_alike)
     return dict(loop["values"])
@@ -151,10 +157,10 @@ def load(
 def _load_weights_only(coordinator: Coordinator, loaded: checkpoint.Checkpoint) -> None:
     """Load the weights of a checkpoint of `mh.train`, and log what is left out. Collective."""
     with coordinator.local_state():
-        _all_models(coordinator).load_state_dict(loaded.model)
+        _combine_models(coordinator).load_state_dict(loaded.model)
         coordinator.comm.barrier()
         for learner in coordinator.learners:
-            learner.worker.rebase()
+            learner.worker.reset_derived_state()
     coordinator.warn_main(
         f"weights of {loaded.path}",
         f"the checkpoint {loaded.path} was written by mh.train, so only its weights are loaded. Optimizers, "
@@ -162,9 +168,9 @@ def _load_weights_only(coordinator: Coordinator, loaded: checkpoint.Checkpoint) 
     )
 
 
-def _read(folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:
+def _read_newest(folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:
     """Load the newest good checkpoint in ``folder``, which may also be one checkpoint."""
-    if (folder / checkpoint.MANIFEST).exists():
+    if (folder / checkpoint.MANIFEST_FILE).exists():
         return checkpoint.load(folder.resolve())
     if any(folder.glob("checkpoints/step-*")):
         return checkpoint.load_newest(folder / "checkpoints")
@@ -176,23 +182,23 @@ def _read(folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:
     )
 
 
-def _all_models(coordinator: Coordinator) -> nn.Module:
+def _combine_models(coordinator: Coordinator) -> nn.Module:
     return coordinator.models[0] if len(coordinator.models) == 1 else nn.ModuleList(coordinator.models)
 
 
-def _contents(kinds: Iterable[str], groups: Sequence[Sized], loaders: Sized, others: Sized) -> str:
+def _describe_contents(kinds: Iterable[str], groups: Sequence[Sized], loaders: Sized, others: Sized) -> str:
     optimizers = [f"{kind} (parameter groups: {len(of)})" for kind, of in zip(kinds, groups, strict=True)]
     return f"{', '.join(optimizers)}, loaders: {len(loaders)}, schedulers and other objects: {len(others)}"
 
 
-def _with_types_of(current: Any, saved: Any) -> Any:
+def _restore_counters(current: Any, saved: Any) -> Any:
     """Return ``saved`` with a `Counter` wherever ``current`` has one: `MultiStepLR` needs it, but files hold dicts."""
     if isinstance(current, Counter):
         return Counter(saved)
     if isinstance(current, Mapping) and isinstance(saved, Mapping):
-        return {key: _with_types_of(current.get(key), value) for key, value in saved.items()}
+        return {key: _restore_counters(current.get(key), value) for key, value in saved.items()}
     if isinstance(current, list) and isinstance(saved, list) and len(current) == len(saved):
-        return list(map(_with_types_of, current, saved))
+        return list(map(_restore_counters, current, saved))
     return saved
 
 

@@ -18,29 +18,29 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import process_memory
-from manyhands.api.common.resolve_plan import machine_facts, with_equal_threads
-from manyhands.communication import transport_named
+from manyhands.api.common.resolve_plan import collect_machine_environment, equalize_threads
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
 from manyhands.interfaces import Strategy
-from manyhands.plan import Decided, Facts, Plan, server_ranks
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, count_server_ranks
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.training.rank_checks.settings import check_same_settings, describe_plan
-from manyhands.training.run import device_of
-from manyhands.user_loop.coordination.random_streams import draw_alike as draw_alike
-from manyhands.user_loop.plan import decide, options_of
-from manyhands.user_loop.run.exit_status import ScriptEnd, reason_of, status_of
+from manyhands.training.run import get_device
+from manyhands.user_loop.coordination.random_streams import broadcast_random_state as broadcast_random_state
+from manyhands.user_loop.plan import get_changed_options, resolve_loop_plan
+from manyhands.user_loop.run.exit_status import ScriptExitHook, describe_exit, get_exit_status
 from manyhands.user_loop.worker import LoopWorker
 
 log = logging.getLogger(__name__)
 
 #: After this long, a rank warns that it waits for others to join. A launcher does not report one that exits with 0.
-LATE_S = 20.0
+JOIN_WARNING_DELAY_S = 20.0
 
 
 @dataclass
-class _Process:
+class _JoinState:
     """The state of `join` in this process. It is global because a script calls `join` without arguments."""
 
     comm: Communicator | None = None  # of the worker group that runs the script
@@ -48,13 +48,13 @@ class _Process:
     worker: LoopWorker | None = None
     on_join: Callable[[], None] | None = None
     on_failure: Callable[[BaseException], None] | None = None
-    seated: bool = False  # whoever runs the script closes its worker and reports errors
+    is_managed: bool = False  # whoever runs the script closes its worker and reports errors
     failed: bool = False  # an error has closed one of several workers
     had_servers: bool = False  # ranks of the launcher have served, and so have left the script
-    end: ScriptEnd | None = None
+    end: ScriptExitHook | None = None
 
 
-_process = _Process()
+_process = _JoinState()
 
 
 def join(
@@ -74,15 +74,15 @@ def join(
 
     - ``plan``: a strategy such as ``"local(every=16)"``, or a `Plan`. ``options`` are further fields of a plan. Options
       of ``manyhands run`` replace both.
-    - ``out``: the folder for `LoopWorker.note`
+    - ``out``: the folder for `LoopWorker.log`
     - ``reduction``: whether the loss is a ``mean`` or a ``sum`` over samples; ``auto`` reads that from its graph
 
     While a worker is open, a call without arguments returns it.
     """
     requested: dict[str, Any] = (
-        options_of(plan) if isinstance(plan, Plan) else {} if plan is None else {"strategy": plan}
+        get_changed_options(plan) if isinstance(plan, Plan) else {} if plan is None else {"strategy": plan}
     )
-    if (worker := joined()) is not None:
+    if (worker := get_open_worker()) is not None:
         if requested or options or out is not None or reduction != "auto":
             raise BadInput("mh.join() with a plan, but this script has joined already. Call worker.close() first.")
         return worker
@@ -93,20 +93,20 @@ def join(
     _check_others_can_join()
     with contextlib.ExitStack() as closing:
         decided, facts, comm = (
-            _connect(requested, closing) if _process.comm is None else _in_team(requested, _process.comm)
+            _connect(requested, closing) if _process.comm is None else _resolve_in_group(requested, _process.comm)
         )
-        closing.push(lambda _, error, __: None if error is None else _fail(comm, error))
+        closing.push(lambda _, error, __: None if error is None else _announce_failure(comm, error))
         if _process.on_join is not None:
             _process.on_join()
-        if not _process.seated and comm.size > 1:
-            _watch_the_end()
+        if not _process.is_managed and comm.size > 1:
+            _install_exit_hooks()
         # The script decides where it computes, and engines do not communicate.
         settings = describe_plan(decided, ignore=("device", "engine")) | {"reduction": reduction}
         check_same_settings(settings, comm, advice="All workers have to call mh.join() with the same plan.")
-        workers = closing.enter_context(serving(comm, comm.size - decided.workers))
+        workers = closing.enter_context(run_servers(comm, comm.size - decided.workers))
         if workers is not None:
-            device, folder = device_of(decided, workers), None if out is None else Path(out)
-            draw_alike(workers, device)
+            device, folder = get_device(decided, workers), None if out is None else Path(out)
+            broadcast_random_state(workers, device)
             hooks = contextlib.ExitStack()
             hooks.enter_context(closing.pop_all())
             closing.push(hooks)
@@ -115,19 +115,19 @@ def join(
     if worker is None:
         raise SystemExit(0)  # this rank was a parameter server, and the workers are done
     _process.worker, _process.had_servers = worker, comm.size > worker.size
-    if not _process.seated and comm.size == 1:
+    if not _process.is_managed and comm.size == 1:
         atexit.unregister(_close_at_exit)
         atexit.register(_close_at_exit, os.getpid())
     return worker
 
 
-def joined() -> LoopWorker | None:
+def get_open_worker() -> LoopWorker | None:
     """Return this process's worker, or None if none is open."""
     return None if _process.worker is None or _process.worker.closed else _process.worker
 
 
 @contextlib.contextmanager
-def seated(
+def script_context(
     comm: Communicator | None,
     options: Mapping[str, Any] | None = None,
     *,
@@ -138,13 +138,15 @@ def seated(
 
     ``on_join`` is called before `join` waits for the others, and ``on_failure`` with an error that closes the worker.
     """
-    vars(_process).update(vars(_Process(comm, options or {}, None, on_join, on_failure, seated=True, end=_process.end)))
+    vars(_process).update(
+        vars(_JoinState(comm, options or {}, None, on_join, on_failure, is_managed=True, end=_process.end))
+    )
     try:
         with contextlib.ExitStack() as closing:
-            closing.push(lambda *error: None if (worker := joined()) is None else worker.__exit__(*error))
+            closing.push(lambda *error: None if (worker := get_open_worker()) is None else worker.__exit__(*error))
             yield
     finally:
-        vars(_process).update(vars(_Process(end=_process.end)))
+        vars(_process).update(vars(_JoinState(end=_process.end)))
 
 
 def has_joined() -> bool:
@@ -170,9 +172,11 @@ def _check_others_can_join() -> None:
         )
 
 
-def _in_team(requested: dict[str, Any], comm: Communicator) -> tuple[Decided, Facts, Communicator]:
+def _resolve_in_group(
+    requested: dict[str, Any], comm: Communicator
+) -> tuple[ResolvedPlan, PlanEnvironment, Communicator]:
     """Resolve the plan for the ranks that `manyhands run` has started."""
-    facts = dataclasses.replace(machine_facts(), launched=None, launcher=None, memory_B=None)
+    facts = dataclasses.replace(collect_machine_environment(), launched=None, launcher=None, memory_B=None)
     workers = _process.options.get("workers", comm.size)
     for name, started in (("workers", workers), ("transport", comm.transport)):
         if requested.get(name, started) not in (started, "auto", None):
@@ -180,10 +184,10 @@ def _in_team(requested: dict[str, Any], comm: Communicator) -> tuple[Decided, Fa
                 f"mh.join() asks for {name}={requested[name]}, but the script was started with {started}. Leave it "
                 f"out, or start the script with: manyhands run --{name} {requested[name]} SCRIPT"
             )
-    plan = decide(
+    plan = resolve_loop_plan(
         {"threads": torch.get_num_threads(), **requested, "workers": workers, "transport": comm.transport}, facts
     )
-    if server_ranks(plan) != (comm.servers or comm).size - workers:
+    if count_server_ranks(plan) != (comm.servers or comm).size - workers:
         raise BadInput(
             f"{plan.strategy} on {plan.transport} needs ranks as servers, which have to start with the workers. Name "
             f'the strategy on the command line: manyhands run --strategy "{plan.strategy}" SCRIPT'
@@ -192,12 +196,14 @@ def _in_team(requested: dict[str, Any], comm: Communicator) -> tuple[Decided, Fa
     return plan, facts, comm
 
 
-def _connect(requested: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Decided, Facts, Communicator]:
+def _connect(
+    requested: dict[str, Any], closing: contextlib.ExitStack
+) -> tuple[ResolvedPlan, PlanEnvironment, Communicator]:
     """Resolve the plan and create the communicator, for a rank that a launcher has started or for a single worker."""
-    facts = machine_facts()
+    facts = collect_machine_environment()
     if (facts.launched or 1) == 1:
         facts = dataclasses.replace(facts, launched=None, launcher=None)
-        plan = decide(
+        plan = resolve_loop_plan(
             {"threads": torch.get_num_threads(), **({} if "mesh" in requested else {"workers": 1}), **requested}, facts
         )
         if plan.workers > 1:
@@ -205,63 +211,65 @@ def _connect(requested: dict[str, Any], closing: contextlib.ExitStack) -> tuple[
                 f"mh.join() asks for {plan.workers} workers, but the script runs as a single process. Start it with: "
                 f"manyhands run --workers {plan.workers} SCRIPT"
             )
-        plan = decide(vars(plan) | {"transport": "auto"}, facts)
+        plan = resolve_loop_plan(vars(plan) | {"transport": "auto"}, facts)
         comm: Communicator = SingleCommunicator()
     else:
-        plan = decide(requested, facts)
+        plan = resolve_loop_plan(requested, facts)
         message = "manyhands: not all %d ranks have called mh.join() yet; waiting for up to %.0f s (timeout_s)"
-        reminder = threading.Timer(LATE_S, log.warning, (message, facts.launched, plan.timeout_s))
+        reminder = threading.Timer(JOIN_WARNING_DELAY_S, log.warning, (message, facts.launched, plan.timeout_s))
         reminder.start()
         try:
-            comm = transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
+            comm = get_transport(plan.transport).join_launcher(timeout_s=plan.timeout_s)
         finally:
             reminder.cancel()
             reminder.join()
         closing.callback(comm.close)
-        equal = with_equal_threads(plan, comm)
+        equal = equalize_threads(plan, comm)
         plan = plan if requested.get("threads") else equal
     if plan.threads != torch.get_num_threads():
         torch.set_num_threads(plan.threads)
     if plan.allocator == "tuned":
-        process_memory.tune()
+        process_memory.tune_allocator()
     return plan, facts, comm
 
 
-def _fail(comm: Communicator, error: BaseException) -> None:
+def _announce_failure(comm: Communicator, error: BaseException) -> None:
     """Report why this rank stops, then notify the others: when one of them exits, a launcher kills the rest."""
     _process.failed = comm.size > 1
     if _process.on_failure is not None:
         _process.on_failure(error)
-    elif not _process.seated and comm.size > 1:
+    elif not _process.is_managed and comm.size > 1:
         step = None if _process.worker is None else _process.worker.step
-        cause = error if isinstance(error, PeerLost | OutOfStep) else WorkerFailed(comm.rank, step, reason_of(error))
+        cause = (
+            error if isinstance(error, PeerLost | OutOfStep) else WorkerFailed(comm.rank, step, describe_exit(error))
+        )
         sys.stderr.write(f"manyhands: {cause}\n")
     comm.fail()
 
 
-def _watch_the_end() -> None:
+def _install_exit_hooks() -> None:
     """Close the worker at exit. A rank that has lost a peer prints only one line, so that the cause stands out."""
 
     def show(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
-        if not (isinstance(error, PeerLost) and (_process.failed or joined())):
+        if not (isinstance(error, PeerLost) and (_process.failed or get_open_worker())):
             plain_show(kind, error, traceback)
 
     if _process.end is None:
         plain_show, sys.excepthook = sys.excepthook, show
-        _process.end = ScriptEnd(_leave_launcher)
+        _process.end = ScriptExitHook(_leave_launcher)
 
 
 def _leave_launcher(error: BaseException | None) -> int | None:
     """Close the worker at exit, without waiting for others after an error; return the exit status of a failure."""
-    if (worker := joined()) is not None:
+    if (worker := get_open_worker()) is not None:
         try:
             worker.__exit__(type(error), error, None)
         except (Exception, KeyboardInterrupt) as e:
             error = error or e
-    return status_of(error) if _process.failed and error is not None else None
+    return get_exit_status(error) if _process.failed and error is not None else None
 
 
 def _close_at_exit(pid: int) -> None:
     """Close the only worker when Python ends."""
-    if (worker := joined()) is not None and pid == os.getpid():
+    if (worker := get_open_worker()) is not None and pid == os.getpid():
         worker.close()

@@ -6,55 +6,57 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.errors import InvalidPlan, Problem, UnknownName
-from manyhands.plan import Decided, Facts, Plan, resolve, strategy_from
-from manyhands.plan.partitioning import cut_of
-from manyhands.plan.shares import EQUAL
+from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, parse_strategy, resolve
+from manyhands.plan.partitioning import build_cut
+from manyhands.plan.shares import EQUAL_SHARES
 
 #: The deadline of a wait, as in torch.distributed: worker 0 may evaluate or download alone for a long time. A worker
 #: that fails or leaves is noticed without it.
-TIMEOUT_S = 1800.0
+DEFAULT_TIMEOUT_S = 1800.0
 
-_USE_TRAIN = "Use mh.train (manyhands train), whose loop does this."
+_USE_TRAIN_HINT = "Use mh.train (manyhands train), whose loop does this."
 
 
-def options_of(plan: Plan) -> dict[str, Any]:
+def get_changed_options(plan: Plan) -> dict[str, Any]:
     """Return the options in which ``plan`` differs from the default."""
     default = vars(Plan())
     return {name: value for name, value in vars(plan).items() if value != default[name]}
 
 
-def decide(options: Mapping[str, Any], facts: Facts) -> Decided:
+def resolve_loop_plan(options: Mapping[str, Any], facts: PlanEnvironment) -> ResolvedPlan:
     """Build and resolve a plan, validating all that does not depend on the optimizer. Raises `BadInput`."""
     names = [field.name for field in dataclasses.fields(Plan)]
     for name in options.keys() - names:
         raise UnknownName("option of a plan", name, names)
-    plan = Plan(**{"timeout_s": TIMEOUT_S, **options})
-    strategy = strategy_from(plan.strategy)
-    if strategy.needs_the_loop:
-        raise InvalidPlan([Problem(f"{strategy} in a user's loop", strategy.needs_the_loop, _USE_TRAIN)])
-    if plan.shard is None and strategy != strategy.with_state_shared(True):
+    plan = Plan(**{"timeout_s": DEFAULT_TIMEOUT_S, **options})
+    strategy = parse_strategy(plan.strategy)
+    if strategy.user_loop_unsupported_reason:
+        raise InvalidPlan(
+            [Problem(f"{strategy} in a user's loop", strategy.user_loop_unsupported_reason, _USE_TRAIN_HINT)]
+        )
+    if plan.shard is None and strategy != strategy.with_sharded_state(True):
         # Unless it is asked for, the update is not divided: the loop then sees whole gradients and optimizer state.
-        plan = dataclasses.replace(plan, strategy=strategy.with_state_shared(False) or strategy)
+        plan = dataclasses.replace(plan, strategy=strategy.with_sharded_state(False) or strategy)
     decided = resolve(plan, dataclasses.replace(facts, stateless=True)).plan
-    if problems := list(_problems(decided)):
+    if problems := list(_find_problems(decided)):
         raise InvalidPlan(problems)
     return decided
 
 
-def _problems(plan: Decided) -> Iterator[Problem]:
+def _find_problems(plan: ResolvedPlan) -> Iterator[Problem]:
     def make_problem(option: str, rule: str, fix: str) -> Problem:
         return Problem(f"{option}={getattr(plan, option)} in a user's loop", rule, fix)
 
-    cut = cut_of(plan)
-    if cut.needs_the_loop:
-        yield Problem(f"{cut} in a user's loop", cut.needs_the_loop, _USE_TRAIN)
-    elif cut.divides and not plan.strategy.joins_gradients:
+    cut = build_cut(plan)
+    if cut.user_loop_unsupported_reason:
+        yield Problem(f"{cut} in a user's loop", cut.user_loop_unsupported_reason, _USE_TRAIN_HINT)
+    elif cut.is_partitioned and not plan.strategy.aggregates_gradients:
         yield make_problem(
-            "strategy", "workers that hold parts of a model synchronize in each of its calls.", _USE_TRAIN
+            "strategy", "workers that hold parts of a model synchronize in each of its calls.", _USE_TRAIN_HINT
         )
-    if not transport_named(plan.transport).own_process():
+    if not get_transport(plan.transport).has_process_per_worker():
         yield make_problem("transport", "every worker runs the script in a process of its own.", "Use transport=auto.")
     if plan.precision != "float32":
         yield make_problem(
@@ -62,11 +64,11 @@ def _problems(plan: Decided) -> Iterator[Problem]:
         )
     if plan.fetchers != "auto":
         yield make_problem("fetchers", "the loop's own loader fetches samples.", "Give the DataLoader num_workers.")
-    if plan.shares != EQUAL:
-        yield make_problem("shares", "the loop's loaders divide every batch equally.", _USE_TRAIN)
+    if plan.shares != EQUAL_SHARES:
+        yield make_problem("shares", "the loop's loaders divide every batch equally.", _USE_TRAIN_HINT)
     if plan.compress == "auto":
         yield make_problem(
             "compress", "the choice is made before the model exists.", "Name a scheme, e.g. compress=int8."
         )
     if plan.engine not in ("auto", "eager", "native", "compiled"):
-        yield make_problem("engine", "such an engine computes the loss, too.", _USE_TRAIN)
+        yield make_problem("engine", "such an engine computes the loss, too.", _USE_TRAIN_HINT)

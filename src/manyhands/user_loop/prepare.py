@@ -14,26 +14,26 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import around_call, around_method, replaced
+from manyhands._internal.patching import patch_attribute, wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
 from manyhands.engines.compiled import compile_call
-from manyhands.engines.patches.operators import native_operators
-from manyhands.engines.patches.optimizer_step import native_update
+from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.optimizer_step import use_native_update
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.errors import BadInput
-from manyhands.interfaces import Partners, carried, put_down
+from manyhands.interfaces import Partners, from_wire, to_wire
 from manyhands.operators.bindings import library
 from manyhands.optim import optimizers
-from manyhands.optim.update_rules import served
-from manyhands.plan import Facts, resolve
+from manyhands.optim.update_rules import is_supported_by_server
+from manyhands.plan import PlanEnvironment, resolve
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.coordination.object_check import check_same_objects
-from manyhands.user_loop.loading.batch_tracker import DividedLoader, Divider, Passes, divided_loader
-from manyhands.user_loop.loading.prepared_loader import passes_of
+from manyhands.user_loop.loading.batch_tracker import DividedLoader, Divider, LoaderPasses, make_divided_loader
+from manyhands.user_loop.loading.prepared_loader import get_passes
 from manyhands.user_loop.step import optimizer_step, partitioned_model, whole_batch
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.learner import OptimizerDriver
 from manyhands.user_loop.step.native_steps import NativeSteps
 from manyhands.user_loop.step.unprepared import UnpreparedOptimizers
 
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 #: After this many further trainings, as in cross-validation, a warning explains how to free the earlier ones.
 MAX_TRAININGS = 2
-KEPT_MODELS = (
+KEPT_MODELS_WARNING = (
     "every prepared model stays in memory and is part of each checkpoint. To free the earlier ones, call "
     "worker.reset() before preparing the next training"
 )
@@ -54,21 +54,21 @@ class _PreparedObject(NamedTuple):
     result: Any
 
 
-class Prepared:
+class PreparedObjects:
     """The objects that a worker has prepared. Closing ``hooks`` restores them."""
 
-    def __init__(self, coordinator: Coordinator, facts: Facts, hooks: contextlib.ExitStack) -> None:
+    def __init__(self, coordinator: Coordinator, facts: PlanEnvironment, hooks: contextlib.ExitStack) -> None:
         self._coordinator = coordinator
         self._facts = facts
         self._hooks = hooks
         self._plan = coordinator.plan
         self._comm = coordinator.comm
         group = coordinator.replicas
-        self._divider = Divider(0, 1) if self._plan.strategy.whole_batch else Divider(group.rank, group.size)
+        self._divider = Divider(0, 1) if self._plan.strategy.uses_whole_batch else Divider(group.rank, group.size)
         self._results: dict[int, _PreparedObject] = {}  # by the id of the original
         self._plain_mean = coordinator.exchanges_at_once
         self._trainings = 0  # calls with a model and an optimizer after the first update
-        self._whole_batch = hooks.enter_context(whole_batch.provide(coordinator))
+        self._whole_batch = hooks.enter_context(whole_batch.provide_whole_batch(coordinator))
         #: Watches optimizers that step without being prepared.
         self.unprepared = hooks.enter_context(UnpreparedOptimizers(coordinator))
         #: Schedulers, scalers and whatever else is only saved and loaded.
@@ -87,8 +87,8 @@ class Prepared:
         return [self._results[id(x)].result if id(x) in self._results else x for x in objects]
 
     def _add_new(self, objects: Sequence[Any], example: Any) -> None:
-        kinds = [_kind(x) for x in objects]
-        self._coordinator.meet(Event.PREPARE)
+        kinds = [_classify_object(x) for x in objects]
+        self._coordinator.announce(Event.PREPARE)
         if "optimizer" in kinds:
             self.unprepared.release_models()
         check_same_objects(objects, kinds, self._comm, is_later=bool(self._coordinator.learners))
@@ -97,7 +97,7 @@ class Prepared:
         if "model" in kinds and "optimizer" in kinds and self._comm.step:
             self._trainings += 1
             if self._trainings == MAX_TRAININGS:
-                self._coordinator.warn_main("trainings", KEPT_MODELS)
+                self._coordinator.warn_main("trainings", KEPT_MODELS_WARNING)
         adders: dict[str, Callable[[Any], Any]] = {
             "model": self._add_model,
             "loader": self._add_loader,
@@ -122,15 +122,15 @@ class Prepared:
                 )
             if isinstance(module, nn.SyncBatchNorm) and self._comm.size > 1:
                 if self._whole_batch is None:
-                    raise BadInput(f"worker.prepare() of a model with {where}, but {whole_batch.UNAVAILABLE}")
+                    raise BadInput(f"worker.prepare() of a model with {where}, but {whole_batch.UNAVAILABLE_REASON}")
                 self._hooks.enter_context(self._whole_batch.synchronize(module))
             elif isinstance(module, BatchNormBase):
-                self._divider.fewest = 2  # one sample has no variance
-        with self._comm.counting("control"):
+                self._divider.min_samples = 2  # one sample has no variance
+        with self._comm.count_as("control"):
             for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
                 if self._comm.size > 1 and tensor.layout is torch.strided:
-                    self._comm.broadcast(first := carried(tensor, name)).wait()
-                    if not torch.equal(value := put_down(first, tensor), tensor):
+                    self._comm.broadcast(first := to_wire(tensor, name)).wait()
+                    if not torch.equal(value := from_wire(first, tensor), tensor):
                         tensor.data.copy_(value)
         self._coordinator.models.append(model)
         self.unprepared.note_model()
@@ -139,9 +139,9 @@ class Prepared:
     def _start_engine(self, model: nn.Module) -> None:
         engine, enter = self._plan.engine, self._hooks.enter_context
         if engine == "compiled":
-            enter(replaced(model, CALL_OVERRIDE, compile_call(plain_call(model))))
+            enter(patch_attribute(model, CALL_OVERRIDE, compile_call(plain_call(model))))
         elif engine != "eager" and call_override(model) is None:
-            enter(native_operators(model))
+            enter(use_native_operators(model))
             if self.native is not None:
                 enter(follow_model(self.native.follower, model))
 
@@ -163,18 +163,18 @@ class Prepared:
         loaders = self._coordinator.loaders
         with contextlib.suppress(TypeError, AttributeError):
             self._coordinator.losses.lengths.append(len(loader.dataset))
-        passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
-        self._coordinator.agree_on_order(passes)
+        passes = LoaderPasses(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
+        self._coordinator.broadcast_order(passes)
         loaders.append(passes)
-        return divided_loader(passes)
+        return make_divided_loader(passes)
 
     def forget(self, loader: DividedLoader) -> None:
         """Undo `add` for a loader."""
-        passes = passes_of(loader)
+        passes = get_passes(loader)
         del self._results[id(passes.loader)]
         self._coordinator.loaders.forget(passes)
 
-    def _example(self) -> Any:
+    def _get_example_input(self) -> Any:
         """Return the model's arguments from the first batch of the first loader."""
         if not self._coordinator.loaders:
             raise BadInput(
@@ -195,36 +195,38 @@ class Prepared:
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         names = list(model.state_dict())
         if coordinator.split and example is None:
-            example = self._example()
+            example = self._get_example_input()
         if self._plan.engine in ("auto", "native"):
-            enter(native_update(optimizer))
-        learner = partitioned_model.learner_for(model, optimizer, example, coordinator)
+            enter(use_native_update(optimizer))
+        learner = partitioned_model.build_driver(model, optimizer, example, coordinator)
         coordinator.add(learner)
-        enter(around_method(optimizer, "step", functools.partial(optimizer_step.step, coordinator, learner)))
+        enter(wrap_method(optimizer, "step", functools.partial(optimizer_step.run_step, coordinator, learner)))
         if self.native is not None:
             enter(follow_optimizer(self.native.follower, optimizer))
-        enter(around_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
+        enter(wrap_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
         # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
         if self._comm.size > 1 or not self._plain_mean:
-            enter(replaced(optimizer, STEP_UNSCALES, False))
+            enter(patch_attribute(optimizer, STEP_UNSCALES, False))
         if coordinator.split:
-            enter(partitioned_model.as_whole_model(learner, coordinator, names))
+            enter(partitioned_model.expose_whole_model(learner, coordinator, names))
         if coordinator.split or learner.replica.sliced:
-            enter(partitioned_model.as_whole_optimizer(learner, coordinator))
-        if not self._plan.strategy.joins_gradients:
+            enter(partitioned_model.expose_whole_optimizer(learner, coordinator))
+        if not self._plan.strategy.aggregates_gradients:
             for module in model.modules():  # the loop may call any part of the model
                 if not parameters.isdisjoint(module.parameters()):
-                    enter(around_call(module, functools.partial(self._forward, learner, module)))
+                    enter(wrap_module_call(module, functools.partial(self._forward, learner, module)))
 
     def _check_optimizer(self, optimizer: Optimizer, parameters: set[Tensor], models: Sequence[nn.Module]) -> None:
         coordinator, plan, name = self._coordinator, self._plan, type(optimizer).__name__
-        searches = isinstance(optimizer, torch.optim.LBFGS) and (self._plain_mean or not plan.strategy.joins_gradients)
+        searches = isinstance(optimizer, torch.optim.LBFGS) and (
+            self._plain_mean or not plan.strategy.aggregates_gradients
+        )
         facts = dataclasses.replace(
             self._facts,
             elementwise=optimizers.is_elementwise(optimizer),
             stateless=optimizers.is_stateless(optimizer),
-            served=served(optimizer),
-            optimizer_problem=None if searches else optimizers.gradients_problem(optimizer),
+            served=is_supported_by_server(optimizer),
+            optimizer_problem=None if searches else optimizers.find_gradient_problem(optimizer),
         )
         resolve(plan, facts)
         if coordinator.split and (len(models) != 1 or coordinator.learners):
@@ -253,18 +255,18 @@ class Prepared:
             )
 
     def _forward(
-        self, learner: Learner, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+        self, learner: OptimizerDriver, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         if module.training and torch.is_grad_enabled():
             self._coordinator.before_forward(learner)
         return call(*args, **kwargs)
 
-    def _add_param_group(self, learner: Learner, add: Callable[[Any], None], param_group: Any) -> None:
+    def _add_param_group(self, learner: OptimizerDriver, add: Callable[[Any], None], param_group: Any) -> None:
         add(param_group)
         self._coordinator.lay_out(learner)
 
 
-def _kind(x: Any) -> str:
+def _classify_object(x: Any) -> str:
     if isinstance(x, nn.Module):
         if any(map(nn.parameter.is_lazy, x.parameters())):
             raise BadInput(

@@ -11,15 +11,15 @@ from typing import Any
 
 from manyhands._internal.records import JsonRecord
 from manyhands.interfaces import Spread
-from manyhands.training.logging.step_timer import WARM_UP
+from manyhands.training.logging.step_timer import WARM_UP_STEPS
 
 #: The report covers at most this many of the latest steps.
-KEPT = 10_000
+MAX_RECORDED_STEPS = 10_000
 #: The phases of a step, as reports name them.
-PARTS = ("data", "forward and backward", "exchange", "update")
+STEP_PHASES = ("data", "forward and backward", "exchange", "update")
 
 
-def remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
+def suggest_remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
     """Suggest how to shorten the longest phase besides forward and backward, if it is over a third of the step."""
     remedies = {
         "data": "the step waits for its data, so give the DataLoader more num_workers or prepare samples beforehand",
@@ -58,12 +58,12 @@ class LoopReport(JsonRecord):
     @property
     def parts_s(self) -> dict[str, float]:
         """The seconds of each phase of a step, by its name in the report."""
-        return dict(zip(PARTS, (self.data_s, self.compute_s, self.exchange_s, self.update_s), strict=True))
+        return dict(zip(STEP_PHASES, (self.data_s, self.compute_s, self.exchange_s, self.update_s), strict=True))
 
     @property
     def advice(self) -> str:
         """One sentence that suggests how to speed up the step."""
-        if clause := remedy(self.parts_s, self.workers):
+        if clause := suggest_remedy(self.parts_s, self.workers):
             return f"{clause[0].upper()}{clause[1:]}."
         return "Most of the step is forward and backward, which more workers divide; `manyhands advise` says how well."
 
@@ -79,7 +79,7 @@ class LoopReport(JsonRecord):
 class StepTimes:
     """Accumulates the phase times of the current step, and keeps those of earlier steps."""
 
-    def __init__(self, kept: int | None = KEPT) -> None:
+    def __init__(self, kept: int | None = MAX_RECORDED_STEPS) -> None:
         self.data_s = self.exchange_s = self.update_s = 0.0
         self._rows: deque[tuple[float, ...]] = deque(maxlen=kept)
         self._began: float | None = None
@@ -94,10 +94,10 @@ class StepTimes:
         self._began = now
         self.data_s = self.exchange_s = self.update_s = 0.0
 
-    def figures(self) -> dict[str, Any]:
+    def summarize(self) -> dict[str, Any]:
         """Return the timing fields of a `LoopReport`."""
         rows = list(self._rows)
-        steps, *parts = zip(*(rows[WARM_UP:] or rows or [(0.0,) * 5]), strict=True)
+        steps, *parts = zip(*(rows[WARM_UP_STEPS:] or rows or [(0.0,) * 5]), strict=True)
         # A median would miss rare exchanges, and the waits for a loader whose processes deliver in bursts.
         means = zip(("data_s", "compute_s", "exchange_s", "update_s"), map(statistics.fmean, parts), strict=True)
-        return {"step_s": Spread.of(steps), **dict(means)}
+        return {"step_s": Spread.from_values(steps), **dict(means)}

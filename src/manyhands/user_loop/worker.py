@@ -16,39 +16,41 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.patches.clipping import native_clipping
+from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.tape import interception
 from manyhands.errors import BadInput
 from manyhands.launch.transfer.messages import decode, encode
-from manyhands.plan import Decided, Facts
-from manyhands.training.json_collectives import from_first, gather
+from manyhands.plan import PlanEnvironment, ResolvedPlan
+from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.user_loop import checkpoints
-from manyhands.user_loop.coordination.async_coordinator import OwnPace
+from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
-from manyhands.user_loop.coordination.sync_coordinator import InStep
+from manyhands.user_loop.coordination.sync_coordinator import SyncCoordinator
 from manyhands.user_loop.loading.batch_rows import join_rows
-from manyhands.user_loop.loading.batch_tracker import Fillers
-from manyhands.user_loop.losses.terms import Term
-from manyhands.user_loop.prepare import Prepared
+from manyhands.user_loop.loading.batch_tracker import FillerUsage
+from manyhands.user_loop.losses.terms import LossTerm
+from manyhands.user_loop.prepare import PreparedObjects
 from manyhands.user_loop.step.torch_hooks import (
     BackwardCall,
-    Grad,
-    around_backward,
-    around_grad,
-    around_norm,
-    before_value_clipping,
+    GradFn,
     describe_call,
+    intercept_backward,
+    intercept_grad,
+    intercept_total_norm,
+    intercept_value_clipping,
 )
-from manyhands.user_loop.step.unprepared import whole_batches_for_update_bn
+from manyhands.user_loop.step.unprepared import patch_update_bn
 from manyhands.user_loop.step_times import LoopReport
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
+@keep_old_names(agree="synchronize", first="main_first", main="is_main", note="log", start_over="reset")
 class LoopWorker:
     """One worker of a script. It closes when the script ends, or at the end of a ``with`` block.
 
@@ -58,8 +60,8 @@ class LoopWorker:
 
     def __init__(
         self,
-        plan: Decided,
-        facts: Facts,
+        plan: ResolvedPlan,
+        facts: PlanEnvironment,
         comm: Communicator,
         closing: contextlib.ExitStack,
         *,
@@ -74,7 +76,7 @@ class LoopWorker:
         #: The number of workers.
         self.size = comm.size
         #: Whether this is worker 0, which should print, log and write files.
-        self.main = comm.rank == 0
+        self.is_main = comm.rank == 0
         #: Where this worker's model and batches belong.
         self.device = torch.device(device)
         self.closed = False
@@ -85,28 +87,32 @@ class LoopWorker:
         self._reduction = reduction
         self._log: MetricsLog | None = None
         self._hooks = closing.enter_context(contextlib.ExitStack())
-        self._begin()
+        self._start_training()
 
-    def _begin(self) -> None:
+    def _start_training(self) -> None:
         plan, comm, closing = self.plan, self._comm, self._hooks
         comm.mesh, comm.step = plan.mesh, 0
-        self.coordinator = (InStep if plan.strategy.joins_gradients else OwnPace)(plan, comm, self._reduction)
-        self._prepared = Prepared(self.coordinator, self._facts, closing)
+        self.coordinator = (SyncCoordinator if plan.strategy.aggregates_gradients else AsyncCoordinator)(
+            plan, comm, self._reduction
+        )
+        self._prepared = PreparedObjects(self.coordinator, self._facts, closing)
         self._resumed_step: int | None = None
-        self._sent_before_B = self._sent_B()
-        closing.enter_context(around_backward(self.coordinator.backward))
+        self._sent_before_B = self._count_sent_B()
+        closing.enter_context(intercept_backward(self.coordinator.backward))
         if plan.engine in ("auto", "native"):
-            closing.enter_context(native_clipping())
-        closing.enter_context(around_norm(self.coordinator.norm_of))
+            closing.enter_context(use_native_clipping())
+        closing.enter_context(intercept_total_norm(self.coordinator.prepare_clipping))
         if comm.size > 1 and not self.coordinator.split:
-            closing.enter_context(around_grad(self._run_grad))
+            closing.enter_context(intercept_grad(self._run_grad))
         if comm.size > 1 and self.coordinator.exchanges_at_once:
-            closing.enter_context(before_value_clipping(functools.partial(self.coordinator.norm_of, order=2.0)))
+            closing.enter_context(
+                intercept_value_clipping(functools.partial(self.coordinator.prepare_clipping, order=2.0))
+            )
         if comm.size > 1:
-            closing.enter_context(whole_batches_for_update_bn())
+            closing.enter_context(patch_update_bn())
 
-    def _run_grad(self, call: BackwardCall, run: Grad) -> Sequence[Tensor | None]:
-        return self.coordinator.local.run_grad(call, run, self.coordinator.rows())
+    def _run_grad(self, call: BackwardCall, run: GradFn) -> Sequence[Tensor | None]:
+        return self.coordinator.local.run_grad(call, run, self.coordinator.get_batch_sizes())
 
     @overload
     def prepare(self, only: T, /, *, example: Any = None) -> T: ...
@@ -159,7 +165,7 @@ class LoopWorker:
         self._check_open("backward")
         if loss.numel() != 1:
             raise BadInput("worker.backward() takes a loss that is a single number. Reduce it with sum() or mean().")
-        declared, native = _declared_term(count, reduction), self._prepared.native
+        declared, native = _parse_declared_term(count, reduction), self._prepared.native
         if native is not None and not retain_graph and native.backward(loss, declared):
             return
         interception.settle("backward() has arguments")
@@ -187,23 +193,23 @@ class LoopWorker:
 
     def barrier(self) -> None:
         """Wait for all workers. Collective."""
-        self._meet(Event.BARRIER)
+        self._announce(Event.BARRIER)
 
     @contextlib.contextmanager
-    def first(self) -> Iterator[None]:
+    def main_first(self) -> Iterator[None]:
         """Run the block on worker 0 first, for instance to download data, and then on the others. Collective."""
         if self.coordinator.alone:
             yield
             return
-        if not self.main:
-            self._meet(Event.FIRST)
+        if not self.is_main:
+            self._announce(Event.MAIN_FIRST)
         self.coordinator.alone = True
         try:
             yield
         finally:
             self.coordinator.alone = False
-        if self.main:
-            self._meet(Event.FIRST)
+        if self.is_main:
+            self._announce(Event.MAIN_FIRST)
 
     def any(self, flag: object) -> bool:
         """Return whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
@@ -229,7 +235,7 @@ class LoopWorker:
 
     def _reduce(self, event: Event, x: T, weight: float | None) -> T:
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
-        fillers = loaders.find_fillers() if weight is None else Fillers(only=False, mixed=False)
+        fillers = loaders.find_fillers() if weight is None else FillerUsage(only=False, mixed=False)
         value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
         message = ReduceMessage(
             numel=value.numel(),
@@ -240,23 +246,23 @@ class LoopWorker:
         calls = self._gather_messages(event, message)
         if len(sizes := {int(call.numel) for call in calls}) > 1:
             raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
-        if self.main:
+        if self.is_main:
             loaders.check_same_evaluation(call.evaluation for call in calls)
-        if self.main and builtins.any(call.has_mixed_fillers for call in calls):
+        if self.is_main and builtins.any(call.has_mixed_fillers for call in calls):
             self.coordinator.warn_once(
                 "fillers",
                 "worker.sum() after a batch with too few samples for all workers: some got a copy of another's "
                 "samples, so a count over the pass is not exact. Collect one value for each sample and use "
                 "worker.gather(values), which has each sample once, or leave that loader unprepared",
             )
-        if self.main and loaders.current is None and builtins.any(call.has_only_fillers for call in calls):
+        if self.is_main and loaders.current is None and builtins.any(call.has_only_fillers for call in calls):
             self.coordinator.warn_once(
                 "only fillers",
                 "every batch of the last pass had fewer samples than there are workers, so worker.sum() leaves out the "
                 "workers that had only copies, until the next pass. For other sums use sum(worker.gather(value))",
             )
-        repeats = fillers.only or (self.plan.strategy.whole_batch and group.rank > 0)
-        with group.counting("consensus"):
+        repeats = fillers.only or (self.plan.strategy.uses_whole_batch and group.rank > 0)
+        with group.count_as("consensus"):
             group.all_reduce(value.zero_() if repeats and weight is None else value, weight=weight).wait()
         result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
         if isinstance(x, Tensor):
@@ -272,34 +278,34 @@ class LoopWorker:
         """
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
         calls = self._gather_messages(Event.GATHER, GatherMessage(loaders.identify_evaluation()))
-        if self.main:
+        if self.is_main:
             loaders.check_same_evaluation(call.evaluation for call in calls)
         ended = loaders.newest is not None and not loaders.newest.running
         filler = not ended and loaders.current is not None and not loaders.current.own
         try:
-            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), loaders.list_runs(), filler]
+            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), loaders.list_row_counts(), filler]
         except TypeError as e:
             raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
-        everybody = [own] if self.plan.strategy.whole_batch else from_first(group, gather(group, own))
+        everybody = [own] if self.plan.strategy.uses_whole_batch else broadcast_value(group, gather(group, own))
         result = join_rows(*zip(*everybody, strict=True))
         device = next((leaf.device for leaf in tree_leaves(x) if isinstance(leaf, Tensor)), None)
         return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
 
-    def agree(self) -> None:
+    def synchronize(self) -> None:
         """Give the model the consensus weights and buffers of all workers, to evaluate or save it. Collective.
 
         The end of a pass over a prepared loader does this by itself. Training continues as it would have without it.
         """
-        self._check_open("agree")
-        self.coordinator.agree()
+        self._check_open("synchronize")
+        self.coordinator.synchronize()
 
-    def _meet(self, event: Event) -> None:
+    def _announce(self, event: Event) -> None:
         self._check_open(event.name.lower())
-        self.coordinator.meet(event)
+        self.coordinator.announce(event)
 
     def _gather_messages(self, event: Event, message: MessageT) -> list[MessageT]:
         self._check_open(event.name.lower())
-        return [call for call in self.coordinator.meet(event, message=message) if call is not None]
+        return [call for call in self.coordinator.announce(event, message=message) if call is not None]
 
     # -- files and metrics -----------------------------------------------------------------------------------------
 
@@ -332,13 +338,13 @@ class LoopWorker:
         others = self._prepared.others
         values = checkpoints.load(self.coordinator, others, Path(folder), str(self.device), missing_ok=missing_ok)
         self._resumed_step = self.step or None
-        self._sent_before_B = self._sent_B()
+        self._sent_before_B = self._count_sent_B()
         return values
 
-    def note(self, **values: Any) -> None:
+    def log(self, **values: Any) -> None:
         """Log worker 0's metrics for this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
-        self._check_open("note")
-        if not self.main:
+        self._check_open("log")
+        if not self.is_main:
             return
         if self._log is None:
             if self._out is None:
@@ -352,7 +358,7 @@ class LoopWorker:
 
     def report(self) -> LoopReport:
         """Return a breakdown of this worker's step time, with advice: ``print(worker.report())``."""
-        steps, sent_B = self.step - (self._resumed_step or 0), self._sent_B() - self._sent_before_B
+        steps, sent_B = self.step - (self._resumed_step or 0), self._count_sent_B() - self._sent_before_B
         return LoopReport(
             strategy=str(self.plan.strategy),
             workers=self.size,
@@ -360,31 +366,31 @@ class LoopWorker:
             steps=self.step,
             global_batch=self.coordinator.global_batch,
             sent_B_per_step=sent_B / max(steps, 1),
-            **self.coordinator.times.figures(),
+            **self.coordinator.times.summarize(),
         )
 
-    def _sent_B(self) -> int:
+    def _count_sent_B(self) -> int:
         return sum(self._comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
 
     # -- shutdown --------------------------------------------------------------------------------------------------
 
-    def start_over(self) -> None:
+    def reset(self) -> None:
         """Synchronize the weights and release all prepared objects, to train something else. Collective."""
         if self._comm.servers is not None:
             raise BadInput(
                 f"A second training under {self.plan.strategy} on {self.plan.transport}: its servers hold the "
                 "parameters of a single one. Start the script again, or use a strategy such as synchronous or local."
             )
-        self._meet(Event.PREPARE)
-        self.coordinator.agree_now()
+        self._announce(Event.PREPARE)
+        self.coordinator.synchronize_now()
         self._comm.barrier()
         self.coordinator.leave(failed=False)
         self._hooks.close()
-        self._begin()
+        self._start_training()
 
     def forget(self, loader: Any) -> None:
         """Release a loader that `prepare` has returned, and with it its data. Collective."""
-        self._meet(Event.PREPARE)
+        self._announce(Event.PREPARE)
         self._prepared.forget(loader)
 
     def until_close(self, context: contextlib.AbstractContextManager[T]) -> T:
@@ -407,8 +413,8 @@ class LoopWorker:
             return
         try:
             self.coordinator.alone = False
-            self.coordinator.meet(Event.END)
-            self.coordinator.agree_now(at_end=True)
+            self.coordinator.announce(Event.END)
+            self.coordinator.synchronize_now(at_end=True)
             self._comm.barrier()
         except BaseException as e:
             self._abandon(e)
@@ -425,12 +431,12 @@ class LoopWorker:
             raise BadInput(f"worker.{method}() after the worker was closed. Call mh.join() again.")
 
 
-def _declared_term(count: float | Tensor | None, reduction: str | None) -> Term | None:
+def _parse_declared_term(count: float | Tensor | None, reduction: str | None) -> LossTerm | None:
     """Return the term that the arguments of `LoopWorker.backward` declare."""
     if reduction not in (None, "mean", "sum"):
         raise BadInput(f"worker.backward(reduction={reduction!r}): a loss is a 'mean' or a 'sum' over samples.")
     if count is None:
-        return None if reduction is None else Term("sum" if reduction == "sum" else "samples")
+        return None if reduction is None else LossTerm("sum" if reduction == "sum" else "samples")
     if reduction == "sum":
         raise BadInput("worker.backward() with count and reduction='sum': only a mean has a count. Give one of them.")
     try:
@@ -439,4 +445,4 @@ def _declared_term(count: float | Tensor | None, reduction: str | None) -> Term 
         size = math.nan
     if not 0 <= size < math.inf:
         raise BadInput(f"worker.backward(count={count!r}): it is the number of values in the mean, 0 or more.")
-    return Term("mean", size)
+    return LossTerm("mean", size)

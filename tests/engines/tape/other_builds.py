@@ -31,10 +31,10 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
-    patch.setattr(library, "_able", lambda: [config.option.host_build])
+    patch.setattr(library, "_list_runnable_builds", lambda: [config.option.host_build])
     library._search.cache_clear()
     if library.load() is None:
-        raise pytest.UsageError(library.missing())
+        raise pytest.UsageError(library.explain_missing())
     command = shlex.split(config.option.driver)
     patch.setattr(program, "assemble", lambda code, threads: functools.partial(run_in_driver, command, code, threads))
 

@@ -6,10 +6,10 @@ import torch
 from manyhands.engines.tape import rules
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import buffers_of, flatten
+from manyhands.engines.tape.ir import flatten, get_buffers
 from manyhands.engines.tape.layout import arrange_feature_maps
-from manyhands.engines.tape.program import Program
-from manyhands.engines.tape.recorder import Recorder
+from manyhands.engines.tape.program import NativeProgram
+from manyhands.engines.tape.recorder import AtenRecorder
 from manyhands.operators.bindings import library
 
 needs_library = pytest.mark.skipif(library.load() is None, reason="there is no native library")
@@ -44,14 +44,14 @@ class Recorded:
     def __init__(self, function, tensors, *, threads=1, channels_last=True):
         self.seeds = draw_seeds(function, tensors)
         self.tensors = [copy_of(x) for x in tensors]
-        with Recorder() as recorder:
+        with AtenRecorder() as recorder:
             results = differentiate(function, self.tensors, self.seeds)
         self.views = [recorder.view_of(y) for y in results]
         builder = Builder(threads)
-        code = arrange_feature_maps(recorder.code, buffers_of(self.views)) if channels_last else recorder.code
+        code = arrange_feature_maps(recorder.code, get_buffers(self.views)) if channels_last else recorder.code
         rules.lower(code, builder)
         self.arena = Arena()
-        self.program = Program(builder.code, self.arena, kept=buffers_of(self.views), threads=threads)
+        self.program = NativeProgram(builder.code, self.arena, kept=get_buffers(self.views), threads=threads)
 
     def __call__(self, *tensors):
         for own, x in zip(self.tensors, tensors, strict=True):

@@ -345,7 +345,7 @@ def differentiates_from_outside(model, x, y, step, kept):
 def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason):
     report = assert_as_torch(compute)
     assert any(reason in found for found in report.torch_steps), report
-    assert not kernels.is_watched()
+    assert not kernels.is_torch_tracing()
 
 
 @pytest.mark.parametrize(
@@ -376,8 +376,8 @@ def test_each_frequent_length_gets_a_program():
 
 
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
-    logs, log_class = [], follower.Log
-    monkeypatch.setattr(follower, "Log", lambda: logs.append(None) or log_class())
+    logs, log_class = [], follower.CallLog
+    monkeypatch.setattr(follower, "CallLog", lambda: logs.append(None) or log_class())
     train(lists_tensors, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
 
@@ -399,7 +399,7 @@ def test_a_loop_goes_on_after_an_interrupt_in_backward(monkeypatch, method):
     with mh.accelerate(model) as acceleration:
         loss = model(torch.randn(4, 9)).square().mean()
         with monkeypatch.context() as patch:
-            patch.setattr(replay.Replay, method, interrupt)
+            patch.setattr(replay.TapeReplay, method, interrupt)
             with pytest.raises(KeyboardInterrupt):
                 loss.backward()
         assert loss.item() > 0
@@ -433,8 +433,10 @@ def test_a_smooth_model_is_held_to_the_tight_tolerance(monkeypatch):
 
 
 def test_steps_1_2_4_8_are_compared_with_torch(monkeypatch):
-    compared, compare = [], replay.Replay._compare
-    monkeypatch.setattr(replay.Replay, "_compare", lambda self, x: compared.append(self.uses + 1) or compare(self, x))
+    compared, compare = [], replay.TapeReplay._compare
+    monkeypatch.setattr(
+        replay.TapeReplay, "_compare", lambda self, x: compared.append(self.uses + 1) or compare(self, x)
+    )
     train(plain, accelerates=True, steps=20)
     assert compared == [1, 2, 4, 8, 16]
 
@@ -529,8 +531,8 @@ def test_episodes_of_varying_lengths_soon_stop_being_logged(monkeypatch):
     def compute(model, x, y, step, kept):
         return sum(model[0](x).tanh().mean() for _ in range(1 + step))
 
-    logs, finish = [], follower.Log.finish
-    monkeypatch.setattr(follower.Log, "finish", lambda *args: logs.append(None) or finish(*args))
+    logs, finish = [], follower.CallLog.finish
+    monkeypatch.setattr(follower.CallLog, "finish", lambda *args: logs.append(None) or finish(*args))
     assert assert_as_torch(compute, steps=30).programs == store.MAX_UNUSED
     assert len(logs) < 10
 

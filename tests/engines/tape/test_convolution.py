@@ -52,7 +52,7 @@ LAYERS = {
             (44, 1, size, size),
             {"padding": size // 2, "stride": stride, "groups": 44},
         )
-        for size, stride in sorted(scheduling.CHANNELWISE)
+        for size, stride in sorted(scheduling.CHANNELWISE_KERNELS)
     },
 }
 
@@ -66,14 +66,14 @@ def test_layer_matches_float64(name):
 
 def force_choice(patch, pick):
     """Let ``pick`` take one of all choices, and divide even the smallest layer among threads."""
-    usual = scheduling.choose
+    usual = scheduling.choose_kernel
 
     def choose(problem, which):
         if problem.groups > 1 and problem.inputs == problem.outputs == 1:
             return usual(problem, which)
         return pick(list(scheduling.list_choices(problem, which)))
 
-    patch.setattr(scheduling, "choose", choose)
+    patch.setattr(scheduling, "choose_kernel", choose)
     patch.setattr(convolution, "MIN_PARALLEL_FLOPS", 0)
 
 

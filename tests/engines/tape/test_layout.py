@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import operator_name
-from manyhands.engines.tape.ir import View, buffers_of
-from manyhands.engines.tape.layout import Planes, arrange_feature_maps
-from manyhands.engines.tape.recorder import Recorder
+from manyhands.engines.tape.ir import View, get_buffers
+from manyhands.engines.tape.layout import FeatureMapLayout, arrange_feature_maps
+from manyhands.engines.tape.recorder import AtenRecorder
 from tests.engines.tape.programs import Recorded, copy_of, differentiate, draw_seeds, needs_library
 
 pytestmark = needs_library
@@ -73,9 +73,9 @@ def between_convolutions(function):
 def test_channels_stay_last_between_convolutions(name):
     network, tensors = between_convolutions(KEEPING[name])
     seeds = draw_seeds(network, tensors)
-    with Recorder() as recorder:
+    with AtenRecorder() as recorder:
         results = differentiate(network, tensors, seeds)
-    code = arrange_feature_maps(recorder.code, buffers_of(map(recorder.view_of, results)))
+    code = arrange_feature_maps(recorder.code, get_buffers(map(recorder.view_of, results)))
     views = [x for call in code for x in call.results if x is not None and x.shape[:2] == (2, 8) and x.size > 16]
     assert len(views) >= 2
     assert all(view.stride[1] == 1 for view in views)
@@ -97,7 +97,7 @@ def test_values_and_aliasing_do_not_change(name):
 def test_a_transposed_view_has_the_same_elements(dims, offset):
     numbers = torch.arange(17 * 12.0)
     view = View(View.of(numbers).buffer, offset, tuple(size for size, _ in dims), tuple(step for _, step in dims))
-    moved = Planes(channels=3, pixels=4).transpose(view)
+    moved = FeatureMapLayout(channels=3, pixels=4).transpose(view)
     if moved is None:
         assert any(size > 1 and step % 12 for size, step in dims)
     else:

@@ -77,12 +77,16 @@ def test_kernels_are_right_on_aarch64(cache):
         pytest.skip(f"{CROSS_COMPILER} or {EMULATOR} is missing; see the head of this file")
     driver = compile_driver([CROSS_COMPILER], ["-Werror"], cache.mkdir("aarch64"))
     root = find_file([CROSS_COMPILER], "libc.so.6").parents[1]
-    assert_kernel_tests_pass([EMULATOR, "-L", root, driver], "neon" if library.name() == "neon" else "avx2")
+    assert_kernel_tests_pass(
+        [EMULATOR, "-L", root, driver], "neon" if library.get_instruction_set() == "neon" else "avx2"
+    )
 
 
 def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache):
     compiler = build.compiler()
     if compiler is None or not (find_file(compiler, "libasan.so") and find_file(compiler, "libubsan.so")):
         pytest.skip("there is no C++ compiler with AddressSanitizer and UBSan")
-    driver = compile_driver(compiler, [*build.targets()[library.name()], *SANITIZERS], cache.mkdir("sanitizers"))
-    assert_kernel_tests_pass([driver], library.name())
+    driver = compile_driver(
+        compiler, [*build.targets()[library.get_instruction_set()], *SANITIZERS], cache.mkdir("sanitizers")
+    )
+    assert_kernel_tests_pass([driver], library.get_instruction_set())

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import Pause, View
-from manyhands.engines.tape.program import Program
+from manyhands.engines.tape.ir import PauseInstruction, View
+from manyhands.engines.tape.program import NativeProgram
 from tests.engines.tape.programs import Recorded, assert_lowered, copy_of, needs_library
 from tests.engines.tape.test_elementwise import draw
 
@@ -145,7 +145,7 @@ def test_operand_that_overlaps_the_result_is_read_first():
     builder = Builder(1)
     view = View.of(x)
     builder.assign(view.narrow(0, 1, 2999), view.narrow(0, 0, 2999) * 2)
-    Program(builder.code, Arena(), kept=[], threads=1).run(0)
+    NativeProgram(builder.code, Arena(), kept=[], threads=1).run(0)
     assert torch.equal(x[1:], torch.arange(2999.0) * 2)
 
 
@@ -154,9 +154,9 @@ def test_nothing_moves_across_a_pause():
     builder = Builder(1)
     early = builder.assign(View.new((8,)), View.of(x) + 1)
     filled = builder.assign(View.new((8,)), 5)
-    builder.code.append(Pause({early.buffer, filled.buffer}, set()))
+    builder.code.append(PauseInstruction({early.buffer, filled.buffer}, set()))
     builder.assign(early, early * filled)
-    program = Program(builder.code, Arena(), kept=[early.buffer], threads=1)
+    program = NativeProgram(builder.code, Arena(), kept=[early.buffer], threads=1)
     program.run(0)
     assert (early.to_tensor().tolist(), filled.to_tensor().tolist()) == ([2] * 8, [5] * 8)
     program.run(1)

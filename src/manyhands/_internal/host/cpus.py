@@ -6,24 +6,24 @@ import contextlib
 import math
 import os
 
-from manyhands._internal.host.quota import own_quota
+from manyhands._internal.host.quota import get_cpu_quota
 
 
-def affinity() -> int:
+def count_allowed_cores() -> int:
     """Return the number of cores that the system lets this process run on."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def cores() -> int:
+def count_usable_cores() -> int:
     """Return the number of cores that this process can keep busy: its affinity, or a container's quota if lower.
 
     A fraction of a core counts as one: 1.5 cores are enough for two workers that sometimes wait.
     """
-    quota = own_quota()
-    return affinity() if quota is None else max(1, min(affinity(), math.ceil(quota)))
+    quota = get_cpu_quota()
+    return count_allowed_cores() if quota is None else max(1, min(count_allowed_cores(), math.ceil(quota)))
 
 
-def load_average() -> float:
+def get_load_average() -> float:
     """Return the machine's load in the last minute; 0 if the system does not report it."""
     with contextlib.suppress(OSError, AttributeError):
         return os.getloadavg()[0]

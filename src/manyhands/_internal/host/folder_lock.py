@@ -21,7 +21,7 @@ from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
 
-LOCK = ".lock"
+LOCK_FILE = ".lock"
 
 
 class FolderLock:
@@ -32,8 +32,8 @@ class FolderLock:
     """
 
     def __init__(self, folder: Path, owner: str) -> None:
-        self._path = folder / LOCK
-        self._fd = _opened_and_locked(self._path, owner)
+        self._path = folder / LOCK_FILE
+        self._fd = _open_and_lock(self._path, owner)
         # A process that is forked from this one would hold the lock, too, and may outlive it.
         util.register_after_fork(self, FolderLock._close)
         with contextlib.suppress(OSError):  # a full disk: the name is only there for the message
@@ -59,24 +59,24 @@ class FolderLock:
 def check_free(folder: Path, owner: str) -> None:
     """Raise `BadInput` if another process writes to ``folder``; changes nothing there."""
     with contextlib.suppress(OSError):
-        fd = os.open(folder / LOCK, os.O_RDONLY)
+        fd = os.open(folder / LOCK_FILE, os.O_RDONLY)
         try:
             lock(fd, shared=True)
         except OSError as e:
             if e.errno in HELD_ERRORS:
-                raise _in_use_error(fd, folder, owner) from None
+                raise _make_in_use_error(fd, folder, owner) from None
         finally:
             os.close(fd)
 
 
-def _opened_and_locked(path: Path, owner: str) -> int:
+def _open_and_lock(path: Path, owner: str) -> int:
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             lock(fd)
         except OSError as e:
             if e.errno in HELD_ERRORS:
-                error = _in_use_error(fd, path.parent, owner)
+                error = _make_in_use_error(fd, path.parent, owner)
                 os.close(fd)
                 raise error from None
             log.warning(
@@ -99,7 +99,7 @@ def _is_file_at(fd: int, path: Path) -> bool:
         return False
 
 
-def _in_use_error(fd: int, folder: Path, owner: str) -> BadInput:
+def _make_in_use_error(fd: int, folder: Path, owner: str) -> BadInput:
     holder = os.read(fd, 300).decode(errors="replace").strip() or "another process"
     return BadInput(
         f"{owner} folder {folder} is in use by {holder}: only one process may write there at a time. "

@@ -17,7 +17,7 @@ import sys
 
 _SYS_FUTEX = {"x86_64": 202, "aarch64": 98}.get(platform.machine())
 _WAIT, _WAKE = 0, 1
-_EVERYONE = 2**31 - 1
+_ALL_WAITERS = 2**31 - 1
 
 #: x86-64 never reorders a store with an earlier store nor a load with an earlier load. The protocols here rely on that
 #: and on `fence`. On weakly ordered processors they have not been proven, so the shared transport is unavailable there.
@@ -30,7 +30,7 @@ class _Timespec(ctypes.Structure):
     _fields_ = (("tv_sec", ctypes.c_long), ("tv_nsec", ctypes.c_long))
 
 
-def timespec(seconds: float) -> _Timespec:
+def make_timespec(seconds: float) -> _Timespec:
     """Convert seconds to a C ``timespec``."""
     full_seconds = int(seconds)
     return _Timespec(full_seconds, int((seconds - full_seconds) * 1e9))
@@ -53,7 +53,7 @@ def fence() -> int:
     return core
 
 
-def give_way() -> int:
+def yield_core() -> int:
     """Yield the core to another runnable process, then issue a `fence`."""
     _yield()
     return fence()
@@ -72,9 +72,9 @@ def wait(address: int, expected: int, seconds: float) -> None:
     """Sleep while the 32-bit word at ``address`` equals ``expected``, for at most ``seconds``."""
     word = ctypes.c_void_p(address)
     value = ctypes.c_uint32(expected & 0xFFFFFFFF)
-    _syscall(_SYS_FUTEX, word, _WAIT, value, ctypes.byref(timespec(seconds)), None, 0)
+    _syscall(_SYS_FUTEX, word, _WAIT, value, ctypes.byref(make_timespec(seconds)), None, 0)
 
 
 def wake(address: int) -> None:
     """Wake every process asleep on the word at ``address``."""
-    _syscall(_SYS_FUTEX, ctypes.c_void_p(address), _WAKE, _EVERYONE, None, None, 0)
+    _syscall(_SYS_FUTEX, ctypes.c_void_p(address), _WAKE, _ALL_WAITERS, None, None, 0)

@@ -6,7 +6,7 @@ import os
 import tempfile
 
 
-def refusal() -> str | None:
+def find_memfd_error() -> str | None:
     """Return why ``memfd_create`` does not work here, or None. A sandbox may forbid it, so it is tried."""
     try:
         os.close(os.memfd_create("manyhands-trial"))
@@ -19,7 +19,7 @@ def refusal() -> str | None:
 
 def create(label: str) -> int:
     """Create an anonymous file, in memory if possible, else in the temporary directory; return its descriptor."""
-    if refusal() is None:
+    if find_memfd_error() is None:
         return os.memfd_create(label, os.MFD_CLOEXEC)
     with tempfile.TemporaryFile(prefix=label) as file:
         return os.dup(file.fileno())

@@ -23,61 +23,61 @@ Allocator = Literal["tuned", "plain"]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
 #: mallopt rejects a larger mmap threshold than half a heap (HEAP_MAX_SIZE / 2 in glibc's malloc/arena.c).
-_SETTINGS = (
+_MALLOPT_SETTINGS = (
     (_M_MMAP_THRESHOLD, 32 * 2**20),
     (_M_MMAP_MAX, 0),
     (_M_TRIM_THRESHOLD, 2**31 - 1),
     (_M_TOP_PAD, 16 * 2**20),
 )
 
-_PROCESS = Path("/proc/self")
+_PROC_SELF = Path("/proc/self")
 
 
-def tune() -> bool:
+def tune_allocator() -> bool:
     """Apply the settings to this process; False if the C library is not glibc. Call it before the first tensor."""
     if sys.platform != "linux":
         return False
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "mallopt") or not hasattr(libc, "gnu_get_libc_version"):
         return False
-    return all(libc.mallopt(name, value) == 1 for name, value in _SETTINGS)
+    return all(libc.mallopt(name, value) == 1 for name, value in _MALLOPT_SETTINGS)
 
 
-def give_back() -> None:
+def trim_heap() -> None:
     """Return the heap's free memory to the kernel, e.g. what it took to build a model."""
     if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)
 
 
-def forget_peak() -> None:
+def reset_peak() -> None:
     """Restart the peaks from what is held now: the current GPU's, and the host's if Linux allows it."""
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.reset_peak_memory_stats()
     with contextlib.suppress(OSError):
-        (_PROCESS / "clear_refs").write_text("5")
+        (_PROC_SELF / "clear_refs").write_text("5")
 
 
-def gpu_peak_B(device: str) -> int:
-    """Return the most bytes of tensors on ``device`` since `forget_peak`; 0 for the CPU."""
+def get_gpu_peak_B(device: str) -> int:
+    """Return the most bytes of tensors on ``device`` since `reset_peak`; 0 for the CPU."""
     return 0 if device == "cpu" else torch.cuda.max_memory_allocated(device)
 
 
 def _read_status_B(field: str) -> int | None:
     """Return a size from Linux's status file of this process; None if it is not there."""
     with contextlib.suppress(OSError, ValueError, IndexError):
-        for line in (_PROCESS / "status").read_text(encoding="ascii").splitlines():
+        for line in (_PROC_SELF / "status").read_text(encoding="ascii").splitlines():
             if line.startswith(f"{field}:"):
                 return int(line.split()[1]) * 1024
     return None
 
 
-def resident_B() -> int:
+def get_resident_B() -> int:
     """Return the resident bytes of this process; 0 if the system does not report them."""
     return _read_status_B("VmRSS") or 0
 
 
-def peak_B() -> int:
-    """Return the largest resident set since `forget_peak`, or since the process began if that is unknown."""
+def get_peak_B() -> int:
+    """Return the largest resident set since `reset_peak`, or since the process began if that is unknown."""
     if (high_water_B := _read_status_B("VmHWM")) is not None:
         return high_water_B
     if sys.platform == "win32":

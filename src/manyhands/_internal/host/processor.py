@@ -8,11 +8,11 @@ import re
 from pathlib import Path
 
 #: Assumed where the system does not report it: the second-level cache of most server cores since 2017.
-USUAL_CACHE_B = 2**20
+DEFAULT_L2_CACHE_B = 2**20
 
 
 @functools.cache
-def processor() -> str:
+def get_processor_name() -> str:
     """Return the processor's name."""
     try:
         match = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
@@ -22,9 +22,9 @@ def processor() -> str:
 
 
 @functools.cache
-def cache_B() -> int:
+def get_l2_cache_B() -> int:
     """Return the size of a core's second-level cache."""
     try:
         return 1024 * int(Path("/sys/devices/system/cpu/cpu0/cache/index2/size").read_text().strip().removesuffix("K"))
     except (OSError, ValueError):
-        return USUAL_CACHE_B
+        return DEFAULT_L2_CACHE_B

@@ -14,39 +14,39 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-_ROOT = Path("/sys/fs/cgroup")
-_OWN = Path("/proc/self/cgroup")
+_CGROUP_ROOT = Path("/sys/fs/cgroup")
+_PROC_CGROUP = Path("/proc/self/cgroup")
 #: Version 1 writes "no limit" as the last page below 2**63.
 _UNLIMITED_B = 2**62
 #: The file is missing, or holds the word "max".
-_NO_LIMIT = (OSError, ValueError, ZeroDivisionError)
+_NO_LIMIT_ERRORS = (OSError, ValueError, ZeroDivisionError)
 
 
-def cpu_quota(root: Path = _ROOT, own: Path = _OWN) -> float | None:
+def read_cpu_quota(root: Path = _CGROUP_ROOT, own: Path = _PROC_CGROUP) -> float | None:
     """Return how many cores' worth of time the control groups allow; None if no limit is set or visible."""
     quotas = []
-    for group in _groups("cpu", root, own):
-        with contextlib.suppress(*_NO_LIMIT):
+    for group in _iter_cgroups("cpu", root, own):
+        with contextlib.suppress(*_NO_LIMIT_ERRORS):
             quota_us, period_us = (group / "cpu.max").read_text().split()
             quotas.append(int(quota_us) / int(period_us))
-        with contextlib.suppress(*_NO_LIMIT):
+        with contextlib.suppress(*_NO_LIMIT_ERRORS):
             quotas.append(
                 int((group / "cpu.cfs_quota_us").read_text()) / int((group / "cpu.cfs_period_us").read_text())
             )
     return min((quota for quota in quotas if quota > 0), default=None)
 
 
-def memory_limit_B(root: Path = _ROOT, own: Path = _OWN) -> int | None:
+def read_memory_limit_B(root: Path = _CGROUP_ROOT, own: Path = _PROC_CGROUP) -> int | None:
     """Return the memory above which the control groups kill or stall a process; None if no limit is set or visible."""
     limits_B = []
-    for group in _groups("memory", root, own):
+    for group in _iter_cgroups("memory", root, own):
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-            with contextlib.suppress(*_NO_LIMIT):
+            with contextlib.suppress(*_NO_LIMIT_ERRORS):
                 limits_B.append(int((group / name).read_text()))
     return min((limit_B for limit_B in limits_B if 0 < limit_B < _UNLIMITED_B), default=None)
 
 
-def _groups(controller: str, root: Path, own: Path) -> Iterator[Path]:
+def _iter_cgroups(controller: str, root: Path, own: Path) -> Iterator[Path]:
     """Yield the folders of this process's cgroups and their ancestors; a container may see its own as the root."""
     paths = {"": "/", controller: "/"}  # version 2 names no controller
     with contextlib.suppress(OSError, ValueError):
@@ -59,31 +59,35 @@ def _groups(controller: str, root: Path, own: Path) -> Iterator[Path]:
 
 
 @functools.cache
-def own_quota() -> float | None:
-    """Return this process's `cpu_quota`, cached: it is needed often, and a container keeps its quota."""
-    return cpu_quota()
+def get_cpu_quota() -> float | None:
+    """Return this process's `read_cpu_quota`, cached: it is needed often, and a container keeps its quota."""
+    return read_cpu_quota()
 
 
 @functools.cache
-def usable_memory_B() -> int | None:
-    """Return the machine's memory, or `memory_limit_B` if that is lower; None if both are unknown. Cached."""
-    sizes_B = [memory_limit_B()]
+def get_usable_memory_B() -> int | None:
+    """Return the machine's memory, or `read_memory_limit_B` if that is lower; None if both are unknown. Cached."""
+    sizes_B = [read_memory_limit_B()]
     with contextlib.suppress(AttributeError, OSError, ValueError):
         sizes_B.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
     return min(filter(None, sizes_B), default=None)
 
 
-class Room(NamedTuple):
+class FileSystemSpace(NamedTuple):
     """The size of a file system, and how much of it is free."""
 
     total_B: int
     free_B: int
 
 
-def shm_room() -> Room | None:
+def get_shm_space() -> FileSystemSpace | None:
     """Return the space in ``/dev/shm``; None if there is no such folder, or it has no limit."""
     try:
         status = os.statvfs("/dev/shm")
     except (AttributeError, OSError):
         return None
-    return Room(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize) if status.f_blocks else None
+    return (
+        FileSystemSpace(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize)
+        if status.f_blocks
+        else None
+    )

@@ -14,33 +14,33 @@ from multiprocessing import util
 from manyhands.errors import BadInput
 
 #: The size of ``sun_path`` without its final zero.
-LONGEST_B = 107 if sys.platform == "linux" else 103
+MAX_SOCKET_PATH_B = 107 if sys.platform == "linux" else 103
 #: Where sockets go if the temporary directory's path is too long.
-SHORT_PLACES = ("/tmp", "/var/tmp", "/dev/shm")
+FALLBACK_DIRS = ("/tmp", "/var/tmp", "/dev/shm")
 #: The longest suffix added to a directory: a worker group's folder and socket. Multiprocessing adds two bytes less.
-_ADDED_B = len("/manyhands-4194304-12345678/socket")
+_MAX_SUFFIX_B = len("/manyhands-4194304-12345678/socket")
 
 
-def place() -> str:
+def find_socket_dir() -> str:
     """Return the directory in which to make a private folder for sockets."""
     usual = tempfile.gettempdir()
-    for folder in (usual, *SHORT_PLACES):
+    for folder in (usual, *FALLBACK_DIRS):
         if _is_short(folder) and os.access(folder, os.W_OK | os.X_OK):
             return folder
     raise BadInput(
         f"TMPDIR={usual}: processes connect through a socket in it, so it must be writable and have at most "
-        f"{LONGEST_B - _ADDED_B} bytes; {', '.join(SHORT_PLACES)} cannot be written instead. Set a shorter TMPDIR."
+        f"{MAX_SOCKET_PATH_B - _MAX_SUFFIX_B} bytes; {', '.join(FALLBACK_DIRS)} cannot be written instead. Set a shorter TMPDIR."
     )
 
 
 def shorten_for_multiprocessing() -> None:
-    """Give multiprocessing a folder in `place` if its own is too long. Children inherit it; it is removed at exit."""
+    """Give multiprocessing a folder in `find_socket_dir` if its own is too long. Children inherit it; it is removed at exit."""
     config = vars(multiprocessing.current_process())["_config"]
     current = os.path.dirname(config.get("tempdir") or "") or tempfile.gettempdir()
     if sys.platform == "win32" or _is_short(current):  # Windows uses named pipes
         return
     usual = tempfile.tempdir
-    tempfile.tempdir = place()
+    tempfile.tempdir = find_socket_dir()
     try:
         config.pop("tempdir", None)
         util.get_temp_dir()
@@ -49,4 +49,4 @@ def shorten_for_multiprocessing() -> None:
 
 
 def _is_short(folder: str) -> bool:
-    return len(os.fsencode(folder)) + _ADDED_B <= LONGEST_B
+    return len(os.fsencode(folder)) + _MAX_SUFFIX_B <= MAX_SOCKET_PATH_B

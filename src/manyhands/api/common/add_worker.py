@@ -14,35 +14,35 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.api.common.resolve_plan import Decision, log, resolved
+from manyhands.api.common.resolve_plan import PlanResolver, log, resolve_for_machine
 from manyhands.api.common.run_workers import launch_run
-from manyhands.communication import transport_named
-from manyhands.data.stream import Stream
+from manyhands.communication import get_transport
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.launch.add_worker_requests import Inbox, open_inbox
-from manyhands.launch.groups.base import Team
-from manyhands.plan import Decided, Plan
-from manyhands.plan.partitioning import cut_of
-from manyhands.plan.shares import check_for_stream, proportions
+from manyhands.launch.add_worker_requests import JoinRequestInbox, open_inbox
+from manyhands.launch.groups.base import WorkerGroup
+from manyhands.plan import Plan, ResolvedPlan
+from manyhands.plan.partitioning import build_cut
+from manyhands.plan.shares import check_stream_shares, parse_proportions
 from manyhands.training.job import TrainRequest
-from manyhands.training.partitioning import rehearsed
-from manyhands.training.results import PAUSED, TAKEN_OVER, Handover, JoinRejected, RunOutcome
-from manyhands.training.run import Options
+from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.results import PAUSED, TAKEN_OVER, JoinRejected, RunHandover, RunOutcome
+from manyhands.training.run import RunOptions
 from manyhands.training.sampling import batchnorm_min_batch
 
-RESUME = "End the run with Ctrl-C, and continue it with --resume --workers N."
+RESUME_ADVICE = "End the run with Ctrl-C, and continue it with --resume --workers N."
 
 
 def run_with_joins(
-    decision: Decision, options: Options, *, callbacks: Sequence[Any], plan_file: Callable[[], str]
+    decision: PlanResolver, options: RunOptions, *, callbacks: Sequence[Any], plan_file: Callable[[], str]
 ) -> RunOutcome:
     """Launch the run, and again on a new worker group whenever a worker joins; ``decision`` then has the last plan."""
     with contextlib.ExitStack() as stack:
         growth = None
         if options.out is not None:
-            reason = refusal(decision.plan, traced=options.trace is not None)
+            reason = find_join_problem(decision.plan, traced=options.trace is not None)
             inbox = stack.enter_context(open_inbox(Path(options.out), reason))
-            growth = None if reason else Growth(decision, inbox)
+            growth = None if reason else JoinSupervisor(decision, inbox)
         while True:
             request = TrainRequest(decision.task, decision.plan, callbacks)
             try:
@@ -51,7 +51,7 @@ def run_with_joins(
                 if growth is None or not growth.fall_back(e):
                     raise
             else:
-                if not isinstance(result, Handover):
+                if not isinstance(result, RunHandover):
                     return result
                 assert growth is not None
                 growth.grow(result)
@@ -59,35 +59,35 @@ def run_with_joins(
             options = dataclasses.replace(options, described=plan_file())
 
 
-def refusal(plan: Decided, *, traced: bool) -> str:
+def find_join_problem(plan: ResolvedPlan, *, traced: bool) -> str:
     """Return why no worker can ever join a run by this plan; empty if one can."""
     if plan.device != "cpu":
-        return f"the run trains on GPUs, and workers join only on the CPU. {RESUME}"
-    if plan.mesh["data"] != plan.workers or cut_of(plan).divides:
-        return f"the model is split among the workers, and a worker joins only as a whole replica. {RESUME}"
-    if not plan.strategy.joinable:
-        return f"strategy {plan.strategy} takes no new workers, as local, gossip or ssp do by default. {RESUME}"
-    if not transport_named(plan.transport).forked():
-        return f"the run uses transport={plan.transport}, and workers join only on shared and gloo. {RESUME}"
-    if proportions(plan.shares):
+        return f"the run trains on GPUs, and workers join only on the CPU. {RESUME_ADVICE}"
+    if plan.mesh["data"] != plan.workers or build_cut(plan).is_partitioned:
+        return f"the model is split among the workers, and a worker joins only as a whole replica. {RESUME_ADVICE}"
+    if not plan.strategy.supports_adding_workers:
+        return f"strategy {plan.strategy} takes no new workers, as local, gossip or ssp do by default. {RESUME_ADVICE}"
+    if not get_transport(plan.transport).uses_fork_server():
+        return f"the run uses transport={plan.transport}, and workers join only on shared and gloo. {RESUME_ADVICE}"
+    if parse_proportions(plan.shares):
         return (
             f"shares={plan.shares} has no share for another worker, as equal and auto do. End the run with Ctrl-C, and "
             f"continue it with e.g. --resume --workers {plan.workers + 1} --shares {plan.shares},1."
         )
     if traced:
-        return f"the run writes a trace (--trace), which covers one set of workers. {RESUME}"
+        return f"the run writes a trace (--trace), which covers one set of workers. {RESUME_ADVICE}"
     return ""
 
 
-class Growth:
+class JoinSupervisor:
     """Handles join requests: pauses the worker group and resolves the plan of the next one."""
 
-    def __init__(self, decision: Decision, inbox: Inbox) -> None:
+    def __init__(self, decision: PlanResolver, inbox: JoinRequestInbox) -> None:
         self._decision, self._inbox = decision, inbox
         self._starting_at: int | None = None  # the step, while a larger group starts
         self._paused_at = 0.0
 
-    def poll(self, workers: Team) -> None:
+    def poll(self, workers: WorkerGroup) -> None:
         """Pause the workers if a valid join request has arrived."""
         if self._starting_at is not None or not self._inbox.has_request():
             return
@@ -98,7 +98,7 @@ class Growth:
         else:
             workers.pause()
 
-    def hear(self, workers: Team, value: object) -> None:
+    def handle_report(self, workers: WorkerGroup, value: object) -> None:
         """Handle a report from worker 0."""
         if isinstance(value, JoinRejected):
             self._inbox.answer(refused=value.reason)
@@ -110,10 +110,10 @@ class Growth:
             log.warning("a worker has joined at step %d; there are %d now", step, size)
             self._inbox.answer(workers=size, step=step, pause_s=time.monotonic() - self._paused_at)
 
-    def grow(self, handover: Handover) -> None:
+    def grow(self, handover: RunHandover) -> None:
         """Resolve the plan for one more worker than took part in ``handover``."""
         self._starting_at = handover.step
-        self._decide(len(handover.workers) + 1)
+        self._replan(len(handover.workers) + 1)
 
     def fall_back(self, error: Exception) -> bool:
         """Return to the old number of workers if ``error`` has kept a larger group from starting; else return False."""
@@ -123,11 +123,11 @@ class Growth:
         reason = f"{size + 1} workers could not start ({error}). The run continues with {size}."
         log.warning("%s", reason)
         self._inbox.answer(failed=reason)
-        self._decide(size)
+        self._replan(size)
         return True
 
-    def _decide(self, workers: int) -> None:
-        decision, plan = self._decision, self._resized(workers)
+    def _replan(self, workers: int) -> None:
+        decision, plan = self._decision, self._resize_plan(workers)
         decision.resolved = dataclasses.replace(decision.resolved, plan=plan)
         # A resume must not decide the strategy anew for more workers: the servers' state would not fit.
         decision.asked = dataclasses.replace(decision.asked, strategy=plan.strategy, workers=workers, mesh=None)
@@ -135,23 +135,23 @@ class Growth:
     def _check(self, workers: int) -> None:
         """Raise `BadInput` unless the run works with this many workers."""
         decision, train = self._decision, self._decision.splits.train
-        plan = self._resized(workers)
+        plan = self._resize_plan(workers)
         _check_batches(decision, plan)
         # One worker is allowed more than several are.
-        rehearsed(dataclasses.replace(decision.resolved, plan=plan), decision.model, decision.task, train)
-        if isinstance(train, Stream):
-            check_for_stream(plan)
+        fit_partitioning(dataclasses.replace(decision.resolved, plan=plan), decision.model, decision.task, train)
+        if isinstance(train, SampleStream):
+            check_stream_shares(plan)
 
-    def _resized(self, workers: int) -> Decided:
+    def _resize_plan(self, workers: int) -> ResolvedPlan:
         decision = self._decision
         changes = {"workers": workers, "mesh": None, "threads": decision.asked.threads}
-        return resolved(decision.task, Plan(**vars(decision.plan) | changes)).plan
+        return resolve_for_machine(decision.task, Plan(**vars(decision.plan) | changes)).plan
 
 
-def _check_batches(decision: Decision, plan: Decided) -> None:
+def _check_batches(decision: PlanResolver, plan: ResolvedPlan) -> None:
     """Reject a plan that leaves a worker without its share of a full batch."""
     task, model, splits, workers = decision.task, decision.model, decision.splits, plan.workers
-    min_share = batchnorm_min_batch.fewest(task, model, splits, workers)
+    min_share = batchnorm_min_batch.find_min_samples(task, model, splits, workers)
     if task.batch_size < min_share * workers:
         raise BadInput(
             f"a batch of {task.batch_size} is too small for {workers} workers, who need {min_share} of its samples "

@@ -10,18 +10,18 @@ from typing import ParamSpec, TypeVar
 import torch
 from torch import nn
 
-Arguments = ParamSpec("Arguments")
-Returned = TypeVar("Returned")
+ApiParams = ParamSpec("Arguments")
+ApiResult = TypeVar("Returned")
 
 
-def borrowing(function: Callable[Arguments, Returned]) -> Callable[Arguments, Returned]:
+def run_with_modules_on_cpu(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:
     """Wrap an API function so that it sees its task's live modules on the CPU; restore their devices, also on error."""
 
     @functools.wraps(function)
-    def with_modules_on_cpu(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned:
+    def with_modules_on_cpu(*args: ApiParams.args, **kwargs: ApiParams.kwargs) -> ApiResult:
         task = args[0] if args else kwargs.get("task")
         parts = (getattr(task, name, None) for name in ("model", "loss"))
-        devices = {part: _gpu_of(part) for part in parts if isinstance(part, nn.Module)}
+        devices = {part: _find_gpu(part) for part in parts if isinstance(part, nn.Module)}
         try:
             for module in devices:
                 _move(module, None)
@@ -33,10 +33,10 @@ def borrowing(function: Callable[Arguments, Returned]) -> Callable[Arguments, Re
     return with_modules_on_cpu
 
 
-def _gpu_of(module: nn.Module) -> torch.device | None:
+def _find_gpu(module: nn.Module) -> torch.device | None:
     return next((x.device for x in itertools.chain(module.parameters(), module.buffers()) if x.is_cuda), None)
 
 
 def _move(module: nn.Module, gpu: torch.device | None) -> None:
-    if _gpu_of(module) != gpu:
+    if _find_gpu(module) != gpu:
         module.to("cpu" if gpu is None else gpu)

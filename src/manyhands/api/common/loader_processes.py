@@ -7,32 +7,37 @@ import os
 import time
 
 from manyhands._internal.host import cpus
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.data import Splits
-from manyhands.data.dataset import Collated
-from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.dataset import CollatedDataset
+from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.prefetch import can_fetch
 from manyhands.errors import BadInput
-from manyhands.plan import Decided, Facts, Resolved
+from manyhands.plan import PlanEnvironment, PlanResolution, ResolvedPlan
 from manyhands.task import Task
 from manyhands.training.sampling.sampler import steps_per_epoch
 
 #: If a step waits longer than this for its samples, processes gain more than handing over a batch costs (0.3 ms).
-LONG_S = 0.002
+MIN_FETCH_WAIT_S = 0.002
 #: The same if fetching computes: the processes then take cores from the step, which cost 6 ms on two cores.
-LONG_COMPUTING_S = 0.01
-#: Samples that are quicker than `LONG_S` are timed in batches of this size, since collating costs more than one sample.
-TOGETHER = 16
+MIN_FETCH_COMPUTE_S = 0.01
+#: Samples that are quicker than `MIN_FETCH_WAIT_S` are timed in batches of this size, since collating costs more than one sample.
+TIMING_BATCH_SIZE = 16
 #: If a run waits longer than this in total, processes gain more than it takes to start and end them.
-WORTH_S = 1.0
+MIN_TOTAL_FETCH_S = 1.0
 #: The maximum number of fetchers per worker that ``auto`` chooses. I/O-bound fetching needs no core and gets all of
 #: them. Users may set more.
-MOST = 4
+MAX_AUTO_FETCHERS = 4
 
 
-def with_fetchers(
-    resolution: Resolved, task: Task, splits: Splits, *, kept: int | None = None, machine: Facts | None = None
-) -> Resolved:
+def resolve_fetchers(
+    resolution: PlanResolution,
+    task: Task,
+    splits: Splits,
+    *,
+    kept: int | None = None,
+    machine: PlanEnvironment | None = None,
+) -> PlanResolution:
     """Decide ``fetchers=auto`` by how long it takes to fetch samples.
 
     ``kept`` is the number that a resumed run began with, and is kept: the random numbers drawn for its samples depend
@@ -44,39 +49,39 @@ def with_fetchers(
             raise BadInput(f"fetchers={plan.fetchers}: they are forked, which needs Linux or macOS. Use fetchers=0.")
         kept = 0
     if plan.fetchers != "auto":
-        if plan.fetchers and isinstance(data, Collated) and not can_fetch(data) and not _in_memory(data):
+        if plan.fetchers and isinstance(data, CollatedDataset) and not can_fetch(data) and not _is_in_memory(data):
             raise BadInput(
                 f"fetchers={plan.fetchers} with data {splits.name}, which has an open file or the like: processes "
                 "would all move the same position in it. Open it when the first item is read, or use fetchers=0."
             )
         return resolution
-    cores = (machine or Facts(cores=cpus.cores())).cores_per_worker(plan.workers)
-    fetchers = _fetchers_for(plan, task, data, cores) if kept is None else kept
+    cores = (machine or PlanEnvironment(cores=cpus.count_usable_cores())).cores_per_worker(plan.workers)
+    fetchers = _choose_fetcher_count(plan, task, data, cores) if kept is None else kept
     return dataclasses.replace(resolution, plan=dataclasses.replace(plan, fetchers=fetchers))
 
 
-def _fetchers_for(plan: Decided, task: Task, data: object, cores: int) -> int:
-    if isinstance(data, Loaded):  # its processes are divided among the workers
+def _choose_fetcher_count(plan: ResolvedPlan, task: Task, data: object, cores: int) -> int:
+    if isinstance(data, LoaderDataset):  # its processes are divided among the workers
         return -(-data.processes // plan.mesh["data"]) if can_fetch(data) else 0
-    may_fork = transport_named(plan.transport).may_fork()
-    if not may_fork or not isinstance(data, Collated) or _in_memory(data) or not can_fetch(data):
+    may_fork = get_transport(plan.transport).may_fork()
+    if not may_fork or not isinstance(data, CollatedDataset) or _is_in_memory(data) or not can_fetch(data):
         return 0
     size = min(task.batch_size, len(data))
     steps = task.steps or (task.epochs or 1) * steps_per_epoch(len(data), size)
-    item_s, computed_s = _item_s(data, 1)
-    if item_s < LONG_S <= item_s * size:
-        item_s, computed_s = _item_s(data, min(size, TOGETHER))
+    item_s, computed_s = _time_sample_fetch(data, 1)
+    if item_s < MIN_FETCH_WAIT_S <= item_s * size:
+        item_s, computed_s = _time_sample_fetch(data, min(size, TIMING_BATCH_SIZE))
     step_s, waits = item_s * size / plan.mesh["data"], computed_s < item_s / 2
-    if step_s < (LONG_S if waits else LONG_COMPUTING_S) or step_s * steps < WORTH_S:
+    if step_s < (MIN_FETCH_WAIT_S if waits else MIN_FETCH_COMPUTE_S) or step_s * steps < MIN_TOTAL_FETCH_S:
         return 0
-    return MOST if waits else min(cores, MOST)
+    return MAX_AUTO_FETCHERS if waits else min(cores, MAX_AUTO_FETCHERS)
 
 
-def _in_memory(data: Collated) -> bool:
-    return isinstance(data.items, list | tuple) or (isinstance(data, Loaded) and data.arrays is not None)
+def _is_in_memory(data: CollatedDataset) -> bool:
+    return isinstance(data.items, list | tuple) or (isinstance(data, LoaderDataset) and data.arrays is not None)
 
 
-def _item_s(data: Collated, count: int) -> tuple[float, float]:
+def _time_sample_fetch(data: CollatedDataset, count: int) -> tuple[float, float]:
     """Fetch a few batches of ``count``; return the shortest time of a sample, and how much of it was computing."""
     timings = []
     for first in range(0, min(len(data), 3 * count) - count + 1, count):

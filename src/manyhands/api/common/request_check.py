@@ -8,19 +8,19 @@ from typing import Any
 
 from torch import nn
 
-from manyhands.api.common.resolve_plan import Decision
+from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.data.loaders.random_state import Apart
-from manyhands.data.stream import Stream
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.loaders.random_state import SeededScope
+from manyhands.data.stream import SampleStream
 from manyhands.optim import optimizers, schedules
-from manyhands.plan import Decided
-from manyhands.task import Task, listed
+from manyhands.plan import ResolvedPlan
+from manyhands.task import Task, format_metric_specs
 from manyhands.training import callbacks as callback_objects
-from manyhands.training.json_collectives import from_first
+from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.rank_checks.settings import (
-    Settings,
+    RankSettings,
     check_same_samples,
     check_same_settings,
     describe_loader,
@@ -30,7 +30,7 @@ from manyhands.training.rank_checks.settings import (
     describe_plan,
     describe_spec,
 )
-from manyhands.training.run import Options
+from manyhands.training.run import RunOptions
 
 #: Options of a run that decide when ranks synchronize. The others concern one host, or only what rank 0 writes.
 _COMMON_OPTIONS = ("resume", "evaluate", "checkpoint", "keep_best", "patience")
@@ -47,60 +47,62 @@ _DATA_ADVICE = (
 )
 
 
-def adopt_outputs(options: Options, comm: Communicator) -> Options:
+def adopt_outputs(options: RunOptions, comm: Communicator) -> RunOptions:
     """Return ``options`` with missing output paths taken from rank 0. Collective."""
-    paths = from_first(comm, {name: getattr(options, name) for name in _OUTPUTS})
+    paths = broadcast_value(comm, {name: getattr(options, name) for name in _OUTPUTS})
     return dataclasses.replace(options, **{name: getattr(options, name) or path for name, path in paths.items()})
 
 
-def check_same_request(decision: Decision, options: Options, callbacks: Sequence[Any], comm: Communicator) -> None:
+def check_same_request(
+    decision: PlanResolver, options: RunOptions, callbacks: Sequence[Any], comm: Communicator
+) -> None:
     """Raise `BadInput` on all ranks, with the differences, unless their training requests are equal. Collective."""
     settings = _describe_task(decision.task, decision.model) | describe_plan(decision.request)
     settings |= _describe_fetchers(decision.request)
     settings |= {name: str(getattr(options, name)) for name in _COMMON_OPTIONS}
     settings |= {name: "given" for name in _OUTPUTS if getattr(options, name) is not None}
-    settings["methods of callbacks"] = ", ".join(callback_objects.check(callbacks)) or "none"
+    settings["methods of callbacks"] = ", ".join(callback_objects.check_callbacks(callbacks)) or "none"
     settings |= _describe_data(decision.task, decision.splits) | describe_model("model", decision.model)
     check_same_settings(settings, comm, advice=_SETTINGS_ADVICE)
     check_same_samples("training data", decision.splits.train, comm, advice=_DATA_ADVICE)
     check_same_samples("test data", decision.splits.test, comm, advice=_DATA_ADVICE)
 
 
-def _describe_task(task: Task, model: nn.Module) -> Settings:
+def _describe_task(task: Task, model: nn.Module) -> RankSettings:
     """Describe a task except for its data. Live objects are inspected, since their names hide their options."""
     values = {field.name: getattr(task, field.name) for field in dataclasses.fields(task)} | task.length
-    values["metrics"] = listed(task.metrics)
+    values["metrics"] = format_metric_specs(task.metrics)
     del values["data"]
-    settings: Settings = {name: str(value) for name, value in values.items() if value is not None}
+    settings: RankSettings = {name: str(value) for name, value in values.items() if value is not None}
     for name in ("model", "loss", "optimizer", "schedule"):
         if values[name] is not None:
             settings[name] = describe_spec(values[name])
     if isinstance(task.loss, nn.Module) and type(task.loss).__module__.startswith("torch."):
         settings |= describe_options("loss", vars(task.loss))
-    with Apart(task.seed):
-        optimizer = optimizers.trial(task.optimizer, lambda: model)
+    with SeededScope(task.seed):
+        optimizer = optimizers.build_probe(task.optimizer, lambda: model)
         settings |= describe_optimizer("optimizer", optimizer)
         if (schedule := schedules.build(task.schedule, optimizer, steps=task.steps or 100)) is not None:
             settings |= describe_options("schedule", getattr(schedule, "__dict__", {}))
     return settings
 
 
-def _describe_fetchers(plan: Decided) -> Settings:
+def _describe_fetchers(plan: ResolvedPlan) -> RankSettings:
     """Return whether processes fetch, if several ranks read the same samples: random augmentation depends on it."""
-    if plan.mesh["data"] == plan.workers and not plan.strategy.whole_batch:
+    if plan.mesh["data"] == plan.workers and not plan.strategy.uses_whole_batch:
         return {}
     return {"fetchers": str(plan.fetchers) if plan.fetchers in ("auto", 0) else "1 or more"}
 
 
-def _describe_data(task: Task, splits: Splits) -> Settings:
+def _describe_data(task: Task, splits: Splits) -> RankSettings:
     """Return the sizes of the data. Its spec counts only for a stream, whose samples cannot be compared."""
-    settings: Settings = {
-        "data": describe_spec(task.data) if isinstance(splits.train, Stream) else splits.name,
+    settings: RankSettings = {
+        "data": describe_spec(task.data) if isinstance(splits.train, SampleStream) else splits.name,
         "training samples": str(len(splits.train)),
         "test samples": str(0 if splits.test is None else len(splits.test)),
         "shape of inputs": str(splits.inputs),
         "classes": str(splits.classes),
     }
-    if isinstance(splits.train, Loaded):
+    if isinstance(splits.train, LoaderDataset):
         settings |= describe_loader("loader", splits.train.loader)
     return settings

@@ -16,46 +16,53 @@ from torch import nn
 
 from manyhands._internal.host.folder_lock import FolderLock, check_free
 from manyhands._internal.torch_compat import storage_use_count
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.interruption import NONE, PATIENCE_S, Halt, agreed, halting, terminating
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided, server_ranks
+from manyhands.launch.interruption import (
+    HALT_TIMEOUT_S,
+    NO_STEP_BEGUN,
+    HaltState,
+    find_halt_step,
+    halt_on_signal,
+    interrupt_on_sigterm,
+)
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import ResolvedPlan, count_server_ranks
 from manyhands.training.job import TRAIN_JOB, RequestTables, TrainRequest, run_job
-from manyhands.training.json_collectives import first_decides
+from manyhands.training.json_collectives import decide_on_rank_zero
 from manyhands.training.logging.trace import check_writable
-from manyhands.training.results import HALTED, Handover, RunOutcome
-from manyhands.training.run import Options
+from manyhands.training.results import HALTED, RunHandover, RunOutcome
+from manyhands.training.run import RunOptions
 
 #: Signals within this time count as one: when a launcher is interrupted in a terminal, its ranks get the terminal's
 #: signal and the launcher's.
-LAUNCHERS_S = 1.0
+SIGNAL_MERGE_WINDOW_S = 1.0
 #: The owner of the folder, for messages.
-OWNER = "the run's"
+FOLDER_OWNER = "the run's"
 
 
 class Supervisor(Protocol):
     """Monitors a worker group while it trains."""
 
-    def poll(self, workers: Team) -> None:
-        """Check for external requests; called periodically, see `Team.poll`."""
+    def poll(self, workers: WorkerGroup) -> None:
+        """Check for external requests; called periodically, see `WorkerGroup.poll`."""
 
-    def hear(self, workers: Team, value: object) -> None:
+    def handle_report(self, workers: WorkerGroup, value: object) -> None:
         """Handle a report from worker 0."""
 
 
 def launch_run(
-    request: TrainRequest, options: Options, model: nn.Module, *, supervisor: Supervisor | None = None
-) -> RunOutcome | Handover:
+    request: TrainRequest, options: RunOptions, model: nn.Module, *, supervisor: Supervisor | None = None
+) -> RunOutcome | RunHandover:
     """Start workers here, train, stop them, and return worker 0's result. ``model`` will hold the trained weights.
 
-    The result is a `Handover` only if the ``supervisor`` has paused the workers.
+    The result is a `RunHandover` only if the ``supervisor`` has paused the workers.
     """
     task, plan = request.task, request.plan
     tables = None
-    if not transport_named(plan.transport).takes_objects():
+    if not get_transport(plan.transport).accepts_live_objects():
         tables = RequestTables(task=task.as_table(), plan=plan.as_table())
         parts = [
             k
@@ -68,10 +75,10 @@ def launch_run(
                 "Name them as my_pkg.module:factory, or use transport=shared or gloo."
             )
     with (
-        terminating(),
-        team(
+        interrupt_on_sigterm(),
+        start_worker_group(
             plan.transport,
-            plan.workers + server_ranks(plan),
+            plan.workers + count_server_ranks(plan),
             threads=plan.threads,
             timeout_s=plan.timeout_s,
             allocator=plan.allocator,  # type: ignore[arg-type]
@@ -80,10 +87,10 @@ def launch_run(
     ):
         # Worker 0 writes the folder. If the model is split, a worker may be the only one that holds its part.
         undivided = plan.mesh["data"] == plan.workers
-        survives = plan.strategy.survives and undivided
+        survives = plan.strategy.survives_worker_loss and undivided
         may_lose = range(1, plan.workers) if survives else ()
         halted: set[int] = set()
-        spare = Spare(model)
+        spare = ReleasableModel(model)
         if supervisor is not None:
             workers.poll = lambda: supervisor.poll(workers)
 
@@ -95,12 +102,12 @@ def launch_run(
                 if len(halted | workers.lost) == plan.workers:
                     arrived()
             elif supervisor is not None and rank == 0:
-                supervisor.hear(workers, value)
+                supervisor.handle_report(workers, value)
 
         try:
             # A run without a folder has nothing to save, and ends at once.
-            with contextlib.nullcontext(bool) if options.out is None else halting(workers.halt) as arrived:
-                outcome: RunOutcome | Handover = workers.run(
+            with contextlib.nullcontext(bool) if options.out is None else halt_on_signal(workers.halt) as arrived:
+                outcome: RunOutcome | RunHandover = workers.run(
                     TRAIN_JOB, options, tables, report=handle_report, may_lose=may_lose
                 )[0]
         except WorkerFailed as e:
@@ -112,23 +119,23 @@ def launch_run(
         return outcome
 
 
-def joined(
+def run_under_launcher(
     request: TrainRequest,
-    options: Options,
+    options: RunOptions,
     *,
-    compare: Callable[[Communicator], Options],
-    settle: Callable[[Communicator, Options], tuple[Decided, Options]],
+    compare: Callable[[Communicator], RunOptions],
+    settle: Callable[[Communicator, RunOptions], tuple[ResolvedPlan, RunOptions]],
 ) -> RunOutcome | None:
     """Run this rank's part of a launched run; return the outcome on rank 0.
 
     ``compare`` comes before any exchange that depends on the request. It rejects ranks whose requests differ, and
     completes the options. ``settle`` then decides the final plan and options together with the other ranks.
     """
-    from manyhands._internal.host.process_memory import tune
+    from manyhands._internal.host.process_memory import tune_allocator
 
     plan = request.plan
     torch.set_num_threads(plan.threads)
-    allocator = "tuned" if plan.allocator == "tuned" and tune() else "plain"
+    allocator = "tuned" if plan.allocator == "tuned" and tune_allocator() else "plain"
     comm = join_launcher(plan)
     locks = contextlib.ExitStack()
     try:
@@ -136,16 +143,20 @@ def joined(
         if options.out is not None or options.trace is not None:
             # Rank 0 locks the folder for all, so that all ranks get the same answer.
             folder = None if options.out is None else Path(options.out)
-            first_decides(comm, lambda: locks.enter_context(holding(folder, options.resume, options.trace)))
+            decide_on_rank_zero(
+                comm, lambda: locks.enter_context(lock_run_folder(folder, options.resume, options.trace))
+            )
         plan, options = settle(comm, options)
         torch.set_num_threads(plan.threads)
-        member = Member(comm, dataclasses.replace(request, plan=plan), allocator=allocator)
+        member = WorkerContext(comm, dataclasses.replace(request, plan=plan), allocator=allocator)
         with contextlib.ExitStack() as signals:
             if options.out is not None:
-                arrived = signals.enter_context(halting(lambda: halt_launched(comm, member.halt), once_s=LAUNCHERS_S))
+                arrived = signals.enter_context(
+                    halt_on_signal(lambda: halt_launched(comm, member.halt), once_s=SIGNAL_MERGE_WINDOW_S)
+                )
                 member.report = lambda _: arrived()
             outcome = run_job(member, options)
-        assert not isinstance(outcome, Handover), "only a supervisor pauses a run"
+        assert not isinstance(outcome, RunHandover), "only a supervisor pauses a run"
         return outcome
     except BaseException:
         comm.fail()
@@ -155,31 +166,31 @@ def joined(
         comm.close()
 
 
-def halt_launched(comm: Communicator, halt: Halt) -> bool:
+def halt_launched(comm: Communicator, halt: HaltState) -> bool:
     """Stop the run together with the other ranks, which get their own signal; return False if that is impossible."""
-    if halt.begun == NONE or not comm.gathers_aside:
+    if halt.begun == NO_STEP_BEGUN or not comm.supports_out_of_band_gather:
         return False
 
     def choose_stop_step() -> None:
-        with contextlib.suppress(RuntimeError):  # a rank got no signal; `halting` soon ends this one
+        with contextlib.suppress(RuntimeError):  # a rank got no signal; `halt_on_signal` soon ends this one
             # Signals are handled between two operations, and an operation ends only while all ranks go on. So no rank
             # is asked, which stops it, before all have handled their signal.
-            comm.gather_aside(0, PATIENCE_S)
-            halt.settle(agreed(comm.gather_aside(halt.ask(), PATIENCE_S)) or 0)
+            comm.gather_out_of_band(0, HALT_TIMEOUT_S)
+            halt.settle(find_halt_step(comm.gather_out_of_band(halt.ask(), HALT_TIMEOUT_S)) or 0)
 
     threading.Thread(target=choose_stop_step, daemon=True, name="halt").start()
     return True
 
 
-def join_launcher(plan: Decided) -> Communicator:
+def join_launcher(plan: ResolvedPlan) -> Communicator:
     """Join the process group that a launcher started, and return this rank's communicator."""
-    return transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
+    return get_transport(plan.transport).join_launcher(timeout_s=plan.timeout_s)
 
 
 def check_folder(out: Path | None, resume: bool) -> None:
     """Reject a folder that is in use, cannot be written, or holds a run that is not resumed. Changes nothing."""
     if out is not None:
-        check_free(out, OWNER)
+        check_free(out, FOLDER_OWNER)
         _check_content(out, resume)
 
 
@@ -188,7 +199,7 @@ def _check_content(out: Path, resume: bool) -> None:
         exists = out.is_dir()
         saved = sorted(out.glob("checkpoints/step-*")) if exists and os.listdir(out) else []
     except OSError as e:
-        raise _cannot_be_written(out, e) from e
+        raise _make_unwritable_error(out, e) from e
     if resume and not exists:
         raise BadInput(
             f"There is no folder {out} to resume from. Name the folder of the run to continue, or leave out resume "
@@ -202,7 +213,7 @@ def _check_content(out: Path, resume: bool) -> None:
 
 
 @contextlib.contextmanager
-def holding(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None) -> Iterator[None]:
+def lock_run_folder(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None) -> Iterator[None]:
     """Create and lock the run's folder for this context; reject a folder or trace file that cannot be written."""
     check_folder(out, resume)
     if trace is not None:
@@ -212,9 +223,9 @@ def holding(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None
         return
     try:
         out.mkdir(parents=True, exist_ok=True)
-        lock = FolderLock(out, OWNER)
+        lock = FolderLock(out, FOLDER_OWNER)
     except OSError as e:
-        raise _cannot_be_written(out, e) from e
+        raise _make_unwritable_error(out, e) from e
     try:
         _check_content(out, resume)  # another run may have come and gone since the first check
         yield
@@ -222,11 +233,11 @@ def holding(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None
         lock.release()
 
 
-def _cannot_be_written(out: Path, e: OSError) -> BadInput:
+def _make_unwritable_error(out: Path, e: OSError) -> BadInput:
     return BadInput(f"{out} cannot be written ({e.strerror or e}). Choose another folder with out= (--out).")
 
 
-class Spare:
+class ReleasableModel:
     """The model that will hold the result; its memory is free while another copy is trained in this process.
 
     Nobody reads its values between `release` and `restore`.
@@ -242,8 +253,8 @@ class Spare:
         A factory may return the same module or tensors at every call, or make parameters of tensors that its user
         keeps.
         """
-        used_elsewhere = {storage.data_ptr() for storage in _storages(trained)}
-        for storage in _storages(self._model):
+        used_elsewhere = {storage.data_ptr() for storage in _iter_storages(trained)}
+        for storage in _iter_storages(self._model):
             if storage.data_ptr() not in used_elsewhere and storage.resizable() and _is_used_once(storage):
                 self._released.append((storage, storage.nbytes()))
                 storage.resize_(0)
@@ -260,7 +271,7 @@ def _is_used_once(storage: torch.UntypedStorage) -> bool:
     return storage_use_count(storage) == 2  # that tensor, and ``storage`` itself
 
 
-def _storages(model: nn.Module) -> Iterator[torch.UntypedStorage]:
+def _iter_storages(model: nn.Module) -> Iterator[torch.UntypedStorage]:
     for tensor in itertools.chain(model.parameters(), model.buffers()):
         if tensor.layout is torch.strided and not tensor.is_meta and tensor.numel():
             yield tensor.untyped_storage()

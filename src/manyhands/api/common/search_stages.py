@@ -18,193 +18,207 @@ import time
 from collections.abc import Iterator, Sequence
 
 from manyhands.api.common import trial_run
-from manyhands.communication.transports import ALONE
+from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loaders import random_state
 from manyhands.errors import ManyhandsError
 from manyhands.launch import environment
 from manyhands.models import metric_functions
-from manyhands.plan import Decided, Resolved
-from manyhands.plan.engines import EAGER, problems_of
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan import PlanResolution, ResolvedPlan
+from manyhands.plan.engines import EAGER, find_engine_problems
+from manyhands.plan.partitioning import build_cut
 from manyhands.prediction.auto import engine_choice
-from manyhands.prediction.context import Given
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.search import race, ranker
-from manyhands.prediction.search.findings import Findings
-from manyhands.prediction.search.memory_filter import plain
-from manyhands.prediction.search.ranking import Ranked, key
-from manyhands.prediction.search.target import Curve
-from manyhands.prediction.step_time.extrapolation import ShortRun, extrapolated
-from manyhands.simulation.scaling.target import Target
-from manyhands.training.evaluation.best import OWN, figure_in
-from manyhands.training.partitioning import rehearsed
+from manyhands.prediction.search.findings import SearchState
+from manyhands.prediction.search.memory_filter import to_plain_plan
+from manyhands.prediction.search.ranking import Ranked, get_sort_key
+from manyhands.prediction.search.target import LearningRun
+from manyhands.prediction.step_time.extrapolation import ShortRun, extrapolate_runs
+from manyhands.simulation.scaling.target import MetricTarget
+from manyhands.training.evaluation.best import BUILTIN_METRICS, get_metric_value
+from manyhands.training.partitioning import fit_partitioning
 
 #: The seconds of steps in a plan's first run, which only has to show whether it is far behind, and in later ones.
 FIRST_RUN_S, RUN_S = 0.06, 0.12
 #: The engines that are tried beside eager; ``compiled`` would take tens of seconds for each plan.
 ENGINES = ("native", "graph")
 #: Modeling the plans of one worker and thread count takes about this many seconds plus this many of their steps.
-MODELLING_S, MODELLING_STEPS = 2.0, 40
+MODELING_S, MODELING_STEPS = 2.0, 40
 #: The simulation of a plan's learning stops once the plan has taken this many times as long as the best.
-HOPELESS = 2.0
+MAX_SLOWDOWN = 2.0
 #: Parameter-sized vectors that a simulated worker may hold, including gradients, optimizer and strategy state.
-COPIES = 8
+PARAMETER_COPIES_PER_WORKER = 8
 
-Work = Iterator[None]
+SearchWork = Iterator[None]
 
 
-class Stages:
+class SearchStages:
     """The stages of a search, which fill ``findings`` until ``deadline`` (a `time.monotonic` time).
 
     ``any_engine``: the user has not named an engine, so the search chooses one.
     """
 
     def __init__(
-        self, context: Given, findings: Findings, pricer: ranker.Pricer, deadline: float, *, any_engine: bool
+        self,
+        context: PredictionContext,
+        findings: SearchState,
+        pricer: ranker.PlanCostModel,
+        deadline: float,
+        *,
+        any_engine: bool,
     ) -> None:
         self._given, self._findings, self._pricer, self._deadline = context, findings, pricer, deadline
         self._any_engine = any_engine
-        self._runs: dict[Decided, list[ShortRun]] = {}
+        self._runs: dict[ResolvedPlan, list[ShortRun]] = {}
         self._refusals: dict[tuple[str, str], str] = {}  # by engine and device
-        self._chosen: set[Decided] = set()  # plans that have been given their engine
-        self._laps: list[race.Lap] = []
+        self._chosen: set[ResolvedPlan] = set()  # plans that have been given their engine
+        self._laps: list[race.PlanRun] = []
         self._rounds, self._last_run_s = itertools.count(), 0.0
         self.notes: list[str] = []
         #: The time spent in runs, and whether a stage had no time for all of its work.
-        self.running_s, self.hurried = 0.0, False
+        self.running_s, self.ran_out_of_time = 0.0, False
 
-    def by_runs(self, target: Target | None) -> Work:
+    def search_by_runs(self, target: MetricTarget | None) -> SearchWork:
         """Search by timing short runs on this machine."""
-        yield from self._within(0.5, plain_plans := self._plain())
+        yield from self._run_within_budget(0.5, plain_plans := self._run_base_plans())
         if not any(entry.plan.workers == 1 for entry in self._findings.entries):  # all advice is relative to that
-            yield from self._within(1.0, itertools.islice(plain_plans, 1))
-        yield from self._within(0.3, self._race(race.FEWEST_RUNS))
+            yield from self._run_within_budget(1.0, itertools.islice(plain_plans, 1))
+        yield from self._run_within_budget(0.3, self._race(race.MIN_RUNS))
         share = 0.5 if target is None else 0.25
-        yield from self._within(share, self._variations(by_target=target is not None))
-        if self._modelling_pays(share):
-            yield from self._within(share, self._modelled())
+        yield from self._run_within_budget(share, self._run_variations(by_target=target is not None))
+        if self._has_time_to_model(share):
+            yield from self._run_within_budget(share, self._model_plans())
         if target is not None:
-            yield from self._learning(target, 0.75)
-        yield from self._within(1.0, itertools.chain(plain_plans, self._race(race.ENOUGH_RUNS)))
-        hurried = self.hurried  # what is still open is close, so the answer is good whenever the time ends
-        yield from self._within(1.0, self._race(race.MOST_RUNS))
-        self.hurried = hurried
+            yield from self._simulate_learning(target, 0.75)
+        yield from self._run_within_budget(1.0, itertools.chain(plain_plans, self._race(race.ENOUGH_RUNS)))
+        hurried = self.ran_out_of_time  # what is still open is close, so the answer is good whenever the time ends
+        yield from self._run_within_budget(1.0, self._race(race.MAX_RUNS))
+        self.ran_out_of_time = hurried
 
-    def by_model(self, target: Target | None) -> Work:
+    def search_by_model(self, target: MetricTarget | None) -> SearchWork:
         """Search by modeling every plan, which works for any cluster."""
-        yield from self._within(1.0 if target is None else 0.5, self._modelled())
+        yield from self._run_within_budget(1.0 if target is None else 0.5, self._model_plans())
         if target is not None:
-            yield from self._learning(target, 1.0)
+            yield from self._simulate_learning(target, 1.0)
 
-    def run_best(self, count: int) -> Work:
-        """Run the best ``count`` plans in rounds until each has `race.FEWEST_RUNS` runs."""
+    def run_best(self, count: int) -> SearchWork:
+        """Run the best ``count`` plans in rounds until each has `race.MIN_RUNS` runs."""
         best = [entry.plan for entry in self._findings.ranked[:count]]
 
-        def rounds() -> Work:
-            for runs in range(race.FEWEST_RUNS):
+        def rounds() -> SearchWork:
+            for runs in range(race.MIN_RUNS):
                 left = (entry for entry in self._findings.ranked if entry.plan in best)  # a run may fail
-                yield from self._round([entry.plan for entry in left if entry.prediction.runs == runs])
+                yield from self._run_round([entry.plan for entry in left if entry.prediction.runs == runs])
 
         if best:
-            yield from self._within(1.0, rounds())
+            yield from self._run_within_budget(1.0, rounds())
 
-    def _end_of(self, share: float) -> float:
+    def _compute_stage_deadline(self, share: float) -> float:
         now = time.monotonic()
         return now + share * (self._deadline - now)
 
-    def _within(self, share: float, work: Work) -> Work:
+    def _run_within_budget(self, share: float, work: SearchWork) -> SearchWork:
         """Do ``work`` for ``share`` of the time that is left, and in any case until there is an answer."""
-        end = self._end_of(share)
+        end = self._compute_stage_deadline(share)
         while time.monotonic() + self._last_run_s < end or not self._findings.entries:
             try:
                 yield next(work)
             except StopIteration:
                 return
-        self.hurried = True
+        self.ran_out_of_time = True
 
     # -- runs ----------------------------------------------------------------------------------------------------------
 
-    def _plain(self) -> Work:
-        first_by_layout: dict[tuple[int, int], Decided] = {}
-        for plan in self._runnable():
-            first_by_layout.setdefault(_crowd(plan), plan)
+    def _run_base_plans(self) -> SearchWork:
+        first_by_layout: dict[tuple[int, int], ResolvedPlan] = {}
+        for plan in self._list_runnable():
+            first_by_layout.setdefault(_get_workers_and_threads(plan), plan)
         # The two ends come first: as many workers as there are cores, and one process with all of them.
         max_workers = max((workers for workers, _ in first_by_layout), default=1)
         layouts = sorted(first_by_layout, key=lambda c: (-c[0] * c[1], c[0] not in (1, max_workers), -c[0]))
-        variants = [self._with_engines(plan, self._engines(plan)) for plan in map(first_by_layout.get, layouts) if plan]
+        variants = [
+            self._queue_per_engine(plan, self._list_engines(plan)) for plan in map(first_by_layout.get, layouts) if plan
+        ]
         for plans in itertools.zip_longest(*variants):
             for plan in filter(None, plans):
                 if plan in self._findings.waiting:  # a later stage may have taken it while this one paused
-                    yield from self._first_run(plan)
+                    yield from self._run_first_trial(plan)
 
-    def _variations(self, *, by_target: bool) -> Work:
-        def priority(plan: Decided) -> tuple[bool, float]:
+    def _run_variations(self, *, by_target: bool) -> SearchWork:
+        def priority(plan: ResolvedPlan) -> tuple[bool, float]:
             unranked = not by_target and not plan.strategy.exact(self._findings.waiting[plan].setting)
-            fastest = self._fastest(plan)
+            fastest = self._find_fastest(plan)
             return unranked, math.inf if fastest is None else fastest.epoch_s
 
-        for plan in sorted(self._runnable(), key=priority):
-            yield from self._first_run(self._with_best_engine(plan))
+        for plan in sorted(self._list_runnable(), key=priority):
+            yield from self._run_first_trial(self._assign_best_engine(plan))
 
-    def _race(self, max_runs: int) -> Work:
-        while plans := race.next_round(
-            [entry for entry in self._findings.ranked if trial_run.runs_here(self._given, entry.plan)], max_runs
+    def _race(self, max_runs: int) -> SearchWork:
+        while plans := race.choose_next_round(
+            [entry for entry in self._findings.ranked if trial_run.can_run_locally(self._given, entry.plan)], max_runs
         ):
-            yield from self._round(plans)
+            yield from self._run_round(plans)
 
-    def _round(self, plans: Sequence[Decided], seconds: float = RUN_S) -> Work:
+    def _run_round(self, plans: Sequence[ResolvedPlan], seconds: float = RUN_S) -> SearchWork:
         number = next(self._rounds)
         for plan in plans:
             self._run(plan, number, seconds)
             yield
 
-    def _first_run(self, plan: Decided) -> Work:
-        if (ready := ranker.prepared(plan, self._findings, self._pricer, self._rehearsed)) is not None:
-            yield from self._round([ready], FIRST_RUN_S)
+    def _run_first_trial(self, plan: ResolvedPlan) -> SearchWork:
+        if (ready := ranker.prepare_plan(plan, self._findings, self._pricer, self._dry_run)) is not None:
+            yield from self._run_round([ready], FIRST_RUN_S)
 
-    def _run(self, plan: Decided, round_number: int, seconds: float) -> None:
+    def _run(self, plan: ResolvedPlan, round_number: int, seconds: float) -> None:
         """Run a plan briefly, and update the estimates of all plans that have run."""
         start = time.monotonic()
-        with self._findings.refusing(plan, "failed"):
-            run = trial_run.short_run(self._given, plan, seconds)
+        with self._findings.reject_on_error(plan, "failed"):
+            run = trial_run.run_trial(self._given, plan, seconds)
             self._runs.setdefault(plan, []).append(run)
-            self._laps.append(race.Lap(plan, round_number, run.mean_s))
+            self._laps.append(race.PlanRun(plan, round_number, run.mean_s))
         self._last_run_s = time.monotonic() - start
         self.running_s += self._last_run_s
         rejected = {each.plan for each in self._findings.refused}
-        for each, (step_s, error_bar) in race.standings(self._laps).items():
+        for each, (step_s, error_bar) in race.fit_step_times(self._laps).items():
             if each not in rejected:
-                measured = extrapolated(self._given, each, self._runs[each], step_s)
+                measured = extrapolate_runs(self._given, each, self._runs[each], step_s)
                 self._findings.add(dataclasses.replace(measured, error=error_bar))
 
-    def _runnable(self) -> list[Decided]:
-        return [plan for plan in self._findings.waiting if trial_run.runs_here(self._given, plan)]
+    def _list_runnable(self) -> list[ResolvedPlan]:
+        return [plan for plan in self._findings.waiting if trial_run.can_run_locally(self._given, plan)]
 
-    def _rehearsed(self, resolved: Resolved) -> Resolved:
-        return rehearsed(resolved, self._given.model, self._given.task, self._given.splits.train)
+    def _dry_run(self, resolved: PlanResolution) -> PlanResolution:
+        return fit_partitioning(resolved, self._given.model, self._given.task, self._given.splits.train)
 
-    def _fastest(self, like: Decided) -> Ranked | None:
+    def _find_fastest(self, like: ResolvedPlan) -> Ranked | None:
         """Find the fastest plan that has run with the workers and threads of ``like``."""
-        matching = (entry for entry in self._findings.entries if entry.timed and _crowd(entry.plan) == _crowd(like))
+        matching = (
+            entry
+            for entry in self._findings.entries
+            if entry.timed and _get_workers_and_threads(entry.plan) == _get_workers_and_threads(like)
+        )
         return min(matching, key=lambda entry: entry.epoch_s, default=None)
 
     # -- engines -------------------------------------------------------------------------------------------------------
 
-    def _engines(self, plan: Decided) -> list[str]:
+    def _list_engines(self, plan: ResolvedPlan) -> list[str]:
         """List the engines that support ``plan``, the likely fastest first."""
         if not self._any_engine:
             return [plan.engine]
         context, possible = (
             self._given,
-            [name for name in ENGINES if not problems_of(name, plan, plan.mesh, plan.device)],
+            [name for name in ENGINES if not find_engine_problems(name, plan, plan.mesh, plan.device)],
         )
         possible = [name for name in possible if not engine_choice.skips_user_code(name, context.task, context.model)]
         for name in possible:
             if (name, plan.device) not in self._refusals:
-                refusal = engine_choice.refusal(name, context.task, context.model, context.splits, plan.device)
+                refusal = engine_choice.find_engine_problem(
+                    name, context.task, context.model, context.splits, plan.device
+                )
                 self._refusals[name, plan.device] = refusal
         return [*(name for name in possible if not self._refusals[name, plan.device]), EAGER]
 
-    def _with_engines(self, plan: Decided, engines: Sequence[str]) -> list[Decided]:
+    def _queue_per_engine(self, plan: ResolvedPlan, engines: Sequence[str]) -> list[ResolvedPlan]:
         """Queue one copy of the plan per engine."""
         resolved = self._findings.waiting[plan]
         variants = [dataclasses.replace(resolved, plan=dataclasses.replace(plan, engine=engine)) for engine in engines]
@@ -212,65 +226,65 @@ class Stages:
         self._chosen.update(variant.plan for variant in variants)
         return [variant.plan for variant in variants]
 
-    def _with_best_engine(self, plan: Decided) -> Decided:
+    def _assign_best_engine(self, plan: ResolvedPlan) -> ResolvedPlan:
         if plan in self._chosen:
             return plan
-        engines, fastest = self._engines(plan), self._fastest(plan)
+        engines, fastest = self._list_engines(plan), self._find_fastest(plan)
         best = fastest.plan.engine if fastest is not None and fastest.plan.engine in engines else engines[0]
-        return self._with_engines(plan, [best])[0]
+        return self._queue_per_engine(plan, [best])[0]
 
     # -- models --------------------------------------------------------------------------------------------------------
 
-    def _modelling_pays(self, share: float) -> bool:
+    def _has_time_to_model(self, share: float) -> bool:
         """Return whether plans are still queued and there is time to model them."""
-        layouts = set(map(_crowd, self._findings.waiting))
+        layouts = set(map(_get_workers_and_threads, self._findings.waiting))
         step_s = max((runs[-1].mean_s for runs in self._runs.values()), default=0.0)
-        needed_s = len(layouts) * (MODELLING_S + MODELLING_STEPS * step_s)
-        return bool(layouts) and (not self._runs or time.monotonic() + needed_s < self._end_of(share))
+        needed_s = len(layouts) * (MODELING_S + MODELING_STEPS * step_s)
+        return bool(layouts) and (not self._runs or time.monotonic() + needed_s < self._compute_stage_deadline(share))
 
-    def _modelled(self) -> Work:
+    def _model_plans(self) -> SearchWork:
         for plan in list(self._findings.waiting):
-            self._with_best_engine(plan)
-        yield from ranker.price(self._findings, self._pricer, self._rehearsed)
+            self._assign_best_engine(plan)
+        yield from ranker.estimate_plans(self._findings, self._pricer, self._dry_run)
 
     # -- learning ------------------------------------------------------------------------------------------------------
 
-    def _learning(self, target: Target, share: float) -> Work:
+    def _simulate_learning(self, target: MetricTarget, share: float) -> SearchWork:
         """Simulate one exact plan for all of them, then each other algorithm, the fastest epochs first."""
-        end, findings = self._end_of(share), self._findings
+        end, findings = self._compute_stage_deadline(share), self._findings
         missed = None
         if (exact := next(iter(findings.ranked), None)) is not None:
-            alone = dataclasses.replace(exact, plan=plain(exact.plan, 1, ALONE))
-            curve = Curve(target, end)
+            alone = dataclasses.replace(exact, plan=to_plain_plan(exact.plan, 1, SINGLE_WORKER))
+            curve = LearningRun(target, end)
             try:
-                samples = self._simulated(curve, alone)
+                samples = self._simulate_curve(curve, alone)
             except ManyhandsError as e:
                 self.notes.append(f"plans are ranked by the time of an epoch, since learning failed: {e}")
                 return
             if samples is None:
                 self._note_miss(target, curve)
                 return
-            findings.learn(alone.plan, samples)
+            findings.record_samples_to_target(alone.plan, samples)
             if len(curve.history) == 1:
                 self._note_too_easy(target, curve)
             yield
         while unknown := [e for e in findings.entries if e.learning == "unknown" and self._can_simulate(e.plan)]:
-            entry, best = min(unknown, key=key), findings.ranked[:1]
-            limit_s = HOPELESS * key(best[0])[0] if best else math.inf
-            curve = Curve(target, end, limit_s * entry.prediction.summary.samples_per_s)
-            with findings.refusing(entry.plan, "failed"):
-                samples = self._simulated(curve, entry)
+            entry, best = min(unknown, key=get_sort_key), findings.ranked[:1]
+            limit_s = MAX_SLOWDOWN * get_sort_key(best[0])[0] if best else math.inf
+            curve = LearningRun(target, end, limit_s * entry.prediction.summary.samples_per_s)
+            with findings.reject_on_error(entry.plan, "failed"):
+                samples = self._simulate_curve(curve, entry)
                 if samples is None:
                     missed = curve
                 if curve.out_of_time:
-                    self.hurried = True
+                    self.ran_out_of_time = True
                     break
-                findings.learn(entry.plan, samples)
+                findings.record_samples_to_target(entry.plan, samples)
             yield
         if missed is not None and not findings.ranked:
             self._note_miss(target, missed)
 
-    def _note_miss(self, target: Target, curve: Curve) -> None:
+    def _note_miss(self, target: MetricTarget, curve: LearningRun) -> None:
         length = "epochs" if self._given.task.steps is None else "steps"
         lacking = "seconds" if curve.out_of_time else length
         self.notes.append(
@@ -278,28 +292,32 @@ class Stages:
             f"(--{lacking}), or an easier target"
         )
 
-    def _note_too_easy(self, target: Target, curve: Curve) -> None:
+    def _note_too_easy(self, target: MetricTarget, curve: LearningRun) -> None:
         """Note that the target was reached at once, e.g. because a user's error metric counts as better when higher."""
-        value, better = figure_in(curve.history[0], target.figure), "higher" if target.higher else "lower"
+        value, better = get_metric_value(curve.history[0], target.figure), "higher" if target.higher else "lower"
         note = f"{target} is reached after one step ({value:.4g}; {better} counts as better). Give a harder target"
-        if target.higher and target.figure not in (*OWN, *metric_functions):
+        if target.higher and target.figure not in (*BUILTIN_METRICS, *metric_functions):
             note += ", or set higher_is_better = False on the metric if lower is better"
         self.notes.append(note)
 
-    def _can_simulate(self, plan: Decided) -> bool:
+    def _can_simulate(self, plan: ResolvedPlan) -> bool:
         """Return whether every worker holds the whole model, and this process can hold all workers."""
-        needed_B = COPIES * plan.workers * sum(p.numel() * p.element_size() for p in self._given.model.parameters())
-        whole = not cut_of(plan).divides and not plan.strategy.updates_within
-        return whole and needed_B <= (environment.memory_B() or math.inf) / 2
+        needed_B = (
+            PARAMETER_COPIES_PER_WORKER
+            * plan.workers
+            * sum(p.numel() * p.element_size() for p in self._given.model.parameters())
+        )
+        whole = not build_cut(plan).is_partitioned and not plan.strategy.updates_during_passes
+        return whole and needed_B <= (environment.get_memory_B() or math.inf) / 2
 
-    def _simulated(self, curve: Curve, entry: Ranked) -> float | None:
+    def _simulate_curve(self, curve: LearningRun, entry: Ranked) -> float | None:
         """Simulate learning, then restore the random generators. The model needs no restoring: workers get copies."""
-        generators = random_state.states()
+        generators = random_state.get_states()
         try:
             return curve.simulate(self._given, entry)
         finally:
-            random_state.put_states(generators)
+            random_state.set_states(generators)
 
 
-def _crowd(plan: Decided) -> tuple[int, int]:
+def _get_workers_and_threads(plan: ResolvedPlan) -> tuple[int, int]:
     return plan.workers, plan.threads

@@ -18,14 +18,14 @@ from manyhands import models
 from manyhands._internal.limits import MAX_PARAMETER_TENSORS
 from manyhands._internal.number_checks import check_memory
 from manyhands.data import Splits
-from manyhands.data.dataset import Collated
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.data.stream import Stream
+from manyhands.data.dataset import CollatedDataset
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
-from manyhands.launch.failure_reports import own_traceback
-from manyhands.models.factory import ModelFactory, fitted
-from manyhands.task import Task, described
+from manyhands.launch.failure_reports import format_user_traceback
+from manyhands.models.factory import ModelFactory, adapt_to_data
+from manyhands.task import Task, format_spec
 
 #: A built-in model is counted on the meta device from this size. Smaller ones are spared its imports, about a second.
 DRY_RUN_FROM_B = 2**28
@@ -34,7 +34,7 @@ CHECK_EVERY_B = 2**20
 
 
 @contextlib.contextmanager
-def the_users(what: str, spec: object) -> Iterator[None]:
+def wrap_user_errors(what: str, spec: object) -> Iterator[None]:
     """Re-raise errors from user code as `FactoryFailed` for ``spec``, and failed allocations as `BadInput`."""
     try:
         yield
@@ -43,8 +43,8 @@ def the_users(what: str, spec: object) -> Iterator[None]:
     except Exception as e:
         if _is_out_of_memory(e):
             reason = str(e).rpartition("DefaultCPUAllocator: ")[2] or type(e).__name__
-            raise BadInput(f"{what} {described(spec)} does not fit into memory: {reason}. Use a smaller one.") from e
-        raise FactoryFailed(f"{what} {described(spec)}", f"{type(e).__name__}: {e}", own_traceback(e)) from e
+            raise BadInput(f"{what} {format_spec(spec)} does not fit into memory: {reason}. Use a smaller one.") from e
+        raise FactoryFailed(f"{what} {format_spec(spec)}", f"{type(e).__name__}: {e}", format_user_traceback(e)) from e
 
 
 def _is_out_of_memory(error: Exception) -> bool:
@@ -54,21 +54,21 @@ def _is_out_of_memory(error: Exception) -> bool:
     return by_torch or isinstance(error, MemoryError)
 
 
-def built(task: Task, data_dir: Path | None) -> tuple[torch.nn.Module, Splits]:
+def build_model_and_data(task: Task, data_dir: Path | None) -> tuple[torch.nn.Module, Splits]:
     """Build the model and load the data in this process, to find bad data or a bad factory before anything is started.
 
     The model will hold the result. torch's random generator is left as it was.
     """
     from manyhands import data
-    from manyhands.data.loading import opened_anew
+    from manyhands.data.loading import reopen_data
 
     generator = torch.get_rng_state()
     try:
-        with the_users("data", task.data):
-            splits = data.load(opened_anew(task.data), folder=data_dir)  # leaves the workers' own data set unopened
-        with the_users("model", task.model):
+        with wrap_user_errors("data", task.data):
+            splits = data.load(reopen_data(task.data), folder=data_dir)  # leaves the workers' own data set unopened
+        with wrap_user_errors("model", task.model):
             model = build_within_limits(task.model, inputs=splits.inputs, classes=splits.classes)
-            fitted(model, splits, loss=task.loss, name=described(task.model))
+            adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
         return model, splits
     finally:
         torch.set_rng_state(generator)
@@ -87,7 +87,7 @@ def build_within_limits(
     the registration sees the size in time. A built-in model that turns out large is first counted on the meta device;
     the user's factory is not, since it may load or cache tensors.
     """
-    name = described(spec)
+    name = format_spec(spec)
 
     def build(on_growth: Callable[[int], None], device: str = "cpu") -> nn.Module:
         with _count_parameters(name, on_growth, device):
@@ -96,7 +96,7 @@ def build_within_limits(
     def check(size_B: int) -> None:
         advice = "Use a smaller model: every command builds it whole on this machine."
         what = f"model {name}: its parameters"
-        check_memory(what, size_B, advice, memory_B=environment.memory_B())
+        check_memory(what, size_B, advice, memory_B=environment.get_memory_B())
 
     def stop_if_large(size_B: int) -> None:
         check(size_B)
@@ -152,18 +152,18 @@ def _count_parameters(name: str, on_growth: Callable[[int], None], device: str) 
             finalizer.detach()
 
 
-def with_its_batches(task: Task, splits: Splits) -> Task:
+def adopt_loader_batch_size(task: Task, splits: Splits) -> Task:
     """Return the task with the global batch of its `DataLoader`, if it has one.
 
     Rejects a different ``batch_size`` in the task, and samples without a target if the task has a loss.
     """
-    is_user_data = isinstance(splits.train, Collated | Stream) and splits.inputs is None
+    is_user_data = isinstance(splits.train, CollatedDataset | SampleStream) and splits.inputs is None
     if task.loss is not None and is_user_data and splits.train.rows(torch.tensor([0]))[1] is None:
         raise BadInput(
-            f"data {splits.name} gives mappings without a target, and loss={described(task.loss)} needs one. If the "
+            f"data {splits.name} gives mappings without a target, and loss={format_spec(task.loss)} needs one. If the "
             "model returns its own loss, use loss=None (--loss none); else make each sample a pair (inputs, target)."
         )
-    size = splits.train.batch_size if isinstance(splits.train, Loaded | Stream) else None
+    size = splits.train.batch_size if isinstance(splits.train, LoaderDataset | SampleStream) else None
     if size is None or size == task.batch_size:
         return task
     if task.batch_size != Task.batch_size:

@@ -15,46 +15,51 @@ from manyhands import models
 from manyhands._internal import timing
 from manyhands._internal.host import process_memory
 from manyhands._internal.limits import MAX_THREADS
-from manyhands._internal.number_checks import whole
-from manyhands.api.common.user_objects import build_within_limits, built, the_users
+from manyhands._internal.number_checks import check_integer
+from manyhands.api.common.user_objects import build_model_and_data, build_within_limits, wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
 from manyhands.errors import BadInput, DamagedFile
-from manyhands.interfaces import rows_of
+from manyhands.interfaces import slice_samples
 from manyhands.models import losses
-from manyhands.models.factory import settle
-from manyhands.operators.tuning.deadline import Inference, check_request, meet_deadline
-from manyhands.operators.tuning.selection import Tuning, limit_of, tune
+from manyhands.models.factory import materialize_and_check
+from manyhands.operators.tuning.deadline import DeadlineResult, check_request, meet_deadline
+from manyhands.operators.tuning.selection import TuningResult, parse_workspace_limit, tune
 from manyhands.task import Task
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.evaluation.evaluator import evaluate
 
 #: The batch size that is measured.
-BATCH_SIZE = 32
+DEFAULT_BATCH_SIZE = 32
 #: The largest batch size that is tried for a deadline.
-LARGEST_BATCH = 256
+DEFAULT_MAX_BATCH_SIZE = 256
 
 
-def measure(args: argparse.Namespace, progress: Callable[[str], None] | None) -> Tuning | Inference:
+def tune_operators(args: argparse.Namespace, progress: Callable[[str], None] | None) -> TuningResult | DeadlineResult:
     """Choose the algorithms; with a deadline, also precision and batch size."""
     options = vars(args)
-    batch_size = whole("--batch-size", options.get("batch_size", LARGEST_BATCH if "deadline" in args else BATCH_SIZE))
-    threads = whole("--threads", options.get("threads", 1), at_most=MAX_THREADS)
-    settings: dict[str, Any] = {"workspace": limit_of(options.get("workspace")), "fresh": "fresh" in args}
-    _check(args)
-    process_memory.tune()  # as in a worker
-    with the_users("model", args.model), timing.threads(threads):
-        model, inputs, splits = _build(args, batch_size)
+    batch_size = check_integer(
+        "--batch-size", options.get("batch_size", DEFAULT_MAX_BATCH_SIZE if "deadline" in args else DEFAULT_BATCH_SIZE)
+    )
+    threads = check_integer("--threads", options.get("threads", 1), at_most=MAX_THREADS)
+    settings: dict[str, Any] = {"workspace": parse_workspace_limit(options.get("workspace")), "fresh": "fresh" in args}
+    _validate_options(args)
+    process_memory.tune_allocator()  # as in a worker
+    with wrap_user_errors("model", args.model), timing.use_torch_threads(threads):
+        model, inputs, splits = _build_model_and_inputs(args, batch_size)
         if "weights" in args:
             _load_weights(model, args.weights)
         if "deadline" not in args:
             return tune(model.train("inference" not in args), inputs, progress=progress, **settings)
         if splits is not None and "accuracy_loss" in args:
-            settings |= {"accuracy_loss": args.accuracy_loss, "accuracy": lambda model: _accuracy(model, splits)}
+            settings |= {
+                "accuracy_loss": args.accuracy_loss,
+                "accuracy": lambda model: _measure_accuracy(model, splits),
+            }
         return meet_deadline(model, inputs, deadline=args.deadline, progress=progress, **settings)
 
 
-def _check(args: argparse.Namespace) -> None:
+def _validate_options(args: argparse.Namespace) -> None:
     if "deadline" in args:
         check_request(args.deadline, vars(args).get("accuracy_loss"))
     elif "accuracy_loss" in args:
@@ -63,21 +68,23 @@ def _check(args: argparse.Namespace) -> None:
         raise BadInput("--accuracy-loss with --shape: random inputs have no accuracy. Give --data instead.")
 
 
-def _build(args: argparse.Namespace, batch_size: int) -> tuple[nn.Module, Any, Splits | None]:
+def _build_model_and_inputs(args: argparse.Namespace, batch_size: int) -> tuple[nn.Module, Any, Splits | None]:
     """Build the model, a batch of inputs for it, and the data set if there is one."""
     torch.manual_seed(0)
     inputs: Any
     if "shape" in args:
-        shape = tuple(whole("--shape", size) for size in args.shape)
+        shape = tuple(check_integer("--shape", size) for size in args.shape)
         model, splits = build_within_limits(args.model, inputs=shape), None
         inputs, source = torch.randn(batch_size, *shape), f"of shape {shape}"
-        settle(model, lambda: (inputs[:1], None), name=args.model)
+        materialize_and_check(model, lambda: (inputs[:1], None), name=args.model)
     else:
-        model, splits = built(Task(model=args.model, data=vars(args).get("data", "auto")), vars(args).get("data_dir"))
+        model, splits = build_model_and_data(
+            Task(model=args.model, data=vars(args).get("data", "auto")), vars(args).get("data_dir")
+        )
         inputs, source = splits.train.rows(torch.arange(batch_size) % len(splits.train))[0], f"of {splits.name}"
     try:
         with torch.no_grad():
-            model.eval()(rows_of(inputs, 0, 2))
+            model.eval()(slice_samples(inputs, 0, 2))
     except Exception as e:
         raise BadInput(
             f"model {args.model} does not take samples {source} ({type(e).__name__}: {e}). Name its data with --data, "
@@ -91,7 +98,7 @@ def _load_weights(model: nn.Module, path: Path) -> None:
         if (path / "checkpoints").is_dir():
             model.load_state_dict(checkpoint.load_newest(path / "checkpoints").model)
         else:
-            safetensors.torch.load_model(model, path / checkpoint.MODEL if path.is_dir() else path)
+            safetensors.torch.load_model(model, path / checkpoint.MODEL_FILE if path.is_dir() else path)
     except (OSError, RuntimeError, DamagedFile, safetensors.SafetensorError) as e:
         raise BadInput(
             f"--weights {path} cannot be loaded ({' '.join(str(e).split())}). Give the folder of a run of this model, "
@@ -99,7 +106,7 @@ def _load_weights(model: nn.Module, path: Path) -> None:
         ) from e
 
 
-def _accuracy(model: nn.Module, splits: Splits) -> float:
+def _measure_accuracy(model: nn.Module, splits: Splits) -> float:
     accuracy = None
     if splits.test is not None and splits.classes is not None and not models.returns_loss(model):
         accuracy, _ = evaluate(model, losses.build("cross_entropy"), splits.test, SingleCommunicator())

@@ -14,7 +14,7 @@ from manyhands.errors import BadInput
 from manyhands.version import VERSION
 
 
-class _Formatter(argparse.RawDescriptionHelpFormatter):
+class _GroupedHelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Omits argparse's flat list of commands; `format_commands` replaces it."""
 
     def add_argument(self, action: argparse.Action) -> None:
@@ -43,7 +43,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(
             allow_abbrev=False,  # an abbreviation could change its meaning when an option is added
             argument_default=argparse.SUPPRESS,
-            formatter_class=lambda prog: _Formatter(prog, max_help_position=30),
+            formatter_class=lambda prog: _GroupedHelpFormatter(prog, max_help_position=30),
             **settings,
         )
 
@@ -52,7 +52,7 @@ class Parser(argparse.ArgumentParser):
         raise BadInput(f"{message.removeprefix('argument ')}. All options: {self.prog} --help")
 
 
-class Version(argparse.Action):
+class VersionAction(argparse.Action):
     """Prints the version and exits."""
 
     def __call__(self, *_: Any) -> NoReturn:
@@ -60,7 +60,7 @@ class Version(argparse.Action):
         raise SystemExit(0)
 
 
-class Completion(argparse.Action):
+class CompletionAction(argparse.Action):
     """Prints a shell's completion script and exits; ``const`` maps each command to its parser."""
 
     def __call__(self, parser: argparse.ArgumentParser, namespace: Any, shell: Any, option: Any = None) -> NoReturn:

@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from manyhands.plan import Plan
 
 #: Keys of ``[run]``: how a run is evaluated, logged and saved.
-RUN = ("evaluate", "checkpoint", "keep", "keep_best", "patience", "log")
+RUN_KEYS = ("evaluate", "checkpoint", "keep", "keep_best", "patience", "log")
 #: Fields of a saved plan that are decided again under a launcher, or for another number of workers or mesh.
-LAUNCHERS = ("workers", "mesh", "transport", "threads")
+PLACEMENT_FIELDS = ("workers", "mesh", "transport", "threads")
 #: Fields that say how the model was split on the saved mesh.
-CUTS = ("tensor", "pipeline", "recompute")
+PARTITION_FIELDS = ("tensor", "pipeline", "recompute")
 #: An option on the left replaces the file's on the right: both set the length of a run, or the number of workers.
-REPLACES = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mesh"))
+OVERRIDING_OPTIONS = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mesh"))
 
 
-def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
+def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     """Build the `Task` and the `Plan`, and return them with the file's ``[run]``; other fields keep their defaults."""
     from manyhands import api
     from manyhands.optim import optimizers
@@ -46,10 +46,10 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     from manyhands.training.checkpoints import migrations
 
     options = vars(args)
-    file, task_table, plan_table, run = _base(options)
+    file, task_table, plan_table, run = _load_base_config(options)
     for table, kind in ((task_table, Task), (plan_table, Plan)):
         table |= {f.name: options[f.name] for f in dataclasses.fields(kind) if f.name in options}
-    for option, replaced in REPLACES:
+    for option, replaced in OVERRIDING_OPTIONS:
         if option in options and replaced not in options:
             task_table.pop(replaced, None)
             plan_table.pop(replaced, None)
@@ -72,7 +72,7 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
         # A simulated plan need not fit this machine, so that it is not resolved.
         workers = plan.workers
         if args.command != "simulate":
-            workers = api.resolved(task, plan, starts=False).plan.workers
+            workers = api.resolve_for_machine(task, plan, starts=False).plan.workers
         if workers is None or workers < 1:
             raise BadInput(
                 "--batch-per-worker without --workers: a simulation needs the number of workers, e.g. --workers 64."
@@ -81,23 +81,23 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     return task, plan, run
 
 
-def _base(options: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], dict[str, Any]]:
+def _load_base_config(options: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], dict[str, Any]]:
     """Return the file that the options override, if there is one, with its task, plan and run tables."""
     file: Path | None = options.get("config")
     saved = options["out"] / "plan.toml" if options.get("resume") and "out" in options else None
     if file is None and saved is not None and os.path.isfile(saved):  # False also without permission to read
-        task, plan, asked, run = _read(saved)
+        task, plan, asked, run = _read_config(saved)
         changed = any(options.get(name, plan.get(name)) != plan.get(name) for name in ("workers", "mesh"))
-        decided = {key: plan[key] for key in (*LAUNCHERS, *CUTS) if key in plan}
-        asked = {key: value for key, value in asked.items() if key not in (*LAUNCHERS, *CUTS)}
-        return saved, task, asked if changed or environment.launched() is not None else asked | decided, run
+        decided = {key: plan[key] for key in (*PLACEMENT_FIELDS, *PARTITION_FIELDS) if key in plan}
+        asked = {key: value for key, value in asked.items() if key not in (*PLACEMENT_FIELDS, *PARTITION_FIELDS)}
+        return saved, task, asked if changed or environment.detect_launcher() is not None else asked | decided, run
     if file is None:
         return Path("the command line"), {}, {}, {}
-    task, plan, _, run = _read(file)
+    task, plan, _, run = _read_config(file)
     return file, task, plan, run
 
 
-def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], dict[str, Any]]:
+def _read_config(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], dict[str, Any]]:
     """Read the ``[task]``, ``[plan]``, ``[asked]`` and ``[run]`` of a TOML file; reject unknown tables.
 
     Without ``[asked]`` no run wrote the file, and all of ``[plan]`` was asked for. ``[task]`` and ``[plan]`` come with
@@ -120,7 +120,7 @@ def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], d
             raise UnknownName(f"table in {file}", name, ("task", "plan", "run"))
     run = tables.get("run", {})
     for key in run:
-        if key not in RUN:
-            raise UnknownName(f"key in [run] of {file}", key, RUN)
+        if key not in RUN_KEYS:
+            raise UnknownName(f"key in [run] of {file}", key, RUN_KEYS)
     plan = fill_defaults(tables.get("plan", {}), defaults)
     return migrations.restore_task(tables.get("task", {}), defaults), plan, tables.get("asked", plan), run

@@ -11,7 +11,7 @@ from manyhands.cli import output
 from manyhands.launch import environment
 
 
-def get_given(args: argparse.Namespace, *names: str) -> dict[str, Any]:
+def get_given_options(args: argparse.Namespace, *names: str) -> dict[str, Any]:
     """Return the options among ``names`` that were given, as keywords; the library has the defaults of the others."""
     return {name: getattr(args, name) for name in names if getattr(args, name, None) is not None}
 
@@ -19,14 +19,19 @@ def get_given(args: argparse.Namespace, *names: str) -> dict[str, Any]:
 def start_fork_server(args: argparse.Namespace) -> None:
     """Import torch in the fork server while this process goes on, if worker processes will be forked."""
     from manyhands._internal.host import cpus
-    from manyhands.communication import transport_named, transports
+    from manyhands.communication import get_transport, transports
     from manyhands.launch.groups import fork_server
 
     options = vars(args)
     transport = options.get("transport", "auto")
-    forked = transport == "auto" or (transport in transports and transport_named(transport).forked())
+    forked = transport == "auto" or (transport in transports and get_transport(transport).uses_fork_server())
     will_fork = forked and "config" not in options and "resume" not in options
-    if will_fork and cpus.cores() > 1 and options.get("workers") != 1 and environment.launched() is None:
+    if (
+        will_fork
+        and cpus.count_usable_cores() > 1
+        and options.get("workers") != 1
+        and environment.detect_launcher() is None
+    ):
         fork_server.start()
 
 
@@ -36,11 +41,11 @@ def get_dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}
     if "no_progress" not in args:
-        settings["progress"] = output.note
-    gap = protection.find_gap() if hasattr(os, "fork") and args.script.is_file() else None
+        settings["progress"] = output.print_note
+    gap = protection.find_protection_gap() if hasattr(os, "fork") and args.script.is_file() else None
     if gap is not None and settings["unprotected"]:
-        output.note(f"--unprotected: {gap}")
+        output.print_note(f"--unprotected: {gap}")
     elif gap is not None and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
-        output.note(f"what the Python code of {args.script} writes is discarded, but {gap}. Run it anyway? [y/N]")
+        output.print_note(f"what the Python code of {args.script} writes is discarded, but {gap}. Run it anyway? [y/N]")
         settings["unprotected"] = sys.stdin.readline().strip().lower() in ("y", "yes")
     return settings

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.values import integer, name_list, number, when
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_or_word, parse_name_list
 
-DRY_RUN = """\
+DRY_RUN_HELP = """\
 Existing files stay as they are: what the script writes is discarded, also downloads, and the kernel rejects writes by
 compiled code and other programs. Where it cannot (before Linux 6.2, on macOS), you are asked first. What the script
 sends over the network is sent."""
@@ -50,60 +50,73 @@ def add_task_fields(
     add_option(
         task, "--schedule", "SCHED", "how the learning rate changes with the steps, e.g. cosine" + default("none")
     )
-    add_option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), number)
+    add_option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), parse_finite_float)
     size = task.add_mutually_exclusive_group()
-    add_option(size, "--batch-size", "N", "samples in a step, of all workers together" + default("100"), integer)
-    add_option(size, "--batch-per-worker", "N", "samples of each worker in a step", integer)
+    add_option(size, "--batch-size", "N", "samples in a step, of all workers together" + default("100"), parse_integer)
+    add_option(size, "--batch-per-worker", "N", "samples of each worker in a step", parse_integer)
     length = task.add_mutually_exclusive_group()
-    add_option(length, "--epochs", "N", "passes over the data" + default("1"), integer)
-    add_option(length, "--steps", "N", "number of steps, instead of epochs", integer)
+    add_option(length, "--epochs", "N", "passes over the data" + default("1"), parse_integer)
+    add_option(length, "--steps", "N", "number of steps, instead of epochs", parse_integer)
     if without != "--seconds":
         names = ("--time-limit", "--seconds") if is_time_limit else ("--seconds",)
-        task.add_argument(*names, metavar="S", help="stop after this much training", type=number, dest="seconds")
-    add_option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", number)
-    add_option(task, "--seed", "N", "seed of the initial weights and of the order of samples" + default("0"), integer)
+        task.add_argument(
+            *names, metavar="S", help="stop after this much training", type=parse_finite_float, dest="seconds"
+        )
+    add_option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", parse_finite_float)
+    add_option(
+        task, "--seed", "N", "seed of the initial weights and of the order of samples" + default("0"), parse_integer
+    )
     add_option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
     add_option(
         task, "--nonfinite", "WORD", "stop at a loss that is infinite or NaN, or skip the step" + default("stop")
     )
-    add_option(task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999", number)
+    add_option(
+        task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999", parse_finite_float
+    )
 
 
-def add_task_and_plan(parser: Parser, *, is_time_limit: bool = False) -> None:
+def add_task_and_plan_options(parser: Parser, *, is_time_limit: bool = False) -> None:
     """Add an option for every field of `Task` and `Plan`."""
-    add_task(parser, is_time_limit=is_time_limit)
+    add_task_options(parser, is_time_limit=is_time_limit)
     plan = parser.add_argument_group("how the work is split")
     add_split_options(plan)
     add_option(plan, "--pipeline", "SCHEDULE", "schedule and stages, e.g. \"gpipe(cut='b2')\" (default: one_f_one_b)")
     add_switch(plan, "--recompute", "compute a pipeline's activations again to save memory (default: False)")
-    add_option(plan, "--micro-batches", "N", "micro-batches in a step (default: 1, pipelines: 4 per stage)", integer)
+    add_option(
+        plan, "--micro-batches", "N", "micro-batches in a step (default: 1, pipelines: 4 per stage)", parse_integer
+    )
     add_placement_options(plan)
     fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
-    add_option(plan, "--fetchers", "N", fetchers, when)
+    add_option(plan, "--fetchers", "N", fetchers, parse_integer_or_word)
     add_option(
         plan, "--shares", "SHARES", "how workers divide a batch: equal, auto (by speed), e.g. 2,1 (default: equal)"
     )
     add_option(
-        plan, "--timeout", "SECONDS", "longest wait for another worker (default: 60.0)", number, dest="timeout_s"
+        plan,
+        "--timeout",
+        "SECONDS",
+        "longest wait for another worker (default: 60.0)",
+        parse_finite_float,
+        dest="timeout_s",
     )
     add_precision_option(plan)
 
 
-def add_task(parser: Parser, *, without: str = "", is_time_limit: bool = False) -> None:
+def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool = False) -> None:
     """Add the options of a task as a group, ``without`` one of them."""
     task = parser.add_argument_group("what to learn")
     add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
-    add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", number)
+    add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", parse_finite_float)
 
 
 def add_dry_run_options(parser: Parser) -> None:
     """Add the options of a command that runs a script and discards what it writes."""
     add_switch(parser, "--unprotected", "run the script even if this system cannot protect existing files from it")
     add_progress_option(parser)
-    add_script(parser)
+    add_script_arguments(parser)
 
 
-def add_script(parser: Parser) -> None:
+def add_script_arguments(parser: Parser) -> None:
     """Add the script and its own arguments; they must come last."""
     parser.add_argument("script", type=Path, metavar="SCRIPT", help="a Python file")
     parser.add_argument(
@@ -111,13 +124,19 @@ def add_script(parser: Parser) -> None:
     ).required = False
 
 
-def add_simulated_times(parser: Parser, source: str) -> None:
+def add_simulation_options(parser: Parser, source: str) -> None:
     """Add the options of a simulated cluster; ``source`` names where the default compute time comes from."""
     cost = parser.add_argument_group("cluster and times")
     add_option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: ethernet_10g)")
-    add_option(cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})", number)
     add_option(
-        cost, "--update-s", "S", "seconds of its update, with --compute-s (default: 0; measured with it)", number
+        cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})", parse_finite_float
+    )
+    add_option(
+        cost,
+        "--update-s",
+        "S",
+        "seconds of its update, with --compute-s (default: 0; measured with it)",
+        parse_finite_float,
     )
     kinds = '"lognormal(sigma=0.3)", exponential, "pareto(alpha=2.5)" or "slow(workers=1, factor=3)"'
     add_option(cost, "--stragglers", "KIND", f"slow workers: {kinds}; may be repeated", action="append")
@@ -140,7 +159,9 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
     """Add the options of a plan that also apply to a user's training loop."""
     add_option(plan, "--strategy", "STRATEGY", "how the workers combine their updates (default: synchronous)")
     if with_workers:
-        add_option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", integer)
+        add_option(
+            plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", parse_integer
+        )
     add_option(
         plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)"
     )
@@ -157,9 +178,13 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
         plan, "--buffers", "POLICY", "which buffers the model keeps: auto, average, rank0 or local (default: auto)"
     )
     add_option(
-        plan, "--shard", "STAGE", "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters", integer
+        plan,
+        "--shard",
+        "STAGE",
+        "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters",
+        parse_integer,
     )
-    add_option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", integer)
+    add_option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", parse_integer)
 
 
 def add_precision_option(group: argparse._ArgumentGroup) -> None:
@@ -191,7 +216,7 @@ def add_cost_options(cost: argparse._ArgumentGroup) -> None:
 
 def add_transports_option(parser: Parser, default: str) -> None:
     """Add ``--transport`` as a list."""
-    add_option(parser, "--transport", "T,…", f"one or several (default: {default})", name_list, dest="transports")
+    add_option(parser, "--transport", "T,…", f"one or several (default: {default})", parse_name_list, dest="transports")
 
 
 def add_trace_option(group: argparse._ArgumentGroup) -> None:
@@ -207,4 +232,4 @@ def add_progress_option(parser: Any) -> None:
 def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
     """Add ``--accumulate``, which sets the plan's ``micro_batches`` for a user's loop."""
     about = "batches of the loader that make one update (default: 1)"
-    add_option(plan, "--accumulate", "N", about, integer, earlier_name="--micro-batches", dest="micro_batches")
+    add_option(plan, "--accumulate", "N", about, parse_integer, earlier_name="--micro-batches", dest="micro_batches")

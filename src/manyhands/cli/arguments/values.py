@@ -6,12 +6,12 @@ import math
 from manyhands._internal.limits import MAX_INTEGER
 
 
-def when(text: str) -> str | int:
+def parse_integer_or_word(text: str) -> str | int:
     """Parse a number of steps, or return a word such as ``epoch`` unchanged."""
-    return integer(text) if text.isdecimal() else text
+    return parse_integer(text) if text.isdecimal() else text
 
 
-def integer(text: str) -> int:
+def parse_integer(text: str) -> int:
     """Parse an integer whose magnitude is at most `MAX_INTEGER`."""
     try:
         value = int(text)
@@ -22,17 +22,17 @@ def integer(text: str) -> int:
     return value
 
 
-def integers(text: str) -> list[int]:
+def parse_integer_list(text: str) -> list[int]:
     """Parse comma-separated integers."""
-    return [integer(part) for part in text.split(",")]
+    return [parse_integer(part) for part in text.split(",")]
 
 
-def name_list(text: str) -> list[str]:
+def parse_name_list(text: str) -> list[str]:
     """Parse comma-separated names."""
     return [name.strip() for name in text.split(",")]
 
 
-def number(text: str) -> float:
+def parse_finite_float(text: str) -> float:
     """Parse a finite floating-point number."""
     try:
         value = float(text)

@@ -26,7 +26,7 @@ from manyhands.cli.commands import (
     train,
     verify,
 )
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 
 class CommandModule(Protocol):
@@ -35,7 +35,7 @@ class CommandModule(Protocol):
     def add_options(self, parser: Parser) -> None:
         """Add the command's options."""
 
-    def execute(self, args: argparse.Namespace) -> Answer:
+    def execute(self, args: argparse.Namespace) -> CommandResult:
         """Call the library, and return the result as a document."""
 
 
@@ -49,7 +49,7 @@ class Command:
 
 
 #: The commands by their heading in ``--help``.
-GROUPS = {
+COMMAND_GROUPS = {
     "train": (
         Command("train", train, "train a model with one plan, on this machine or under a launcher"),
         Command("run", run, "run a script with its own training loop (mh.join) on several workers"),
@@ -81,4 +81,4 @@ GROUPS = {
         ),
     ),
 }
-COMMANDS = {command.name: command for group in GROUPS.values() for command in group}
+COMMANDS = {command.name: command for group in COMMAND_GROUPS.values() for command in group}

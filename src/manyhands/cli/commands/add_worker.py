@@ -6,27 +6,32 @@ import argparse
 from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_option,
 )
-from manyhands.cli.arguments.values import number
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_finite_float
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
     parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
     add_option(
-        parser, "--timeout", "SECONDS", "longest wait for the new worker (default: 120)", number, dest="timeout_s"
+        parser,
+        "--timeout",
+        "SECONDS",
+        "longest wait for the new worker (default: 120)",
+        parse_finite_float,
+        dest="timeout_s",
     )
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     from manyhands.launch.add_worker_requests import request_worker
     from manyhands.reports.document import Document
 
-    answer = request_worker(args.folder, **get_given(args, "timeout_s"))
+    answer = request_worker(args.folder, **get_given_options(args, "timeout_s"))
     line = "A worker has joined at step {step}, after a pause of {pause_s:.2f} s; there are {workers} now."
-    return Answer(Document([line.format(**answer)], answer))
+    return CommandResult(Document([line.format(**answer)], answer))

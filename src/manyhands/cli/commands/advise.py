@@ -4,38 +4,47 @@ from __future__ import annotations
 
 import argparse
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_dry_run_settings, get_given, start_fork_server
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import (
-    DRY_RUN,
+    DRY_RUN_HELP,
     add_dry_run_options,
     add_option,
 )
-from manyhands.cli.arguments.values import integers, number
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer_list
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    parser.epilog = f"The script is started twice for each row, and killed after some steps.\n{DRY_RUN}"
-    add_option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", number)
+    parser.epilog = f"The script is started twice for each row, and killed after some steps.\n{DRY_RUN_HELP}"
+    add_option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", parse_finite_float)
     add_option(
-        parser, "--workers", "N,…", "e.g. 1,2,4 (default: powers of two, to the first beyond the cores)", integers
+        parser,
+        "--workers",
+        "N,…",
+        "e.g. 1,2,4 (default: powers of two, to the first beyond the cores)",
+        parse_integer_list,
     )
     add_option(
-        parser, "--timeout", "SECONDS", "longest wait for the first steps (default: 120)", number, dest="timeout_s"
+        parser,
+        "--timeout",
+        "SECONDS",
+        "longest wait for the first steps (default: 120)",
+        parse_finite_float,
+        dest="timeout_s",
     )
     add_dry_run_options(parser)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     start_fork_server(args)
-    with importing():
+    with paused_gc():
         from manyhands.cli.documents.advise import build_document
         from manyhands.user_loop.advise import procedure
 
-    settings = get_given(args, "workers", "seconds", "timeout_s")
+    settings = get_given_options(args, "workers", "seconds", "timeout_s")
     advice = procedure.advise(args.script, args.arguments, **settings, **get_dry_run_settings(args))
-    return Answer(build_document(advice))
+    return CommandResult(build_document(advice))

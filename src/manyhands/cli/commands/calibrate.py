@@ -5,16 +5,16 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_option,
     add_progress_option,
     add_switch,
     add_transports_option,
 )
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
@@ -25,11 +25,13 @@ def add_options(parser: Parser) -> None:
     add_progress_option(parser)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
-    with importing():
+    with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.calibrate import build_document
 
-    calibrated = api.calibrate(progress="no_progress" not in args, **get_given(args, "out", "quick", "transports"))
-    return Answer(build_document(calibrated))
+    calibrated = api.calibrate(
+        progress="no_progress" not in args, **get_given_options(args, "out", "quick", "transports")
+    )
+    return CommandResult(build_document(calibrated))

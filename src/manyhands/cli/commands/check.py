@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import argparse
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_dry_run_settings, get_given, start_fork_server
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import (
-    DRY_RUN,
+    DRY_RUN_HELP,
     add_accumulate_option,
     add_dry_run_options,
     add_option,
     add_placement_options,
     add_split_options,
 )
-from manyhands.cli.arguments.values import integer, number
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
@@ -25,15 +25,19 @@ def add_options(parser: Parser) -> None:
         "The script runs as plain PyTorch and on the workers, from the same seed, and is killed after some steps.\n"
         "Gradients and updates are compared. Dropout, BatchNorm statistics and random draws for each sample are made\n"
         "the same in both runs. Strategies such as local, and compression, are not meant to equal one process.\n"
-        f"{DRY_RUN}\n"
+        f"{DRY_RUN_HELP}\n"
         "Exit status: 0 equal, 1 not equal or the script failed, 2 bad input."
     )
-    add_option(parser, "--workers", "N", "number of workers; 3 also divides batches unevenly (default: 2)", integer)
-    add_option(parser, "--steps", "N", "steps to compare (default: 5)", integer)
     add_option(
-        parser, "--seed", "N", "seed of torch, NumPy and random, unless the script sets one (default: 0)", integer
+        parser, "--workers", "N", "number of workers; 3 also divides batches unevenly (default: 2)", parse_integer
     )
-    add_option(parser, "--timeout", "SECONDS", "longest time for each run (default: 300)", number, dest="timeout_s")
+    add_option(parser, "--steps", "N", "steps to compare (default: 5)", parse_integer)
+    add_option(
+        parser, "--seed", "N", "seed of torch, NumPy and random, unless the script sets one (default: 0)", parse_integer
+    )
+    add_option(
+        parser, "--timeout", "SECONDS", "longest time for each run (default: 300)", parse_finite_float, dest="timeout_s"
+    )
     plan = parser.add_argument_group("how the work is split, as for manyhands run")
     add_split_options(plan, with_workers=False)
     add_accumulate_option(plan)
@@ -41,15 +45,15 @@ def add_options(parser: Parser) -> None:
     add_dry_run_options(parser)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     start_fork_server(args)
-    with importing():
+    with paused_gc():
         from manyhands.cli.documents.check import build_document
         from manyhands.plan import Plan
         from manyhands.user_loop.check import procedure
 
-    plan_options = get_given(args, *(name for name in vars(Plan()) if name != "timeout_s"))
-    settings = get_given(args, "steps", "seed", "timeout_s") | get_dry_run_settings(args)
+    plan_options = get_given_options(args, *(name for name in vars(Plan()) if name != "timeout_s"))
+    settings = get_given_options(args, "steps", "seed", "timeout_s") | get_dry_run_settings(args)
     verdict = procedure.check(args.script, args.arguments, plan_options, **settings)
-    return Answer(build_document(verdict), 0 if verdict.is_equal else 1)
+    return CommandResult(build_document(verdict), 0 if verdict.is_equal else 1)

@@ -6,12 +6,12 @@ import argparse
 from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_option,
     add_switch,
 )
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
@@ -20,10 +20,10 @@ def add_options(parser: Parser) -> None:
     add_option(parser, "--data-dir", "DIR", "folder of the data", Path)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     from manyhands.cli.documents.doctor import build_document
     from manyhands.diagnostics import doctor
 
-    diagnosis = doctor.examine(**get_given(args, "quick", "data_dir"))
-    return Answer(build_document(diagnosis), 0 if diagnosis.works else 1)
+    diagnosis = doctor.diagnose_machine(**get_given_options(args, "quick", "data_dir"))
+    return CommandResult(build_document(diagnosis), 0 if diagnosis.works else 1)

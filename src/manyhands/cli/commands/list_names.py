@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 #: The kinds that ``manyhands list`` can list.
 KINDS = (
@@ -20,11 +20,11 @@ def add_options(parser: Parser) -> None:
     parser.add_argument("kind", nargs="?", default=None, metavar="KIND", help=", ".join(KINDS))
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     from manyhands.cli.documents.list_names import build_details_document, build_names_document
     from manyhands.diagnostics import listing
 
     if args.kind is None:
-        return Answer(build_names_document(listing.names()))
-    return Answer(build_details_document(args.kind, listing.details(args.kind)))
+        return CommandResult(build_names_document(listing.list_names_by_kind()))
+    return CommandResult(build_details_document(args.kind, listing.describe_entries(args.kind)))

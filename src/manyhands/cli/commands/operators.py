@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.shared_options import (
@@ -13,8 +13,8 @@ from manyhands.cli.arguments.shared_options import (
     add_progress_option,
     add_switch,
 )
-from manyhands.cli.arguments.values import integer, integers, number
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_list
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
@@ -22,29 +22,39 @@ def add_options(parser: Parser) -> None:
     parser.add_argument("model", metavar="MODEL", help="a name, name(option=value, …) or my_pkg.module:name")
     samples = parser.add_mutually_exclusive_group()
     add_option(samples, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits (default: auto)")
-    add_option(samples, "--shape", "N,…", "take random samples of this shape instead, e.g. 3,224,224", integers)
+    add_option(
+        samples, "--shape", "N,…", "take random samples of this shape instead, e.g. 3,224,224", parse_integer_list
+    )
     add_option(parser, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
-    add_option(parser, "--batch-size", "N", "samples at once (default: 32); for a deadline, the most (256)", integer)
-    add_option(parser, "--threads", "N", "threads that compute (default: 1)", integer)
+    add_option(
+        parser, "--batch-size", "N", "samples at once (default: 32); for a deadline, the most (256)", parse_integer
+    )
+    add_option(parser, "--threads", "N", "threads that compute (default: 1)", parse_integer)
     add_option(parser, "--workspace", "SIZE", "most extra memory of all layers together, e.g. 64MB (default: no limit)")
     add_switch(parser, "--fresh", "measure again what these versions have measured on this machine")
     add_progress_option(parser)
     inference = parser.add_argument_group("inference")
     add_switch(inference, "--inference", "measure forward only")
     add_option(inference, "--deadline", "TIME", "also choose the batch size, so that a batch takes at most e.g. 5ms")
-    add_option(inference, "--accuracy-loss", "POINTS", "percentage points that 8-bit layers may cost, e.g. 0.5", number)
+    add_option(
+        inference,
+        "--accuracy-loss",
+        "POINTS",
+        "percentage points that 8-bit layers may cost, e.g. 0.5",
+        parse_finite_float,
+    )
     add_option(inference, "--weights", "PATH", "trained weights: the folder of a run, or a .safetensors file", Path)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
-    with importing():
-        from manyhands.cli.arguments.operator_request import measure
+    with paused_gc():
+        from manyhands.cli.arguments.operator_request import tune_operators
         from manyhands.cli.documents.operators import build_deadline_document, build_tuning_document
-        from manyhands.operators.tuning.selection import Tuning
+        from manyhands.operators.tuning.selection import TuningResult
 
-    result = measure(args, None if "no_progress" in args else output.note)
-    if isinstance(result, Tuning):
-        return Answer(build_tuning_document(args.model, result))
+    result = tune_operators(args, None if "no_progress" in args else output.print_note)
+    if isinstance(result, TuningResult):
+        return CommandResult(build_tuning_document(args.model, result))
     document = build_deadline_document(args.model, result, has_weights="weights" in args)
-    return Answer(document, 1 if result.missing else 0)
+    return CommandResult(document, 1 if result.missing else 0)

@@ -5,36 +5,36 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.request import requested
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.request import build_task_and_plan
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_file_options,
     add_option,
-    add_task_and_plan,
+    add_task_and_plan_options,
 )
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    add_task_and_plan(parser)
+    add_task_and_plan_options(parser)
     shown = parser.add_argument_group("the outline")
     add_file_options(shown)
     add_option(shown, "--draw", "FILE.svg", "draw which worker holds what, and a pipeline's schedule", Path)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
-    with importing():
+    with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.plan import build_document, write_drawing
 
-    task, plan, _ = requested(args)
-    outline = api.outlined(task, plan, **get_given(args, "data_dir"))
+    task, plan, _ = build_task_and_plan(args)
+    outline = api.outline_plan(task, plan, **get_given_options(args, "data_dir"))
     if "draw" in args:
         write_drawing(outline, args.draw)
-        output.to_stderr(f"manyhands: the drawing is in {args.draw}")
-    return Answer(build_document(task, outline))
+        output.print_to_stderr(f"manyhands: the drawing is in {args.draw}")
+    return CommandResult(build_document(task, outline))

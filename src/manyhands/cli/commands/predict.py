@@ -4,31 +4,31 @@ from __future__ import annotations
 
 import argparse
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.request import requested
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.request import build_task_and_plan
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_cost_options,
     add_file_options,
-    add_task_and_plan,
+    add_task_and_plan_options,
 )
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    add_task_and_plan(parser)
+    add_task_and_plan_options(parser)
     add_cost_options(parser.add_argument_group("cluster and times"))
     add_file_options(parser.add_argument_group("the run"))
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
-    with importing():
+    with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_predict_document
 
-    task, plan, _ = requested(args)
-    prediction = api.predict(task, plan, **get_given(args, "cluster", "compute", "fresh", "data_dir"))
-    return Answer(build_predict_document(task, prediction))
+    task, plan, _ = build_task_and_plan(args)
+    prediction = api.predict(task, plan, **get_given_options(args, "cluster", "compute", "fresh", "data_dir"))
+    return CommandResult(build_predict_document(task, prediction))

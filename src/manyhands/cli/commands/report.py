@@ -9,7 +9,7 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.shared_options import (
     add_option,
 )
-from manyhands.cli.output import Answer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
@@ -19,13 +19,13 @@ def add_options(parser: Parser) -> None:
     add_option(parser, "--export", "FILE", help_text, Path, dest="exports", action="append")
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
-    from manyhands.studies.result import build_document, report
+    from manyhands.studies.result import build_document, rebuild_report
 
-    result = report(args.folder)
+    result = rebuild_report(args.folder)
     for path in getattr(args, "exports", ()):
         from manyhands.studies import export
 
         export.export(result.rows, path)
-    return Answer(build_document(result))
+    return CommandResult(build_document(result))

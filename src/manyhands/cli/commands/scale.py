@@ -7,22 +7,22 @@ import os
 from pathlib import Path
 
 from manyhands._internal import files
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.request import requested
+from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.arguments.shared_options import (
     add_file_options,
     add_progress_option,
-    add_simulated_times,
-    add_task,
+    add_simulation_options,
+    add_task_options,
 )
-from manyhands.cli.arguments.values import integers, number
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer_list
+from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
 #: Options that `api.scale` takes under the same name.
-_PASSED_ON = (
+_FORWARDED_OPTIONS = (
     *("workers", "strategies", "critical_batch", "price_per_worker_hour"),
     *("cluster", "compute_s", "update_s", "stragglers", "failures", "data_dir"),
 )
@@ -30,20 +30,31 @@ _PASSED_ON = (
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    add_task(parser)
+    add_task_options(parser)
     about = "The result is what one worker reaches. Workers divide --batch-size, or each adds --batch-per-worker."
     add = parser.add_argument_group("how the run grows", about).add_argument
-    add("--workers", metavar="N,…", type=integers, help="e.g. 1,8,64 (default: powers of two, up to 131072)")
+    add("--workers", metavar="N,…", type=parse_integer_list, help="e.g. 1,8,64 (default: powers of two, up to 131072)")
     add("--strategy", metavar="S", dest="strategies", action="append", help="may be repeated (default: synchronous)")
-    add("--critical-batch", metavar="N", type=number, help="global batch that needs twice the samples of a small one")
-    add("--price", metavar="P", dest="price_per_worker_hour", type=number, help="price of a worker for an hour")
+    add(
+        "--critical-batch",
+        metavar="N",
+        type=parse_finite_float,
+        help="global batch that needs twice the samples of a small one",
+    )
+    add(
+        "--price",
+        metavar="P",
+        dest="price_per_worker_hour",
+        type=parse_finite_float,
+        help="price of a worker for an hour",
+    )
     add("--out", metavar="FILE.html", type=Path, help="the page (default: scale.html)")
-    add_simulated_times(parser, "predicted")
+    add_simulation_options(parser, "predicted")
     add_file_options(parser.add_argument_group("the run"))
     add_progress_option(parser)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     options = dict(vars(args))
     out: Path = options.pop("out", Path("scale.html"))
@@ -52,21 +63,21 @@ def execute(args: argparse.Namespace) -> Answer:
         raise BadInput(
             f"--out {out}: the page is a regular file in a folder that exists and can be written, e.g. scale.html."
         )
-    with importing():
+    with paused_gc():
         from manyhands import api
         from manyhands.cli.documents.scale import build_document, render_scale_page
 
-    settings = {name: options.pop(name) for name in _PASSED_ON if name in options}
+    settings = {name: options.pop(name) for name in _FORWARDED_OPTIONS if name in options}
     if "batch_per_worker" in options:
         options["batch_size"], settings["grow_batch"] = options.pop("batch_per_worker"), True
-    task, plan, _ = requested(argparse.Namespace(**options))
-    scaling = api.scale(task, plan, progress=None if "no_progress" in args else output.note, **settings)
+    task, plan, _ = build_task_and_plan(argparse.Namespace(**options))
+    scaling = api.scale(task, plan, progress=None if "no_progress" in args else output.print_note, **settings)
     status = 0
     try:
-        with files.replacing(Path(os.path.realpath(out))) as file:
+        with files.open_atomic(Path(os.path.realpath(out))) as file:
             file.write(render_scale_page(scaling))
-        output.note(f"the page is in {out}")
+        output.print_note(f"the page is in {out}")
     except OSError as e:
-        output.note(f"the page {out} cannot be written: {e.strerror}")
+        output.print_note(f"the page {out} cannot be written: {e.strerror}")
         status = 1
-    return Answer(build_document(scaling), status)
+    return CommandResult(build_document(scaling), status)

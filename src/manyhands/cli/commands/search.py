@@ -6,12 +6,12 @@ import argparse
 import time
 from pathlib import Path
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands._internal.number_checks import is_positive
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.request import requested
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.request import build_task_and_plan
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_cost_options,
     add_file_options,
@@ -20,14 +20,14 @@ from manyhands.cli.arguments.shared_options import (
     add_precision_option,
     add_progress_option,
     add_switch,
-    add_task,
+    add_task_options,
 )
-from manyhands.cli.arguments.values import integer, integers, number
-from manyhands.cli.output import INTERRUPTED, Answer
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_list
+from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult
 from manyhands.errors import BadInput
 
 #: The options of a search that are lists.
-SPACE = ("workers", "threads", "strategies", "meshes", "compressors", "micro_batches")
+SEARCH_SPACE_OPTIONS = ("workers", "threads", "strategies", "meshes", "compressors", "micro_batches")
 
 
 def add_options(parser: Parser) -> None:
@@ -38,20 +38,20 @@ def add_options(parser: Parser) -> None:
         "--time-limit",
         "S",
         "seconds for it (default: 50); Ctrl-C also keeps the best so far",
-        number,
+        parse_finite_float,
         earlier_name="--seconds",
         dest="search_s",
     )
     add_option(goal, "--target", "METRIC=X", "rank by the time to this result, e.g. accuracy=0.97, loss=0.3 or f1=0.9")
     add_progress_option(goal)
-    add_task(parser, without="--seconds")
+    add_task_options(parser, without="--seconds")
     lists = parser.add_argument_group("which plans to compare; each option is a list")
     for name, key, help_text in (
         ("--workers", "workers", "e.g. 1,2,4 (default: powers of two up to the cores, or 8 nodes of a cluster)"),
         ("--threads", "threads", "threads per worker (default: 1, and cores / workers)"),
         ("--micro-batches", "micro_batches", "in a step (default: 1,2,4)"),
     ):
-        add_option(lists, name, "N,…", help_text, integers, dest=f"some_{key}")
+        add_option(lists, name, "N,…", help_text, parse_integer_list, dest=f"some_{key}")
     for name, key, help_text in (
         ("--strategy", "strategies", "may be repeated (default: synchronous, local, ssp, gossip)"),
         ("--mesh", "meshes", "data, or e.g. tensor=2, with replicas; may be repeated (default: data, and some others)"),
@@ -59,22 +59,24 @@ def add_options(parser: Parser) -> None:
     ):
         add_option(lists, name, name[2:].upper(), help_text, dest=f"some_{key}", action="append")
     add_switch(lists, "--recompute", "also try pipelines that compute activations again", dest="some_recompute")
-    add_option(lists, "--limit", "N", "largest number of plans (default: 1000)", integer)
+    add_option(lists, "--limit", "N", "largest number of plans (default: 1000)", parse_integer)
     same = parser.add_argument_group("what all plans have in common")
     add_precision_option(same)
     add_placement_options(same)
     cost = parser.add_argument_group("cluster and times")
     add_cost_options(cost)
-    add_option(cost, "--measure", "N", "run the best N plans three times at least, also if they were modeled", integer)
+    add_option(
+        cost, "--measure", "N", "run the best N plans three times at least, also if they were modeled", parse_integer
+    )
     add_option(cost, "--study", "DIR", "rank by the time to the target, known from the runs of this study", Path)
-    add_option(cost, "--price", "P", "price of a worker for an hour", number, dest="price_per_worker_hour")
+    add_option(cost, "--price", "P", "price of a worker for an hour", parse_finite_float, dest="price_per_worker_hour")
     add_file_options(parser.add_argument_group("the run"))
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     start_s = time.monotonic()  # loading torch counts towards --time-limit
-    with importing():
+    with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.search import build_document, format_best_so_far
 
@@ -82,13 +84,13 @@ def execute(args: argparse.Namespace) -> Answer:
         raise BadInput(
             "--batch-per-worker cannot be used with search, whose plans all share one batch size. Use --batch-size."
         )
-    task, base, _ = requested(args)
+    task, base, _ = build_task_and_plan(args)
     reached = None
     if "study" in args:
         from manyhands.studies.analysis.target_samples import samples_to_target
 
         reached = samples_to_target(args.study, task)
-    space = {name: getattr(args, f"some_{name}") for name in SPACE if f"some_{name}" in args}
+    space = {name: getattr(args, f"some_{name}") for name in SEARCH_SPACE_OPTIONS if f"some_{name}" in args}
     space |= {"recompute": (False, True)} if "some_recompute" in args else {}
     spent_s = time.monotonic() - start_s
     seconds = getattr(args, "search_s", None)
@@ -98,9 +100,11 @@ def execute(args: argparse.Namespace) -> Answer:
         plan=base,
         study=None if reached is None else reached.samples,
         seconds=max(seconds - spent_s, 1e-3) if is_positive(seconds) else seconds,
-        on_answer=None if "no_progress" in args else lambda answer: output.note(format_best_so_far(answer, spent_s)),
+        on_answer=None
+        if "no_progress" in args
+        else lambda answer: output.print_note(format_best_so_far(answer, spent_s)),
         **space,
-        **get_given(args, *names),
+        **get_given_options(args, *names),
     )
-    status = INTERRUPTED if ranking.interrupted else 0
-    return Answer(build_document(task, ranking, reached), status)
+    status = EXIT_INTERRUPTED if ranking.interrupted else 0
+    return CommandResult(build_document(task, ranking, reached), status)

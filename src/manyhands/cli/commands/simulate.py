@@ -4,42 +4,42 @@ from __future__ import annotations
 
 import argparse
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.request import requested
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.request import build_task_and_plan
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_file_options,
     add_option,
-    add_simulated_times,
+    add_simulation_options,
     add_switch,
-    add_task_and_plan,
+    add_task_and_plan_options,
     add_trace_option,
 )
-from manyhands.cli.arguments.values import when
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_integer_or_word
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    add_task_and_plan(parser)
-    add_simulated_times(parser, "measured here")
+    add_task_and_plan_options(parser)
+    add_simulation_options(parser, "measured here")
     run = parser.add_argument_group("the run")
     add_switch(run, "--exact", "with --sizes: do not approximate large runs, however long they take")
     add_switch(run, "--sizes", "compute no numbers, only times and traffic; for thousands of workers")
     add_trace_option(run)
-    add_option(run, "--evaluate", "WHEN", "epoch, never, or a number of steps (default: epoch)", when)
+    add_option(run, "--evaluate", "WHEN", "epoch, never, or a number of steps (default: epoch)", parse_integer_or_word)
     add_file_options(run)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
-    with importing():
+    with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_simulate_document
 
-    task, plan, run = requested(args)
+    task, plan, run = build_task_and_plan(args)
     run = {"evaluate": run["evaluate"]} if "evaluate" in run else {}
     names = ("compute_s", "update_s", "stragglers", "failures", "sizes", "trace", "evaluate", "data_dir", "cluster")
-    simulation = api.simulate(task, plan, **run | get_given(args, *names, "exact"))
-    return Answer(build_simulate_document(task, simulation))
+    simulation = api.simulate(task, plan, **run | get_given_options(args, *names, "exact"))
+    return CommandResult(build_simulate_document(task, simulation))

@@ -8,21 +8,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_given, start_fork_server
+from manyhands.cli.arguments.settings import get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import (
     add_option,
     add_progress_option,
     add_switch,
     add_task_fields,
 )
-from manyhands.cli.arguments.values import integer, number
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer
+from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
 #: The task options that a study accepts.
-STUDY_TASK = (
+STUDY_TASK_OPTIONS = (
     *("model", "data", "loss", "optimizer", "schedule", "clip", "batch_size", "batch_per_worker"),
     *("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics", "ema", "nonfinite"),
 )
@@ -32,15 +32,17 @@ def add_options(parser: Parser) -> None:
     """Add the command's options."""
     parser.add_argument("name", nargs="?", default=None, metavar="NAME|FILE.toml", help="a built-in study, or a file")
     add_option(parser, "--out", "DIR", "folder for rows and report; a study that has rows there continues", Path)
-    add_option(parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", integer)
-    add_option(parser, "--workers", "N", "largest number of workers (default: the study's)", integer)
+    add_option(
+        parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", parse_integer
+    )
+    add_option(parser, "--workers", "N", "largest number of workers (default: the study's)", parse_integer)
     add_switch(parser, "--quick", "the short form of a built-in study: what fits into 60 s")
     add_option(
         parser,
         "--time-limit",
         "S",
         "end in this many seconds, with fewer plans if necessary",
-        number,
+        parse_finite_float,
         earlier_name="--budget",
         dest="budget_s",
     )
@@ -57,20 +59,20 @@ def add_options(parser: Parser) -> None:
     add_task_fields(task, default=lambda _: "")
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     start_s = time.monotonic()  # loading torch counts towards the budget
     if "dry_run" not in args:
         start_fork_server(args)
     from rich.console import Console
 
-    with importing():
+    with paused_gc():
         from manyhands.studies.result import build_document
         from manyhands.studies.runner import rounds
 
-    task = get_given(args, *STUDY_TASK)
+    task = get_given_options(args, *STUDY_TASK_OPTIONS)
     names = ("workers", "repeats", "quick", "simulate", "cluster", "budget_s", "data_dir")
-    settings = {**get_given(args, *names), "task": task}
+    settings = {**get_given_options(args, *names), "task": task}
     if "dry_run" in args:
         return _estimate_study(args, settings)
     if "again" in args and "out" not in args:
@@ -78,19 +80,19 @@ def execute(args: argparse.Namespace) -> Answer:
             "--again needs --out: it repeats the runs of an earlier study. Name that study's folder, --out DIR."
         )
     console = None if "no_progress" in args else Console(stderr=True)
-    run = {"predict": "no_predict" not in args, **get_given(args, "out", "again", "trace")}
+    run = {"predict": "no_predict" not in args, **get_given_options(args, "out", "again", "trace")}
     result = rounds.run(args.name, console=console, spent_s=time.monotonic() - start_s, **settings, **run)
-    return Answer(build_document(result), result.exit_code)
+    return CommandResult(build_document(result), result.exit_code)
 
 
-def _estimate_study(args: argparse.Namespace, settings: Mapping[str, Any]) -> Answer:
+def _estimate_study(args: argparse.Namespace, settings: Mapping[str, Any]) -> CommandResult:
     """Estimate what a study would run and how long that takes."""
     from manyhands.reports.document import Document
     from manyhands.studies import store
     from manyhands.studies.runner import duration, rounds
 
-    continues = "out" in args and "again" not in args and store.lie_in(args.out)
-    planned_study = rounds.asked(args.name, **settings)
-    done = store.finished(store.read(args.out), planned_study.cells()) if continues else set()
-    estimate = duration.estimate(planned_study, done=done, **get_given(args, "data_dir"))
-    return Answer(Document(estimate.lines(), estimate.as_dict()), estimate.exit_code)
+    continues = "out" in args and "again" not in args and store.has_rows(args.out)
+    planned_study = rounds.resolve_study(args.name, **settings)
+    done = store.find_finished_runs(store.read_rows(args.out), planned_study.cells()) if continues else set()
+    estimate = duration.estimate_study(planned_study, done=done, **get_given_options(args, "data_dir"))
+    return CommandResult(Document(estimate.lines(), estimate.as_dict()), estimate.exit_code)

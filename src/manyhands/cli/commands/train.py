@@ -5,57 +5,59 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.request import RUN, requested
-from manyhands.cli.arguments.settings import get_given, start_fork_server
+from manyhands.cli.arguments.request import RUN_KEYS, build_task_and_plan
+from manyhands.cli.arguments.settings import get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import (
     add_file_options,
     add_option,
     add_progress_option,
     add_switch,
-    add_task_and_plan,
+    add_task_and_plan_options,
     add_trace_option,
 )
-from manyhands.cli.arguments.values import integer, when
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_integer, parse_integer_or_word
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    add_task_and_plan(parser, is_time_limit=True)
+    add_task_and_plan_options(parser, is_time_limit=True)
     run = parser.add_argument_group("the run")
     add_option(run, "--out", "DIR", "folder for the plan, metrics, summary and checkpoints", Path)
     add_switch(run, "--resume", "continue the run in --out, with the options in its plan.toml")
     add_file_options(run)
-    add_option(run, "--evaluate", "WHEN", "epoch, end, never, or a number of steps (default: epoch)", when)
-    add_option(run, "--checkpoint", "WHEN", "epoch, end, or a number of steps (default: epoch)", when)
-    add_option(run, "--keep", "N", "how many of the newest checkpoints to keep (default: 3)", integer)
+    add_option(
+        run, "--evaluate", "WHEN", "epoch, end, never, or a number of steps (default: epoch)", parse_integer_or_word
+    )
+    add_option(run, "--checkpoint", "WHEN", "epoch, end, or a number of steps (default: epoch)", parse_integer_or_word)
+    add_option(run, "--keep", "N", "how many of the newest checkpoints to keep (default: 3)", parse_integer)
     add_option(
         run, "--keep-best", "METRIC", "also keep the best one by test_loss, test_accuracy or a metric, in DIR/best"
     )
-    add_option(run, "--patience", "N", "stop after N evaluations without an improvement", integer)
+    add_option(run, "--patience", "N", "stop after N evaluations without an improvement", parse_integer)
     add_option(run, "--log", "T,…", "log to tensorboard, wandb, mlflow or none (default: tensorboard, if installed)")
     add_trace_option(run)
     add_progress_option(run)
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     start_fork_server(args)
-    with importing():
+    with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_train_document
 
-    task, plan, run = requested(args)
-    run |= get_given(args, "out", "resume", "data_dir", *RUN, "trace")
+    task, plan, run = build_task_and_plan(args)
+    run |= get_given_options(args, "out", "resume", "data_dir", *RUN_KEYS, "trace")
     status = 0
     try:
         result = api.train(task, plan, progress="no_progress" not in args, **run)
     except api.LastCheckpointNotWritten as e:
-        output.complain(e)
+        output.print_error(e)
         result, status = e.result, e.exit_code
     if result.summary is None:  # a rank other than 0, under a launcher
-        return Answer(None, status=status)
-    return Answer(build_train_document(task, result), status)
+        return CommandResult(None, status=status)
+    return CommandResult(build_train_document(task, result), status)

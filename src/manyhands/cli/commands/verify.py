@@ -5,29 +5,31 @@ from __future__ import annotations
 import argparse
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_option,
     add_transports_option,
 )
-from manyhands.cli.arguments.values import integer
-from manyhands.cli.output import Answer
+from manyhands.cli.arguments.values import parse_integer
+from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command's options."""
-    add_option(parser, "--workers", "N", "number of workers (default: 3, so that nothing divides evenly)", integer)
+    add_option(
+        parser, "--workers", "N", "number of workers (default: 3, so that nothing divides evenly)", parse_integer
+    )
     add_transports_option(parser, "single,threads,shared,gloo")
     add_option(parser, "--strategy", "STRATEGY", "only this one; may be repeated", dest="strategies", action="append")
     add_option(parser, "--optimizer", "OPT", "e.g. adam (default: sgd(lr=0.1))")
 
 
-def execute(args: argparse.Namespace) -> Answer:
+def execute(args: argparse.Namespace) -> CommandResult:
     """Run the command."""
     from manyhands.cli.documents.verify import build_document
     from manyhands.diagnostics.verify import verify
 
-    verdict = verify(**get_given(args, "workers", "optimizer", "strategies", "transports"))
+    verdict = verify(**get_given_options(args, "workers", "optimizer", "strategies", "transports"))
     if verdict is None:  # a rank other than 0, under a launcher
-        return Answer(None)
-    return Answer(build_document(verdict), 0 if verdict.passed else 1)
+        return CommandResult(None)
+    return CommandResult(build_document(verdict), 0 if verdict.passed else 1)

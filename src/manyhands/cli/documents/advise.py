@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import in_ms
+from manyhands.reports.formatting import format_ms
 from manyhands.reports.table import Table
-from manyhands.user_loop.advise.result import Advice, Row
+from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
 
 
-def build_document(advice: Advice) -> Document:
+def build_document(advice: ScriptAdvice) -> Document:
     """Show where a step's time goes, the table of workers, the notes, and what to change."""
     first = advice.rows[0]
-    step = (
-        f"A step of {advice.command[0]} takes {in_ms(first.step_s)} ms in one process (mean of {first.steps:,} steps)"
-    )
-    parts = [(name, f"{in_ms(s)} ms", f"{s / first.step_s:4.0%}") for name, s in first.parts_s.items()]
+    step = f"A step of {advice.command[0]} takes {format_ms(first.step_s)} ms in one process (mean of {first.steps:,} steps)"
+    parts = [(name, f"{format_ms(s)} ms", f"{s / first.step_s:4.0%}") for name, s in first.parts_s.items()]
     head = "workers", "threads", "step", "speed-up", *first.parts_s, ""
-    workers = Table(head, [_cells(row, first) for row in advice.rows])
+    workers = Table(head, [_format_row(row, first) for row in advice.rows])
     blocks: list[Element] = [
         Section(step, [Table((), parts)]),
         "",
@@ -27,8 +25,8 @@ def build_document(advice: Advice) -> Document:
     return Document(blocks, advice.as_dict())
 
 
-def _cells(row: Row, first: Row) -> tuple[str, ...]:
-    step = f"{in_ms(row.step_s)} ± {in_ms(row.error_s)}"
+def _format_row(row: AdviceRow, first: AdviceRow) -> tuple[str, ...]:
+    step = f"{format_ms(row.step_s)} ± {format_ms(row.error_s)}"
     speedup = "as it is" if row is first else "{:.2f} ± {:.2f}".format(*row.speedup(first))
     source = "measured" if row.measured else "predicted"
-    return str(row.workers), str(row.threads), step, speedup, *map(in_ms, row.parts_s.values()), source
+    return str(row.workers), str(row.threads), step, speedup, *map(format_ms, row.parts_s.values()), source

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from manyhands.cluster.measured import Curve
+from manyhands.cluster.measured import OperationCurve
 from manyhands.prediction.calibration import Calibration
 from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import in_bytes, seconds
+from manyhands.reports.formatting import format_bytes, format_seconds
 
 #: Operations shown for each transport, where measured.
-_SHOWN = ("all_reduce", "send", "barrier")
+_SHOWN_OPERATIONS = ("all_reduce", "send", "barrier")
 
 
 def build_document(calibration: Calibration) -> Document:
@@ -25,24 +25,26 @@ def build_document(calibration: Calibration) -> Document:
     ]
     if probe := measured.host.get("probe_us"):
         rows.append(("a cache line", f"{probe['median']} us between cores, {probe['least']} to {probe['most']}"))
-    rows += _transports(measured.curves)
+    rows += _format_transport_rows(measured.curves)
     rows.append(("tables", f"{len(measured.curves)} curves, {len(measured.operators):,} operators"))
-    head = f"{cluster.about}, in {seconds(calibration.took_s)}"
+    head = f"{cluster.about}, in {format_seconds(calibration.took_s)}"
     notes = [f"note: {note}" for note in measured.notes]
     section = Section(head, [Definitions(rows), *notes])
     return Document([section, f"written to {calibration.path}"], calibration.as_dict())
 
 
-def _transports(curves: tuple[Curve, ...]) -> Iterator[tuple[str, str]]:
+def _format_transport_rows(curves: tuple[OperationCurve, ...]) -> Iterator[tuple[str, str]]:
     for transport, ranks in dict.fromkeys((c.transport, c.ranks) for c in curves):
         by_operation = {c.operation: c for c in curves if (c.transport, c.ranks) == (transport, ranks)}
-        texts = [_in_words(name, by_operation[name]) for name in _SHOWN if name in by_operation]
+        texts = [_format_curve(name, by_operation[name]) for name in _SHOWN_OPERATIONS if name in by_operation]
         remark = " (more workers than cores)" if any(c.oversubscribed for c in by_operation.values()) else ""
         yield f"{transport}, {ranks} workers", ", ".join(texts) + remark
 
 
-def _in_words(name: str, curve: Curve) -> str:
+def _format_curve(name: str, curve: OperationCurve) -> str:
     if len(curve.sizes_B) == 1:
-        return f"{name} {seconds(curve.seconds[0])}"
+        return f"{name} {format_seconds(curve.seconds[0])}"
     ends = (0, -1)
-    return f"{name} " + " … ".join(f"{seconds(curve.seconds[i])} ({in_bytes(curve.sizes_B[i])})" for i in ends)
+    return f"{name} " + " … ".join(
+        f"{format_seconds(curve.seconds[i])} ({format_bytes(curve.sizes_B[i])})" for i in ends
+    )

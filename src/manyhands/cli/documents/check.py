@@ -4,12 +4,12 @@ import textwrap
 from typing import Any
 
 from manyhands.reports.document import Document
-from manyhands.user_loop.check.verdict import Verdict, format_error
+from manyhands.user_loop.check.verdict import CheckVerdict, format_error
 
 LINE_WIDTH = 110
 
 
-def build_document(verdict: Verdict) -> Document:
+def build_document(verdict: CheckVerdict) -> Document:
     """Show whether the runs are equal, else the first difference with its likely cause and fix."""
     subject = f"{verdict.command[0]} on {verdict.workers} workers and in one process"
     finding = verdict.finding

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from manyhands._internal.grammar import format_value
-from manyhands.diagnostics.listing import NOTES, Entry
+from manyhands.diagnostics.listing import NOTES_BY_KIND, EntryDetails
 from manyhands.reports.document import Definitions, Document, Element, Section
 
 
@@ -14,7 +14,7 @@ def build_names_document(names_by_kind: Mapping[str, Sequence[str]]) -> Document
     return Document([names, "", hint], names_by_kind)
 
 
-def build_details_document(kind: str, entries: Sequence[Entry]) -> Document:
+def build_details_document(kind: str, entries: Sequence[EntryDetails]) -> Document:
     """Show the options, description, facts and paper of each entry."""
     blocks: list[Element] = []
     for entry in entries:
@@ -22,11 +22,11 @@ def build_details_document(kind: str, entries: Sequence[Entry]) -> Document:
         if entry.paper:
             details.append(entry.paper + (f" (survey §{entry.survey})" if entry.survey else ""))
         blocks += [Section(_format_signature(entry), details, indent=4), ""]
-    blocks = [*blocks, NOTES[kind]] if kind in NOTES else blocks[:-1]
+    blocks = [*blocks, NOTES_BY_KIND[kind]] if kind in NOTES_BY_KIND else blocks[:-1]
     return Document(blocks, {kind: [entry.as_dict() for entry in entries]})
 
 
-def _format_signature(entry: Entry) -> str:
+def _format_signature(entry: EntryDetails) -> str:
     inner = [
         name if default is ... else f"{name}={format_value(default)}" for name, default in entry.parameters.items()
     ]

@@ -2,34 +2,37 @@
 
 from __future__ import annotations
 
-from manyhands.operators.tuning.deadline import Inference
-from manyhands.operators.tuning.selection import TunedLayer, Tuning
+from manyhands.operators.tuning.deadline import DeadlineResult
+from manyhands.operators.tuning.selection import TunedLayer, TuningResult
 from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import counted, in_bytes, seconds
+from manyhands.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands.reports.table import Table
 
 
-def build_tuning_document(model: str, tuning: Tuning) -> Document:
+def build_tuning_document(model: str, tuning: TuningResult) -> Document:
     """Show every algorithm of every layer, and the totals."""
     if not tuning.layers:
         text = f"{model} calls no layer that has a choice of algorithms; manyhands list operators names those."
         return Document([text], tuning.as_dict())
     passes = "forward and backward" if tuning.backward else "forward"
     chosen, by_torch = tuning.chosen, tuning.by_torch
-    limit = "" if tuning.limit_B is None else f" of {in_bytes(tuning.limit_B)}"
+    limit = "" if tuning.limit_B is None else f" of {format_bytes(tuning.limit_B)}"
     workspace = "" if tuning.limit_B is None else f", workspace={tuning.limit_B:_}"
     blocks: list[Element] = [
-        Section(f"{model}: {passes} on {counted(tuning.threads, 'thread')}; {tuning.versions}", _layers(tuning)),
+        Section(
+            f"{model}: {passes} on {format_count(tuning.threads, 'thread')}; {tuning.versions}",
+            _build_layer_table(tuning),
+        ),
         "",
-        f"These layers take {seconds(chosen.seconds)} and a workspace of {in_bytes(chosen.workspace_B)}{limit}. "
-        f"Torch takes {by_torch.seconds / chosen.seconds:.2f} times as long, and {in_bytes(by_torch.workspace_B)}.",
+        f"These layers take {format_seconds(chosen.seconds)} and a workspace of {format_bytes(chosen.workspace_B)}{limit}. "
+        f"Torch takes {by_torch.seconds / chosen.seconds:.2f} times as long, and {format_bytes(by_torch.workspace_B)}.",
         *(["Stored measurements were used; --fresh measures again."] if tuning.from_cache else []),
         f"To use the choice: mh.operators.replace(model, inputs{workspace})",
     ]
     return Document(blocks, tuning.as_dict())
 
 
-def build_deadline_document(model: str, result: Inference, *, has_weights: bool) -> Document:
+def build_deadline_document(model: str, result: DeadlineResult, *, has_weights: bool) -> Document:
     """Show the batch sizes that were tried, the layers at the best one, and the answer."""
     best = result.best
     head = ("", "batch", "median", "95 % within", "samples/s", "8-bit layers", "")
@@ -39,15 +42,15 @@ def build_deadline_document(model: str, result: Inference, *, has_weights: bool)
             (
                 "*" if setting is best and not result.missing else "",
                 str(setting.batch_size),
-                seconds(setting.median_s),
-                seconds(setting.p95_s),
+                format_seconds(setting.median_s),
+                format_seconds(setting.p95_s),
                 f"{setting.samples_per_s:,.0f}",
                 str(sum(layer.is_approximate for layer in setting.tuning.layers)),
                 "late" if setting.p95_s > result.deadline_s else "",
             )
         )
-    title = f"{model}: inference within {seconds(result.deadline_s)} on {counted(best.tuning.threads, 'thread')}"
-    blocks: list[Element] = [Section(title, [*_layers(best.tuning), "", Table(head, rows)])]
+    title = f"{model}: inference within {format_seconds(result.deadline_s)} on {format_count(best.tuning.threads, 'thread')}"
+    blocks: list[Element] = [Section(title, [*_build_layer_table(best.tuning), "", Table(head, rows)])]
     blocks += ["", *(f"Note: {note}." for note in best.tuning.notes)]
     if best.accuracy is not None:
         blocks.append(f"The test accuracy is {best.accuracy:.2%}, and {result.full_accuracy:.2%} in full precision.")
@@ -61,7 +64,7 @@ def build_deadline_document(model: str, result: Inference, *, has_weights: bool)
     return Document(blocks, result.as_dict())
 
 
-def _layers(tuning: Tuning) -> list[Element]:
+def _build_layer_table(tuning: TuningResult) -> list[Element]:
     """Build a table with a row per layer and algorithm. A layer with an earlier one's costs shows only its choice."""
     head = ("layer", "input", "  algorithm", "time", "workspace", "traffic")
     rows = []
@@ -73,26 +76,26 @@ def _layers(tuning: Tuning) -> list[Element]:
                 title,
                 "×".join(map(str, layer.shape)),
                 f"* {layer.algorithm}",
-                *_cost(layer, layer.algorithm),
-                _traffic(layer),
+                *_format_cost(layer, layer.algorithm),
+                _format_traffic(layer),
             )
         )
         if all(layer.costs != earlier.costs for earlier in tuning.layers[:number]):
-            rows += [("", "", f"  {name}", *_cost(layer, name), "") for name in others]
+            rows += [("", "", f"  {name}", *_format_cost(layer, name), "") for name in others]
     if not any(layer.least_traffic_B for layer in tuning.layers):
         return [Table(head[:-1], [row[:-1] for row in rows])]
     legend = "Traffic between the second-level cache and memory in forward is calculated, not measured."
     return [Table(head, rows), legend]
 
 
-def _cost(layer: TunedLayer, algorithm: str) -> tuple[str, str]:
-    return seconds(layer.costs[algorithm].seconds), in_bytes(layer.costs[algorithm].workspace_B)
+def _format_cost(layer: TunedLayer, algorithm: str) -> tuple[str, str]:
+    return format_seconds(layer.costs[algorithm].seconds), format_bytes(layer.costs[algorithm].workspace_B)
 
 
-def _traffic(layer: TunedLayer) -> str:
+def _format_traffic(layer: TunedLayer) -> str:
     if not layer.least_traffic_B:
         return ""
-    bound = in_bytes(layer.least_traffic_B)
+    bound = format_bytes(layer.least_traffic_B)
     if layer.traffic_B is None:
         return f"unknown; the bound is {bound}"
     return f"{layer.traffic_B / layer.least_traffic_B:.1f} × the bound of {bound}"

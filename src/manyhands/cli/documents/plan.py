@@ -7,24 +7,24 @@ from pathlib import Path
 
 from manyhands.errors import BadInput
 from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import in_bytes
+from manyhands.reports.formatting import format_bytes
 from manyhands.reports.table import Table
-from manyhands.task import Task, described
-from manyhands.training.outline import Outline, Part
+from manyhands.task import Task, format_spec
+from manyhands.training.outline import Outline, WorkerOutline
 
 #: How many workers are listed; the rest are only counted.
-SHOWN = 16
-_HEAD = ("worker", "place", "parameters", "their size", "gradients", "optimizer", "strategy sends", "cut sends")
+MAX_WORKERS_SHOWN = 16
+_HEADER = ("worker", "place", "parameters", "their size", "gradients", "optimizer", "strategy sends", "cut sends")
 
 
 def build_document(task: Task, outline: Outline) -> Document:
     """Show the plan, the notes, the table, and a pipeline's schedule."""
     plan = outline.plan
-    title = f"{described(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"
-    table = Table(_HEAD, [_row(part) for part in outline.parts[:SHOWN]])
+    title = f"{format_spec(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"
+    table = Table(_HEADER, [_format_row(part) for part in outline.parts[:MAX_WORKERS_SHOWN]])
     blocks: list[Element] = [f"engine: {plan.engine}", *outline.notes, table]
-    if len(outline.parts) > SHOWN:
-        blocks.append(f"… and {len(outline.parts) - SHOWN} more")
+    if len(outline.parts) > MAX_WORKERS_SHOWN:
+        blocks.append(f"… and {len(outline.parts) - MAX_WORKERS_SHOWN} more")
     blocks.append("bytes sent are the payload of a step; where memory is shared, several workers may use one copy")
     if outline.schedule is not None:
         assert outline.bubble is not None
@@ -33,10 +33,10 @@ def build_document(task: Task, outline: Outline) -> Document:
     return Document([Section(title, blocks)], outline.as_dict())
 
 
-def _row(part: Part) -> Sequence[str]:
+def _format_row(part: WorkerOutline) -> Sequence[str]:
     where = " ".join(f"{axis}={at}" for axis, at in part.where.items())
     sizes_B = part.parameters_B, part.gradients_B, part.optimizer_B, part.sent_B, part.cut_B
-    return str(part.rank), where or "-", f"{part.parameters:,}", *map(in_bytes, sizes_B)
+    return str(part.rank), where or "-", f"{part.parameters:,}", *map(format_bytes, sizes_B)
 
 
 def write_drawing(outline: Outline, file: Path) -> None:
@@ -46,6 +46,6 @@ def write_drawing(outline: Outline, file: Path) -> None:
     if file.suffix != ".svg":
         raise BadInput(f"--draw {file}: a drawing is an SVG file. Give a name that ends in .svg.")
     try:
-        file.write_text(plan_picture.draw(outline), encoding="utf-8")
+        file.write_text(plan_picture.render_plan_svg(outline), encoding="utf-8")
     except OSError as e:
         raise BadInput(f"--draw {file} cannot be written: {e.strerror or e}.") from None

@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Measurement, StepParts
 from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import counted, in_bytes, seconds
-from manyhands.task import Task, described
+from manyhands.reports.formatting import format_bytes, format_count, format_seconds
+from manyhands.task import Task, format_spec
 
 if TYPE_CHECKING:
     from manyhands.api import Result
-    from manyhands.prediction.memory.parts import Footprint
+    from manyhands.prediction.memory.parts import WorkerMemory
     from manyhands.prediction.step_time import Prediction
     from manyhands.simulation.simulator import Simulation
 
-Rows = list[tuple[str, str]]
+SummaryRows = list[tuple[str, str]]
 
 #: How many of a simulation's last records are printed.
-SHOWN = 5
-_MEMORY = (
+MAX_RECORDS_SHOWN = 5
+_MEMORY_FIELDS = (
     *("parameters_B", "gradients_B", "optimizer_B", "activations_B", "buffers_B", "temporaries_B"),
     *("mapped_B", "data_B", "process_B", "allocator_B"),
 )
-_SOURCES = {
+_SOURCE_DESCRIPTIONS = {
     "run": "short runs of this plan, here",
     "measured": "this task's own step, measured here",
     "operators": "this machine's tables of operators",
@@ -34,7 +34,7 @@ _SOURCES = {
     "extrapolated": "an extrapolation of those curves",
     "formula": "latency and bandwidth of the links",
 }
-_SIMULATED = {
+_SIMULATION_MODE_DESCRIPTIONS = {
     "values": "real gradients",
     "folded": "sizes only, all workers alike",
     "vectors": "sizes only, one clock per worker",
@@ -51,28 +51,28 @@ def build_train_document(task: Task, result: Result) -> Document:
     assert isinstance(mesh, Mesh)
     is_partitioned = mesh["data"] != mesh.size
     replicas = mesh["data"] if is_partitioned else run.workers  # some may be lost
-    shares = _shares(run.global_batch, replicas, str(result.plan.shares))
+    shares = _format_batch_shares(run.global_batch, replicas, str(result.plan.shares))
     share = "" if replicas == 1 else f" = {shares} over {replicas} "
     share += "" if replicas == 1 else "replicas of the model" if is_partitioned else "workers"
     rows = [
         ("test accuracy", "not measured" if run.test_accuracy is None else f"{run.test_accuracy:.2%}"),
-        *_metrics(run),
+        *_format_metric_rows(run),
         ("training loss", "not measured" if run.train_loss is None else f"{run.train_loss:.4g}"),
         ("global batch", f"{run.global_batch}{share}"),
-        ("optimizer", described(task.optimizer) + (f", {described(task.schedule)}" if task.schedule else "")),
-        ("length", f"{_length(run)}; this run took {seconds(run.wall_s)}"),
-        *_step(run),
-        ("sent", f"{in_bytes(run.sent_B_per_step)} a step by each worker"),
+        ("optimizer", format_spec(task.optimizer) + (f", {format_spec(task.schedule)}" if task.schedule else "")),
+        ("length", f"{_format_run_length(run)}; this run took {format_seconds(run.wall_s)}"),
+        *_format_step_rows(run),
+        ("sent", f"{format_bytes(run.sent_B_per_step)} a step by each worker"),
         ("engine", _describe_engine(result)),
-        *_compression(run),
-        *_waiting(run),
-        *_staleness(run),
-        ("memory", f"{in_bytes(run.peak_memory_B)}, the largest worker"),
-        *_gpu_memory(run),
-        *_best(result),
+        *_format_compression_rows(run),
+        *_format_waiting_rows(run),
+        *_format_staleness_rows(run),
+        ("memory", f"{format_bytes(run.peak_memory_B)}, the largest worker"),
+        *_format_gpu_memory_rows(run),
+        *_format_best_rows(result),
         ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
     ]
-    title = f"{_head(run, f' as {mesh}' if is_partitioned else '')}, {run.transport}"
+    title = f"{_format_title(run, f' as {mesh}' if is_partitioned else '')}, {run.transport}"
     return Document([Section(title, [Definitions(rows)])], run.as_dict())
 
 
@@ -82,99 +82,108 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
     across = {"within": "within a node", "between": "between nodes"}
     levels = "".join(f", {across.get(level, level)}" for level in result.link_B)
     step = (
-        " to ".join(map(seconds, result.range_s)) if result.busy else f"{seconds(result.step_s)} ± {result.error:.0%}"
+        " to ".join(map(format_seconds, result.range_s))
+        if result.busy
+        else f"{format_seconds(result.step_s)} ± {result.error:.0%}"
     )
     rows = [
         ("step", step),
-        ("parts", in_parts(run.step_parts_s)),
+        ("parts", format_step_parts(run.step_parts_s)),
         ("samples per second", f"{run.samples_per_s:,.0f}"),
-        ("the run", f"{_length(run)}, in {seconds(run.wall_s)}"),
-        ("sent", f"{in_bytes(run.sent_B_per_step)} a step by worker 0{levels}"),
+        ("the run", f"{_format_run_length(run)}, in {format_seconds(run.wall_s)}"),
+        ("sent", f"{format_bytes(run.sent_B_per_step)} a step by worker 0{levels}"),
         ("engine", result.plan.engine),
-        *_staleness(run),
+        *_format_staleness_rows(run),
     ]
     if result.memory is not None:
-        rows.append(("memory", f"{in_bytes(run.peak_memory_B)}, the largest worker: {_memory(result.memory.largest)}"))
-    rows += _gpu_memory(run)
+        rows.append(
+            (
+                "memory",
+                f"{format_bytes(run.peak_memory_B)}, the largest worker: {_format_memory_breakdown(result.memory.largest)}",
+            )
+        )
+    rows += _format_gpu_memory_rows(run)
     ordered = sorted(result.sources.items(), key=lambda x: -x[1])
-    sources = "; ".join(f"{share:.0%} {_SOURCES.get(name, name)}" for name, share in ordered if share >= 0.005)
-    rows += [("based on", sources), ("predicted", f"in {seconds(result.took_s)}")]
-    title = f"{_head(run)}, {run.transport}, on {result.cluster}"
+    sources = "; ".join(
+        f"{share:.0%} {_SOURCE_DESCRIPTIONS.get(name, name)}" for name, share in ordered if share >= 0.005
+    )
+    rows += [("based on", sources), ("predicted", f"in {format_seconds(result.took_s)}")]
+    title = f"{_format_title(run)}, {run.transport}, on {result.cluster}"
     return Document([Section(title, [Definitions(rows), *result.notes])], result.as_dict())
 
 
 def build_simulate_document(task: Task, result: Simulation) -> Document:
     """Show the main metrics of a simulated run; all times but the last are virtual."""
     run = result.summary
-    rows = Rows()
+    rows = SummaryRows()
     if run.test_accuracy is not None:
         rows.append(("test accuracy", f"{run.test_accuracy:.2%}"))
-    rows += [row for row in _metrics(run) if row[1] != "not measured"]
+    rows += [row for row in _format_metric_rows(run) if row[1] != "not measured"]
     if run.train_loss is not None:
         rows.append(("training loss", f"{run.train_loss:.4g}"))
     rows += [
         ("global batch", f"{run.global_batch:,}"),
-        ("optimizer", described(task.optimizer)),
-        ("length", f"{_length(run)}, in {seconds(run.wall_s)} of virtual time"),
-        *_step(run),
-        ("sent", f"{in_bytes(run.sent_B_per_step)} a step by worker 0"),
-        *_staleness(run),
+        ("optimizer", format_spec(task.optimizer)),
+        ("length", f"{_format_run_length(run)}, in {format_seconds(run.wall_s)} of virtual time"),
+        *_format_step_rows(run),
+        ("sent", f"{format_bytes(run.sent_B_per_step)} a step by worker 0"),
+        *_format_staleness_rows(run),
     ]
     if result.failures is not None:
         lost = result.failures
-        text = f"{lost.failures}: {lost.useful:.1%} of the time useful; lost {seconds(lost.lost_s)} of work, "
-        text += f"{seconds(lost.restarts_s)} in restarts, {seconds(lost.checkpoints_s)} in checkpoints"
+        text = f"{lost.failures}: {lost.useful:.1%} of the time useful; lost {format_seconds(lost.lost_s)} of work, "
+        text += f"{format_seconds(lost.restarts_s)} in restarts, {format_seconds(lost.checkpoints_s)} in checkpoints"
         rows.append(("failures", text))
-    for record in result.history[-SHOWN:]:
+    for record in result.history[-MAX_RECORDS_SHOWN:]:
         accuracy = "" if record["test_accuracy"] is None else f", accuracy {record['test_accuracy']:.2%}"
         loss = "" if record["train_loss"] is None else f"loss {record['train_loss']:.4g}"
-        at = seconds(record.get("wall_s", record["train_s"]))
+        at = format_seconds(record.get("wall_s", record["train_s"]))
         rows.append((f"at {at}", f"step {record['step']:,}: {loss}{accuracy}"))
-    rows.append(("simulated", f"{_SIMULATED[result.how]}, in {seconds(result.took_s)}"))
-    title = f"{_head(run)} on {result.cluster}"
+    rows.append(("simulated", f"{_SIMULATION_MODE_DESCRIPTIONS[result.how]}, in {format_seconds(result.took_s)}"))
+    title = f"{_format_title(run)} on {result.cluster}"
     return Document([Section(title, [Definitions(rows), *result.notes])], result.as_dict())
 
 
-def in_parts(parts: StepParts) -> str:
+def format_step_parts(parts: StepParts) -> str:
     """Format the components of a mean step and their sum, which need not equal the median step."""
     terms = dataclasses.asdict(parts)
     if not parts.fetch:  # in predictions and simulations, whose parts do not include it
         del terms["fetch"]
-    text = " + ".join(f"{name} {seconds(s)}" for name, s in terms.items())
-    return f"{text} = {seconds(sum(terms.values()))} (means of worker 0)"
+    text = " + ".join(f"{name} {format_seconds(s)}" for name, s in terms.items())
+    return f"{text} = {format_seconds(sum(terms.values()))} (means of worker 0)"
 
 
-def _head(run: Measurement, mesh_suffix: str = "") -> str:
-    workers = counted(run.workers, "worker")
+def _format_title(run: Measurement, mesh_suffix: str = "") -> str:
+    workers = format_count(run.workers, "worker")
     return f"{run.model} ({run.parameters:,} parameters) on {run.data}: {run.strategy}, {workers}{mesh_suffix}"
 
 
-def _length(run: Measurement) -> str:
+def _format_run_length(run: Measurement) -> str:
     return f"{run.steps:,} steps, {run.epochs:.4g} epochs"
 
 
-def _step(run: Measurement) -> Rows:
-    median, low, high = (seconds(s) for s in (run.step_s.median, run.step_s.p10, run.step_s.p90))
+def _format_step_rows(run: Measurement) -> SummaryRows:
+    median, low, high = (format_seconds(s) for s in (run.step_s.median, run.step_s.p10, run.step_s.p90))
     return [
         ("step", f"{median} (one in ten under {low}, one in ten over {high})"),
-        ("parts", in_parts(run.step_parts_s)),
+        ("parts", format_step_parts(run.step_parts_s)),
         ("samples per second", f"{run.samples_per_s:,.0f}"),
     ]
 
 
-def _staleness(run: Measurement) -> Rows:
+def _format_staleness_rows(run: Measurement) -> SummaryRows:
     if run.staleness_mean is None:
         return []
     return [("staleness", f"{run.staleness_mean:.2f} updates of others on average, {run.staleness_max} at most")]
 
 
-def _waiting(run: Measurement) -> Rows:
+def _format_waiting_rows(run: Measurement) -> SummaryRows:
     """Format how long workers wait for others, and the idle fraction of a pipeline's step."""
-    rows = Rows()
+    rows = SummaryRows()
     if run.workers > 1 and run.wait_s_by_worker:
         least, most = min(run.wait_s_by_worker), max(run.wait_s_by_worker)
         worker = run.wait_s_by_worker.index(most)
-        rows.append(("waiting", f"{seconds(least)} to {seconds(most)} a step (most: worker {worker})"))
+        rows.append(("waiting", f"{format_seconds(least)} to {format_seconds(most)} a step (most: worker {worker})"))
     if run.bubble_by_worker:
         text = f"{min(run.bubble_by_worker):.3f} to {max(run.bubble_by_worker):.3f} of a step, by worker (medians)"
         if run.bubble_of_schedule is not None and run.bubble_of_flush is not None:
@@ -183,13 +192,13 @@ def _waiting(run: Measurement) -> Rows:
     return rows
 
 
-def _metrics(run: Measurement) -> Rows:
+def _format_metric_rows(run: Measurement) -> SummaryRows:
     """Format the test metrics other than accuracy."""
     others = ((name, value) for name, value in run.metrics.items() if name != "accuracy")
     return [(f"test {name}", "not measured" if value is None else f"{value:.4g}") for name, value in others]
 
 
-def _best(result: Result) -> Rows:
+def _format_best_rows(result: Result) -> SummaryRows:
     """Format the best evaluation, and the folder of its model if that was kept."""
     if result.best is None:
         return []
@@ -200,35 +209,35 @@ def _best(result: Result) -> Rows:
 
 def _describe_engine(result: Result) -> str:
     """Name the engine that computed the gradients, and what the machine lacks for a faster one."""
-    from manyhands.prediction.auto.engine_choice import NO_LIBRARY
+    from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE
 
-    reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(NO_LIBRARY))
+    reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(NO_LIBRARY_NOTE))
     return next(reasons, result.plan.engine)
 
 
-def _compression(run: Measurement) -> Rows:
+def _format_compression_rows(run: Measurement) -> SummaryRows:
     """Format the compression ratio, its error, and the time spent on compressing."""
     if run.compression_s is None:
         return []
     text = "nothing was sent" if run.compression_ratio is None else f"{run.compression_ratio:,.4g} times fewer bytes"
     if run.compression_error is not None and run.compression_kept is not None:
         text += f"; error {run.compression_error:.3g}, kept mass {run.compression_kept:.3g}"
-    return [("compression", f"{text}; {seconds(run.compression_s)} a step")]
+    return [("compression", f"{text}; {format_seconds(run.compression_s)} a step")]
 
 
-def _gpu_memory(run: Measurement) -> Rows:
+def _format_gpu_memory_rows(run: Measurement) -> SummaryRows:
     peak_B = run.peak_gpu_memory_B
-    return [] if peak_B is None else [("GPU memory", f"{in_bytes(peak_B)} of tensors, the largest worker")]
+    return [] if peak_B is None else [("GPU memory", f"{format_bytes(peak_B)} of tensors, the largest worker")]
 
 
-def _memory(worker: Footprint) -> str:
+def _format_memory_breakdown(worker: WorkerMemory) -> str:
     """Format the components that make up at least 1 % of a worker's memory, the largest first."""
-    parts = [(name.removesuffix("_B"), n) for name, n in dataclasses.asdict(worker).items() if name in _MEMORY]
+    parts = [(name.removesuffix("_B"), n) for name, n in dataclasses.asdict(worker).items() if name in _MEMORY_FIELDS]
     shown = sorted((part for part in parts if part[1] >= worker.resident_B / 100), key=lambda x: -x[1])
-    return ", ".join(f"{name} {in_bytes(n)}" for name, n in shown)
+    return ", ".join(f"{name} {format_bytes(n)}" for name, n in shown)
 
 
-def _shares(batch: int, workers: int, shares: str) -> str:
+def _format_batch_shares(batch: int, workers: int, shares: str) -> str:
     if shares != "equal":
         return "shares by speed" if shares == "auto" else f"shares of {shares.replace(',', ':')}"
     whole, rest = divmod(batch, workers)

@@ -1,28 +1,28 @@
 """Present the result of ``manyhands verify``."""
 
-from manyhands.diagnostics.verify import BATCH, STEPS, Row, Verdict
+from manyhands.diagnostics.verify import BATCH_SIZE, STEPS, StrategyCheck, VerificationReport
 from manyhands.reports.document import Document
 from manyhands.reports.table import Table
 
-_HEAD = ("strategy", "transport", "workers", "promise", "difference", "replicas", "bytes a step", "result")
-_LEFT_ALIGNED = frozenset(map(_HEAD.index, ("strategy", "transport", "promise", "replicas", "result")))
+_HEADER = ("strategy", "transport", "workers", "promise", "difference", "replicas", "bytes a step", "result")
+_LEFT_ALIGNED = frozenset(map(_HEADER.index, ("strategy", "transport", "promise", "replicas", "result")))
 
 
-def build_document(verdict: Verdict) -> Document:
+def build_document(verdict: VerificationReport) -> Document:
     """Show a row for each strategy and transport, and how many failed."""
     total = len(verdict.rows)
     failed = sum(not row.passed for row in verdict.rows)
     table = Table(
-        _HEAD,
+        _HEADER,
         [_format_row(row) for row in verdict.rows],
         left=_LEFT_ALIGNED,
-        title=f"{STEPS} steps of {verdict.optimizer} on batches of {BATCH} in float64, against plain torch:",
+        title=f"{STEPS} steps of {verdict.optimizer} on batches of {BATCH_SIZE} in float64, against plain torch:",
         remarks=(f"{failed} of {total} failed." if failed else f"All {total} kept their promises.",),
     )
     return Document([table], verdict.as_dict())
 
 
-def _format_row(row: Row) -> tuple[str, ...]:
+def _format_row(row: StrategyCheck) -> tuple[str, ...]:
     return (
         row.strategy,
         row.transport,

@@ -4,11 +4,11 @@ Start with `compressor`, the base class with error feedback; `common.one_shot` e
 new scheme is one file, one line in `compressors` and one row in the tests.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
 _HERE = "manyhands.communication.compression"
 
-compressors = Catalogue(
+compressors = Registry(
     "compressor",
     {
         "strom": f"{_HERE}.strom:Strom",

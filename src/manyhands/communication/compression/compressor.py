@@ -25,23 +25,24 @@ from typing import ClassVar, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.factories import described
+from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import format_description
-from manyhands._internal.registry import Reference, name_of
+from manyhands._internal.registry import Reference, get_registry_name
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import compressors
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.counting import reference_B
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import BadInput
 
 #: The publication of a scheme; the survey covers them all in one section.
 Paper = partial(Reference, survey="VI-B")
 #: Subtracts what was sent from the vector that was compressed.
-Sent = Callable[[Tensor], None]
+SubtractSent = Callable[[Tensor], None]
 
 
-class Cost(NamedTuple):
+class ExchangeCost(NamedTuple):
     """What a rank sends in one step under an operation's reference algorithm, and by which route."""
 
     sent_B: int
@@ -49,16 +50,19 @@ class Cost(NamedTuple):
     route: Literal["nothing", "sum", "gather", "scatter", "dense"]
 
 
-NOTHING = Cost(0, 0, "nothing")
+ZERO_COST = ExchangeCost(0, 0, "nothing")
 #: A collective, and the bytes of one rank's tensor in it.
-Round = tuple[Literal["all_reduce", "all_gather", "all_to_all"], int]
+CollectiveCall = tuple[Literal["all_reduce", "all_gather", "all_to_all"], int]
 
 
-def sum_cost(route: Literal["sum", "dense"], size: int, *nbytes: int) -> Cost:
+def compute_all_reduce_cost(route: Literal["sum", "dense"], size: int, *nbytes: int) -> ExchangeCost:
     """Compute the cost of consecutive all-reduces of ``nbytes`` each."""
-    return Cost(sum(reference_B("all_reduce", n, size) for n in nbytes), 2 * (size - 1) * len(nbytes), route)
+    return ExchangeCost(
+        sum(compute_reference_bytes("all_reduce", n, size) for n in nbytes), 2 * (size - 1) * len(nbytes), route
+    )
 
 
+@keep_old_names(approaches="is_contractive", longest="max_numel", votes="is_sign_vote")
 @dataclass(frozen=True)
 class Compressor(ABC):
     """The description of a scheme: comparable, printable (`str` parses back), with its guarantees.
@@ -77,7 +81,7 @@ class Compressor(ABC):
     #: It does the optimizer's work, so the optimizer must be plain SGD; also on one worker.
     replaces_optimizer: ClassVar[bool] = False
     #: The longest vector, for schemes whose indices have a limited range.
-    longest: ClassVar[int | None] = None
+    max_numel: ClassVar[int | None] = None
 
     feedback: bool = field(default=True, kw_only=True)
 
@@ -90,7 +94,7 @@ class Compressor(ABC):
             raise ValueError(f"{option}={getattr(self, option)!r}: it must be {rule}")
 
     def __str__(self) -> str:
-        return format_description(name_of(self), self)
+        return format_description(get_registry_name(self), self)
 
     @property
     def variable(self) -> bool:
@@ -98,12 +102,12 @@ class Compressor(ABC):
         return False
 
     @property
-    def approaches(self) -> bool:
+    def is_contractive(self) -> bool:
         """Whether ‖x − C(x)‖ ≤ ‖x‖, up to rounding: repeatedly sending the difference then converges."""
         return True
 
     @property
-    def votes(self) -> bool:
+    def is_sign_vote(self) -> bool:
         """Whether the result consists of signs, without the magnitude of the input."""
         return False
 
@@ -119,45 +123,45 @@ class Compressor(ABC):
         return math.inf
 
     @abstractmethod
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the bytes of one vector's payload; an upper bound if its length is variable."""
 
-    def cost(self, layout: Layout, size: int) -> Cost:
+    def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
         """Return what each of ``size`` ranks sends in a step; an upper bound if the length is variable.
 
         The default is for schemes whose `rounds` are all-reduces.
         """
         rounds = self.rounds(layout, size, self.payload_B(layout))
-        return sum_cost("sum", size, *(n_B for _, n_B in rounds)) if rounds else NOTHING
+        return compute_all_reduce_cost("sum", size, *(n_B for _, n_B in rounds)) if rounds else ZERO_COST
 
-    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
+    def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
         """Return the collectives that `exchange` runs for a payload of ``payload_B`` bytes, except ``control``."""
         return [("all_reduce", payload_B)] if size > 1 and layout.numel else []
 
     @abstractmethod
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         """Fill ``out`` with the mean of all ranks' compressed ``x``. Collective; ``x`` may be ``out``.
 
         Returns a function that subtracts from a copy of ``x`` the part of it that was sent.
         """
 
-    def start(self, layout: Layout, rank: int = 0, size: int = 1, index: int = 0) -> State:
+    def start(self, layout: VectorLayout, rank: int = 0, size: int = 1, index: int = 0) -> CompressorState:
         """Create the state for the first step. Raise `BadInput` for a vector that is too long."""
-        if self.longest is not None and layout.numel > self.longest:
+        if self.max_numel is not None and layout.numel > self.max_numel:
             raise BadInput(
                 f"compress={self} of {layout.numel} values in one tensor group: its indices can number at most "
-                f"{self.longest} values. Use a scheme that sends no indices (e.g. int8), or smaller parameter groups."
+                f"{self.max_numel} values. Use a scheme that sends no indices (e.g. int8), or smaller parameter groups."
             )
-        state = State(layout, rank, size, index)
+        state = CompressorState(layout, rank, size, index)
         self.prepare(state)
         return state
 
-    def prepare(self, state: State) -> None:
+    def prepare(self, state: CompressorState) -> None:
         """Add to a new state what the scheme needs before the first step."""
         if self.feedback and state.size > 1:
             state.tensors["residual"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
-    def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
+    def aggregate(self, gradient: Tensor, comm: Communicator, state: CompressorState) -> Tensor:
         """Replace ``gradient`` by the mean of all ranks' compressed gradients, and return it. Collective.
 
         Every ``gradient`` is finite and already multiplied by its rank's share. A rank that is alone sends nothing and
@@ -173,16 +177,16 @@ class Compressor(ABC):
         x = gradient.to(state.layout.dtype)
         if self.feedback:
             unsent = state.tensors["residual"].add_(x)
-            original = unsent.clone() if state.measures_error() else None
+            original = unsent.clone() if state.begin_exchange() else None
             self.exchange(unsent, x, comm, state)(unsent)
         else:
-            original = x.clone() if state.measures_error() and not self.votes else None
+            original = x.clone() if state.begin_exchange() and not self.is_sign_vote else None
             unsent = x if original is None else x.clone()
             subtract = self.exchange(x, x, comm, state)
             if original is not None:
                 subtract(unsent)
         meter = counters.compression
-        meter.dense_B += reference_B("all_reduce", gradient.nbytes, comm.size)
+        meter.dense_B += compute_reference_bytes("all_reduce", gradient.nbytes, comm.size)
         meter.sent_B += counters.sent_B(comm.context.purpose) - sent_before_B
         meter.coding_s += time.perf_counter() - t0 - (counters.communicate_s + counters.wait_s - exchange_before_s)
         if original is not None:
@@ -190,13 +194,13 @@ class Compressor(ABC):
         return x if x is gradient else gradient.copy_(x)
 
 
-def compressor_from(value: str | Compressor) -> Compressor:
+def parse_compressor(value: str | Compressor) -> Compressor:
     """Parse a compressor from its text; `str` of the result parses back to an equal one."""
     return _parse_cached(value) if isinstance(value, str) else _parse(value)
 
 
 def _parse(value: str | Compressor) -> Compressor:
-    return described("compressor", value, compressors, Compressor, "top_k(ratio=0.01)")  # type: ignore[type-abstract]
+    return build_from_spec("compressor", value, compressors, Compressor, "top_k(ratio=0.01)")  # type: ignore[type-abstract]
 
 
 #: Cached, because strategies parse their text at every access.

@@ -9,7 +9,7 @@ g is this worker's gradient (scaled down if its norm exceeds ``clip``/√P), m =
 - Momentum factor masking: where an entry was sent, its velocity starts again from 0.
 - Warm-up: in the first ``warmup`` steps more is sent: ¼, 1/16, 1/64 … of the values, for a quarter of the warm-up each,
   down to ``ratio``. With neither ``ratio`` nor ``warmup`` the fraction follows the run's length down to the paper's
-  0.001 (`threshold.density`).
+  0.001 (`threshold.compute_density`).
 
 The momentum is applied here, so the optimizer must have none: plain SGD. One worker is SGD with momentum m.
 
@@ -28,26 +28,26 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import threshold
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import Entries
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import SparseEntries
 from manyhands.communication.compression.common.sparse_entries import (
     Sparsifier,
     check_ratio,
-    entries,
-    largest,
+    count_entries,
+    find_top_k,
     pack,
     unpack,
 )
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
 
 #: The fraction of values sent in the first quarter of a warm-up; each further quarter multiplies it by this again.
-WARM = 0.25
+WARMUP_DENSITY_FACTOR = 0.25
 #: The fraction that the paper sends after its warm-up.
-RATIO = 0.001
+FINAL_DENSITY = 0.001
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class DeepGradientCompression(Sparsifier):
             self.momentum == 0 or (is_positive(self.momentum) and self.momentum < 1),
             "at least 0 and below 1",
         )
-        self._require("warmup", is_whole(self.warmup, 0), "an integer of steps, or 0 for none")
+        self._require("warmup", is_int_at_least(self.warmup, 0), "an integer of steps, or 0 for none")
         self._require("clip", self.clip is None or is_positive(self.clip), "a norm above 0, or None")
 
     @property
@@ -92,19 +92,19 @@ class DeepGradientCompression(Sparsifier):
     def density(self, step: int) -> float:
         """Return the fraction of the values that is sent in step ``step``."""
         if self.ratio is None and not self.warmup:
-            return threshold.density(step, RATIO)
-        ratio = self.ratio or RATIO
-        return max(ratio, WARM ** (1 + 4 * step // self.warmup)) if step < self.warmup else ratio
+            return threshold.compute_density(step, FINAL_DENSITY)
+        ratio = self.ratio or FINAL_DENSITY
+        return max(ratio, WARMUP_DENSITY_FACTOR ** (1 + 4 * step // self.warmup)) if step < self.warmup else ratio
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the bytes of an index and a value per entry, in the first step."""
-        return entries(self.density(0), layout.numel) * (4 + layout.itemsize)
+        return count_entries(self.density(0), layout.numel) * (4 + layout.itemsize)
 
-    def prepare(self, state: State) -> None:
+    def prepare(self, state: CompressorState) -> None:
         super().prepare(state)
         state.tensors["velocity"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
-    def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
+    def aggregate(self, gradient: Tensor, comm: Communicator, state: CompressorState) -> Tensor:
         """Average compressed velocities instead of gradients; see `Compressor.aggregate`."""
         velocity = state.tensors["velocity"].mul_(self.momentum)
         scale = 1.0
@@ -114,11 +114,11 @@ class DeepGradientCompression(Sparsifier):
         velocity.add_(gradient, alpha=scale)
         return super().aggregate(gradient.copy_(velocity), comm, state)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
-        indices = largest(values, entries(self.density(state.count()), values.size))
+        indices = find_top_k(values, count_entries(self.density(state.count()), values.size))
         state.tensors["velocity"].numpy()[indices] = 0
         return pack(indices, values[indices])
 
-    def entries(self, payload: Tensor, state: State) -> Entries:
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries:
         return unpack(payload, state.layout, self.name)

@@ -28,23 +28,23 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, check_length
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
 from manyhands.errors import DamagedPayload
 
-LARGEST = 32767
-HIGHEST = 31
+MAX_MANTISSA = 32767
+MAX_EXPONENT = 31
 
 
-def exponent_for(largest: NDArray[np.float64]) -> NDArray[np.int64]:
+def compute_exponent(largest: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return the largest e from 0 to 31 with ``largest`` ≤ 32767 · 2^−e."""
     with np.errstate(divide="ignore"):
-        fitting = np.floor(np.log2(LARGEST / largest))
-    return np.clip(fitting, 0, HIGHEST).astype(np.int64)
+        fitting = np.floor(np.log2(MAX_MANTISSA / largest))
+    return np.clip(fitting, 0, MAX_EXPONENT).astype(np.int64)
 
 
 @dataclass(frozen=True)
@@ -68,15 +68,15 @@ class Flexpoint(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("history", is_whole(self.history, 1), "an integer of writes from 1")
+        self._require("history", is_int_at_least(self.history, 1), "an integer of writes from 1")
         for name in ("alpha", "beta", "gamma"):
             self._require(name, is_positive(getattr(self, name)), "a number above 0")
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count two bytes per value, and one per tensor."""
         return 2 * layout.numel + len(layout.tensors)
 
-    def prepare(self, state: State) -> None:
+    def prepare(self, state: CompressorState) -> None:
         super().prepare(state)
         count = len(state.layout.tensors)
         state.tensors["exponents"] = torch.full((count,), -1)  # for the next write; -1: nothing was written yet
@@ -84,7 +84,7 @@ class Flexpoint(OneShot):
         state.tensors["writes"] = torch.zeros(count, dtype=torch.int64)  # how many writes phi holds
         state.numbers["overflows"] = 0
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         """Encode ``x``, and predict the exponents of the next write."""
         values = x.numpy()
         starts = state.layout.tensors
@@ -92,41 +92,41 @@ class Flexpoint(OneShot):
         fresh = exponents < 0
         if fresh.any():
             first = self.alpha * np.maximum.reduceat(np.abs(values), starts).astype(np.float64)
-            exponents[fresh] = exponent_for(first)[fresh]
+            exponents[fresh] = compute_exponent(first)[fresh]
         used = exponents.copy()
         # Multiplying by a power of two is exact, and ten times as fast as `numpy.ldexp` of every value.
         mantissas = values * np.repeat(np.ldexp(values.dtype.type(1), used), state.layout.lengths(starts))
         np.rint(mantissas, out=mantissas)
         largest = np.maximum.reduceat(np.abs(mantissas), starts).astype(np.float64)
         self._predict_exponents(largest, state)
-        np.clip(mantissas, -LARGEST, LARGEST, out=mantissas)
+        np.clip(mantissas, -MAX_MANTISSA, MAX_MANTISSA, out=mantissas)
         return as_payload(mantissas.astype(np.int16), used.astype(np.uint8))
 
-    def _predict_exponents(self, largest: NDArray[np.float64], state: State) -> None:
+    def _predict_exponents(self, largest: NDArray[np.float64], state: CompressorState) -> None:
         """Predict the exponents of the next write from the largest mantissas of this one (Autoflex)."""
         exponents, phi, writes = (state.tensors[n].numpy() for n in ("exponents", "phi", "writes"))
         kappa = np.ldexp(1.0, -exponents)
-        over = largest > LARGEST
+        over = largest > MAX_MANTISSA
         state.numbers["overflows"] += int(over.sum())
         writes[over] = 0
         phi[1:] = phi[:-1].copy()
-        phi[0] = np.where(over, 2 * LARGEST, largest) * kappa
+        phi[0] = np.where(over, 2 * MAX_MANTISSA, largest) * kappa
         writes += 1
         np.minimum(writes, self.history, out=writes)
         known = np.arange(self.history)[:, None] < writes
         mean = np.where(known, phi, 0).sum(0) / writes
         deviation = np.sqrt((np.where(known, phi - mean, 0) ** 2).sum(0) / writes)
-        exponents[:] = exponent_for(self.alpha * (mean + np.maximum(self.beta * deviation, self.gamma * kappa)))
+        exponents[:] = compute_exponent(self.alpha * (mean + np.maximum(self.beta * deviation, self.gamma * kappa)))
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         layout = state.layout
         values = out.numpy()
         coded = payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         exponents = coded[2 * layout.numel :].astype(np.int64)
-        if exponents.max(initial=0) > HIGHEST:
+        if exponents.max(initial=0) > MAX_EXPONENT:
             raise DamagedPayload(
-                f"flexpoint: the payload has an exponent of {exponents.max()}; the highest is {HIGHEST}"
+                f"flexpoint: the payload has an exponent of {exponents.max()}; the highest is {MAX_EXPONENT}"
             )
         decoded = np.repeat(np.ldexp(values.dtype.type(sign), -exponents), layout.lengths(layout.tensors))
         decoded *= coded[: 2 * layout.numel].view(np.int16).astype(values.dtype)

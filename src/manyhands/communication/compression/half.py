@@ -20,14 +20,16 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, check_length
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Compressor, Paper, Sent
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import Compressor, Paper, SubtractSent
 from manyhands.errors import DamagedPayload
 
 
+@keep_old_names(rounded="round_to_format")
 @dataclass(frozen=True)
 class Half(OneShot):
     """Values of two bytes, added up by the transport."""
@@ -37,7 +39,7 @@ class Half(OneShot):
 
     feedback: bool = field(default=False, kw_only=True)
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count two bytes per value."""
         return 2 * layout.numel
 
@@ -45,18 +47,18 @@ class Half(OneShot):
     cost = Compressor.cost
     rounds = Compressor.rounds
 
-    def rounded(self, x: Tensor) -> Tensor:
+    def round_to_format(self, x: Tensor) -> Tensor:
         """Round ``x`` to the 16-bit format."""
         return x.to(self.format)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         """Encode ``x`` as bytes, for exchanges that do not all-reduce the payloads."""
-        return self.rounded(x).view(torch.uint8)
+        return self.round_to_format(x).view(torch.uint8)
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         out.add_(self.decode(payload, state), alpha=sign)
 
-    def decode(self, payload: Tensor, state: State) -> Tensor:
+    def decode(self, payload: Tensor, state: CompressorState) -> Tensor:
         check_length(payload, self.payload_B(state.layout), self.name)
         values = payload.view(self.format).to(state.layout.dtype)
         # Summing takes a tenth of the time of checking each value; a sum that is not finite may have overflowed.
@@ -64,14 +66,14 @@ class Half(OneShot):
             raise DamagedPayload(f"{self.name}: the payload has a value that is not finite")
         return values
 
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
-        payload = self.rounded(x)
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
+        payload = self.round_to_format(x)
         sent = payload.clone() if self.feedback else None
         comm.all_reduce(payload, weight=1.0).wait()
         out.copy_(payload)
 
         def subtract(residual: Tensor) -> None:
-            residual.sub_(self.rounded(residual) if sent is None else sent)
+            residual.sub_(self.round_to_format(residual) if sent is None else sent)
 
         return subtract
 
@@ -84,7 +86,7 @@ class Float16(Half):
     paper = Paper("Micikevicius et al.", "Mixed precision training", 2018, "ICLR, arXiv:1710.03740")
     format = torch.float16
 
-    def rounded(self, x: Tensor) -> Tensor:
+    def round_to_format(self, x: Tensor) -> Tensor:
         """Clamp ``x`` to the range of float16, and round it."""
         largest = torch.finfo(torch.float16).max
         return x.clamp(-largest, largest).to(torch.float16)

@@ -17,14 +17,14 @@ from dataclasses import dataclass
 import numpy as np
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
 
-LARGEST = 127
+MAX_LEVEL = 127
 
 
 @dataclass(frozen=True)
@@ -39,21 +39,21 @@ class Int8(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("block", is_whole(self.block, 1), "an integer of values from 1")
+        self._require("block", is_int_at_least(self.block, 1), "an integer of values from 1")
 
     def contraction(self, numel: int) -> float:
         """Return 1 − b/(4·127²) if positive, else 0; the factor 1.001 allows for floating-point rounding."""
-        return max(0.0, 1 - 1.001 * min(self.block, numel) / (4 * LARGEST**2))
+        return max(0.0, 1 - 1.001 * min(self.block, numel) / (4 * MAX_LEVEL**2))
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count one byte per value, and one scale per block."""
         return layout.numel + layout.itemsize * len(layout.blocks(self.block))
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
         starts = state.layout.blocks(self.block)
         magnitude = np.abs(values)
-        scales = np.maximum.reduceat(magnitude, starts) / LARGEST
+        scales = np.maximum.reduceat(magnitude, starts) / MAX_LEVEL
         # The reciprocal of a denormal scale is infinite; such a block is not sent and stays in the residual.
         tiny = np.finfo(values.dtype).tiny
         scales[scales < tiny] = 0
@@ -62,7 +62,7 @@ class Int8(OneShot):
         rounded = np.rint(scaled, out=scaled).astype(np.int8)
         return as_payload(scales, rounded)
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         layout = state.layout
         values = out.numpy()
         starts = state.layout.blocks(self.block)

@@ -12,10 +12,16 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import OneShot, check_length, check_numbers
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Paper, sum_cost
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import OneShot, check_finite, check_length
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import (
+    ZERO_COST,
+    Compressor,
+    ExchangeCost,
+    Paper,
+    compute_all_reduce_cost,
+)
 
 
 @dataclass(frozen=True)
@@ -42,22 +48,24 @@ class Uncompressed(OneShot):
     def variance(self, numel: int) -> float:
         return 0.0
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the bytes of the dense vector."""
         return layout.numel * layout.itemsize
 
-    def cost(self, layout: Layout, size: int) -> Cost:
+    def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
         """Return the cost of one all-reduce."""
-        return sum_cost("dense", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
+        return (
+            compute_all_reduce_cost("dense", size, self.payload_B(layout)) if size > 1 and layout.numel else ZERO_COST
+        )
 
     rounds = Compressor.rounds
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         return x.clone().view(torch.uint8)
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         check_length(payload, self.payload_B(state.layout), self.name)
         values = out.numpy()
         received = payload.numpy().view(values.dtype)
-        check_numbers(received, self.name)
+        check_finite(received, self.name)
         values += sign * received

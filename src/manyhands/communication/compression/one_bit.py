@@ -24,24 +24,24 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.common.bits import add_chosen_, as_payload
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.bits import add_where_, as_payload
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
 
 
-def levels(x: NDArray[Any], positive: NDArray[np.bool_], starts: NDArray[np.int64]) -> NDArray[Any]:
+def compute_levels(x: NDArray[Any], positive: NDArray[np.bool_], starts: NDArray[np.int64]) -> NDArray[Any]:
     """Compute the means of the ``positive`` and of the other values in each run from ``starts``: ``(2, runs)``."""
     counts = np.add.reduceat(positive.view(np.uint8), starts, dtype=np.int32 if x.size < 2**31 else np.int64)
     others = np.diff(starts, append=x.size) - counts
     part = torch.from_numpy(x).clamp(min=0).numpy()  # `numpy.maximum` takes twice as long
-    above = _sums(part, starts)
-    below = _sums(np.subtract(x, part, out=part), starts)
+    above = _sum_runs(part, starts)
+    below = _sum_runs(np.subtract(x, part, out=part), starts)
     return np.stack([above / np.maximum(counts, 1), below / np.maximum(others, 1)]).astype(x.dtype)
 
 
-def _sums(x: NDArray[Any], starts: NDArray[np.int64]) -> NDArray[np.float64]:
+def _sum_runs(x: NDArray[Any], starts: NDArray[np.int64]) -> NDArray[np.float64]:
     with np.errstate(over="ignore"):
         sums = np.add.reduceat(x, starts)  # sums pairwise: the rounding error hardly grows with the length
     if not np.isfinite(sums).all():
@@ -66,19 +66,19 @@ class OneBit(OneShot):
         """Return 1/n, which a vector with a single large value attains."""
         return 1 / numel
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count one bit per value, and two means per column."""
         return 2 * layout.itemsize * len(layout.columns) + -(-layout.numel // 8)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
         positive = values >= 0
-        means = levels(values, positive, state.layout.columns)
+        means = compute_levels(values, positive, state.layout.columns)
         return as_payload(means.ravel(), np.packbits(positive))
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         layout = state.layout
         means, codes = self._scales_and_codes(payload, layout, 2 * len(layout.columns))
         above, below = (sign * means).reshape(2, -1)
         positive = np.unpackbits(codes, count=layout.numel)
-        add_chosen_(out.numpy(), positive, above, below, layout.lengths(layout.columns))
+        add_where_(out.numpy(), positive, above, below, layout.lengths(layout.columns))

@@ -28,14 +28,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Compressor, Paper, Round, Sent
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import CollectiveCall, Compressor, Paper, SubtractSent
 
 
-class Matrix(NamedTuple):
+class LowRankMatrix(NamedTuple):
     """A tensor that is sent at low rank, and its position in the vector."""
 
     at: int
@@ -44,7 +44,7 @@ class Matrix(NamedTuple):
     rank: int
 
 
-def orthogonalised(p: Tensor) -> Tensor:
+def orthogonalize(p: Tensor) -> Tensor:
     """Return orthonormal columns that span those of ``p`` (and more, if these are linearly dependent)."""
     q: Tensor = torch.linalg.qr(p)[0]
     return q
@@ -68,12 +68,12 @@ class PowerSGD(Compressor):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("rank", is_whole(self.rank, 1), "an integer from 1")
-        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
+        self._require("rank", is_int_at_least(self.rank, 1), "an integer from 1")
+        self._require("seed", is_int_at_least(self.seed, 0), "an integer from 0")
 
-    def matrices(self, layout: Layout) -> tuple[list[Matrix], list[tuple[int, int]]]:
+    def matrices(self, layout: VectorLayout) -> tuple[list[LowRankMatrix], list[tuple[int, int]]]:
         """Return the matrices that are sent at low rank, and the bounds of what is sent unchanged."""
-        low_rank = list[Matrix]()
+        low_rank = list[LowRankMatrix]()
         dense = list[tuple[int, int]]()
         at = 0
         for shape in layout.shapes:
@@ -82,7 +82,7 @@ class PowerSGD(Compressor):
             columns = numel // rows
             rank = min(self.rank, rows, columns)
             if rank * (rows + columns) < numel:
-                low_rank.append(Matrix(at, rows, columns, rank))
+                low_rank.append(LowRankMatrix(at, rows, columns, rank))
             elif dense and dense[-1][1] == at:
                 dense[-1] = dense[-1][0], at + numel
             else:
@@ -90,42 +90,42 @@ class PowerSGD(Compressor):
             at += numel
         return low_rank, dense
 
-    def _lengths(self, layout: Layout) -> tuple[int, int, int]:
+    def _lengths(self, layout: VectorLayout) -> tuple[int, int, int]:
         """Count the elements of all Ps, of the unchanged tensors, and of all Qs."""
         low_rank, dense = self.matrices(layout)
         ps = sum(m.rows * m.rank for m in low_rank)
         qs = sum(m.columns * m.rank for m in low_rank)
         return ps, sum(hi - lo for lo, hi in dense), qs
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the bytes of both factors and of the unchanged tensors."""
         return sum(self._lengths(layout)) * layout.itemsize
 
-    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
+    def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
         """Return two all-reduces, or one if no matrix is sent at low rank."""
         if size == 1 or not layout.numel:
             return []
         ps, dense, qs = self._lengths(layout)
-        first: Round = "all_reduce", (ps + dense) * layout.itemsize
+        first: CollectiveCall = "all_reduce", (ps + dense) * layout.itemsize
         return [first, ("all_reduce", qs * layout.itemsize)] if qs else [first]
 
-    def prepare(self, state: State) -> None:
+    def prepare(self, state: CompressorState) -> None:
         """Add the residual and the initial Qs, which are the same on all workers."""
         super().prepare(state)
         if state.size > 1:
             draw = state.random(self.seed, alike=True).standard_normal(self._lengths(state.layout)[2])
             state.tensors["q"] = torch.from_numpy(draw).to(state.layout.dtype)
 
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         if not x.numel():
             return lambda _: None
         low_rank, dense = self.matrices(state.layout)
         matrices = [_view(x, matrix) for matrix in low_rank]
-        qs = _cut(state.tensors["q"], [(m.columns, m.rank) for m in low_rank])
+        qs = _split_matrices(state.tensors["q"], [(m.columns, m.rank) for m in low_rank])
         products = [(m @ q).view(-1) for m, q in zip(matrices, qs, strict=True)]
         first = torch.cat(products + [x[lo:hi] for lo, hi in dense])
         comm.all_reduce(first, weight=1.0).wait()
-        ps = [orthogonalised(p) for p in _cut(first, [(m.rows, m.rank) for m in low_rank])]
+        ps = [orthogonalize(p) for p in _split_matrices(first, [(m.rows, m.rank) for m in low_rank])]
         if low_rank:
             for m, p, q in zip(matrices, ps, qs, strict=True):
                 torch.mm(m.t(), p, out=q)
@@ -146,13 +146,13 @@ class PowerSGD(Compressor):
         return subtract
 
 
-def _view(vector: Tensor, matrix: Matrix) -> Tensor:
+def _view(vector: Tensor, matrix: LowRankMatrix) -> Tensor:
     """View the elements of ``vector`` that belong to ``matrix``."""
     at, rows, columns, _ = matrix
     return vector[at : at + rows * columns].view(rows, columns)
 
 
-def _cut(vector: Tensor, shapes: Sequence[tuple[int, int]]) -> list[Tensor]:
+def _split_matrices(vector: Tensor, shapes: Sequence[tuple[int, int]]) -> list[Tensor]:
     """Split ``vector`` into consecutive views of these ``shapes``."""
     result = []
     at = 0

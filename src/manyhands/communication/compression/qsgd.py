@@ -28,20 +28,22 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.common import bits
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import OneShot, check_length, check_numbers
-from manyhands.communication.compression.common.sparse_entries import LONGEST, check_indices
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import OneShot, check_finite, check_length
+from manyhands.communication.compression.common.sparse_entries import MAX_NUMEL, check_indices
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
 from manyhands.errors import DamagedPayload
 
 FIXED, ELIAS = 0, 1
 #: Bits of a level's fraction that are compared with a random number: together with 255 levels they fit in 31 bits.
-FRACTION = 23
+FRACTION_BITS = 23
 
 
+@keep_old_names(quantized="quantize")
 @dataclass(frozen=True)
 class QSGD(OneShot):
     """Unbiased random rounding to ``levels`` steps per sign, for each ``bucket``; ``coding`` is fixed or elias."""
@@ -54,8 +56,8 @@ class QSGD(OneShot):
         "NeurIPS, arXiv:1610.02132",
     )
     unbiased = True
-    longest = LONGEST
-    approaches = False  # random rounding may end farther from x than 0 is
+    max_numel = MAX_NUMEL
+    is_contractive = False  # random rounding may end farther from x than 0 is
 
     levels: int = 7
     bucket: int = 512
@@ -65,10 +67,10 @@ class QSGD(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("levels", is_whole(self.levels, 1) and self.levels <= 255, "an integer from 1 to 255")
-        self._require("bucket", is_whole(self.bucket, 1), "an integer of values from 1")
+        self._require("levels", is_int_at_least(self.levels, 1) and self.levels <= 255, "an integer from 1 to 255")
+        self._require("bucket", is_int_at_least(self.bucket, 1), "an integer of values from 1")
         self._require("coding", self.coding in ("fixed", "elias"), "fixed or elias")
-        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
+        self._require("seed", is_int_at_least(self.seed, 0), "an integer from 0")
 
     @property
     def variable(self) -> bool:
@@ -85,14 +87,14 @@ class QSGD(OneShot):
         d = min(self.bucket, numel)
         return min(d / self.levels**2, math.sqrt(d) / self.levels)
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count a sign and a level per value, and one norm per bucket."""
         return int(self.variable) + self._head_B(layout) + bits.planes_B(layout.numel, 1 + self.level_bits)
 
-    def _head_B(self, layout: Layout) -> int:
+    def _head_B(self, layout: VectorLayout) -> int:
         return layout.itemsize * len(layout.blocks(self.bucket))
 
-    def quantized(self, x: NDArray[Any], random: np.random.BitGenerator) -> tuple[NDArray[Any], NDArray[np.uint8]]:
+    def quantize(self, x: NDArray[Any], random: np.random.BitGenerator) -> tuple[NDArray[Any], NDArray[np.uint8]]:
         """Return the norms of the buckets, and ξ of every value.
 
         Computed in integers of 2^−23 of a level: a random number below one level is added to s·|x|/norm, and the
@@ -100,7 +102,7 @@ class QSGD(OneShot):
         """
         level = np.empty(x.size, np.uint8)
         norms = []
-        for part in bits.chunks(x.size, self.bucket):
+        for part in bits.split_into_chunks(x.size, self.bucket):
             values = x[part]
             starts = np.arange(0, values.size, self.bucket)
             with np.errstate(over="ignore"):
@@ -110,15 +112,15 @@ class QSGD(OneShot):
             # Unbiased with any norm that no value exceeds. A norm so small that its factor would be infinite becomes 0;
             # its square has left the dtype's range long before.
             norm = np.nextafter(np.sqrt(squares).astype(x.dtype), x.dtype.type(np.inf))
-            usable = norm > 2.0 ** (FRACTION + 16) * np.finfo(x.dtype).tiny
-            per_norm = np.where(usable, self.levels * 2.0**FRACTION / np.where(usable, norm, 1), 0).astype(x.dtype)
+            usable = norm > 2.0 ** (FRACTION_BITS + 16) * np.finfo(x.dtype).tiny
+            per_norm = np.where(usable, self.levels * 2.0**FRACTION_BITS / np.where(usable, norm, 1), 0).astype(x.dtype)
             scaled = np.abs(values)
             scaled *= np.repeat(per_norm, self.bucket)[: values.size]
             whole = scaled.astype(np.int32).view(np.uint32)
             random_bits = random.random_raw((values.size + 1) // 2).view(np.uint32)[: values.size]
-            random_bits >>= np.uint32(32 - FRACTION)
+            random_bits >>= np.uint32(32 - FRACTION_BITS)
             whole += random_bits
-            whole >>= np.uint32(FRACTION)
+            whole >>= np.uint32(FRACTION_BITS)
             # A value equal to its bucket's norm rounds to s, and rounding of the norm must not make it more.
             if whole.max() > self.levels:
                 np.minimum(whole, self.levels, out=whole)
@@ -126,19 +128,19 @@ class QSGD(OneShot):
             norms.append(norm)
         return np.concatenate(norms), level
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
-        norms, level = self.quantized(values, state.random(self.seed).bit_generator)
+        norms, level = self.quantize(values, state.random(self.seed).bit_generator)
         parts = [norms]
         if self.coding == "elias":
-            coded = elias(level, values < 0)
+            coded = to_elias(level, values < 0)
             fixed_B = bits.planes_B(values.size, 1 + self.level_bits)
             if coded.size < fixed_B:
                 return bits.as_payload(np.array([ELIAS], np.uint8), *parts, coded)
             parts.insert(0, np.array([FIXED], np.uint8))
-        return bits.as_payload(*parts, np.packbits(values < 0), bits.planes(level, self.level_bits))
+        return bits.as_payload(*parts, np.packbits(values < 0), bits.to_planes(level, self.level_bits))
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         layout = state.layout
         values = out.numpy()
         coded = payload.numpy()
@@ -146,7 +148,7 @@ class QSGD(OneShot):
         if coded.size < head:
             raise DamagedPayload(f"qsgd: the payload has {coded.size} bytes; its norms alone need {head}")
         norms = coded[int(self.variable) : head].view(values.dtype)
-        check_numbers(norms, self.name)
+        check_finite(norms, self.name)
         steps = norms * values.dtype.type(sign / self.levels)
         if self.variable and coded[0] == ELIAS:
             indices, signed = from_elias(coded[head:], values.size, self.levels)
@@ -155,7 +157,7 @@ class QSGD(OneShot):
         check_length(coded, self.payload_B(layout), self.name)
         bitmaps = coded[head:].reshape(1 + self.level_bits, -1)
         integer: np.dtype[Any] = np.dtype(np.int8 if self.levels < 128 else np.int16)
-        for part in bits.chunks(values.size, self.bucket):
+        for part in bits.split_into_chunks(values.size, self.bucket):
             negative, *planes = bitmaps[:, part.start // 8 : -(-part.stop // 8)]
             size = part.stop - part.start
             whole = bits.from_planes(np.concatenate(planes), size, self.level_bits)
@@ -167,12 +169,12 @@ class QSGD(OneShot):
             values[part] += level
 
 
-def elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Bytes:
+def to_elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Bytes:
     """Encode the number of non-zero levels and the gaps' code length (4 bytes each), then gaps, signs and levels."""
     indices = np.flatnonzero(level)
-    gaps = bits.gamma(np.diff(indices, prepend=-1))
+    gaps = bits.to_gamma(np.diff(indices, prepend=-1))
     head = np.array([indices.size, gaps.size], np.uint32)
-    return bits.as_bytes(head, gaps, np.packbits(negative[indices]), bits.gamma(level[indices].astype(np.int64)))
+    return bits.as_bytes(head, gaps, np.packbits(negative[indices]), bits.to_gamma(level[indices].astype(np.int64)))
 
 
 def from_elias(coded: bits.Bytes, numel: int, levels: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:

@@ -28,12 +28,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.sparse_entries import check_ratio, entries
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Compressor, Paper, Sent
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.sparse_entries import check_ratio, count_entries
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import Compressor, Paper, SubtractSent
 
 
 @dataclass(frozen=True)
@@ -56,25 +56,25 @@ class RandomK(Compressor):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_ratio(self.ratio)
-        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
+        self._require("seed", is_int_at_least(self.seed, 0), "an integer from 0")
 
     def contraction(self, numel: int) -> float:
         """Return k/n, in expectation, with feedback; else 0."""
-        return entries(self.ratio, numel) / numel if self.feedback else 0.0
+        return count_entries(self.ratio, numel) / numel if self.feedback else 0.0
 
     def variance(self, numel: int) -> float:
         """Return n/k − 1 without feedback; else inf."""
-        return math.inf if self.feedback else numel / entries(self.ratio, numel) - 1
+        return math.inf if self.feedback else numel / count_entries(self.ratio, numel) - 1
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count one value per entry."""
-        return entries(self.ratio, layout.numel) * layout.itemsize
+        return count_entries(self.ratio, layout.numel) * layout.itemsize
 
-    def indices(self, state: State) -> NDArray[np.int64]:
+    def indices(self, state: CompressorState) -> NDArray[np.int64]:
         """Draw the indices that this step sends; each call advances to the next step."""
         n = state.layout.numel
         draw = state.random(self.seed, alike=True)
-        return draw.choice(n, entries(self.ratio, n), replace=False, shuffle=False)
+        return draw.choice(n, count_entries(self.ratio, n), replace=False, shuffle=False)
 
     def encode(self, x: Tensor, indices: NDArray[Any]) -> Tensor:
         """Return the values that are sent, in their own dtype."""
@@ -87,7 +87,7 @@ class RandomK(Compressor):
         out.numpy()[indices] = values.numpy()
         return out
 
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         if not x.numel():
             return lambda _: None
         indices = self.indices(state)

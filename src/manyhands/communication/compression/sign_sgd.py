@@ -27,10 +27,10 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Paper, Sent
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import Paper, SubtractSent
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class SignSGD(OneShot):
     feedback: bool = field(default=False, kw_only=True)
 
     @property
-    def votes(self) -> bool:
+    def is_sign_vote(self) -> bool:
         """True without feedback."""
         return not self.feedback
 
@@ -58,15 +58,15 @@ class SignSGD(OneShot):
         return 1 / numel if self.feedback else 0.0
 
     @property
-    def approaches(self) -> bool:
+    def is_contractive(self) -> bool:
         """True with feedback, where signs have a scale."""
         return self.feedback
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count one bit per value, and with feedback one scale per tensor."""
         return (layout.itemsize * len(layout.tensors) if self.feedback else 0) + -(-layout.numel // 8)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
         layout = state.layout
         step = state.count()
@@ -78,7 +78,7 @@ class SignSGD(OneShot):
         sums = np.add.reduceat(np.abs(values), layout.tensors, dtype=np.float64)
         return as_payload((sums / layout.lengths(layout.tensors)).astype(values.dtype), np.packbits(up))
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         layout = state.layout
         values = out.numpy()
         scales, codes = self._scales_and_codes(payload, layout, len(layout.tensors) if self.feedback else 0)
@@ -88,7 +88,7 @@ class SignSGD(OneShot):
         else:
             values += signs
 
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         """Exchange by the cheapest route; without feedback, reduce the result to its signs."""
         sent = super().exchange(x, out, comm, state)
         if not self.feedback:

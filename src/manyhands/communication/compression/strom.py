@@ -5,8 +5,8 @@
 g is the gradient, r the residual, τ = ``threshold``. Each entry sends one τ per step; what exceeds it stays for the
 next steps. τ is *subtracted*. Public descriptions clear r_i instead, which loses the excess.
 
-Without ``threshold`` each worker chooses τ in every step and sends it along (`threshold.best`): at most an eighth of
-the values reach it at first, and `LEAST` of them after 8,000 steps.
+Without ``threshold`` each worker chooses τ in every step and sends it along (`threshold.choose_threshold`): at most an eighth of
+the values reach it at first, and `MIN_DENSITY` of them after 8,000 steps.
 
 Payload: 4 bytes per entry, 31 bits of index and one of sign; so a vector has at most 2³¹ values. Gathered, it is
 smaller than a dense exchange while fewer than 2/P of the values exceed τ; above that the decoded vector is all-reduced.
@@ -30,22 +30,22 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import Entries
-from manyhands.communication.compression.common.sparse_entries import Sparsifier, beyond, check_indices
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import SparseEntries
+from manyhands.communication.compression.common.sparse_entries import Sparsifier, check_indices, find_above_threshold
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.threshold import HEAD_B, best, density, head_of
+from manyhands.communication.compression.threshold import HEADER_B, choose_threshold, compute_density, read_threshold
 from manyhands.errors import DamagedPayload
 
-SIGN = np.uint32(1 << 31)
+SIGN_BIT = np.uint32(1 << 31)
 #: The fraction of the values that a chosen threshold lets through late in a run.
-LEAST = 1e-3
+MIN_DENSITY = 1e-3
 
 
 def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
     """Encode each |x| ≥ threshold as one word: its index, and in the highest bit whether it is negative."""
-    indices = beyond(x, threshold)
+    indices = find_above_threshold(x, threshold)
     words: NDArray[np.uint32] = indices.astype(np.uint32)
     words |= np.signbit(x[indices]).astype(np.uint32) << np.uint32(31)
     return words
@@ -53,17 +53,19 @@ def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
 
 def decode(words: NDArray[np.uint32], numel: int) -> tuple[NDArray[np.int64], NDArray[np.int8]]:
     """Decode words into their indices and signs."""
-    indices = (words & ~SIGN).astype(np.int64)
+    indices = (words & ~SIGN_BIT).astype(np.int64)
     check_indices(indices, numel, "strom")
     return indices, 1 - 2 * (words >> np.uint32(31)).astype(np.int8)
 
 
-def entries_of(coded: NDArray[np.uint8], threshold: float, layout: Layout, name: str, *, head_B: int = 0) -> Entries:
+def decode_entries(
+    coded: NDArray[np.uint8], threshold: float, layout: VectorLayout, name: str, *, head_B: int = 0
+) -> SparseEntries:
     """Return the entries of a payload whose words begin after ``head_B`` bytes."""
     if coded.size % 4:
         raise DamagedPayload(f"{name}: the payload has {coded.size} bytes, which is not a multiple of 4")
     indices, signs = decode(coded[head_B:].view(np.uint32), layout.numel)
-    return Entries(indices, layout.scalar(threshold) * signs)
+    return SparseEntries(indices, layout.scalar(threshold) * signs)
 
 
 @dataclass(frozen=True)
@@ -84,18 +86,18 @@ class Strom(Sparsifier):
     @property
     def head_B(self) -> int:
         """The bytes before a payload's words."""
-        return HEAD_B if self.threshold is None else 0
+        return HEADER_B if self.threshold is None else 0
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the upper bound: 4 bytes per value, and the threshold if it is chosen automatically."""
         return self.head_B + 4 * layout.numel
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         if self.threshold is not None:
             return torch.from_numpy(encode(x.numpy(), self.threshold).view(np.uint8))
-        tau = best(x.numpy(), density(state.count(), LEAST)) or 1.0
+        tau = choose_threshold(x.numpy(), compute_density(state.count(), MIN_DENSITY)) or 1.0
         return as_payload(np.array([tau]), encode(x.numpy(), tau))
 
-    def entries(self, payload: Tensor, state: State) -> Entries:
-        tau = self.threshold or head_of(payload, state.layout, self.name)
-        return entries_of(payload.numpy(), tau, state.layout, self.name, head_B=self.head_B)
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries:
+        tau = self.threshold or read_threshold(payload, state.layout, self.name)
+        return decode_entries(payload.numpy(), tau, state.layout, self.name, head_B=self.head_B)

@@ -29,16 +29,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import strom
-from manyhands.communication.compression.common.bits import as_payload, from_signed_planes, planes_B, signed_planes
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import Entries, check_length
+from manyhands.communication.compression.common.bits import as_payload, from_signed_planes, planes_B, to_signed_planes
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import SparseEntries, check_length
 from manyhands.communication.compression.common.sparse_entries import Sparsifier, check_ratio
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.threshold import HEAD_B, best, density, head_of
+from manyhands.communication.compression.threshold import HEADER_B, choose_threshold, compute_density, read_threshold
 
 
 @dataclass(frozen=True)
@@ -82,24 +82,24 @@ class StromAdaptive(Sparsifier):
             )
         self._require("clip", is_positive(self.clip) and self.clip >= 1, "at least 1, in units of the threshold")
         for name in ("clip_every", "shake"):
-            self._require(name, is_whole(getattr(self, name), 0), "an integer of steps, or 0 for never")
+            self._require(name, is_int_at_least(getattr(self, name), 0), "an integer of steps, or 0 for never")
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the upper bound: two bits per value, and the threshold."""
-        return HEAD_B + min(4 * layout.numel, planes_B(layout.numel, 2))
+        return HEADER_B + min(4 * layout.numel, planes_B(layout.numel, 2))
 
-    def prepare(self, state: State) -> None:
+    def prepare(self, state: CompressorState) -> None:
         super().prepare(state)
         state.numbers.update(threshold=self.threshold or 1.0, clipped=0.0)
 
-    def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
+    def aggregate(self, gradient: Tensor, comm: Communicator, state: CompressorState) -> Tensor:
         """Average the compressed gradients, and clip the residual every ``clip_every`` steps."""
         result = super().aggregate(gradient, comm, state)
         if comm.size > 1:
             self.trim(state)
         return result
 
-    def trim(self, state: State) -> None:
+    def trim(self, state: CompressorState) -> None:
         """Clip the residual every ``clip_every`` steps."""
         if self.threshold is not None and self.clip_every and state.numbers["step"] % self.clip_every == 0:
             residual = state.tensors["residual"]
@@ -108,12 +108,12 @@ class StromAdaptive(Sparsifier):
             residual.clamp_(-bound, bound)
             state.numbers["clipped"] += before - float(residual.abs().sum(dtype=torch.float64))
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         """Encode ``x``, and adapt the threshold."""
         step = state.count()
         values = x.numpy()
         if self.threshold is None:
-            state.numbers["threshold"] = best(values, density(step, self.most)) or 1.0
+            state.numbers["threshold"] = choose_threshold(values, compute_density(step, self.most)) or 1.0
         shaken = self.shake and step % self.shake == self.shake - 1
         # Rounded to the values' dtype, so that the threshold that is sent equals the one that is subtracted.
         tau = float(values.dtype.type(state.numbers["threshold"] / (3 if shaken else 1)))
@@ -123,7 +123,7 @@ class StromAdaptive(Sparsifier):
             body = words.view(np.uint8)
         else:  # a threshold is positive, so its sign can say which coding follows
             header = -tau
-            body = signed_planes(values >= tau, values <= -tau)
+            body = to_signed_planes(values >= tau, values <= -tau)
         if not shaken:
             if words.size > self.most * x.numel():
                 state.numbers["threshold"] /= self.adapt
@@ -132,21 +132,21 @@ class StromAdaptive(Sparsifier):
                 state.numbers["threshold"] = max(state.numbers["threshold"] * self.adapt, smallest)
         return as_payload(np.array([header]), body)
 
-    def entries(self, payload: Tensor, state: State) -> Entries | None:
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
         """Decode a sparse payload; return None if it has two bits per value."""
         coded = payload.numpy()
         layout = state.layout
-        header = head_of(payload, state.layout, self.name)
+        header = read_threshold(payload, state.layout, self.name)
         if header < 0:
             return None
-        return strom.entries_of(coded, header, layout, self.name, head_B=HEAD_B)
+        return strom.decode_entries(coded, header, layout, self.name, head_B=HEADER_B)
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        header = head_of(payload, state.layout, self.name)
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
+        header = read_threshold(payload, state.layout, self.name)
         values = out.numpy()
         if header > 0:
             super().add_(out, payload, state, sign)
             return
-        coded = payload.numpy()[HEAD_B:]
+        coded = payload.numpy()[HEADER_B:]
         check_length(coded, planes_B(values.size, 2), "strom_adaptive")
         values += values.dtype.type(-sign * header) * from_signed_planes(coded, values.size)

@@ -26,24 +26,24 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.bits import (
     as_payload,
-    chunks,
     from_signed_planes,
     planes_B,
-    signed_planes,
+    split_into_chunks,
+    to_signed_planes,
 )
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Cost, Paper, Round, Sent
-from manyhands.communication.counting import reference_B
-from manyhands.communication.topology import shares
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import CollectiveCall, ExchangeCost, Paper, SubtractSent
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.communication.topology import split_evenly
 
 
-def bits_of_sum(workers: int) -> int:
+def count_sum_bits(workers: int) -> int:
     """Count the bits that hold the sum of one number from −1 to 1 per worker."""
     return math.ceil(math.log2(2 * workers + 1))
 
@@ -60,7 +60,7 @@ class TernGrad(OneShot):
         "NeurIPS, arXiv:1705.07878",
     )
     summable = True
-    approaches = False  # a random C(x) is usually farther from x than 0 is
+    is_contractive = False  # a random C(x) is usually farther from x than 0 is
 
     clip: float = 2.5
     seed: int = 0
@@ -71,7 +71,7 @@ class TernGrad(OneShot):
         self._require(
             "clip", self.clip == 0 or is_positive(self.clip), "a number of standard deviations, or 0 for no clipping"
         )
-        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
+        self._require("seed", is_int_at_least(self.seed, 0), "an integer from 0")
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
@@ -82,23 +82,25 @@ class TernGrad(OneShot):
         """Return √n − 1 if nothing is clipped; else inf."""
         return math.inf if self.clip else math.sqrt(numel) - 1
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count two bits per value, and one scale per tensor."""
         return layout.itemsize * len(layout.tensors) + planes_B(layout.numel, 2)
 
-    def cost(self, layout: Layout, size: int) -> Cost:
+    def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
         """Return the cost of the cheaper route: that of `OneShot`, or adding up integers."""
         gathered = super().cost(layout, size)
-        sent_B = sum(reference_B(operation, n_B, size) for operation, n_B in _rounds_of_sum(layout, size))
-        added = Cost(sent_B, 3 * (size - 1), "sum")
+        sent_B = sum(
+            compute_reference_bytes(operation, n_B, size) for operation, n_B in _list_sum_collectives(layout, size)
+        )
+        added = ExchangeCost(sent_B, 3 * (size - 1), "sum")
         return min(gathered, added, key=lambda cost: cost[:2])
 
-    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
+    def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
         if self.cost(layout, size).route != "sum":
             return super().rounds(layout, size, payload_B)
-        return _rounds_of_sum(layout, size)
+        return _list_sum_collectives(layout, size)
 
-    def scales(self, x: Tensor, layout: Layout) -> Tensor:
+    def scales(self, x: Tensor, layout: VectorLayout) -> Tensor:
         """Return the scale of every tensor: its largest value, or ``clip`` standard deviations if that is less."""
         result = torch.empty(len(layout.tensors), dtype=layout.dtype)
         for i, part in enumerate(torch.split(x, layout.lengths(layout.tensors).tolist())):
@@ -112,26 +114,26 @@ class TernGrad(OneShot):
             result[i] = min(largest, self.clip * variance.sqrt()) if known else largest
         return result
 
-    def draw(self, x: Tensor, scales: Tensor, state: State) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+    def draw(self, x: Tensor, scales: Tensor, state: CompressorState) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
         """Draw the masks where C(x) is positive and negative. Values beyond their scale are never drawn as 0."""
         layout = state.layout
         values = x.numpy()
         uniform = state.uniform(self.seed)
         bounds = np.repeat(scales.numpy(), layout.lengths(layout.tensors))
         plus, minus = np.empty(values.size, bool), np.empty(values.size, bool)
-        for part in chunks(values.size):
+        for part in split_into_chunks(values.size):
             bound = bounds[part]
             bound *= uniform(bound.size)
             np.greater(values[part], bound, out=plus[part])
             np.less(values[part], np.negative(bound, out=bound), out=minus[part])
         return plus, minus
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         scales = self.scales(x, state.layout)
-        planes = signed_planes(*self.draw(x, scales, state))
+        planes = to_signed_planes(*self.draw(x, scales, state))
         return as_payload(scales.numpy(), planes)
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         layout = state.layout
         values = out.numpy()
         scales, codes = self._scales_and_codes(payload, layout, len(layout.tensors))
@@ -139,7 +141,7 @@ class TernGrad(OneShot):
         decoded *= from_signed_planes(codes, layout.numel).astype(values.dtype)
         values += decoded
 
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         """Exchange by the cheaper route."""
         layout = state.layout
         size = comm.size
@@ -147,7 +149,7 @@ class TernGrad(OneShot):
             return super().exchange(x, out, comm, state)
         all_scales = torch.empty(size, len(layout.tensors), dtype=layout.dtype)
         all_scales[comm.rank] = self.scales(x, layout)
-        comm.all_gather(all_scales, shares(all_scales.numel(), size)).wait()
+        comm.all_gather(all_scales, split_evenly(all_scales.numel(), size)).wait()
         scales = all_scales.amax(0)
         plus, minus = self.draw(x, scales, state)
         signs = plus.view(np.int8) - minus.view(np.int8)
@@ -162,14 +164,14 @@ class TernGrad(OneShot):
         return subtract
 
 
-def _rounds_of_sum(layout: Layout, size: int) -> list[Round]:
-    words = -(-layout.numel // (63 // bits_of_sum(size)))
+def _list_sum_collectives(layout: VectorLayout, size: int) -> list[CollectiveCall]:
+    words = -(-layout.numel // (63 // count_sum_bits(size)))
     return [("all_gather", size * layout.itemsize * len(layout.tensors)), ("all_reduce", 8 * words)]
 
 
 def _sum_signs(signs: NDArray[np.int8], comm: Communicator) -> NDArray[np.int64]:
     """Sum numbers from −1 to 1 over the ranks, in bit fields of an int64 that are wide enough not to overflow."""
-    bits = bits_of_sum(comm.size)
+    bits = count_sum_bits(comm.size)
     fields = 63 // bits
     padded = np.zeros((-(-signs.size // fields), fields), np.int64)
     padded.ravel()[: signs.size] = signs

@@ -5,7 +5,7 @@
 The τ with the largest gain leaves the least error. It scales with x, so it needs no unit. It is chosen among four
 values per power of two, for which one histogram gives exact counts and sums.
 
-`density` lowers the fraction of values sent as the run gets longer. The residual then stays small beside all
+`compute_density` lowers the fraction of values sent as the run gets longer. The residual then stays small beside all
 that has been learned so far, in a short run as in a long one.
 """
 
@@ -18,24 +18,24 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.errors import DamagedPayload
 
 #: The bytes of a threshold at the head of a payload.
-HEAD_B = 8
+HEADER_B = 8
 #: Bits of the mantissa that distinguish candidate thresholds.
-BITS = 2
-#: The density begins at `DENSEST`, and falls as `SENDINGS` / step. Both are fitted to five small tasks of the tests.
-DENSEST = 1 / 8
-SENDINGS = 8
+MANTISSA_BITS = 2
+#: The density begins at `MAX_DENSITY`, and falls as `DENSITY_DECAY_SCALE` / step. Both are fitted to five small tasks of the tests.
+MAX_DENSITY = 1 / 8
+DENSITY_DECAY_SCALE = 8
 
 
-def density(step: int, least: float) -> float:
+def compute_density(step: int, least: float) -> float:
     """Return the fraction of the values to send in ``step``; it falls to ``least``."""
-    return max(least, min(DENSEST, SENDINGS / (step + 1)))
+    return max(least, min(MAX_DENSITY, DENSITY_DECAY_SCALE / (step + 1)))
 
 
-def best(x: NDArray[Any], share: float = 1.0) -> float:
+def choose_threshold(x: NDArray[Any], share: float = 1.0) -> float:
     """Choose the threshold with the least error that at most the fraction ``share`` of x reaches; 0 if x is zero.
 
     More values reach it only if so many are nearly equal to the largest. Values that are not finite do not count, so
@@ -46,7 +46,7 @@ def best(x: NDArray[Any], share: float = 1.0) -> float:
     """
     magnitudes = np.abs(x)
     whole = np.dtype(f"i{x.itemsize}")
-    shift = np.finfo(x.dtype).nmant - BITS
+    shift = np.finfo(x.dtype).nmant - MANTISSA_BITS
     bins = magnitudes.view(whole) >> shift  # the bits of positive floats ascend as their values do
     counts = np.bincount(bins)
     sums = np.bincount(bins, magnitudes)
@@ -61,11 +61,11 @@ def best(x: NDArray[Any], share: float = 1.0) -> float:
     return float(candidates[np.argmax(gains[:allowed])])
 
 
-def head_of(payload: Tensor, layout: Layout, name: str) -> float:
+def read_threshold(payload: Tensor, layout: VectorLayout, name: str) -> float:
     """Read the threshold, or its negative, from a payload's header."""
-    if payload.numel() < HEAD_B:
-        raise DamagedPayload(f"{name}: the payload has {payload.numel()} bytes; the threshold alone needs {HEAD_B}")
-    head = float(payload.numpy()[:HEAD_B].view(np.float64)[0])
+    if payload.numel() < HEADER_B:
+        raise DamagedPayload(f"{name}: the payload has {payload.numel()} bytes; the threshold alone needs {HEADER_B}")
+    head = float(payload.numpy()[:HEADER_B].view(np.float64)[0])
     if not is_positive(abs(head)) or abs(head) > float(np.finfo(layout.scalar).max):
         raise DamagedPayload(f"{name}: the payload has a threshold of {abs(head)}; it must be finite and above 0")
     return head

@@ -16,17 +16,17 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import Entries, check_length
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import SparseEntries, check_length
 from manyhands.communication.compression.common.sparse_entries import (
     Sparsifier,
     check_ratio,
-    entries,
-    largest,
+    count_entries,
+    find_top_k,
     pack,
     unpack,
 )
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
 
 
@@ -47,17 +47,17 @@ class TopK(Sparsifier):
 
     def contraction(self, numel: int) -> float:
         """Return k/n."""
-        return entries(self.ratio, numel) / numel
+        return count_entries(self.ratio, numel) / numel
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count an index and a value per entry."""
-        return entries(self.ratio, layout.numel) * (4 + layout.itemsize)
+        return count_entries(self.ratio, layout.numel) * (4 + layout.itemsize)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
-        indices = largest(values, entries(self.ratio, values.size))
+        indices = find_top_k(values, count_entries(self.ratio, values.size))
         return pack(indices, values[indices])
 
-    def entries(self, payload: Tensor, state: State) -> Entries:
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries:
         check_length(payload, self.payload_B(state.layout), self.name)
         return unpack(payload, state.layout, self.name)

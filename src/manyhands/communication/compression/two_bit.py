@@ -4,7 +4,7 @@
 
 The dense form of `strom`: always n/4 bytes, however many values exceed t. MXNet's default, t = 0.5, is meant for
 gradients that are sums over a batch. Without ``threshold`` each payload has the t that suits its values best
-(`threshold.best`), in 8 bytes more.
+(`threshold.choose_threshold`), in 8 bytes more.
 
 Payload: n/4 bytes. With more than two workers each slice is quantized for its owner, and the mean is quantized again,
 each with its own residual.
@@ -22,12 +22,12 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
-from manyhands.communication.compression.common.bits import as_payload, from_signed_planes, planes_B, signed_planes
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.bits import as_payload, from_signed_planes, planes_B, to_signed_planes
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, check_length
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.threshold import HEAD_B, best, head_of
+from manyhands.communication.compression.threshold import HEADER_B, choose_threshold, read_threshold
 
 
 @dataclass(frozen=True)
@@ -48,20 +48,20 @@ class TwoBit(OneShot):
     @property
     def head_B(self) -> int:
         """The bytes before a payload's bits."""
-        return HEAD_B if self.threshold is None else 0
+        return HEADER_B if self.threshold is None else 0
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Count two bits per value, and the threshold if it is chosen automatically."""
         return self.head_B + planes_B(layout.numel, 2)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         values = x.numpy()
-        t = self.threshold or best(values) or 1.0
-        planes = signed_planes(values >= t, values <= -t)
+        t = self.threshold or choose_threshold(values) or 1.0
+        planes = to_signed_planes(values >= t, values <= -t)
         return as_payload(np.array([t]), planes) if self.head_B else torch.from_numpy(planes)
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         values = out.numpy()
         check_length(payload, self.payload_B(state.layout), self.name)
-        t = self.threshold or head_of(payload, state.layout, self.name)
+        t = self.threshold or read_threshold(payload, state.layout, self.name)
         values += values.dtype.type(sign * t) * from_signed_planes(payload.numpy()[self.head_B :], values.size)

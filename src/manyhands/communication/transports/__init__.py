@@ -4,10 +4,10 @@ The in-process transports share `common`. Those that wrap another library share 
 `torch_distributed`.
 """
 
-from manyhands._internal.registry import Catalogue
-from manyhands.communication.transport import Transport, checked
+from manyhands._internal.registry import Registry
+from manyhands.communication.transport import Transport, validate_transport
 
-transports = Catalogue(
+transports = Registry(
     "transport",
     {
         "single": "manyhands.communication.transports.single:Single",
@@ -21,37 +21,37 @@ transports = Catalogue(
 )
 
 #: ``auto`` takes the first of these that works for the number of workers and the machine.
-AUTOMATIC = ("single", "nccl", "shared", "gloo", "threads")
+AUTO_ORDER = ("single", "nccl", "shared", "gloo", "threads")
 #: The transport whose only worker is the calling process.
-ALONE = "single"
+SINGLE_WORKER = "single"
 #: The transport whose ranks run in virtual time.
 SIMULATED = "simulated"
 
 
-def transport_named(name: str) -> type[Transport]:
+def get_transport(name: str) -> type[Transport]:
     """Return the transport called ``name``, or the one at ``my_pkg.module:Name``."""
-    return checked(transports.load(name), name)
+    return validate_transport(transports.load(name), name)
 
 
-def processes() -> list[str]:
-    """List the transports in `AUTOMATIC` that connect CPU processes, the fastest first."""
-    kinds = {name: transport_named(name) for name in AUTOMATIC}
-    return [name for name, kind in kinds.items() if not kind.in_caller() and "cpu" in kind.devices]
+def list_process_transports() -> list[str]:
+    """List the transports in `AUTO_ORDER` that connect CPU processes, the fastest first."""
+    kinds = {name: get_transport(name) for name in AUTO_ORDER}
+    return [name for name, kind in kinds.items() if not kind.runs_in_caller() and "cpu" in kind.devices]
 
 
-def between_processes() -> str:
-    """Return the first of `processes` that works on this machine."""
-    known = processes()
-    return next((name for name in known if transport_named(name).missing() is None), known[-1])
+def choose_process_transport() -> str:
+    """Return the first of `list_process_transports` that works on this machine."""
+    known = list_process_transports()
+    return next((name for name in known if get_transport(name).get_unavailable_reason() is None), known[-1])
 
 
-def default() -> str:
+def choose_default_transport() -> str:
     """Return the transport that ``auto`` selects for several CPU workers on this machine."""
-    name = between_processes()
-    return AUTOMATIC[-1] if transport_named(name).unstartable() else name
+    name = choose_process_transport()
+    return AUTO_ORDER[-1] if get_transport(name).get_unsupported_os_reason() else name
 
 
-def measurable() -> list[str]:
+def list_measurable_transports() -> list[str]:
     """Return the transports that `manyhands calibrate` measures, those between processes first."""
-    names = [name for name in transports if transport_named(name).measurable]
-    return sorted(names, key=lambda name: transport_named(name).in_caller())
+    names = [name for name in transports if get_transport(name).measurable]
+    return sorted(names, key=lambda name: get_transport(name).runs_in_caller())

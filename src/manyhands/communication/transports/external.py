@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import name_ranks
+from manyhands.communication.topology import format_ranks
 from manyhands.errors import DeadlineExceeded, PeerLost
 
 
@@ -41,21 +41,21 @@ class ExternalCommunicator(Communicator):
     def _step(self) -> int | None:
         return self._world.step if self.step is None else self.step
 
-    def _late(self, doing: str, seconds: float, whom: Sequence[int] | None = None) -> DeadlineExceeded:
+    def _make_deadline_error(self, doing: str, seconds: float, whom: Sequence[int] | None = None) -> DeadlineExceeded:
         """Build the error for a timeout while waiting for the group ranks ``whom`` (None: unknown)."""
         ranks = [r for r in range(self.size) if r != self.rank] if whom is None else whom
-        names = name_ranks([self._names[r] for r in ranks])
+        names = format_ranks([self._names[r] for r in ranks])
         if whom is None and len(ranks) > 1:
             names = f"one or more of {names}"
         return DeadlineExceeded(self._names[self.rank], names, self._step(), seconds, doing)
 
-    def _lost(self, doing: str, peer: int | None = None) -> PeerLost:
+    def _make_peer_lost_error(self, doing: str, peer: int | None = None) -> PeerLost:
         """Build the error for the death of the group rank ``peer`` (None: unknown)."""
         name = None if peer is None else self._names[peer]
         return PeerLost(self._names[self.rank], name, self._step(), doing)
 
     @contextmanager
-    def _spending(self, doing: str) -> Iterator[None]:
+    def _count_time(self, doing: str) -> Iterator[None]:
         """Count the time inside, as waiting if nothing moves, else as communicating; libraries do not separate them."""
         t0 = time.perf_counter()
         try:
@@ -69,7 +69,7 @@ class ExternalCommunicator(Communicator):
 
 
 @dataclass(eq=False)
-class Pending:
+class PendingWork:
     """The `Work` of a library's operation in progress; ``then`` is called once, when it has ended."""
 
     comm: ExternalCommunicator

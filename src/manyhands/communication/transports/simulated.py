@@ -38,24 +38,30 @@ from contextlib import AbstractContextManager
 import torch
 from torch import Tensor
 
-from manyhands.communication.topology import name_ranks
-from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.common.events import Elapsed, Event, Group, Operation, Receive
+from manyhands.communication.topology import format_ranks
+from manyhands.communication.transport import StartMethod, Transport
+from manyhands.communication.transports.common.events import (
+    CommOperation,
+    ElapsedTimeEvent,
+    RankGroup,
+    ReceiveEvent,
+    WaitEvent,
+)
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.communication.transports.common.world import World
 from manyhands.errors import BadInput, CommunicationError, Deadlock
 
-Observer = Callable[[InProcessCommunicator, Event, float, float], None]
+Observer = Callable[[InProcessCommunicator, WaitEvent, float, float], None]
 
 #: Set-up, not part of a step.
-FREE = frozenset({"allocate", "split"})
+ZERO_COST_OPERATIONS = frozenset({"allocate", "split"})
 
 
 class Simulated(Transport):
     """Threads that are scheduled by their virtual clocks."""
 
     name = "simulated"
-    start = Start.THREADS
+    start = StartMethod.THREADS
     shares_memory = True
     virtual = True
 
@@ -81,19 +87,19 @@ class SimulatedCommunicator(InProcessCommunicator):
         if not seconds >= 0:
             raise BadInput(f"elapse({seconds}): virtual time only moves forward; give seconds from 0.")
         if self.world.failure is not None:
-            raise self.world.lost(self, doing)
-        self.world.wait(self, Elapsed(self.now + seconds, doing, seconds))
+            raise self.world.make_abort_error(self, doing)
+        self.world.wait(self, ElapsedTimeEvent(self.now + seconds, doing, seconds))
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
         world = self.world
         me = self.world_rank
         if world.failure is not None:
-            raise world.lost(self, operation)
+            raise world.make_abort_error(self, operation)
         world.settle(self)
         place = self.group.members[at % self.size]
-        priced = Operation(operation, x.nbytes, 2, (me,), me, place, True, self.context.purpose)
+        priced = CommOperation(operation, x.nbytes, 2, (me,), me, place, True, self.context.purpose)
         ends, cost_s = world.charge(priced, (me,))
-        world.wait(self, Elapsed(ends, operation, cost_s))
+        world.wait(self, ElapsedTimeEvent(ends, operation, cost_s))
         counters = self.counters
         counters.communicate_s += cost_s
         counters.moved_B += x.nbytes
@@ -101,7 +107,7 @@ class SimulatedCommunicator(InProcessCommunicator):
     def _arrived(self, tag: int) -> bool:
         """Check by this rank's virtual clock; no rank that runs later can send a message that has arrived by now."""
         self.world.settle(self)
-        at = Receive(self.group, self.rank, None, tag).due()
+        at = ReceiveEvent(self.group, self.rank, None, tag).get_ready_time()
         return at is not None and at <= self.now
 
 
@@ -116,9 +122,9 @@ class SimulatedWorld(World[InProcessCommunicator]):
     def __init__(
         self,
         size: int,
-        price: Callable[[Operation], float] | None = None,
+        price: Callable[[CommOperation], float] | None = None,
         *,
-        queue: Callable[[Operation], Hashable | None] | None = None,
+        queue: Callable[[CommOperation], Hashable | None] | None = None,
         observe: Observer | None = None,
     ) -> None:
         super().__init__(size)
@@ -135,14 +141,14 @@ class SimulatedWorld(World[InProcessCommunicator]):
         self._ready: list[tuple[float, int, int]] = []
         self._turns = [0] * size
         self._lined_up = [math.inf] * size  # the earliest time entered for the current wait
-        self._waits: list[tuple[InProcessCommunicator, Event] | None] = [None] * size
+        self._waits: list[tuple[InProcessCommunicator, WaitEvent] | None] = [None] * size
         self._active: set[int] = set()
         self._rng: list[Tensor] = []
         self._callers_rng = torch.empty(0)
         self._deadlock = ""
         self._no_lock = threading.RLock()  # never contended; entering it takes a tenth of the time of a `nullcontext`
 
-    def join(self, group: Group, index: int) -> SimulatedCommunicator:
+    def join(self, group: RankGroup, index: int) -> SimulatedCommunicator:
         return SimulatedCommunicator(self, group, index)
 
     def exclusive(self) -> AbstractContextManager[object]:
@@ -153,12 +159,12 @@ class SimulatedWorld(World[InProcessCommunicator]):
         """Return the virtual time of ``rank``."""
         return self.clocks[rank]
 
-    def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
+    def charge(self, operation: CommOperation, ranks: Sequence[int]) -> tuple[float, float]:
         """Return the end time and the cost of an operation that begins when the last of ``ranks`` has arrived."""
         return self._begin(operation, max([self.clocks[rank] for rank in ranks]))
 
-    def _begin(self, operation: Operation, begins: float) -> tuple[float, float]:
-        cost_s = 0.0 if self.price is None or operation.name in FREE else self.price(operation)
+    def _begin(self, operation: CommOperation, begins: float) -> tuple[float, float]:
+        cost_s = 0.0 if self.price is None or operation.name in ZERO_COST_OPERATIONS else self.price(operation)
         if not cost_s >= 0:
             raise BadInput(f"the cost of {operation} is {cost_s}; it must be a number of seconds from 0.")
         occupied = None if self.queue is None or not cost_s else self.queue(operation)
@@ -174,25 +180,25 @@ class SimulatedWorld(World[InProcessCommunicator]):
         for rank in ranks:
             waits = self._waits[rank]
             if waits is not None:
-                self._line_up(rank, waits[1])
+                self._schedule(rank, waits[1])
 
-    def wait(self, comm: InProcessCommunicator, event: Event) -> None:
+    def wait(self, comm: InProcessCommunicator, event: WaitEvent) -> None:
         """Let other ranks run until ``event`` is due and this rank's clock is the earliest."""
         me = comm.world_rank
         before = self.clocks[me]
-        due = event.due()
+        due = event.get_ready_time()
         now = before if due is None or due < before else due
         if due is not None and self.failure is None and self._is_earliest(now, me):
             self.clocks[me] = now  # this rank keeps running
         else:
             self._waits[me] = comm, event
-            self._line_up(me, event)
-            self._pass_turn(me)
+            self._schedule(me, event)
+            self._switch_rank(me)
             self._waits[me] = None
             self._turns[me] += 1
             self._lined_up[me] = math.inf
             if self.failure is not None:
-                raise self.lost(comm, str(event))
+                raise self.make_abort_error(comm, str(event))
             now = self.clocks[me]
         waited = now - before - event.cost_s
         if waited > 0:  # rounding may leave less
@@ -200,15 +206,15 @@ class SimulatedWorld(World[InProcessCommunicator]):
         if self.observe is not None:
             self.observe(comm, event, before, now)
 
-    def lost(self, comm: InProcessCommunicator, doing: str) -> CommunicationError:
+    def make_abort_error(self, comm: InProcessCommunicator, doing: str) -> CommunicationError:
         """Return `Deadlock` after a deadlock, and otherwise an error that names the failed peer."""
-        return Deadlock(self._deadlock) if self._deadlock else super().lost(comm, doing)
+        return Deadlock(self._deadlock) if self._deadlock else super().make_abort_error(comm, doing)
 
     def _is_earliest(self, clock: float, rank: int) -> bool:
         return not self._ready or (clock, rank) < self._ready[0]
 
-    def _line_up(self, rank: int, event: Event) -> None:
-        due = event.due()
+    def _schedule(self, rank: int, event: WaitEvent) -> None:
+        due = event.get_ready_time()
         at = self.clocks[rank]
         if due is None:
             return
@@ -218,7 +224,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
             self._lined_up[rank] = at
             heapq.heappush(self._ready, (at, rank, self._turns[rank]))
 
-    def _next(self) -> int | None:
+    def _pick_next_rank(self) -> int | None:
         """Pick the rank that runs next; return None when all have returned."""
         if self.failure is None:
             while self._ready:
@@ -227,12 +233,12 @@ class SimulatedWorld(World[InProcessCommunicator]):
                     self.clocks[rank] = clock
                     return rank
             if self._active:
-                self._deadlock = self._who_waits()
+                self._deadlock = self._describe_deadlock()
                 self.failure = None, self._deadlock
         return min(self._active, default=None)  # in a failed world the ranks end one after the other
 
-    def _pass_turn(self, me: int) -> None:
-        chosen = self._next()
+    def _switch_rank(self, me: int) -> None:
+        chosen = self._pick_next_rank()
         if chosen == me:
             return
         assert chosen is not None, "a rank that waits is active"
@@ -241,7 +247,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
         self._turn[chosen].release()
         self._turn[me].acquire()
 
-    def _who_waits(self) -> str:
+    def _describe_deadlock(self) -> str:
         lines = []
         for rank in sorted(self._active):
             waits = self._waits[rank]
@@ -252,7 +258,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
                 )
         gone = [rank for rank in range(self.size) if rank not in self._active]
         if gone:
-            lines.append(f"{name_ranks(gone)} {'have' if len(gone) > 1 else 'has'} returned")
+            lines.append(f"{format_ranks(gone)} {'have' if len(gone) > 1 else 'has'} returned")
         return "; ".join(lines)
 
     # -- the ranks' threads ----------------------------------------------------------------------------------------
@@ -263,7 +269,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
         self._active = set(range(self.size))
         self._ready = [(self.clocks[rank], rank, self._turns[rank]) for rank in range(self.size)]
         heapq.heapify(self._ready)
-        first = self._next()
+        first = self._pick_next_rank()
         assert first is not None, "a world has ranks"
         self._turn[first].release()
 
@@ -272,7 +278,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
 
     def _leave(self, rank: int) -> None:
         self._active.discard(rank)
-        chosen = self._next()
+        chosen = self._pick_next_rank()
         torch.set_rng_state(self._callers_rng if chosen is None else self._rng[chosen])
         if chosen is not None:
             self._turn[chosen].release()

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.common.events import Event, Group
+from manyhands.communication.transport import StartMethod, Transport
+from manyhands.communication.transports.common.events import RankGroup, WaitEvent
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.communication.transports.common.world import World
 from manyhands.errors import CommunicationError, Deadlock, Problem, WorkerFailed
@@ -21,12 +21,12 @@ class Single(Transport):
     """The calling process is the only worker."""
 
     name = "single"
-    start = Start.CALLER
+    start = StartMethod.CALLER
     devices = ("cuda", "cpu")
     shares_memory = True
 
     @classmethod
-    def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
+    def find_problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
         if workers == 1:
             return None
         request = f"transport=single with {workers} workers"
@@ -42,7 +42,7 @@ class SingleCommunicator(InProcessCommunicator):
 
     transport = Single.name
 
-    def __init__(self, *, timeout_s: float = 60.0, within: tuple[_SingleWorld, Group] | None = None) -> None:
+    def __init__(self, *, timeout_s: float = 60.0, within: tuple[_SingleWorld, RankGroup] | None = None) -> None:
         if within is None:
             world = _SingleWorld(1, timeout_s=timeout_s)
             within = world, world.everyone
@@ -52,7 +52,7 @@ class SingleCommunicator(InProcessCommunicator):
 class _SingleWorld(World[InProcessCommunicator]):
     """A world of one rank, in which waiting for an event that has not happened is a deadlock."""
 
-    def join(self, group: Group, index: int) -> InProcessCommunicator:
+    def join(self, group: RankGroup, index: int) -> InProcessCommunicator:
         return SingleCommunicator(within=(self, group))
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
@@ -71,6 +71,6 @@ class _SingleWorld(World[InProcessCommunicator]):
     def wake(self, ranks: Sequence[int]) -> None:
         return
 
-    def wait(self, comm: InProcessCommunicator, event: Event) -> None:
-        if event.due() is None:
+    def wait(self, comm: InProcessCommunicator, event: WaitEvent) -> None:
+        if event.get_ready_time() is None:
             raise Deadlock(f"rank 0 waits in {event}, and there is no other rank that could end it")

@@ -19,8 +19,8 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 
-from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.common.events import Event, Group
+from manyhands.communication.transport import StartMethod, Transport
+from manyhands.communication.transports.common.events import RankGroup, WaitEvent
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.communication.transports.common.world import World
 from manyhands.errors import DeadlineExceeded
@@ -30,7 +30,7 @@ class Threads(Transport):
     """Threads that run at the same time."""
 
     name = "threads"
-    start = Start.THREADS
+    start = StartMethod.THREADS
     shares_memory = True
     measurable = True
 
@@ -64,7 +64,7 @@ class ThreadsWorld(World[InProcessCommunicator]):
         self._lock = threading.Lock()
         self._conditions = [threading.Condition(self._lock) for _ in range(size)]
 
-    def join(self, group: Group, index: int) -> ThreadsCommunicator:
+    def join(self, group: RankGroup, index: int) -> ThreadsCommunicator:
         return ThreadsCommunicator(self, group, index)
 
     def exclusive(self) -> AbstractContextManager[object]:
@@ -76,18 +76,20 @@ class ThreadsWorld(World[InProcessCommunicator]):
         for rank in ranks:
             self._conditions[rank].notify_all()
 
-    def wait(self, comm: InProcessCommunicator, event: Event) -> None:
+    def wait(self, comm: InProcessCommunicator, event: WaitEvent) -> None:
         """Sleep until ``event`` is due, the world is aborted or the deadline has passed."""
         with self._lock:
-            if event.due() is not None:
+            if event.get_ready_time() is not None:
                 return
             end = time.monotonic() + comm.timeout_s
-            with comm._waiting():
-                while event.due() is None:
+            with comm._count_wait_time():
+                while event.get_ready_time() is None:
                     if self.failure is not None:
-                        raise self.lost(comm, str(event))
+                        raise self.make_abort_error(comm, str(event))
                     remaining_s = end - time.monotonic()
                     if remaining_s <= 0:
                         event.give_up(comm.world_rank)
-                        raise DeadlineExceeded(comm.world_rank, event.missing(), comm.step, comm.timeout_s, str(event))
+                        raise DeadlineExceeded(
+                            comm.world_rank, event.describe_missing_ranks(), comm.step, comm.timeout_s, str(event)
+                        )
                     self._conditions[comm.world_rank].wait(remaining_s)

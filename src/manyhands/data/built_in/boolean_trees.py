@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from manyhands._internal.number_checks import check_memory, whole
+from manyhands._internal.number_checks import check_integer, check_memory
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.errors import BadInput
 
@@ -30,18 +30,18 @@ def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, s
 
     Positions ascend; 0 is padding. The same arguments give the same trees, drawn by NumPy's PCG64 from ``seed``.
     """
-    whole("data boolean_trees: leaves", leaves, at_least=2)
-    whole("data boolean_trees: seed", seed, at_least=0, at_most=None)
+    check_integer("data boolean_trees: leaves", leaves, at_least=2)
+    check_integer("data boolean_trees: seed", seed, at_least=0, at_most=None)
     if leaves > _MAX_LEAVES:
         raise BadInput(
             f"data boolean_trees: leaves={leaves}; positions in such a deep tree do not fit into 64 bits. Use at "
             "most 62."
         )
-    count = whole("data boolean_trees: samples", samples) + whole("data boolean_trees: test", test)
+    count = check_integer("data boolean_trees: samples", samples) + check_integer("data boolean_trees: test", test)
     check_memory(f"data boolean_trees: {count:,} expressions", count * 32 * leaves, "Take fewer.")
     generator = np.random.default_rng(seed)
-    train = _draw(samples, leaves, generator)
-    held_out = _draw(test, leaves, generator)
+    train = _generate_samples(samples, leaves, generator)
+    held_out = _generate_samples(test, leaves, generator)
     return Splits(
         train,
         held_out,
@@ -52,28 +52,28 @@ def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, s
     )
 
 
-def value(tokens: dict[int, int], place: int = 1) -> bool:
+def evaluate_tree(tokens: dict[int, int], place: int = 1) -> bool:
     """Evaluate the subtree at position ``place``; ``tokens`` maps positions to tokens."""
     token = tokens[place]
     if token < 2:
         return bool(token)
-    return bool(OPERATORS[token - 2](value(tokens, 2 * place), value(tokens, 2 * place + 1)))
+    return bool(OPERATORS[token - 2](evaluate_tree(tokens, 2 * place), evaluate_tree(tokens, 2 * place + 1)))
 
 
-def _draw(n: int, leaves: int, generator: np.random.Generator) -> Arrays:
+def _generate_samples(n: int, leaves: int, generator: np.random.Generator) -> Arrays:
     token = np.zeros((n, 2 * leaves - 1), dtype=np.int64)
     place = np.zeros((n, 2 * leaves - 1), dtype=np.int64)
     target = np.zeros(n, dtype=np.int64)
     for i in range(n):
-        tokens = _tree(int(generator.integers(2, leaves + 1)), generator)
+        tokens = _generate_tree(int(generator.integers(2, leaves + 1)), generator)
         places = sorted(tokens)
         place[i, : len(places)] = places
         token[i, : len(places)] = [tokens[p] for p in places]
-        target[i] = value(tokens)
+        target[i] = evaluate_tree(tokens)
     return Arrays({"token": torch.from_numpy(token), "place": torch.from_numpy(place)}, torch.from_numpy(target))
 
 
-def _tree(leaves: int, generator: np.random.Generator) -> dict[int, int]:
+def _generate_tree(leaves: int, generator: np.random.Generator) -> dict[int, int]:
     """Generate a random tree, as a map from positions to tokens."""
     tokens = {}
     pending = [(1, leaves)]

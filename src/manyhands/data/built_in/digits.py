@@ -12,11 +12,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from manyhands._internal.grammar import PARSING
+from manyhands._internal.grammar import PARSE_LOCK
 from manyhands._internal.registry import Reference
-from manyhands.data.dataset import Arrays, Splits, count_under_limit
+from manyhands.data.dataset import Arrays, Splits, apply_sample_limit
 
-TRAIN = 1437  # the first four fifths, in the file's order
+NUM_TRAIN_SAMPLES = 1437  # the first four fifths, in the file's order
 
 
 def digits(*, limit: int | None = None) -> Splits:
@@ -25,14 +25,14 @@ def digits(*, limit: int | None = None) -> Splits:
     ``limit`` keeps only that many of the training samples.
     """
     # NumPy parses an array's header, which is the text of a dict.
-    with PARSING, np.load(Path(__file__).with_name("digits.npz"), allow_pickle=False) as stored:
+    with PARSE_LOCK, np.load(Path(__file__).with_name("digits.npz"), allow_pickle=False) as stored:
         images, labels = stored["images"], stored["labels"]
     x = torch.from_numpy(images).unsqueeze(1).to(torch.float32).div_(16)
     y = torch.from_numpy(labels).to(torch.int64)
-    train = count_under_limit("digits", limit, TRAIN)
+    train = apply_sample_limit("digits", limit, NUM_TRAIN_SAMPLES)
     return Splits(
         Arrays(x[:train].clone(), y[:train].clone()),
-        Arrays(x[TRAIN:].clone(), y[TRAIN:].clone()),
+        Arrays(x[NUM_TRAIN_SAMPLES:].clone(), y[NUM_TRAIN_SAMPLES:].clone()),
         inputs=(1, 8, 8),
         classes=10,
         name="digits",

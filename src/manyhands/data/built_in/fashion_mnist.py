@@ -2,7 +2,7 @@
 MNIST's.
 
 H. Xiao, K. Rasul, R. Vollgraf; MIT license. It is not part of the package and never downloaded: the four files are
-looked up in the folders of `search_path`, under ``fashion_mnist`` or a similar name. Their format is checked, and the
+looked up in the folders of `iter_data_folders`, under ``fashion_mnist`` or a similar name. Their format is checked, and the
 labels, which distinguish them from MNIST. There are no checksums, except those in gzipped files.
 """
 
@@ -16,7 +16,7 @@ from manyhands._internal.registry import Reference
 from manyhands.data import pixels
 from manyhands.data.dataset import Splits
 from manyhands.data.files.idx import IdxFile, find_files
-from manyhands.data.files.paths import find_folder, search_path
+from manyhands.data.files.paths import find_folder, iter_data_folders
 from manyhands.errors import BadInput, DamagedFile
 
 FILES = (
@@ -26,9 +26,9 @@ FILES = (
     IdxFile("t10k-labels-idx1-ubyte", (10000,), ""),
 )
 #: The first and last training labels. All classes are equally frequent, which is not so in MNIST.
-FIRST = (9, 0, 0)
-LAST = (3, 0, 5)
-MEAN, DEVIATION = 0.2860, 0.3530  # of all training pixels, with the values that are usual in examples
+FIRST_LABELS = (9, 0, 0)
+LAST_LABELS = (3, 0, 5)
+PIXEL_MEAN, PIXEL_STD = 0.2860, 0.3530  # of all training pixels, with the values that are usual in examples
 
 
 def fashion_mnist(*, folder: Path | None = None, limit: int | None = None, normalize: bool = False) -> Splits:
@@ -36,14 +36,16 @@ def fashion_mnist(*, folder: Path | None = None, limit: int | None = None, norma
 
     ``limit`` keeps only that many training samples, the first ones.
     """
-    directory = find_folder("fashion_mnist", folder, is_in)
+    directory = find_folder("fashion_mnist", folder, has_fashion_mnist)
     if directory is None:
-        searched = ", ".join(map(str, search_path("fashion_mnist", folder)))
+        searched = ", ".join(map(str, iter_data_folders("fashion_mnist", folder)))
         raise BadInput(
             f"Fashion-MNIST was not found. Searched: {searched}. Put its four files {', '.join(f.name for f in FILES)} "
             "plain or as .gz, into a folder and name it with --data-dir FOLDER or MANYHANDS_DATA=FOLDER."
         )
-    return pixels.read("fashion_mnist", directory, FILES, limit, (MEAN, DEVIATION) if normalize else None)
+    return pixels.read_image_splits(
+        "fashion_mnist", directory, FILES, limit, (PIXEL_MEAN, PIXEL_STD) if normalize else None
+    )
 
 
 vars(fashion_mnist)["paper"] = Reference(
@@ -54,14 +56,14 @@ vars(fashion_mnist)["paper"] = Reference(
 )
 
 
-def is_in(directory: Path) -> bool:
+def has_fashion_mnist(directory: Path) -> bool:
     """Return whether a folder has the four files, with the labels of Fashion-MNIST."""
     paths = find_files(directory, FILES)
     if paths is None:
         return False
     try:
-        labels = FILES[1].elements(paths[1])
+        labels = FILES[1].read_elements(paths[1])
     except DamagedFile:
         return False
     balanced = len(set(np.bincount(labels).tolist())) == 1
-    return balanced and (*labels[:3].tolist(),) == FIRST and (*labels[-3:].tolist(),) == LAST
+    return balanced and (*labels[:3].tolist(),) == FIRST_LABELS and (*labels[-3:].tolist(),) == LAST_LABELS

@@ -14,11 +14,11 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from manyhands._internal.number_checks import check_memory, whole
+from manyhands._internal.number_checks import check_integer, check_memory
 from manyhands._internal.registry import Reference
 from manyhands.data.dataset import Arrays, Splits
 
-OPERATORS = 4
+NUM_OPERATORS = 4
 
 
 def list_reduction(*, samples: int = 10_000, test: int = 1000, longest: int = 10, seed: int = 0) -> Splits:
@@ -26,15 +26,15 @@ def list_reduction(*, samples: int = 10_000, test: int = 1000, longest: int = 10
 
     The same arguments give the same lists, drawn by NumPy's PCG64 from ``seed``.
     """
-    whole("data list_reduction: longest", longest, at_least=2)
-    whole("data list_reduction: seed", seed, at_least=0, at_most=None)
-    count = whole("data list_reduction: samples", samples) + whole("data list_reduction: test", test)
+    check_integer("data list_reduction: longest", longest, at_least=2)
+    check_integer("data list_reduction: seed", seed, at_least=0, at_most=None)
+    count = check_integer("data list_reduction: samples", samples) + check_integer("data list_reduction: test", test)
     check_memory(
         f"data list_reduction: {count:,} lists of {longest:,} tokens", count * 8 * (longest + 2), "Take fewer."
     )
     generator = np.random.default_rng(seed)
-    train = _draw(samples, longest, generator)
-    held_out = _draw(test, longest, generator)
+    train = _generate_samples(samples, longest, generator)
+    held_out = _generate_samples(test, longest, generator)
     return Splits(
         train,
         held_out,
@@ -53,7 +53,7 @@ vars(list_reduction)["paper"] = Reference(
 )
 
 
-def reduced(operator: int, digits: list[int]) -> int:
+def reduce_digits(operator: int, digits: list[int]) -> int:
     """Compute the digit to which a list reduces."""
     if operator == 0:
         return sum(digits) // len(digits)
@@ -64,14 +64,14 @@ def reduced(operator: int, digits: list[int]) -> int:
     return len(digits) % 10
 
 
-def _draw(n: int, longest: int, generator: np.random.Generator) -> Arrays:
+def _generate_samples(n: int, longest: int, generator: np.random.Generator) -> Arrays:
     token = np.zeros((n, longest), dtype=np.int64)
     length = np.zeros(n, dtype=np.int64)
     target = np.zeros(n, dtype=np.int64)
     for i in range(n):
-        operator = int(generator.integers(OPERATORS))
+        operator = int(generator.integers(NUM_OPERATORS))
         digits = generator.integers(10, size=int(generator.integers(1, longest))).tolist()
         length[i] = 1 + len(digits)
         token[i, : length[i]] = [10 + operator, *digits]
-        target[i] = reduced(operator, digits)
+        target[i] = reduce_digits(operator, digits)
     return Arrays({"token": torch.from_numpy(token), "length": torch.from_numpy(length)}, torch.from_numpy(target))

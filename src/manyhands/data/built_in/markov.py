@@ -14,13 +14,13 @@ from bisect import bisect
 import numpy as np
 import torch
 
-from manyhands._internal.number_checks import check_memory, whole
+from manyhands._internal.number_checks import check_integer, check_memory
 from manyhands._internal.registry import Reference
 from manyhands.data.dataset import Splits
-from manyhands.data.text import split
+from manyhands.data.text import split_text
 
 #: For 16 characters h is then 1.64 nats, as for 5 equally likely ones; without any knowledge it is 2.77.
-_SHARPNESS = 2.0
+_LOGIT_SCALE = 2.0
 
 
 def markov(
@@ -31,16 +31,16 @@ def markov(
     Windows and split are those of ``tinyshakespeare``. The same arguments give the same text, drawn by NumPy's PCG64
     from ``seed``, independently of torch's generators. ``source`` has the lowest loss that can be expected.
     """
-    whole("data markov: characters", characters, at_least=20)
-    whole("data markov: classes", classes, at_least=2)
-    whole("data markov: seed", seed, at_least=0, at_most=None)
-    size_B = 56 * (characters + classes**3)  # `_draw` holds both as arrays and as lists
+    check_integer("data markov: characters", characters, at_least=20)
+    check_integer("data markov: classes", classes, at_least=2)
+    check_integer("data markov: seed", seed, at_least=0, at_most=None)
+    size_B = 56 * (characters + classes**3)  # `_generate_text` holds both as arrays and as lists
     check_memory(f"data markov: {characters:,} characters out of {classes:,}", size_B, "Take fewer.")
     generator = np.random.default_rng(seed)
-    table = np.exp(_SHARPNESS * generator.standard_normal((classes, classes, classes)))
+    table = np.exp(_LOGIT_SCALE * generator.standard_normal((classes, classes, classes)))
     table /= table.sum(axis=2, keepdims=True)
-    text = _draw(table, generator.random(characters))
-    train, test = split("markov", torch.from_numpy(text), length=length, limit=limit)
+    text = _generate_text(table, generator.random(characters))
+    train, test = split_text("markov", torch.from_numpy(text), length=length, limit=limit)
     entropy = -(table * np.log(table)).sum(axis=2)[text[:-2], text[1:-1]].mean()
     return Splits(
         train,
@@ -58,7 +58,7 @@ vars(markov)["paper"] = Reference(
 )
 
 
-def _draw(table: np.ndarray, uniform: np.ndarray) -> np.ndarray:
+def _generate_text(table: np.ndarray, uniform: np.ndarray) -> np.ndarray:
     """Draw one character for each number of ``uniform``; int64. It uses lists, which access single elements faster."""
     cumulative = table.cumsum(axis=2)
     cumulative[:, :, -1] = 1.0  # a sum of rounded probabilities may be less

@@ -1,7 +1,7 @@
 """MNIST: 60,000 + 10,000 handwritten digits of 28×28 pixels.
 
 Y. LeCun, C. Cortes, C. J. C. Burges; CC BY-SA 3.0. It is not part of the package: the four files are looked up in the
-folders of `places` (under ``mnist``), else downloaded into the cache. Wherever they come from, and under whatever
+folders of `iter_search_folders` (under ``mnist``), else downloaded into the cache. Wherever they come from, and under whatever
 names, their content must have the checksums below.
 """
 
@@ -13,14 +13,14 @@ from functools import partial
 from pathlib import Path
 
 from manyhands._internal.cache import get_cache_root
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.data import pixels
 from manyhands.data.built_in import fashion_mnist
 from manyhands.data.dataset import Splits
 from manyhands.data.files.download import fetch
 from manyhands.data.files.idx import IdxFile, find_files
-from manyhands.data.files.paths import find_folder, search_path
+from manyhands.data.files.paths import find_folder, iter_data_folders
 from manyhands.errors import BadInput, DamagedFile
 
 log = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ MIRRORS = (
     "https://ossci-datasets.s3.amazonaws.com/mnist/",
     "https://storage.googleapis.com/cvdf-datasets/mnist/",
 )
-MEAN, DEVIATION = 0.1307, 0.3081  # of all training pixels, with the values that are usual in examples
+PIXEL_MEAN, PIXEL_STD = 0.1307, 0.3081  # of all training pixels, with the values that are usual in examples
 
 
 def mnist(
@@ -56,14 +56,14 @@ def mnist(
     ``test_every=k`` keeps every k-th test image, for quicker evaluations; the two halves of the test set are not
     equally hard, so its first images would not represent it.
     """
-    stride = whole("data mnist: test_every", test_every)
-    directory = at_hand(folder) or _download(folder)
+    stride = check_integer("data mnist: test_every", test_every)
+    directory = find_local_folder(folder) or _download(folder)
     try:
-        return pixels.read(
-            "mnist", directory, FILES, limit, (MEAN, DEVIATION) if normalize else None, test_every=stride
+        return pixels.read_image_splits(
+            "mnist", directory, FILES, limit, (PIXEL_MEAN, PIXEL_STD) if normalize else None, test_every=stride
         )
     except DamagedFile:
-        if fashion_mnist.is_in(directory):
+        if fashion_mnist.has_fashion_mnist(directory):
             raise BadInput(
                 f"{directory} holds Fashion-MNIST, whose files have the same names as MNIST's. To train on it use "
                 "--data fashion_mnist; for MNIST name another folder (--data-dir FOLDER)."
@@ -79,12 +79,12 @@ vars(mnist)["paper"] = Reference(
 )
 
 
-def places(folder: Path | None = None) -> Iterator[Path]:
+def iter_search_folders(folder: Path | None = None) -> Iterator[Path]:
     """Yield the folders that may hold the files, in search order."""
-    return search_path("mnist", folder)
+    return iter_data_folders("mnist", folder)
 
 
-def at_hand(folder: Path | None = None) -> Path | None:
+def find_local_folder(folder: Path | None = None) -> Path | None:
     """Return the first folder that has all four files, or None. Their content is not checked."""
     return find_folder("mnist", folder, lambda directory: find_files(directory, FILES) is not None)
 
@@ -99,11 +99,11 @@ def _download(folder: Path | None) -> Path:
                 if not target.is_file():
                     url = f"{mirror}{file.name}.gz"
                     log.info("fetching %s", url)
-                    fetch(url, target, cap_B=file.file_cap_B, check=partial(file.decode, where=url))
+                    fetch(url, target, cap_B=file.max_file_B, check=partial(file.decode, where=url))
             return directory
         except (OSError, BadInput) as e:
             reason = reason or str(e)
-    searched = ", ".join(map(str, places(folder)))
+    searched = ", ".join(map(str, iter_search_folders(folder)))
     names = ", ".join(f"{f.name}.gz" for f in FILES)
     raise BadInput(
         f"MNIST was not found and could not be downloaded ({reason}). Searched: {searched}. Put the four files {names} "

@@ -12,13 +12,13 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from manyhands._internal.number_checks import check_memory, whole
+from manyhands._internal.number_checks import check_integer, check_memory
 from manyhands._internal.registry import Reference
 from manyhands.data.dataset import Arrays, Splits
-from manyhands.data.sparsity import delta
+from manyhands.data.sparsity import compute_delta
 from manyhands.errors import BadInput
 
-_HOGWILD = Reference(
+_HOGWILD_PAPER = Reference(
     "F. Niu, B. Recht, C. Ré, S. J. Wright",
     "HOGWILD!: a lock-free approach to parallelizing stochastic gradient descent",
     2011,
@@ -48,13 +48,13 @@ def sparse_logistic(
     if support does not divide features), and within a single deal all supports are disjoint.
     """
     what = "data sparse_logistic"
-    whole(f"{what}: samples", samples)
-    whole(f"{what}: features", features)
-    whole(f"{what}: seed", seed, at_least=0, at_most=None)
-    test = whole(f"{what}: test", max(1, samples // 4) if test is None else test)
-    if whole(f"{what}: support", support) > features:
+    check_integer(f"{what}: samples", samples)
+    check_integer(f"{what}: features", features)
+    check_integer(f"{what}: seed", seed, at_least=0, at_most=None)
+    test = check_integer(f"{what}: test", max(1, samples // 4) if test is None else test)
+    if check_integer(f"{what}: support", support) > features:
         raise BadInput(f"{what}: support={support}; it must be at most features={features}.")
-    _fraction(f"{what}: noise", noise)
+    _check_fraction(f"{what}: noise", noise)
     size_B = (samples + test) * (12 * support + 8) + 12 * features
     description = f"{what}: {samples:,} + {test:,} samples of support {support} in {features:,} features"
     check_memory(description, size_B, "Take fewer.")
@@ -70,7 +70,7 @@ def sparse_logistic(
         return Arrays((torch.from_numpy(indices), torch.from_numpy(values)), torch.from_numpy(target.astype(np.int64)))
 
     train, held_out = draw(samples), draw(test)
-    sparsity = f"Ω = {support}, Δ = {delta(train.inputs[0]):.2g}"
+    sparsity = f"Ω = {support}, Δ = {compute_delta(train.inputs[0]):.2g}"
     return Splits(
         train,
         held_out,
@@ -100,16 +100,16 @@ def ratings(
     Ω = 2 rows, and Δ is the largest fraction of entries in one row or column.
     """
     what = "data ratings"
-    whole(f"{what}: users", users)
-    whole(f"{what}: items", items)
-    whole(f"{what}: rank", rank)
-    whole(f"{what}: seed", seed, at_least=0, at_most=None)
-    _fraction(f"{what}: density", density)
+    check_integer(f"{what}: users", users)
+    check_integer(f"{what}: items", items)
+    check_integer(f"{what}: rank", rank)
+    check_integer(f"{what}: seed", seed, at_least=0, at_most=None)
+    _check_fraction(f"{what}: density", density)
     if type(noise) not in (int, float) or not 0 <= noise < float("inf"):
         raise BadInput(f"{what}: noise={noise!r}; it must be a finite number that is not negative.")
     entries = users * items
     samples = max(1, round(density * entries))
-    test = whole(f"{what}: test", max(1, samples // 4) if test is None else test)
+    test = check_integer(f"{what}: test", max(1, samples // 4) if test is None else test)
     if samples + test > entries:
         raise BadInput(
             f"{what}: {samples:,} entries to train and {test:,} to test are more than the matrix has: {entries:,}. Use "
@@ -133,12 +133,12 @@ def ratings(
         inputs=(users + items,),
         classes=None,
         name="ratings",
-        source=f"ratings: {samples:,} + {test:,} entries of {shape}, Ω = 2, Δ = {delta(train.inputs):.2g}, seed {seed}",
+        source=f"ratings: {samples:,} + {test:,} entries of {shape}, Ω = 2, Δ = {compute_delta(train.inputs):.2g}, seed {seed}",
     )
 
 
-vars(sparse_logistic)["paper"] = _HOGWILD
-vars(ratings)["paper"] = _HOGWILD
+vars(sparse_logistic)["paper"] = _HOGWILD_PAPER
+vars(ratings)["paper"] = _HOGWILD_PAPER
 
 
 def _draw_supports(generator: np.random.Generator, n: int, features: int, support: int) -> np.ndarray:
@@ -152,6 +152,6 @@ def _draw_supports(generator: np.random.Generator, n: int, features: int, suppor
     return supports
 
 
-def _fraction(what: str, value: object) -> None:
+def _check_fraction(what: str, value: object) -> None:
     if type(value) not in (int, float) or not 0 <= value <= 1:  # type: ignore[operator]
         raise BadInput(f"{what}={value!r}; it must be a number from 0 to 1.")

@@ -15,11 +15,13 @@ from math import prod
 import numpy as np
 import torch
 
-from manyhands._internal.number_checks import check_memory, whole
+from manyhands._internal.number_checks import check_integer, check_memory
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.errors import BadInput
 
-_LENGTH = 4.0  # of a center; at noise 1 two centers are 5.7 standard deviations apart, an error of 0.2 % for each pair
+_CENTER_NORM = (
+    4.0  # of a center; at noise 1 two centers are 5.7 standard deviations apart, an error of 0.2 % for each pair
+)
 
 
 def synthetic(
@@ -39,12 +41,12 @@ def synthetic(
     """
     if not isinstance(inputs, tuple | list) or not inputs:
         raise BadInput(f"data synthetic: inputs={inputs!r} is not the shape of a sample; e.g. inputs=(1, 8, 8).")
-    whole("data synthetic: samples", samples)
-    whole("data synthetic: classes", classes)
-    whole("data synthetic: seed", seed, at_least=0, at_most=None)
+    check_integer("data synthetic: samples", samples)
+    check_integer("data synthetic: classes", classes)
+    check_integer("data synthetic: seed", seed, at_least=0, at_most=None)
     for i, n in enumerate(inputs):
-        whole(f"data synthetic: inputs[{i}]", n)
-    test = whole("data synthetic: test", max(1, samples // 4) if test is None else test)
+        check_integer(f"data synthetic: inputs[{i}]", n)
+    test = check_integer("data synthetic: test", max(1, samples // 4) if test is None else test)
     if type(noise) not in (int, float) or not 0 <= noise < float("inf"):
         raise BadInput(f"data synthetic: noise={noise!r}; it must be a finite number that is not negative.")
     shape = "×".join(map(str, inputs))
@@ -53,7 +55,7 @@ def synthetic(
     generator = np.random.default_rng(seed)
     occurring = min(classes, max(samples, test))  # centers of classes that do not occur could take most of the memory
     centers = generator.standard_normal((occurring, prod(inputs)), dtype=np.float32)
-    centers *= np.float32(_LENGTH) / np.linalg.norm(centers, axis=1, keepdims=True)
+    centers *= np.float32(_CENTER_NORM) / np.linalg.norm(centers, axis=1, keepdims=True)
 
     def draw(n: int) -> Arrays:
         labels = generator.permutation(np.arange(n, dtype=np.int64) % classes)

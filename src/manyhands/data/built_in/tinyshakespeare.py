@@ -1,7 +1,7 @@
 """Tiny Shakespeare: 1,115,394 characters of his plays, 65 different ones; the usual text for character models.
 
 Public domain; collected by A. Karpathy. It is not part of the package: ``input.txt`` is looked up in the folders of
-`search_path` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the
+`iter_data_folders` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the
 checksum below.
 """
 
@@ -19,15 +19,15 @@ from manyhands._internal.cache import get_cache_root
 from manyhands._internal.registry import Reference
 from manyhands.data.dataset import Splits
 from manyhands.data.files.download import fetch
-from manyhands.data.files.paths import find_folder, search_path
-from manyhands.data.text import split
+from manyhands.data.files.paths import find_folder, iter_data_folders
+from manyhands.data.text import split_text
 from manyhands.errors import BadInput, DamagedFile
 
 log = logging.getLogger(__name__)
 
 NAME = "tinyshakespeare"
-FILE = "input.txt"
-LENGTH_B = 1_115_394
+FILE_NAME = "input.txt"
+FILE_SIZE_B = 1_115_394
 SHA256 = "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed"
 MIRRORS = (
     "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt",
@@ -42,11 +42,13 @@ def tinyshakespeare(*, length: int = 64, limit: int | None = None, folder: Path 
     the target is one character further on. Windows do not overlap. ``limit`` keeps only that many of the training
     windows.
     """
-    path = (find_folder(NAME, folder, lambda directory: (directory / FILE).is_file()) or _download(folder)) / FILE
+    path = (
+        find_folder(NAME, folder, lambda directory: (directory / FILE_NAME).is_file()) or _download(folder)
+    ) / FILE_NAME
     with path.open("rb") as f:
-        text = _check(f.read(LENGTH_B + 1), where=str(path))
+        text = _verify_checksum(f.read(FILE_SIZE_B + 1), where=str(path))
     vocabulary, numbers = np.unique(np.frombuffer(text, np.uint8), return_inverse=True)
-    train, test = split(NAME, torch.from_numpy(numbers.astype(np.int64)), length=length, limit=limit)
+    train, test = split_text(NAME, torch.from_numpy(numbers.astype(np.int64)), length=length, limit=limit)
     return Splits(
         train,
         test,
@@ -62,13 +64,13 @@ vars(tinyshakespeare)["paper"] = Reference(
 )
 
 
-def _check(text: bytes, *, where: str) -> bytes:
+def _verify_checksum(text: bytes, *, where: str) -> bytes:
     digest = hashlib.sha256(text).hexdigest()
     if digest != SHA256:
-        length = f"more than {LENGTH_B:,}" if len(text) > LENGTH_B else f"{len(text):,}"
+        length = f"more than {FILE_SIZE_B:,}" if len(text) > FILE_SIZE_B else f"{len(text):,}"
         raise DamagedFile(
-            f"{where} is not Tiny Shakespeare, or damaged: it has {length} bytes; {LENGTH_B:,} are expected. SHA-256: "
-            f"found {digest}, expected {SHA256}. Delete the file and get {FILE} of {NAME} again."
+            f"{where} is not Tiny Shakespeare, or damaged: it has {length} bytes; {FILE_SIZE_B:,} are expected. SHA-256: "
+            f"found {digest}, expected {SHA256}. Delete the file and get {FILE_NAME} of {NAME} again."
         )
     return text
 
@@ -79,12 +81,12 @@ def _download(folder: Path | None) -> Path:
     for url in MIRRORS:
         try:
             log.info("fetching %s", url)
-            fetch(url, directory / FILE, cap_B=LENGTH_B, check=partial(_check, where=url))
+            fetch(url, directory / FILE_NAME, cap_B=FILE_SIZE_B, check=partial(_verify_checksum, where=url))
             return directory
         except (OSError, BadInput) as e:
             reason = reason or str(e)
     raise BadInput(
         f"Tiny Shakespeare was not found and could not be downloaded ({reason}). Searched: "
-        f"{', '.join(map(str, search_path(NAME, folder)))}. Put {FILE} into a folder and name it with "
+        f"{', '.join(map(str, iter_data_folders(NAME, folder)))}. Put {FILE_NAME} into a folder and name it with "
         "--data-dir FOLDER or MANYHANDS_DATA=FOLDER; or use --data markov, which needs no file."
     )

@@ -12,20 +12,20 @@ from typing import IO, Any
 
 from manyhands._internal.files import atomic_path
 
-_CHUNK = 1 << 18
+_CHUNK_B = 1 << 18
 
 
-class _StayOnHttps(urllib.request.HTTPRedirectHandler):
+class _HttpsOnlyRedirectHandler(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, req: Any, fp: IO[bytes], code: int, msg: str, headers: Any, newurl: str) -> Any:
         if not newurl.startswith("https://"):
             raise OSError(f"{req.full_url} redirects to {newurl}, which is not HTTPS")
         return super().redirect_request(req, fp, code, msg, headers, newurl)
 
 
-def _open(url: str, timeout_s: float) -> Any:
+def _open_url(url: str, timeout_s: float) -> Any:
     if not url.startswith("https://"):
         raise OSError(f"{url} is not HTTPS")
-    return urllib.request.build_opener(_StayOnHttps).open(url, timeout=timeout_s)
+    return urllib.request.build_opener(_HttpsOnlyRedirectHandler).open(url, timeout=timeout_s)
 
 
 def fetch(
@@ -45,8 +45,8 @@ def fetch(
     deadline = time.monotonic() + deadline_s
     chunks: list[bytes] = []
     try:
-        with contextlib.closing(_open(url, timeout_s)) as response:
-            while chunk := response.read(_CHUNK):
+        with contextlib.closing(_open_url(url, timeout_s)) as response:
+            while chunk := response.read(_CHUNK_B):
                 chunks.append(chunk)
                 if sum(map(len, chunks)) > cap_B:
                     raise OSError(f"{url} sends more than {cap_B:,} bytes")

@@ -19,12 +19,12 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.data.files.paths import contents, plain_name
+from manyhands.data.files.paths import list_folder, normalize_file_name
 from manyhands.errors import DamagedFile
 
-_GZIP = b"\x1f\x8b"
+_GZIP_MAGIC = b"\x1f\x8b"
 _WRONG_CONTENT = "some of its bytes differ, or it belongs to another data set whose files have the same names"
-_PACKED_OVERHEAD = 1 << 16  # what gzip may add to incompressible content: 5 bytes in 16 KiB, and the file's name
+_MAX_GZIP_OVERHEAD_B = 1 << 16  # what gzip may add to incompressible content: 5 bytes in 16 KiB, and the file's name
 
 
 @dataclass(frozen=True)
@@ -46,28 +46,28 @@ class IdxFile:
         return len(self.header) + prod(self.shape)
 
     @property
-    def file_cap_B(self) -> int:
+    def max_file_B(self) -> int:
         """The maximum size of a valid file, plain or compressed."""
-        return self.content_B + self.content_B // 1000 + _PACKED_OVERHEAD
+        return self.content_B + self.content_B // 1000 + _MAX_GZIP_OVERHEAD_B
 
-    def elements(self, path: Path) -> NDArray[np.uint8]:
+    def read_elements(self, path: Path) -> NDArray[np.uint8]:
         """Return the file's elements as a read-only array; raise `DamagedFile` if it is not as expected."""
         with path.open("rb") as f:
-            raw = f.read(self.file_cap_B + 1)
+            raw = f.read(self.max_file_B + 1)
         return self.decode(raw, str(path))
 
     def decode(self, raw: bytes, where: str) -> NDArray[np.uint8]:
-        """Like `elements`, but decode the bytes of a file; ``where`` names it in messages."""
+        """Like `read_elements`, but decode the bytes of a file; ``where`` names it in messages."""
         content = raw
         problem = ""
-        if raw.startswith(_GZIP):
+        if raw.startswith(_GZIP_MAGIC):
             decompressor = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
             try:
                 content = decompressor.decompress(raw, self.content_B + 1)
             except zlib.error as e:
                 content = b""
                 problem = f"it cannot be unpacked ({e})"
-        problem = problem or self._difference(content)
+        problem = problem or self._describe_mismatch(content)
         if self.sha256 and (digest := hashlib.sha256(content).hexdigest()) != self.sha256:
             raise DamagedFile(
                 f"{where} is damaged: {problem or _WRONG_CONTENT}. SHA-256 of its content: found {digest}, expected "
@@ -77,7 +77,7 @@ class IdxFile:
             raise DamagedFile(f"{where} is not a valid {self.name}: {problem}. Get the file again, plain or as .gz.")
         return np.frombuffer(content, np.uint8, offset=len(self.header)).reshape(self.shape)
 
-    def _difference(self, content: bytes) -> str:
+    def _describe_mismatch(self, content: bytes) -> str:
         """Describe how the format differs from the expected one; empty if it does not."""
         magic = self.header[:4]
         if content[:4] != magic:
@@ -100,9 +100,11 @@ def find_files(directory: Path, files: Sequence[IdxFile]) -> list[Path] | None:
     """
     available: dict[str, Path] = {}
     exact = {name for file in files for name in (file.name, f"{file.name}.gz")}
-    for path in sorted(contents(directory), key=lambda p: p.name not in exact):
+    for path in sorted(list_folder(directory), key=lambda p: p.name not in exact):
         inner = path / path.name if path.is_dir() else path
         if inner.is_file():
-            available.setdefault(plain_name(path.name), inner)
-    paths = [available.get(plain_name(f.name)) or available.get(plain_name(f"{f.name}.gz")) for f in files]
+            available.setdefault(normalize_file_name(path.name), inner)
+    paths = [
+        available.get(normalize_file_name(f.name)) or available.get(normalize_file_name(f"{f.name}.gz")) for f in files
+    ]
     return [path for path in paths if path is not None] if all(paths) else None

@@ -15,18 +15,18 @@ from manyhands._internal.cache import get_cache_root
 from manyhands.errors import BadInput
 
 
-def search_path(name: str, folder: Path | None = None) -> Iterator[Path]:
+def iter_data_folders(name: str, folder: Path | None = None) -> Iterator[Path]:
     """Yield the folders that may hold the files, in search order."""
     from_environment = os.environ.get("MANYHANDS_DATA")
     for root in (folder, Path(from_environment) if from_environment else None, get_cache_root()):
         if root is not None:
-            candidates = list(dict.fromkeys((root, root / name, *_folders_called(root, name))))
+            candidates = list(dict.fromkeys((root, root / name, *_find_subfolders(root, name))))
             yield from candidates
             for directory in candidates:
-                yield from _folders_called(directory, "raw")
+                yield from _find_subfolders(directory, "raw")
 
 
-def plain_name(name: str) -> str:
+def normalize_file_name(name: str) -> str:
     """Lowercase a name and strip its punctuation, since copies of a file differ in these.
 
     >>> plain_name("FashionMNIST"), plain_name("train-images.idx3-ubyte")
@@ -35,7 +35,7 @@ def plain_name(name: str) -> str:
     return "".join(c for c in name.lower() if c.isalnum())
 
 
-def contents(directory: Path) -> list[Path]:
+def list_folder(directory: Path) -> list[Path]:
     """Return the entries of a folder, sorted; empty if it cannot be read."""
     try:
         return sorted(directory.iterdir())
@@ -43,13 +43,15 @@ def contents(directory: Path) -> list[Path]:
         return []
 
 
-def _folders_called(directory: Path, name: str) -> list[Path]:
+def _find_subfolders(directory: Path, name: str) -> list[Path]:
     """Find the subfolders called ``name``, ignoring case and punctuation."""
-    return [p for p in contents(directory) if plain_name(p.name) == plain_name(name) and p.is_dir()]
+    return [
+        p for p in list_folder(directory) if normalize_file_name(p.name) == normalize_file_name(name) and p.is_dir()
+    ]
 
 
 def find_folder(name: str, folder: Path | None, complete: Callable[[Path], bool]) -> Path | None:
-    """Return the first folder of `search_path` that is ``complete``, or None."""
+    """Return the first folder of `iter_data_folders` that is ``complete``, or None."""
     if folder is not None and not folder.is_dir():
         raise BadInput(f"the data folder {folder} does not exist; name one that does (--data-dir FOLDER).")
-    return next((directory for directory in search_path(name, folder) if complete(directory)), None)
+    return next((directory for directory in iter_data_folders(name, folder) if complete(directory)), None)

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset, default_collate
 
-from manyhands.data.dataset import Arrays, Collated
-from manyhands.data.loaders.order import Order
+from manyhands.data.dataset import Arrays, CollatedDataset
+from manyhands.data.loaders.order import LoaderBatchOrder
 from manyhands.errors import BadInput
 
 
-class Loaded(Collated):
+class LoaderDataset(CollatedDataset):
     """A data set that indexes a loader's samples and applies its ``collate_fn``. The loader's batches are global."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
@@ -39,9 +39,9 @@ class Loaded(Collated):
         """The number of processes in which the user's loader fetches items."""
         return self.loader.num_workers
 
-    def order(self, seed_of: Callable[[int], int]) -> Order:
-        """Return the `Order` of the batches that the loader's own sampler yields."""
-        return Order(self.loader, seed_of)
+    def order(self, seed_of: Callable[[int], int]) -> LoaderBatchOrder:
+        """Return the `LoaderBatchOrder` of the batches that the loader's own sampler yields."""
+        return LoaderBatchOrder(self.loader, seed_of)
 
     @cached_property
     def batch_size(self) -> int:
@@ -74,15 +74,15 @@ def _zero_seed(epoch: int) -> int:
     return 0
 
 
-def one_pass(loader: DataLoader[Any]) -> Collated:
+def index_single_pass(loader: DataLoader[Any]) -> CollatedDataset:
     """Return the samples that a test loader yields in one pass, as an indexable data set."""
-    chosen = [number for batch in Order(loader, _zero_seed).epoch(0) for number in batch]
+    chosen = [number for batch in LoaderBatchOrder(loader, _zero_seed).epoch(0) for number in batch]
     if all(isinstance(number, int) for number in chosen):
         chosen.sort()  # so that all workers have the same order, also if the test set is shuffled
-    return Collated(Subset(loader.dataset, chosen), loader.collate_fn)
+    return CollatedDataset(Subset(loader.dataset, chosen), loader.collate_fn)
 
 
-def check(loader: DataLoader[Any], name: str) -> None:
+def check_loader(loader: DataLoader[Any], name: str) -> None:
     """Reject a loader that yields only one process's part, because batches are divided here."""
     for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from manyhands.data.loaders.random_state import Apart
+from manyhands.data.loaders.random_state import SeededScope
 
 
 def _reduce_generator(generator: torch.Generator) -> tuple[Any, ...]:
@@ -33,7 +33,7 @@ def _rebuild_generator(device: str, state: bytes) -> torch.Generator:
 ForkingPickler.register(torch.Generator, _reduce_generator)
 
 #: The number of batches that are drawn at a time.
-BLOCK = 64
+BATCHES_PER_DRAW = 64
 
 
 def list_samplers(batch_sampler: Any) -> list[Any]:
@@ -46,7 +46,7 @@ def draw_base_seed(generator: torch.Generator | None) -> None:
     torch.empty((), dtype=torch.int64).random_(generator=generator)
 
 
-class Order:
+class LoaderBatchOrder:
     """The batches of a loader's sampler in each epoch, as lists of indices; ``seed_of(epoch)`` gives the seed."""
 
     def __init__(self, loader: DataLoader[Any], seed_of: Callable[[int], int]) -> None:
@@ -59,13 +59,13 @@ class Order:
     def epoch(self, epoch: int) -> Iterator[list[Any]]:
         """Return an iterator over the batches of an epoch."""
         if self._next != epoch:
-            self._begin()
+            self._reset_sampler()
             if self._by_user:  # whose state continues from one epoch to the next
                 for before in range(epoch):
                     deque(self._batches(before), maxlen=0)
         return self._batches(epoch)
 
-    def _begin(self) -> None:
+    def _reset_sampler(self) -> None:
         loader = self._loader
         # Copy the sampler, but not the samples that it refers to.
         samples = {id(x): x for x in (loader.dataset, getattr(loader.sampler, "data_source", None))}
@@ -83,9 +83,9 @@ class Order:
                 part.set_epoch(epoch)
             if hasattr(part, "generator") and not self._by_user:  # another thread may be using the shared one
                 part.generator = torch.Generator().manual_seed(seed)
-        scope = Apart(seed)
+        scope = SeededScope(seed)
         with scope:
-            batches = scope.of(self._sampler, BLOCK)
+            batches = scope.iterate(self._sampler, BATCHES_PER_DRAW)
             if self._generator is not None:
                 draw_base_seed(self._generator)
             first = list(islice(batches, 1))  # in the same block, as threads may share the sampler

@@ -8,23 +8,23 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from manyhands.data.dataset import Collated
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.data.loaders.open_handles import open_thing
-from manyhands.data.loaders.processes import METHOD, Begin, running
+from manyhands.data.dataset import CollatedDataset
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.loaders.open_handles import find_open_handle
+from manyhands.data.loaders.processes import START_METHOD, LoaderProcessInit, open_loader
 from manyhands.data.loaders.random_state import seed_all
 
 #: The sample numbers of a batch, and a seed for its random draws, so that results do not depend on the process.
-Request = tuple[Any, int]
+BatchRequest = tuple[Any, int]
 
 
-class _Batches(torch.utils.data.Dataset[Any]):
+class _BatchDataset(torch.utils.data.Dataset[Any]):
     """A data set whose items are whole batches, one for each request."""
 
-    def __init__(self, data: Collated) -> None:
+    def __init__(self, data: CollatedDataset) -> None:
         self._data = data
 
-    def __getitem__(self, request: Request) -> tuple[Any, Any]:
+    def __getitem__(self, request: BatchRequest) -> tuple[Any, Any]:
         numbers, seed = request
         seed_all(seed)
         return self._data.rows(numbers)
@@ -36,30 +36,32 @@ def can_fetch(data: Any) -> bool:
     It must be a user's map-style data set that is not just tensors in memory and holds no open handle: processes that
     read from an already open file would share its position.
     """
-    if isinstance(data, Loaded) and data.arrays is not None:
+    if isinstance(data, LoaderDataset) and data.arrays is not None:
         return False
-    return isinstance(data, Collated) and open_thing(data.apart().items) is None
+    return isinstance(data, CollatedDataset) and find_open_handle(data.copy_unopened().items) is None
 
 
-def fetched(data: Collated, requests: Iterable[Request], processes: int, *, pinned: bool) -> Generator[tuple[Any, Any]]:
+def prefetch_batches(
+    data: CollatedDataset, requests: Iterable[BatchRequest], processes: int, *, pinned: bool
+) -> Generator[tuple[Any, Any]]:
     """Yield ``data.rows`` for each request in order, fetched by ``processes`` processes up to two batches ahead.
 
     Every process reads from a copy of the data set made before its first item was fetched.
     """
-    user_loader = data.loader if isinstance(data, Loaded) else None
-    separate = data.apart()
+    user_loader = data.loader if isinstance(data, LoaderDataset) else None
+    separate = data.copy_unopened()
     loader: DataLoader[Any] = DataLoader(
-        _Batches(separate),
-        batch_size=None,  # an item of `_Batches` is a batch
+        _BatchDataset(separate),
+        batch_size=None,  # an item of `_BatchDataset` is a batch
         sampler=requests,
         num_workers=processes,
         collate_fn=lambda batch: batch,
         pin_memory=pinned,
-        worker_init_fn=Begin(separate.items, None if user_loader is None else user_loader.worker_init_fn),
+        worker_init_fn=LoaderProcessInit(separate.items, None if user_loader is None else user_loader.worker_init_fn),
         timeout=0 if user_loader is None else user_loader.timeout,
         prefetch_factor=None if user_loader is None else user_loader.prefetch_factor,
-        multiprocessing_context=METHOD,
+        multiprocessing_context=START_METHOD,
         generator=torch.Generator(),  # the shared generator is for the model
     )
-    with running(loader) as batches:
+    with open_loader(loader) as batches:
         yield from batches

@@ -19,13 +19,13 @@ from manyhands._internal.host import socket_paths
 from manyhands._internal.torch_compat import stop_loader_processes
 
 #: Processes are forked, so that the data set need not be sent to them; only one thread forks at a time.
-METHOD = "fork"
+START_METHOD = "fork"
 _FORK_LOCK = threading.Lock()
 _PR_SET_PDEATHSIG = 1  # of linux/prctl.h
 
 
 @contextlib.contextmanager
-def running(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
+def open_loader(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
     """Iterate over the loader's batches; its processes end with the context."""
     if not loader.num_workers:
         yield iter(loader)
@@ -43,7 +43,7 @@ def running(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
         stop_loader_processes(batches)
 
 
-class Begin:
+class LoaderProcessInit:
     """A ``worker_init_fn`` that makes a loader process exit with its parent, and then calls the user's own."""
 
     def __init__(self, items: Any, also: Callable[[int], Any] | None = None) -> None:

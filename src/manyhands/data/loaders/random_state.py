@@ -3,7 +3,7 @@
 A user's sampler or stream must draw the same from them on every worker, or some samples would be used twice and others
 never. A model's own draws must not depend on that. So samplers and streams draw inside a `RandomScope`.
 
-Workers that are threads share Python's and NumPy's generators. For those (``own_process`` false) only torch's is
+Workers that are threads share Python's and NumPy's generators. For those (``has_own_process`` false) only torch's is
 seeded, captured and restored.
 """
 
@@ -23,7 +23,7 @@ from torch import Generator, Tensor
 
 T = TypeVar("T")
 
-#: Threads share these generators, so only one may use them inside `Apart` at a time.
+#: Threads share these generators, so only one may use them inside `SeededScope` at a time.
 _LOCK = threading.RLock()
 
 
@@ -31,10 +31,10 @@ def seed_all(seed: int, *, own_process: bool = True) -> None:
     """Seed all three generators, and those of the GPUs."""
     torch.manual_seed(seed)
     if own_process:
-        seed_pythons(seed)
+        seed_python_and_numpy(seed)
 
 
-def seed_pythons(seed: int) -> None:
+def seed_python_and_numpy(seed: int) -> None:
     """Seed Python's and NumPy's generators."""
     random.seed(seed)
     np.random.seed(seed % 2**32)
@@ -49,7 +49,7 @@ class GeneratorStates(NamedTuple):
     extra: tuple[tuple[Generator, Tensor], ...] = ()  # further generators, such as a loader's, each with its state
 
 
-def states(extra: Sequence[Generator] = (), *, is_torch_only: bool = False) -> GeneratorStates:
+def get_states(extra: Sequence[Generator] = (), *, is_torch_only: bool = False) -> GeneratorStates:
     """Return the states of the shared generators and of ``extra``.
 
     ``is_torch_only`` leaves out Python's and NumPy's generators, whose states are slow to copy.
@@ -62,8 +62,8 @@ def states(extra: Sequence[Generator] = (), *, is_torch_only: bool = False) -> G
     )
 
 
-def put_states(saved: GeneratorStates) -> None:
-    """Restore the result of `states`."""
+def set_states(saved: GeneratorStates) -> None:
+    """Restore the result of `get_states`."""
     torch.set_rng_state(saved.torch)
     if saved.python is not None:
         random.setstate(saved.python)
@@ -75,16 +75,16 @@ def put_states(saved: GeneratorStates) -> None:
 @contextlib.contextmanager
 def preserve(extra: Sequence[Generator] = ()) -> Iterator[None]:
     """Undo all draws from the shared generators and from ``extra`` at the end of the block."""
-    before = states(extra)
+    before = get_states(extra)
     try:
         yield
     finally:
-        put_states(before)
+        set_states(before)
 
 
 def capture(device: str, *, own_process: bool) -> dict[str, Any]:
     """Return the states of all generators, with that of the worker's GPU, in a form for checkpoints."""
-    current = states()
+    current = get_states()
     state: dict[str, Any] = {"torch": current.torch.view(torch.uint8)}
     if device != "cpu":
         state["cuda"] = torch.cuda.get_rng_state(device)
@@ -118,7 +118,7 @@ def restore(state: Mapping[str, Any], device: str, *, own_process: bool) -> None
 class RandomScope(ABC):
     """Inside ``with``, the generators have a separate state, which continues when the scope is entered again.
 
-    It covers the shared generators and ``extra``; see `states` for ``is_torch_only``. Nested blocks count as one.
+    It covers the shared generators and ``extra``; see `get_states` for ``is_torch_only``. Nested blocks count as one.
     """
 
     _outside: GeneratorStates  # at the entry to the current block
@@ -140,22 +140,22 @@ class RandomScope(ABC):
             if self._inside is None:
                 self._set_initial_states()
             else:
-                put_states(self._inside)
+                set_states(self._inside)
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if self._depth == 0:
             self._inside = self._get_states()
-            put_states(self._choose_states_after(self._inside))
+            set_states(self._choose_states_after(self._inside))
 
     def _get_states(self) -> GeneratorStates:
-        return states(self._extra, is_torch_only=self._is_torch_only)
+        return get_states(self._extra, is_torch_only=self._is_torch_only)
 
     def _choose_states_after(self, inside: GeneratorStates) -> GeneratorStates:
         """Return the states with which to continue after a block that has ended with ``inside``."""
         return self._outside
 
-    def of(self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
+    def iterate(self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
         """Iterate over ``items``, of which ``block`` at a time are made inside the scope; it may be a series of sizes.
 
         ``iter(items)`` is called at once, inside the scope.
@@ -174,7 +174,7 @@ class RandomScope(ABC):
                 return
 
 
-class Apart(RandomScope):
+class SeededScope(RandomScope):
     """A `RandomScope` of the shared generators that begins with ``seed``. Workers that are threads may use it."""
 
     def __init__(self, seed: int) -> None:
@@ -191,4 +191,4 @@ class Apart(RandomScope):
 
     def _set_initial_states(self) -> None:
         torch.default_generator.manual_seed(self._seed)  # `torch.manual_seed` would also seed the GPUs
-        seed_pythons(self._seed)
+        seed_python_and_numpy(self._seed)

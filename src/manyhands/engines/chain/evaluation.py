@@ -8,18 +8,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands.engines.chain.lowering import Lowered
-from manyhands.engines.chain.snapshot import Snapshot
-from manyhands.operators.bindings.chain import Chain
+from manyhands.engines.chain.lowering import LoweredModel
+from manyhands.engines.chain.snapshot import ModuleSnapshot
+from manyhands.operators.bindings.chain import NativeChain
 from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLayer
 
 #: Greatest difference that rounding may make, as a fraction of the norm of a batch's outputs.
-ALIKE = 1e-3
+OUTPUT_TOLERANCE = 1e-3
 #: Samples that go through the layers together; all their activations are in memory at once.
-GROUP = 64
+EVAL_CHUNK_SIZE = 64
 
 
-class NativeOutputs(nn.Module):
+class NativeEvaluator(nn.Module):
     """Replaces ``model`` in evaluations.
 
     The first batch returns the model's own outputs, and the chain is used only if it matches them and the model is
@@ -30,46 +30,50 @@ class NativeOutputs(nn.Module):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
-        self._chain: Chain | None = None
-        self._snapshot = Snapshot(())
-        self._agreed = False
+        self._chain: NativeChain | None = None
+        self._snapshot = ModuleSnapshot(())
+        self._is_verified = False
         self._shape: tuple[int, ...] = ()
         self._outputs: tuple[int, ...] = ()
         self._logarithms = False
 
-    def prepare(self, lowered: Lowered, shape: tuple[int, ...]) -> None:
+    def prepare(self, lowered: LoweredModel, shape: tuple[int, ...]) -> None:
         """Use the chain ``lowered`` for samples of ``shape``; both are known after the first training batch."""
         self._shape = shape
         self._outputs = lowered.outputs
         self._logarithms = lowered.logarithms
         layers = [layer for layer in lowered.layers if not isinstance(layer, DropoutLayer)]
         if layers and not any(isinstance(layer, BatchNormLayer) for layer in layers):
-            self._chain = Chain(layers, lowered.shape, gradients={})
-            self._snapshot = Snapshot(self.model.modules(), training=False)
+            self._chain = NativeChain(layers, lowered.shape, gradients={})
+            self._snapshot = ModuleSnapshot(self.model.modules(), training=False)
 
     def forward(self, inputs: Any, *more: Any) -> Any:
         chain = None if self.training or torch.is_grad_enabled() else self._chain
-        if chain is None or more or not self._takes(inputs) or not self._snapshot.is_current():
+        if chain is None or more or not self._supports_inputs(inputs) or not self._snapshot.is_current():
             return self.model(inputs, *more)
-        outputs = self._answer(chain, inputs.contiguous())
-        if self._agreed:
+        outputs = self._compute_outputs(chain, inputs.contiguous())
+        if self._is_verified:
             return outputs
         expected = self.model(inputs)
-        self._agreed = type(expected) is Tensor and expected.shape == outputs.shape and _near(outputs, expected)
-        if not self._agreed:
+        self._is_verified = (
+            type(expected) is Tensor and expected.shape == outputs.shape and _is_close(outputs, expected)
+        )
+        if not self._is_verified:
             self._chain = None
         return expected
 
-    def _takes(self, inputs: Any) -> bool:
+    def _supports_inputs(self, inputs: Any) -> bool:
         plain = type(inputs) is Tensor and inputs.dtype is torch.float32 and inputs.is_cpu
         return plain and tuple(inputs.shape[1:]) == self._shape and len(inputs) > 0
 
-    def _answer(self, chain: Chain, inputs: Tensor) -> Tensor:
+    def _compute_outputs(self, chain: NativeChain, inputs: Tensor) -> Tensor:
         outputs = inputs.new_empty(len(inputs), *self._outputs)
-        for group, outputs_of_group in zip(torch.split(inputs, GROUP), torch.split(outputs, GROUP), strict=True):
+        for group, outputs_of_group in zip(
+            torch.split(inputs, EVAL_CHUNK_SIZE), torch.split(outputs, EVAL_CHUNK_SIZE), strict=True
+        ):
             chain.forward(group, outputs_of_group)
         return F.log_softmax(outputs, 1) if self._logarithms else outputs
 
 
-def _near(outputs: Tensor, expected: Tensor) -> bool:
-    return float((expected - outputs).norm()) <= ALIKE * float(expected.norm())
+def _is_close(outputs: Tensor, expected: Tensor) -> bool:
+    return float((expected - outputs).norm()) <= OUTPUT_TOLERANCE * float(expected.norm())

@@ -15,13 +15,13 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import has_torch_function
 
-from manyhands.engines.chain.lowering import Lowered
-from manyhands.operators.bindings.chain import Chain, addresses, draw_dropout
+from manyhands.engines.chain.lowering import LoweredModel
+from manyhands.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array
 from manyhands.operators.bindings.chain_layers import (
     BatchNormLayer,
+    ChainLayer,
     ConvolutionLayer,
     DropoutLayer,
-    Layer,
     LinearLayer,
     PoolingLayer,
     PoolingMode,
@@ -29,7 +29,7 @@ from manyhands.operators.bindings.chain_layers import (
 from manyhands.operators.bindings.kernels import can_compute
 
 #: Largest difference from near-ties and rounding, as a fraction of the norm of a chain's outputs or gradients.
-ALIKE = 0.05
+CHAIN_TOLERANCE = 0.05
 
 
 def is_plain_batch(x: Any) -> bool:
@@ -37,33 +37,33 @@ def is_plain_batch(x: Any) -> bool:
     return type(x) is Tensor and not has_torch_function((x,)) and can_compute(x) and x.dim() > 1 and len(x) > 1
 
 
-class Run:
+class DifferentiableChain:
     """A native chain as an operator of autograd.
 
     ``splits_backward``: backward runs twice with the same output gradient, first for the inputs and then for the
     parameters. A chain computes both at once, so the second pass returns what the first one has stored.
     """
 
-    def __init__(self, lowered: Lowered, *, splits_backward: bool = False) -> None:
+    def __init__(self, lowered: LoweredModel, *, splits_backward: bool = False) -> None:
         self.lowered = lowered
         self.splits_backward = splits_backward
         parameters = {id(p): p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None}
         self.parameters = list(parameters.values())
-        self._free: list[_Program] = []
+        self._free: list[_ChainInstance] = []
 
     def __call__(self, x: Tensor) -> Tensor:
         """Compute the outputs; gradients flow to the inputs and to the parameters."""
-        program = self._free.pop() if self._free else _Program(self.lowered, self.parameters)
-        outputs: Tensor = _Operator.apply(self, program, x, *self.parameters)  # type: ignore[no-untyped-call]
+        program = self._free.pop() if self._free else _ChainInstance(self.lowered, self.parameters)
+        outputs: Tensor = _ChainFunction.apply(self, program, x, *self.parameters)  # type: ignore[no-untyped-call]
         if not outputs.requires_grad:  # no backward follows
             self.release(program)
         return outputs.log_softmax(1) if self.lowered.logarithms else outputs
 
-    def release(self, program: _Program) -> None:
+    def release(self, program: _ChainInstance) -> None:
         """Return a chain instance to the pool; each is in use from its forward pass to its backward pass."""
         self._free.append(program)
 
-    def agrees(self, sequence: nn.Module, x: Tensor) -> bool:
+    def matches_torch(self, sequence: nn.Module, x: Tensor) -> bool:
         """Return whether outputs and gradients equal those of torch."""
         generator = torch.get_rng_state()
         results = []
@@ -76,29 +76,31 @@ class Run:
                 results.append([y.detach(), *torch.autograd.grad(y.square().sum(), leaves)])
         # The gradient of a bias before a normalization is nothing but rounding.
         rounding = 1e-6 + 1e-5 * max(float(a.norm()) for a in results[0])
-        return all(float((a - b).norm()) <= ALIKE * float(a.norm()) + rounding for a, b in zip(*results, strict=True))
+        return all(
+            float((a - b).norm()) <= CHAIN_TOLERANCE * float(a.norm()) + rounding for a, b in zip(*results, strict=True)
+        )
 
 
-class _Program:
+class _ChainInstance:
     """A chain with its own memory for gradients."""
 
-    def __init__(self, lowered: Lowered, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, lowered: LoweredModel, parameters: Sequence[Tensor]) -> None:
         self.gradients = [torch.zeros_like(p) if p.requires_grad else None for p in parameters]
         by_id = {id(p): g for p, g in zip(parameters, self.gradients, strict=True) if g is not None}
-        self.chain = Chain(lowered.layers, lowered.shape, by_id)
+        self.chain = NativeChain(lowered.layers, lowered.shape, by_id)
         self.dropouts = [layer for layer in lowered.layers if isinstance(layer, DropoutLayer)]
 
 
-class _Operator(torch.autograd.Function):
+class _ChainFunction(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, run: Run, program: _Program, x: Tensor, *parameters: Tensor) -> Tensor:
+    def forward(ctx: Any, run: DifferentiableChain, program: _ChainInstance, x: Tensor, *parameters: Tensor) -> Tensor:
         ctx.run = run
         ctx.program = program
         ctx.dropout_factors = draw_dropout(program.dropouts, len(x))
         ctx.output_gradient = None
         ctx.save_for_backward(x, *parameters)  # torch then notices parameters that are changed before backward
         y = x.new_empty(len(x), *run.lowered.outputs)
-        program.chain.forward(x.contiguous(), y, addresses(ctx.dropout_factors))
+        program.chain.forward(x.contiguous(), y, make_pointer_array(ctx.dropout_factors))
         return y
 
     @staticmethod
@@ -135,7 +137,7 @@ def _differentiate_with_torch(ctx: Any, gradient: Tensor) -> list[Tensor | None]
 
 
 def _compute_with_torch(
-    lowered: Lowered, x: Tensor, parameters: Mapping[int, Tensor], dropout_factors: Sequence[Tensor]
+    lowered: LoweredModel, x: Tensor, parameters: Mapping[int, Tensor], dropout_factors: Sequence[Tensor]
 ) -> Tensor:
     """Compute a chain's outputs without drawing random numbers or updating statistics. ``parameters`` are by `id`."""
     factors = iter(dropout_factors)
@@ -148,7 +150,7 @@ def _compute_with_torch(
     return x.reshape(len(x), *lowered.outputs)
 
 
-def _compute_layer(layer: Layer, x: Tensor, weight: Any, bias: Tensor | None) -> Tensor:
+def _compute_layer(layer: ChainLayer, x: Tensor, weight: Any, bias: Tensor | None) -> Tensor:
     match layer:
         case ConvolutionLayer():
             x = F.conv2d(x, weight, bias, stride=layer.stride, padding=layer.padding)
@@ -166,7 +168,7 @@ def _compute_layer(layer: Layer, x: Tensor, weight: Any, bias: Tensor | None) ->
             )
         case BatchNormLayer():
             return F.batch_norm(x, None, None, weight=weight, bias=bias, training=True, eps=layer.eps)
-        case Layer(kind="flatten"):
+        case ChainLayer(kind="flatten"):
             return x.reshape(len(x), -1, 1, 1)
         case _:
             return {"relu": torch.relu, "sigmoid": torch.sigmoid, "tanh": torch.tanh, "gelu": F.gelu}[layer.kind](x)

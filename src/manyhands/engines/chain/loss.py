@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands.engines.chain.lowering import check_modules
-from manyhands.engines.chain.torch_functions import Unfit
-from manyhands.models.losses import CrossEntropy, SquaredError, TorchSum
+from manyhands.engines.chain.torch_functions import UnsupportedModel
+from manyhands.models.losses import CrossEntropy, SquaredError, TorchSumLoss
 from manyhands.operators.bindings.chain import CROSS_ENTROPY, SQUARED_ERROR
 
 
@@ -33,7 +33,7 @@ class NativeLoss:
         """Return the factor by which the library's sum is multiplied."""
         return self.factor / (samples * (outputs if self.per_output else 1)) if self.mean else self.factor
 
-    def takes(self, target: Tensor, samples: int, outputs: int) -> bool:
+    def supports_target(self, target: Tensor, samples: int, outputs: int) -> bool:
         """Return whether the library reads this target in the same way as torch."""
         if target.dtype is torch.int64:
             return self.classes and target.shape == (samples,)
@@ -41,33 +41,33 @@ class NativeLoss:
         return numbers and target.shape == (samples, outputs)
 
 
-def native_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
-    """Translate ``loss`` into its native form, or raise `Unfit`. ``logarithms``: the outputs are log probabilities."""
+def lower_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
+    """Translate ``loss`` into its native form, or raise `UnsupportedModel`. ``logarithms``: the outputs are log probabilities."""
     kind = type(loss)
     if kind is CrossEntropy and loss == CrossEntropy():
         return NativeLoss(CROSS_ENTROPY, classes=True)
-    is_sum = kind is TorchSum
+    is_sum = kind is TorchSumLoss
     torch_loss = loss.loss if is_sum else loss
     if isinstance(torch_loss, nn.Module):
         check_modules(torch_loss)
-    if torch_loss is F.cross_entropy or (type(torch_loss) is nn.CrossEntropyLoss and _plain(torch_loss)):
+    if torch_loss is F.cross_entropy or (type(torch_loss) is nn.CrossEntropyLoss and _is_unweighted(torch_loss)):
         return NativeLoss(CROSS_ENTROPY, classes=True, mean=not is_sum)
-    if logarithms and (torch_loss is F.nll_loss or (type(torch_loss) is nn.NLLLoss and _plain(torch_loss))):
+    if logarithms and (torch_loss is F.nll_loss or (type(torch_loss) is nn.NLLLoss and _is_unweighted(torch_loss))):
         return NativeLoss(CROSS_ENTROPY, classes=True, mean=not is_sum)
     if kind is SquaredError and not logarithms:
         return NativeLoss(SQUARED_ERROR, classes=True, mean=False, factor=0.5)
     if (torch_loss is F.mse_loss or type(torch_loss) is nn.MSELoss) and not logarithms:
         return NativeLoss(SQUARED_ERROR, classes=False, mean=not is_sum, per_output=True)
-    raise Unfit(f"the loss {getattr(loss, '__name__', kind.__name__)} has no native version")
+    raise UnsupportedModel(f"the loss {getattr(loss, '__name__', kind.__name__)} has no native version")
 
 
 def list_loss_modules(loss: Any) -> list[nn.Module]:
     """Return the modules of torch's that compute a loss with a native form."""
-    torch_loss = loss.loss if type(loss) is TorchSum else loss
+    torch_loss = loss.loss if type(loss) is TorchSumLoss else loss
     return list(torch_loss.modules()) if isinstance(torch_loss, nn.Module) else []
 
 
-def _plain(loss: Any) -> bool:
+def _is_unweighted(loss: Any) -> bool:
     """Return whether the loss has no weights and no smoothing.
 
     Ignored labels lie outside the classes; torch computes batches that have some.

@@ -30,22 +30,22 @@ from manyhands._internal.torch_compat import (
     post_accumulate_hooks,
     tree_leaves,
 )
-from manyhands.engines.chain.torch_functions import HANDLERS, Unfit, UserCode
+from manyhands.engines.chain.torch_functions import HANDLERS, UnsupportedModel, UnsupportedUserCode
 from manyhands.operators.bindings.chain_layers import (
     BatchNormLayer,
+    ChainLayer,
     ConvolutionLayer,
-    Layer,
     LinearLayer,
     PoolingLayer,
     PoolingMode,
 )
-from manyhands.operators.common.class_swap import as_torch
+from manyhands.operators.common.class_swap import use_torch_classes
 from manyhands.operators.common.user_code import find_patched_function, find_user_method, is_library_function
 from manyhands.operators.operator import AUTO, Operator
 
 
 @dataclass(frozen=True)
-class Lowered:
+class LoweredModel:
     """The layers of a model, with its own parameters.
 
     - ``shape``: (channels, height, width) of a sample.
@@ -53,39 +53,39 @@ class Lowered:
     - ``logarithms``: whether a log-softmax follows the layers.
     """
 
-    layers: list[Layer]
+    layers: list[ChainLayer]
     shape: tuple[int, int, int]
     outputs: tuple[int, ...]
     logarithms: bool
 
 
-def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
-    """Translate ``model`` into a chain of native layers, with some samples ``inputs``. Raises `Unfit`.
+def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> LoweredModel:
+    """Translate ``model`` into a chain of native layers, with some samples ``inputs``. Raises `UnsupportedModel`.
 
     ``part``: ``model`` is only a part of a network, so its outputs may be feature maps and all parameters may be
     frozen. Torch's generator, the model's buffers and the inputs are left as they were.
     """
     if not isinstance(inputs, Tensor) or inputs.dtype != torch.float32 or inputs.device.type != "cpu":
-        raise Unfit("its inputs are not one float32 tensor in the host's memory")
+        raise UnsupportedModel("its inputs are not one float32 tensor in the host's memory")
     # Two samples, since a forward that mixes samples does not show it with one; a copy, since some overwrite their
     # input.
     inputs = torch.cat((inputs, inputs)) if len(inputs) < 2 else inputs.clone()
     check_modules(model)
     while isinstance(model, nn.Sequential) and len(model) > 1 and changes_layout_alone(model[0]):
         model = nn.Sequential(*list(model)[1:])
-    record = _Record(inputs)
-    with restoring(model), as_torch(model), torch.no_grad(), record:
+    record = _LayerRecorder(inputs)
+    with preserve_buffers_and_rng(model), use_torch_classes(model), torch.no_grad(), record:
         outputs = model(inputs)
     if outputs is not record.newest:
-        raise Unfit("it returns something other than its last layer's output")
+        raise UnsupportedModel("it returns something other than its last layer's output")
     if outputs.dim() != 2 and not (part and outputs.dim() == 4):
-        raise Unfit(f"its outputs have {outputs.dim()} dims instead of two (samples, numbers)")
-    layers = [_with_batch_count(layer, model) for layer in _fuse(record.layers)]
+        raise UnsupportedModel(f"its outputs have {outputs.dim()} dims instead of two (samples, numbers)")
+    layers = [_attach_batch_count(layer, model) for layer in _fuse_layers(record.layers)]
     logarithms = bool(layers) and layers[-1].kind == "log_softmax"
     if logarithms:
         layers = layers[:-1]
     if any(layer.kind == "log_softmax" for layer in layers) or (logarithms and part):
-        raise Unfit("log_softmax is not its last layer")
+        raise UnsupportedModel("log_softmax is not its last layer")
     if layers and layers[0].kind == "flatten":
         layers = layers[1:]
         shape = (inputs[0].numel(), 1, 1)
@@ -94,14 +94,14 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     elif inputs.dim() == 2:
         shape = (inputs.shape[1], 1, 1)
     else:
-        raise Unfit(f"its inputs have {inputs.dim()} dims")
+        raise UnsupportedModel(f"its inputs have {inputs.dim()} dims")
     if not part and not any(p is not None and p.requires_grad for layer in layers for p in (layer.weight, layer.bias)):
-        raise Unfit("no layer that it uses has a trainable parameter")
-    return Lowered(layers, shape, tuple(outputs.shape[1:]), logarithms)
+        raise UnsupportedModel("no layer that it uses has a trainable parameter")
+    return LoweredModel(layers, shape, tuple(outputs.shape[1:]), logarithms)
 
 
 @contextlib.contextmanager
-def restoring(model: nn.Module) -> Iterator[None]:
+def preserve_buffers_and_rng(model: nn.Module) -> Iterator[None]:
     """Restore torch's random generator and the model's buffers on exit."""
     generator = torch.get_rng_state()
     buffers = [(b, b.clone()) for b in model.buffers()]
@@ -113,13 +113,13 @@ def restoring(model: nn.Module) -> Iterator[None]:
             buffer.data.copy_(before)
 
 
-class _Record(TorchFunctionMode):
+class _LayerRecorder(TorchFunctionMode):
     """Records the layers of a forward pass by following the activations from one torch call to the next."""
 
     def __init__(self, inputs: Tensor) -> None:
         super().__init__()
         self.newest = inputs
-        self.layers: list[Layer] = []
+        self.layers: list[ChainLayer] = []
         self._older: list[Tensor] = []  # kept, so that no new tensor takes the memory of an old one
 
     def __torch_function__(
@@ -128,7 +128,7 @@ class _Record(TorchFunctionMode):
         kwargs = kwargs or {}
         result = func(*args, **kwargs)
         activations = [x for x in tree_leaves((args, kwargs)) if x is self.newest or any(x is o for o in self._older)]
-        if not activations or func in _QUESTIONS:
+        if not activations or func in _METADATA_FUNCTIONS:
             return result
         name = (
             (resolve_name(func) or getattr(func, "__name__", str(func)))
@@ -136,17 +136,17 @@ class _Record(TorchFunctionMode):
             .replace("nn.functional.", "")
         )
         if len(activations) > 1 or activations[0] is not self.newest or not args or args[0] is not self.newest:
-            raise Unfit(f"{name} uses an earlier layer's output")
+            raise UnsupportedModel(f"{name} uses an earlier layer's output")
         handler = HANDLERS.get(func)
         if handler is None:
-            raise Unfit(f"{name} is not among the native layers")
+            raise UnsupportedModel(f"{name} is not among the native layers")
         try:
             layer = handler(*args, **kwargs)
         except TypeError as e:
-            raise Unfit(f"{name} is called with options that the native layers lack") from e
+            raise UnsupportedModel(f"{name} is called with options that the native layers lack") from e
         if isinstance(result, Tensor) and layer is not None:
             if layer.kind == "flatten" and result.shape != (len(args[0]), args[0][0].numel()):
-                raise Unfit(f"{name} does not make one vector of each sample")
+                raise UnsupportedModel(f"{name} does not make one vector of each sample")
             if layer.kind != "flatten" or args[0].dim() > 2:
                 self.layers.append(dataclasses.replace(layer, outputs=result.shape[1:].numel()))
         if result is not self.newest:
@@ -156,7 +156,7 @@ class _Record(TorchFunctionMode):
 
 
 #: Functions that read a tensor's properties, not its numbers.
-_QUESTIONS = {
+_METADATA_FUNCTIONS = {
     Tensor.size,
     Tensor.dim,
     Tensor.__len__,
@@ -171,7 +171,7 @@ _QUESTIONS = {
 # -- layer fusion ------------------------------------------------------------------------------------------------------
 
 
-def _fuse(layers: list[Layer]) -> list[Layer]:
+def _fuse_layers(layers: list[ChainLayer]) -> list[ChainLayer]:
     """Merge ReLU, and pooling in windows of 2×2, into the layer before; either order gives the same numbers."""
     fused = layers[:1]
     for layer in layers[1:]:
@@ -185,13 +185,13 @@ def _fuse(layers: list[Layer]) -> list[Layer]:
     return fused
 
 
-def _is_max_pool_2x2(layer: Layer) -> bool:
+def _is_max_pool_2x2(layer: ChainLayer) -> bool:
     if not isinstance(layer, PoolingLayer) or layer.mode is not PoolingMode.MAX:
         return False
     return layer.kernel_size == layer.stride == (2, 2) and layer.padding == (0, 0)
 
 
-def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
+def _attach_batch_count(layer: ChainLayer, model: nn.Module) -> ChainLayer:
     """Add its module's count of batches to a batch normalization; no torch function receives that count."""
     if not isinstance(layer, BatchNormLayer) or layer.statistics is None:
         return layer
@@ -200,34 +200,34 @@ def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
             assert module.num_batches_tracked is not None
             statistics = layer.statistics._replace(batch_count=module.num_batches_tracked)
             return dataclasses.replace(layer, statistics=statistics)
-    raise Unfit("a batch normalisation's running statistics belong to no module")
+    raise UnsupportedModel("a batch normalisation's running statistics belong to no module")
 
 
 # -- what a forward pass does not show ---------------------------------------------------------------------------------
 
 
 def check_modules(model: nn.Module) -> None:
-    """Raise `Unfit` for a user's code, hooks and whatever else a chain would leave out."""
+    """Raise `UnsupportedModel` for a user's code, hooks and whatever else a chain would leave out."""
     if has_global_module_hooks():
-        raise Unfit("torch has hooks for all modules")
+        raise UnsupportedModel("torch has hooks for all modules")
     if name := find_patched_function():
-        raise UserCode(f"torch.nn.functional.{name} was replaced")
+        raise UnsupportedUserCode(f"torch.nn.functional.{name} was replaced")
     for module in model.modules():
         if (name := find_user_method(module)) and not _is_graph_of_layers(module):
-            raise UserCode(f"{type(module).__name__} has its own {name}, which must run in every step")
+            raise UnsupportedUserCode(f"{type(module).__name__} has its own {name}, which must run in every step")
         if isinstance(module, BatchNormBase) and module.momentum is None:
-            raise Unfit(f"{type(module).__name__} averages over all batches")
+            raise UnsupportedModel(f"{type(module).__name__} averages over all batches")
         if isinstance(module, nn.SyncBatchNorm):
-            raise Unfit(f"{type(module).__name__} looks at all workers' samples")
+            raise UnsupportedModel(f"{type(module).__name__} looks at all workers' samples")
         if isinstance(module, Operator) and module.algorithm != AUTO:
-            raise Unfit(f"{type(module).__name__} was given the algorithm {module.algorithm}")
+            raise UnsupportedModel(f"{type(module).__name__} was given the algorithm {module.algorithm}")
         if has_hooks(module):
-            raise Unfit(f"{type(module).__name__} has hooks")
+            raise UnsupportedModel(f"{type(module).__name__} has hooks")
     for name, p in model.named_parameters():
         if has_gradient_hooks(p):
-            raise Unfit(f"parameter {name} has hooks")
+            raise UnsupportedModel(f"parameter {name} has hooks")
         if p.dtype != torch.float32 or p.device.type != "cpu" or p.layout != torch.strided:
-            raise Unfit(f"parameter {name} is not float32 in the host's memory")
+            raise UnsupportedModel(f"parameter {name} is not float32 in the host's memory")
 
 
 def changes_layout_alone(module: nn.Module) -> bool:
@@ -250,7 +250,7 @@ def _is_graph_of_layers(module: nn.Module) -> bool:
     """Return whether torch.fx has generated the forward, as for a pipeline stage, from only layers and sizes."""
     if not isinstance(module, fx.GraphModule) or "forward" in vars(module):
         return False
-    functions = {*HANDLERS, *_QUESTIONS, len, getattr, operator.getitem, operator.mul, operator.floordiv}
+    functions = {*HANDLERS, *_METADATA_FUNCTIONS, len, getattr, operator.getitem, operator.mul, operator.floordiv}
     return all(
         node.op in ("placeholder", "call_module", "output")
         or (node.op == "call_function" and node.target in functions)

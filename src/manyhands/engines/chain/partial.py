@@ -14,25 +14,25 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.data.loaders import random_state
-from manyhands.engines.chain.function import Run, is_plain_batch
-from manyhands.engines.chain.lowering import changes_layout_alone, has_hooks, lower, restoring
-from manyhands.engines.chain.snapshot import Snapshot
-from manyhands.engines.chain.torch_functions import Unfit
-from manyhands.operators.common.layer_calls import working_copy
+from manyhands.engines.chain.function import DifferentiableChain, is_plain_batch
+from manyhands.engines.chain.lowering import changes_layout_alone, has_hooks, lower_model, preserve_buffers_and_rng
+from manyhands.engines.chain.snapshot import ModuleSnapshot
+from manyhands.engines.chain.torch_functions import UnsupportedModel
+from manyhands.operators.common.layer_calls import copy_live_model
 from manyhands.operators.common.user_code import find_user_method
 
 
-class Parts:
+class PartlyNativeSequential:
     """Calls the modules of ``model`` in order, each native segment at once; until `prepare`, calls the model itself.
 
-    ``splits_backward``: see `Run`.
+    ``splits_backward``: see `DifferentiableChain`.
     """
 
     def __init__(self, model: nn.Module, *, splits_backward: bool = False) -> None:
         self._model = model
         self._splits_backward = splits_backward
         self._parts: Sequence[Callable[[Any], Any]] = ()
-        self._containers = Snapshot(())
+        self._containers = ModuleSnapshot(())
         #: The modules in native segments.
         self.covered: set[nn.Module] = set()
 
@@ -54,18 +54,20 @@ class Parts:
         parts: list[Callable[[Any], Any]] = []
         covered = 0
         x = inputs[:2].clone() if len(inputs) > 1 else torch.cat((inputs, inputs))
-        with restoring(self._model):
+        with preserve_buffers_and_rng(self._model):
             calls = []  # whether each module is native, the module, and its inputs
-            for module in _modules(self._model):
+            for module in _iter_leaf_modules(self._model):
                 calls.append((native := _is_native(module, x), module, x))
                 try:
-                    with torch.no_grad(), random_state.Apart(0):
-                        x = (module if native else working_copy(module))(x)  # it may keep a state
+                    with torch.no_grad(), random_state.SeededScope(0):
+                        x = (module if native else copy_live_model(module))(x)  # it may keep a state
                 except Exception:  # it takes only whole batches; the step reports a real fault
                     return 0
             for native, group in itertools.groupby(calls, lambda call: call[0]):
                 _, modules, their_inputs = zip(*group, strict=True)
-                if native and (run := _run(modules, their_inputs[0], splits_backward=self._splits_backward)):
+                if native and (
+                    run := _build_native_segment(modules, their_inputs[0], splits_backward=self._splits_backward)
+                ):
                     parts.append(run)
                     covered += len(modules)
                     self.covered.update(inner for module in modules for inner in module.modules())
@@ -74,7 +76,7 @@ class Parts:
         if covered:
             self._parts = parts
             skipped = (m for m in self._model.modules() if _is_plain_sequence(m) or changes_layout_alone(m))
-            self._containers = Snapshot(skipped)
+            self._containers = ModuleSnapshot(skipped)
         return covered
 
 
@@ -83,25 +85,27 @@ def _is_plain_sequence(module: nn.Module) -> TypeGuard[nn.Sequential]:
     return isinstance(module, nn.Sequential) and not find_user_method(module) and not has_hooks(module)
 
 
-def _modules(model: nn.Sequential) -> Iterator[nn.Module]:
+def _iter_leaf_modules(model: nn.Sequential) -> Iterator[nn.Module]:
     for module in model:
         if changes_layout_alone(module):
             continue
         if _is_plain_sequence(module):
-            yield from _modules(module)
+            yield from _iter_leaf_modules(module)
         else:
             yield module
 
 
 def _is_native(module: nn.Module, x: Any) -> bool:
     try:
-        lower(module, x, part=True)
-    except Unfit:
+        lower_model(module, x, part=True)
+    except UnsupportedModel:
         return False
     return True
 
 
-def _run(modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool) -> Callable[[Tensor], Tensor] | None:
+def _build_native_segment(
+    modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool
+) -> Callable[[Tensor], Tensor] | None:
     """Build one operator from consecutive modules; None if none is trainable or the results on ``x`` differ from
     torch's.
     """
@@ -109,13 +113,13 @@ def _run(modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool) -> C
         return None
     sequence = nn.Sequential(*modules)
     try:
-        run = Run(lower(sequence, x, part=True), splits_backward=splits_backward)
-        if not run.agrees(sequence, x):
+        run = DifferentiableChain(lower_model(sequence, x, part=True), splits_backward=splits_backward)
+        if not run.matches_torch(sequence, x):
             return None
-    except (Unfit, ValueError):
+    except (UnsupportedModel, ValueError):
         return None
     shape = x.shape[1:]  # a chain is built for one shape of a sample
-    snapshot = Snapshot(inner for module in modules for inner in module.modules())
+    snapshot = ModuleSnapshot(inner for module in modules for inner in module.modules())
 
     def compute(inputs: Any) -> Any:
         if is_plain_batch(inputs) and inputs.shape[1:] == shape and snapshot.is_current():

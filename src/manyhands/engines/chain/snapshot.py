@@ -15,10 +15,10 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import has_global_module_hooks, own_buffers, own_parameters
-from manyhands.operators.common.user_code import CALL_METHODS, FUNCTIONS
+from manyhands.operators.common.user_code import CALL_METHODS, NATIVE_FUNCTION_NAMES
 
 
-class Snapshot:
+class ModuleSnapshot:
     """Everything about ``modules`` that a native chain relies on: classes, children, settings, hooks and memory.
 
     ``training``: the mode that all of them must have, instead of their present one.
@@ -46,7 +46,7 @@ class Snapshot:
             [(id(x), x.data_ptr(), x.requires_grad, x.shape, x.stride()) for x in tensors if x.layout is torch.strided],
             list(map(type, self._modules)),
             list(itertools.starmap(getattr, self._methods)),
-            list(map(vars(F).get, FUNCTIONS)),
+            list(map(vars(F).get, NATIVE_FUNCTION_NAMES)),
             has_global_module_hooks(),
         ]
 

@@ -15,9 +15,9 @@ from torch.nn import functional as F
 from manyhands._internal.torch_compat import builtin_avg_pool2d, builtin_gelu, builtin_linear
 from manyhands.operators.bindings.chain_layers import (
     BatchNormLayer,
+    ChainLayer,
     ConvolutionLayer,
     DropoutLayer,
-    Layer,
     LinearLayer,
     PoolingLayer,
     PoolingMode,
@@ -25,29 +25,29 @@ from manyhands.operators.bindings.chain_layers import (
 )
 
 
-class Unfit(Exception):
+class UnsupportedModel(Exception):
     """Raised for something that a native chain cannot compute; the message says what."""
 
 
-class UserCode(Unfit):
+class UnsupportedUserCode(UnsupportedModel):
     """Raised for a user's Python that a native chain would skip."""
 
 
-def _pair(value: Any) -> tuple[int, int]:
+def _to_pair(value: Any) -> tuple[int, int]:
     return (int(value), int(value)) if isinstance(value, int) else (int(value[0]), int(value[-1]))
 
 
 def _require(fits: bool, reason: str) -> None:
     if not fits:
-        raise Unfit(reason)
+        raise UnsupportedModel(reason)
 
 
-def _leaf(parameter: Any, layer: str) -> Any:
+def _require_parameter(parameter: Any, layer: str) -> Any:
     _require(parameter is None or type(parameter) is nn.Parameter, f"{layer} has a weight that is computed")
     return parameter
 
 
-def _conv2d(
+def _lower_conv2d(
     input: Tensor,
     weight: Tensor,
     bias: Tensor | None = None,
@@ -55,10 +55,10 @@ def _conv2d(
     padding: Any = 0,
     dilation: Any = 1,
     groups: int = 1,
-) -> Layer:
+) -> ChainLayer:
     kernel = (weight.shape[2], weight.shape[3])
     _require(input.dim() == 4, "a convolution's inputs are not a batch of images")
-    _require(groups == 1 and _pair(dilation) == (1, 1), "a convolution has groups or dilation")
+    _require(groups == 1 and _to_pair(dilation) == (1, 1), "a convolution has groups or dilation")
     if isinstance(padding, str):
         _require(
             padding == "valid" or (kernel[0] % 2 == 1 and kernel[1] % 2 == 1),
@@ -66,24 +66,26 @@ def _conv2d(
         )
         padding = 0 if padding == "valid" else (kernel[0] // 2, kernel[1] // 2)
     return ConvolutionLayer(
-        weight=_leaf(weight, "a convolution"),
-        bias=_leaf(bias, "a convolution"),
+        weight=_require_parameter(weight, "a convolution"),
+        bias=_require_parameter(bias, "a convolution"),
         out_channels=weight.shape[0],
         kernel_size=kernel,
-        stride=_pair(stride),
-        padding=_pair(padding),
+        stride=_to_pair(stride),
+        padding=_to_pair(padding),
     )
 
 
-def _linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Layer:
+def _lower_linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> ChainLayer:
     _require(input.dim() == 2, "a linear layer's inputs are not a batch of vectors")
     _require(weight.is_contiguous(), "a linear layer's weight is not contiguous")
     return LinearLayer(
-        weight=_leaf(weight, "a linear layer"), bias=_leaf(bias, "a linear layer"), out_features=weight.shape[0]
+        weight=_require_parameter(weight, "a linear layer"),
+        bias=_require_parameter(bias, "a linear layer"),
+        out_features=weight.shape[0],
     )
 
 
-def _max_pool2d(
+def _lower_max_pool2d(
     input: Tensor,
     kernel_size: Any,
     stride: Any = None,
@@ -91,21 +93,21 @@ def _max_pool2d(
     dilation: Any = 1,
     ceil_mode: bool = False,
     return_indices: bool = False,
-) -> Layer:
+) -> ChainLayer:
     _require(input.dim() == 4, "pooling's inputs are not a batch of images")
     _require(
-        not ceil_mode and not return_indices and _pair(dilation) == (1, 1),
+        not ceil_mode and not return_indices and _to_pair(dilation) == (1, 1),
         "max-pooling has dilation, ceil_mode or indices",
     )
     return PoolingLayer(
-        kernel_size=_pair(kernel_size),
-        stride=_pair(stride or kernel_size),
-        padding=_pair(padding),
+        kernel_size=_to_pair(kernel_size),
+        stride=_to_pair(stride or kernel_size),
+        padding=_to_pair(padding),
         mode=PoolingMode.MAX,
     )
 
 
-def _avg_pool2d(
+def _lower_avg_pool2d(
     input: Tensor,
     kernel_size: Any,
     stride: Any = None,
@@ -113,16 +115,16 @@ def _avg_pool2d(
     ceil_mode: bool = False,
     count_include_pad: bool = True,
     divisor_override: int | None = None,
-) -> Layer:
+) -> ChainLayer:
     _require(input.dim() == 4, "pooling's inputs are not a batch of images")
     _require(not ceil_mode and divisor_override is None, "average pooling has ceil_mode or a divisor")
     mode = PoolingMode.MEAN_WITH_PADDING if count_include_pad else PoolingMode.MEAN_WITHOUT_PADDING
     return PoolingLayer(
-        kernel_size=_pair(kernel_size), stride=_pair(stride or kernel_size), padding=_pair(padding), mode=mode
+        kernel_size=_to_pair(kernel_size), stride=_to_pair(stride or kernel_size), padding=_to_pair(padding), mode=mode
     )
 
 
-def _adaptive_avg_pool2d(input: Tensor, output_size: Any) -> Layer:
+def _lower_adaptive_avg_pool2d(input: Tensor, output_size: Any) -> ChainLayer:
     _require(input.dim() == 4, "pooling's inputs are not a batch of images")
     requested = (output_size, output_size) if isinstance(output_size, int | None) else tuple(output_size)
     sides = tuple(input.shape[2:])
@@ -130,11 +132,11 @@ def _adaptive_avg_pool2d(input: Tensor, output_size: Any) -> Layer:
     _require(
         all(side % size == 0 for side, size in zip(sides, sizes, strict=True)), "adaptive pooling has uneven windows"
     )
-    window = _pair([side // size for side, size in zip(sides, sizes, strict=True)])
+    window = _to_pair([side // size for side, size in zip(sides, sizes, strict=True)])
     return PoolingLayer(kernel_size=window, stride=window, padding=(0, 0), mode=PoolingMode.MEAN_WITH_PADDING)
 
 
-def _batch_norm(
+def _lower_batch_norm(
     input: Tensor,
     running_mean: Tensor | None,
     running_var: Tensor | None,
@@ -143,12 +145,12 @@ def _batch_norm(
     training: bool = False,
     momentum: float = 0.1,
     eps: float = 1e-5,
-) -> Layer:
+) -> ChainLayer:
     _require(training, "a batch normalisation uses its running statistics")
     _require(input.dim() in (2, 4), "a batch normalisation's inputs are neither vectors nor images")
     return BatchNormLayer(
-        weight=_leaf(weight, "a batch normalisation"),
-        bias=_leaf(bias, "a batch normalisation"),
+        weight=_require_parameter(weight, "a batch normalisation"),
+        bias=_require_parameter(bias, "a batch normalisation"),
         momentum=momentum,
         eps=eps,
         statistics=None
@@ -157,58 +159,58 @@ def _batch_norm(
     )
 
 
-def _relu(input: Tensor, inplace: bool = False) -> Layer:
-    return Layer("relu")
+def _lower_relu(input: Tensor, inplace: bool = False) -> ChainLayer:
+    return ChainLayer("relu")
 
 
-def _sigmoid(input: Tensor) -> Layer:
-    return Layer("sigmoid")
+def _lower_sigmoid(input: Tensor) -> ChainLayer:
+    return ChainLayer("sigmoid")
 
 
-def _tanh(input: Tensor) -> Layer:
-    return Layer("tanh")
+def _lower_tanh(input: Tensor) -> ChainLayer:
+    return ChainLayer("tanh")
 
 
-def _gelu(input: Tensor, approximate: str = "none") -> Layer:
+def _lower_gelu(input: Tensor, approximate: str = "none") -> ChainLayer:
     _require(approximate == "none", "gelu is approximated")
-    return Layer("gelu")
+    return ChainLayer("gelu")
 
 
-def _dropout(input: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> Layer | None:
+def _lower_dropout(input: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> ChainLayer | None:
     if not training or p == 0:
         return None
     is_channels_last = input.dim() == 4 and not input.is_contiguous()
     return DropoutLayer(p=float(p), sample_shape=tuple(input.shape[1:]), is_channels_last=is_channels_last)
 
 
-def _log_softmax(input: Tensor, dim: int | None = None, _stacklevel: int = 3, dtype: Any = None) -> Layer:
+def _lower_log_softmax(input: Tensor, dim: int | None = None, _stacklevel: int = 3, dtype: Any = None) -> ChainLayer:
     _require(
         input.dim() == 2 and dim in (1, -1) and dtype is None, "log_softmax is not over the outputs of each sample"
     )
-    return Layer("log_softmax")
+    return ChainLayer("log_softmax")
 
 
-def _flatten(input: Tensor, *shape: Any, **options: Any) -> Layer:
-    return Layer("flatten")  # `lowering` compares the shapes
+def _lower_flatten(input: Tensor, *shape: Any, **options: Any) -> ChainLayer:
+    return ChainLayer("flatten")  # `lowering` compares the shapes
 
 
-def _same(input: Tensor, *args: Any, **options: Any) -> None:
+def _ignore_layout_change(input: Tensor, *args: Any, **options: Any) -> None:
     """Return no layer, for a function that only changes the memory layout."""
 
 
-HANDLERS: dict[Any, Callable[..., Layer | None]] = {
-    **dict.fromkeys((torch.conv2d, F.conv2d), _conv2d),
-    **dict.fromkeys((F.linear, builtin_linear), _linear),
-    **dict.fromkeys((torch.max_pool2d, F.max_pool2d), _max_pool2d),
-    **dict.fromkeys((F.avg_pool2d, builtin_avg_pool2d), _avg_pool2d),
-    F.adaptive_avg_pool2d: _adaptive_avg_pool2d,
-    **dict.fromkeys((torch.relu, torch.relu_, F.relu, F.relu_, Tensor.relu, Tensor.relu_), _relu),
-    **dict.fromkeys((torch.sigmoid, F.sigmoid, Tensor.sigmoid), _sigmoid),
-    **dict.fromkeys((torch.tanh, F.tanh, Tensor.tanh), _tanh),
-    **dict.fromkeys((F.gelu, builtin_gelu), _gelu),
-    F.dropout: _dropout,
-    F.batch_norm: _batch_norm,
-    **dict.fromkeys((torch.log_softmax, F.log_softmax, Tensor.log_softmax), _log_softmax),
-    **dict.fromkeys((torch.flatten, Tensor.flatten, Tensor.view, Tensor.reshape, torch.reshape), _flatten),
-    Tensor.contiguous: _same,
+HANDLERS: dict[Any, Callable[..., ChainLayer | None]] = {
+    **dict.fromkeys((torch.conv2d, F.conv2d), _lower_conv2d),
+    **dict.fromkeys((F.linear, builtin_linear), _lower_linear),
+    **dict.fromkeys((torch.max_pool2d, F.max_pool2d), _lower_max_pool2d),
+    **dict.fromkeys((F.avg_pool2d, builtin_avg_pool2d), _lower_avg_pool2d),
+    F.adaptive_avg_pool2d: _lower_adaptive_avg_pool2d,
+    **dict.fromkeys((torch.relu, torch.relu_, F.relu, F.relu_, Tensor.relu, Tensor.relu_), _lower_relu),
+    **dict.fromkeys((torch.sigmoid, F.sigmoid, Tensor.sigmoid), _lower_sigmoid),
+    **dict.fromkeys((torch.tanh, F.tanh, Tensor.tanh), _lower_tanh),
+    **dict.fromkeys((F.gelu, builtin_gelu), _lower_gelu),
+    F.dropout: _lower_dropout,
+    F.batch_norm: _lower_batch_norm,
+    **dict.fromkeys((torch.log_softmax, F.log_softmax, Tensor.log_softmax), _lower_log_softmax),
+    **dict.fromkeys((torch.flatten, Tensor.flatten, Tensor.view, Tensor.reshape, torch.reshape), _lower_flatten),
+    Tensor.contiguous: _ignore_layout_change,
 }

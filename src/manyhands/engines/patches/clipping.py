@@ -18,7 +18,7 @@ from torch.nn.utils import clip_grad
 
 from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.kernels import kernel
+from manyhands.operators.bindings.kernels import load_kernel
 from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
 
 #: The number of different lists of gradients whose layout a thread remembers: one for each optimizer of a loop.
@@ -26,7 +26,7 @@ MAX_LAYOUTS = 4
 
 
 @contextlib.contextmanager
-def native_clipping() -> Iterator[None]:
+def use_native_clipping() -> Iterator[None]:
     """Clip this thread's gradients natively inside the context, where possible. Contexts may exit in any order.
 
     Enter it before other wrappers of torch's two functions: one that is already wrapped stays as it is.
@@ -42,8 +42,8 @@ def native_clipping() -> Iterator[None]:
         _PATCH.leave(thread)
 
 
-class _Patch:
-    """The replacement of torch's two clipping functions, shared by all `native_clipping` contexts of a process."""
+class _ClippingPatch:
+    """The replacement of torch's two clipping functions, shared by all `use_native_clipping` contexts of a process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -93,7 +93,7 @@ class _Patch:
         tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
         if not torch.compiler.is_compiling() and float(norm_type) == 2 and (bound := self._bind(tensors)):
             threads = count_threads(bound.elements)
-            norm = kernel("mh_total_norm", "ppli", "f")(bound.addresses, bound.sizes, bound.count, threads)
+            norm = load_kernel("mh_total_norm", "ppli", "f")(bound.addresses, bound.sizes, bound.count, threads)
             if math.isfinite(norm) or not error_if_nonfinite:
                 return torch.scalar_tensor(norm, dtype=torch.float32)
         return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach)
@@ -104,7 +104,7 @@ class _Patch:
             gradients = [grad for p in parameters if (grad := p.grad) is not None]
             if bound := self._bind(gradients):
                 threads = count_threads(bound.elements)
-                kernel("mh_clip", "pplffi")(
+                load_kernel("mh_clip", "pplffi")(
                     bound.addresses, bound.sizes, bound.count, float(max_norm), total_norm.item(), threads
                 )
                 increment_version(gradients)
@@ -116,4 +116,4 @@ def _is_plain_number(norm: Any) -> bool:
     return type(norm) is Tensor and norm.dtype == torch.float32 and norm.is_cpu and not norm.dim()
 
 
-_PATCH = _Patch()
+_PATCH = _ClippingPatch()

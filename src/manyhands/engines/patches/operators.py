@@ -17,12 +17,12 @@ import torch
 from torch import nn
 from torch.overrides import has_torch_function
 
-from manyhands._internal.patching import around_call
+from manyhands._internal.patching import wrap_module_call
 from manyhands._internal.torch_compat import call_override, has_global_module_hooks
 from manyhands.engines.chain.lowering import has_hooks
-from manyhands.operators.bindings.kernels import is_watched
-from manyhands.operators.common.class_swap import is_patched, replaceable, view_as_operator
-from manyhands.operators.common.layer_calls import LayerCall, by_position
+from manyhands.operators.bindings.kernels import is_torch_tracing
+from manyhands.operators.common.class_swap import find_replaceable_layers, is_patched, view_as_operator
+from manyhands.operators.common.layer_calls import LayerCall, to_positional_args
 from manyhands.operators.operator import TORCH, Operator
 
 log = logging.getLogger(__name__)
@@ -32,13 +32,13 @@ MIN_LINEAR_WEIGHTS = 2**16
 
 
 @contextlib.contextmanager
-def native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) -> Iterator[None]:
+def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) -> Iterator[None]:
     """Compute the layers of ``model`` with operators, except ``skip`` and those that are operators or compiled."""
     with contextlib.ExitStack() as stack:
-        for layer in replaceable(model).values():
+        for layer in find_replaceable_layers(model).values():
             is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
             if not (is_small or layer in skip or isinstance(layer, Operator)) and call_override(layer) is None:
-                stack.enter_context(around_call(layer, _OperatorCall(layer)))
+                stack.enter_context(wrap_module_call(layer, _OperatorCall(layer)))
         yield
 
 
@@ -51,9 +51,9 @@ class _OperatorCall:
         self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
 
     def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not is_watched() and self._is_plain():
-            inputs = by_position(self._layer, args, kwargs)
-            if inputs and self._takes(inputs):
+        if not is_torch_tracing() and self._is_plain():
+            inputs = to_positional_args(self._layer, args, kwargs)
+            if inputs and self._supports_inputs(inputs):
                 return self._operator.forward(*inputs)
         return call(*args, **kwargs)
 
@@ -64,8 +64,8 @@ class _OperatorCall:
             return False
         return not has_global_module_hooks()
 
-    def _takes(self, inputs: tuple[Any, ...]) -> bool:
-        algorithm = self._operator.algorithm_for(*inputs)
+    def _supports_inputs(self, inputs: tuple[Any, ...]) -> bool:
+        algorithm = self._operator.choose_algorithm(*inputs)
         if algorithm == TORCH or is_patched(self._layer) or has_torch_function(inputs):
             return False
         key = algorithm, torch.is_grad_enabled()
@@ -78,7 +78,7 @@ def check_algorithm(layer: Operator, inputs: Sequence[Any], algorithm: str) -> b
     """Return whether ``algorithm`` gives torch's results on ``inputs``; log a warning if it does not."""
     # Activation checkpointing counts saved tensors by such hooks, and must not see those of the check.
     with torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x):
-        agrees = LayerCall(layer, inputs).agrees(algorithm)
+        agrees = LayerCall(layer, inputs).matches_torch(algorithm)
     if not agrees:
         log.warning("engine=native: torch computes %s, since the results of %s differ", layer, algorithm)
     return agrees

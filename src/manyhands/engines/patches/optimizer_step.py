@@ -24,17 +24,17 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
 
-from manyhands._internal.patching import around_method
+from manyhands._internal.patching import wrap_method
 from manyhands._internal.torch_compat import is_profiling, list_step_hooks, mark_stepped
 from manyhands.operators.bindings import library, updates
-from manyhands.operators.bindings.kernels import kernel
+from manyhands.operators.bindings.kernels import load_kernel
 from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
-from manyhands.optim.update_rules import Apply, adagrad_, adam_, rmsprop_, sgd_
+from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, rmsprop_, sgd_
 
-Group = Mapping[str, Any]
+ParamGroup = Mapping[str, Any]
 
 #: The types of options with which torch computes in double precision. Tensors and ``np.float32`` round differently.
-NUMBERS = frozenset({float, int, bool, np.float64})
+NUMBER_TYPES = frozenset({float, int, bool, np.float64})
 #: The size of ``Options`` in ``updates.cpp``, in doubles.
 MAX_OPTIONS = 8
 #: The position of a tensor that a parameter does not have.
@@ -42,40 +42,40 @@ ABSENT = -1
 
 
 @dataclass(frozen=True)
-class Rule:
+class OptimizerRule:
     """How one class of optimizer maps to ``mh_update``."""
 
     number: int
-    apply: Apply
-    read_options: Callable[[Group], tuple[Any, ...]]
+    apply: UpdateFunction
+    read_options: Callable[[ParamGroup], tuple[Any, ...]]
     #: Returns the keys of the step count and the kernel's state vectors; None for those that the options leave out.
-    list_keys: Callable[[Group], tuple[str | None, ...]]
+    list_keys: Callable[[ParamGroup], tuple[str | None, ...]]
 
 
-def _read(*names: str) -> Callable[[Group], tuple[Any, ...]]:
+def _make_option_reader(*names: str) -> Callable[[ParamGroup], tuple[Any, ...]]:
     return itemgetter("maximize", "lr", "weight_decay", *names)
 
 
-_read_adam = _read("eps", "amsgrad", "decoupled_weight_decay")
-_ADAM = Rule(
+_read_adam = _make_option_reader("eps", "amsgrad", "decoupled_weight_decay")
+_ADAM = OptimizerRule(
     number=1,
     apply=adam_,
     read_options=lambda group: (*_read_adam(group), *group["betas"]),
     list_keys=lambda group: ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq" if group["amsgrad"] else None),
 )
-RULES: Mapping[type, Rule] = {
-    SGD: Rule(
+RULES: Mapping[type, OptimizerRule] = {
+    SGD: OptimizerRule(
         number=0,
         apply=sgd_,
-        read_options=_read("momentum", "dampening", "nesterov"),
+        read_options=_make_option_reader("momentum", "dampening", "nesterov"),
         list_keys=lambda group: (None, "momentum_buffer" if group["momentum"] != 0 else None, None, None),
     ),
     Adam: _ADAM,
     AdamW: _ADAM,
-    RMSprop: Rule(
+    RMSprop: OptimizerRule(
         number=2,
         apply=rmsprop_,
-        read_options=_read("eps", "alpha", "momentum", "centered"),
+        read_options=_make_option_reader("eps", "alpha", "momentum", "centered"),
         list_keys=lambda group: (
             "step",
             "square_avg",
@@ -83,14 +83,17 @@ RULES: Mapping[type, Rule] = {
             "grad_avg" if group["centered"] else None,
         ),
     ),
-    Adagrad: Rule(
-        number=3, apply=adagrad_, read_options=_read("eps", "lr_decay"), list_keys=lambda _: ("step", "sum", None, None)
+    Adagrad: OptimizerRule(
+        number=3,
+        apply=adagrad_,
+        read_options=_make_option_reader("eps", "lr_decay"),
+        list_keys=lambda _: ("step", "sum", None, None),
     ),
 }
 
 
 @contextlib.contextmanager
-def native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
+def use_native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
     """Make ``optimizer.step()`` one native call inside the context, where possible.
 
     Enter it before other wrappers of ``step``.
@@ -98,12 +101,12 @@ def native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
     update = NativeUpdate(optimizer)
     with contextlib.ExitStack() as stack:
         if not update.reason and _is_torch_method(optimizer, "zero_grad"):
-            stack.enter_context(around_method(optimizer, "zero_grad", update.zero_grad))
-        stack.enter_context(around_method(optimizer, "step", update.step))
+            stack.enter_context(wrap_method(optimizer, "zero_grad", update.zero_grad))
+        stack.enter_context(wrap_method(optimizer, "step", update.step))
         yield update
 
 
-class _Unsupported(Exception):
+class _UnsupportedStep(Exception):
     """Raised when torch has to compute this optimizer step; the message gives the reason."""
 
 
@@ -125,7 +128,7 @@ class NativeUpdate:
         self._optimizer = optimizer
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
-        self._call: _Call | None = None
+        self._call: _UpdateKernelCall | None = None
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True) -> None:
         """Reset the gradients as ``method``, torch's ``zero_grad``, would."""
@@ -171,7 +174,7 @@ class NativeUpdate:
                 loss = closure()
         try:
             self._update()
-        except _Unsupported as error:
+        except _UnsupportedStep as error:
             self.reason = str(error)
         else:
             self.native_steps += 1
@@ -182,12 +185,12 @@ class NativeUpdate:
         return loss
 
     def _update(self) -> None:
-        """Update all parameters, or raise `_Unsupported` before anything has changed."""
+        """Update all parameters, or raise `_UnsupportedStep` before anything has changed."""
         optimizer = self._optimizer
         if is_intercepted():
-            raise _Unsupported("a function mode or dispatch mode of torch is active")
+            raise _UnsupportedStep("a function mode or dispatch mode of torch is active")
         if getattr(optimizer, "found_inf", None) is not None or getattr(optimizer, "grad_scale", None) is not None:
-            raise _Unsupported("a GradScaler leaves the unscaling to the fused step")
+            raise _UnsupportedStep("a GradScaler leaves the unscaling to the fused step")
         options = self._pack_options()
         try:
             layout, tensors = self._gather(optimizer.state)
@@ -195,10 +198,10 @@ class NativeUpdate:
             return self._update_with_new_state(options)
         call = self._call
         if call is None or layout != call.layout or not call.tensors.bind(tensors):
-            call = self._call = _Call(self._require_rule(), layout, tensors)
+            call = self._call = _UpdateKernelCall(self._require_rule(), layout, tensors)
         return call.run(tensors, options)
 
-    def _require_rule(self) -> Rule:
+    def _require_rule(self) -> OptimizerRule:
         assert self._rule is not None
         return self._rule
 
@@ -209,11 +212,11 @@ class NativeUpdate:
             try:
                 values = read_options(group)
             except KeyError as error:
-                raise _Unsupported(f"a group lacks the option {error}") from None
-            if len(values) > MAX_OPTIONS or not NUMBERS.issuperset(map(type, values)):
-                raise _Unsupported("an option is not a Python number")
+                raise _UnsupportedStep(f"a group lacks the option {error}") from None
+            if len(values) > MAX_OPTIONS or not NUMBER_TYPES.issuperset(map(type, values)):
+                raise _UnsupportedStep("an option is not a Python number")
             if group.get("capturable") or group.get("differentiable"):
-                raise _Unsupported("it is capturable or differentiable")
+                raise _UnsupportedStep("it is capturable or differentiable")
             packed.append(struct.pack(f"{len(values)}d", *values).ljust(8 * MAX_OPTIONS, b"\0"))
         return b"".join(packed)
 
@@ -242,7 +245,7 @@ class NativeUpdate:
         optimizer = self._optimizer
         rule = self._require_rule()
         if torch.get_default_dtype() == torch.float64:
-            raise _Unsupported("the default dtype is float64")
+            raise _UnsupportedStep("the default dtype is float64")
         new = {}
         for group in optimizer.param_groups:
             for p in group["params"]:
@@ -256,24 +259,24 @@ class NativeUpdate:
         try:
             layout, tensors = self._gather({**optimizer.state, **new})
         except KeyError as error:
-            raise _Unsupported(f"the state of a parameter lacks {error}") from None
-        call = _Call(rule, layout, tensors, new=frozenset(map(id, new)))
+            raise _UnsupportedStep(f"the state of a parameter lacks {error}") from None
+        call = _UpdateKernelCall(rule, layout, tensors, new=frozenset(map(id, new)))
         for p, state in new.items():
             optimizer.state[p].update(state)
         call.run(tensors, options)
 
 
-class _Call:
+class _UpdateKernelCall:
     """The arguments of ``mh_update`` for one layout of tensors. ``new`` has the ids of parameters with new state."""
 
     def __init__(
-        self, rule: Rule, layout: list[_GroupLayout], tensors: Sequence[Any], new: frozenset[int] = frozenset()
+        self, rule: OptimizerRule, layout: list[_GroupLayout], tensors: Sequence[Any], new: frozenset[int] = frozenset()
     ) -> None:
         _require_dense(tensors)
         self.layout = layout
         self.tensors = TensorList(tensors)
         if not self.tensors.bind(tensors):
-            raise _Unsupported("parameters, gradients or state share memory")
+            raise _UnsupportedStep("parameters, gradients or state share memory")
         entries = []
         self._written: list[slice] = []
         start = 0
@@ -284,7 +287,7 @@ class _Call:
                 parameter = tensors[theta]
                 _require_same_order(parameter, [tensors[i] for i in (theta + count, *state) if i != ABSENT])
                 if step != ABSENT and tensors[step].numel() != 1:
-                    raise _Unsupported("a step count is not a single number")
+                    raise _UnsupportedStep("a step count is not a single number")
                 is_new = id(parameter) in new
                 entries.append((parameter.numel(), number * MAX_OPTIONS, is_new, theta, theta + count, step, *state))
             end = start + (2 + len(present)) * count
@@ -296,13 +299,15 @@ class _Call:
 
     def run(self, tensors: Sequence[Tensor], options: bytes) -> None:
         """Update ``tensors``, which must be bound."""
-        kernel("mh_update", "lpplppi")(*self._arguments, self.tensors.addresses, options, count_threads(self._elements))
+        load_kernel("mh_update", "lpplppi")(
+            *self._arguments, self.tensors.addresses, options, count_threads(self._elements)
+        )
         increment_version(chain.from_iterable(map(tensors.__getitem__, self._written)))
 
 
 def _require_dense(tensors: Sequence[Any]) -> None:
     if not all(map(is_dense, tensors)):
-        raise _Unsupported("a parameter, gradient or state is not a dense float32 tensor on the CPU")
+        raise _UnsupportedStep("a parameter, gradient or state is not a dense float32 tensor on the CPU")
 
 
 def _require_same_order(parameter: Tensor, others: Sequence[Tensor]) -> None:
@@ -311,7 +316,7 @@ def _require_same_order(parameter: Tensor, others: Sequence[Tensor]) -> None:
         if other.shape != shape or any(
             a != b and n > 1 for a, b, n in zip(other.stride(), strides, shape, strict=True)
         ):
-            raise _Unsupported("a gradient or state has another shape or memory format than its parameter")
+            raise _UnsupportedStep("a gradient or state has another shape or memory format than its parameter")
 
 
 def _find_obstacle(optimizer: Optimizer) -> str:
@@ -322,7 +327,7 @@ def _find_obstacle(optimizer: Optimizer) -> str:
     if not _is_torch_method(optimizer, "step"):
         return "its step has been replaced"
     if library.load() is None:
-        return f"there is no native library: {library.missing()}"
+        return f"there is no native library: {library.explain_missing()}"
     if not updates.is_exact(rule.apply):
         return "this build of torch rounds differently from the native update"
     return ""

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 
 import torch
 
-from manyhands.engines.tape.ir import Buffer, Instruction
+from manyhands.engines.tape.ir import Instruction, ProgramBuffer
 
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
@@ -24,7 +24,7 @@ class Arena:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
 
-    def place(self, code: Sequence[Instruction], kept: Collection[Buffer]) -> int:
+    def place(self, code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> int:
         """Give each buffer without a storage the lowest place that is free while it lives; return the bytes used.
 
         ``kept`` buffers live until after the run.
@@ -32,7 +32,7 @@ class Arena:
         uses = [*(instruction.reads | instruction.writes for instruction in code), set(kept)]
         last_use = {buffer: time for time, used in enumerate(uses) for buffer in used}
         taken: list[tuple[int, int, int]] = []  # start, end and last use, by start
-        placed: set[Buffer] = set()
+        placed: set[ProgramBuffer] = set()
         size_B = 0
         for time, used in enumerate(uses):
             new = sorted((b for b in used - placed if b.storage is None), key=lambda buffer: -buffer.size_B)

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import around_call, around_method, before_call
+from manyhands._internal.patching import notify_before_call, wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import call_override, is_compiled_wrapper
 from manyhands.engines.tape.follower import Follower
 
@@ -21,9 +21,9 @@ def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for module in model.modules():
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
-                stack.enter_context(around_call(module, functools.partial(_call_compiled, follower)))
+                stack.enter_context(wrap_module_call(module, functools.partial(_call_compiled, follower)))
             elif next(module.parameters(), None) is not None:
-                stack.enter_context(before_call(module, follower.begin))
+                stack.enter_context(notify_before_call(module, follower.begin))
         yield
 
 
@@ -62,5 +62,5 @@ def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]
             follower.begin()
         return result
 
-    with around_method(optimizer, "step", step), around_method(optimizer, "zero_grad", zero_grad):
+    with wrap_method(optimizer, "step", step), wrap_method(optimizer, "zero_grad", zero_grad):
         yield

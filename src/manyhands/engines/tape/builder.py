@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from manyhands.engines.tape import maps
-from manyhands.engines.tape.ir import Instruction, Kernel, Operand, Unsupported, View, buffers_of
-from manyhands.engines.tape.origins import Origins
+from manyhands.engines.tape.ir import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
+from manyhands.engines.tape.origins import ValueOrigins
 
 #: Threads share a kernel that takes about 4 µs on one: so many elements moved, or so many operations of a product.
 MIN_PARALLEL_ELEMENTS = 16_384
@@ -20,7 +20,7 @@ MIN_PARALLEL_FLOPS = 600_000
 def require(condition: object) -> None:
     """Leave the operator that is being lowered to torch, unless ``condition`` holds."""
     if not condition:
-        raise Unsupported
+        raise UnsupportedOperator
 
 
 class Builder:
@@ -29,7 +29,7 @@ class Builder:
     def __init__(self, threads: int) -> None:
         self.threads = threads
         self.code: list[Instruction] = []
-        self.origins = Origins()
+        self.origins = ValueOrigins()
 
     def assign(self, out: View, formula: Operand) -> View:
         """Emit ``out[...] = formula``, with torch's broadcasting; return ``out``."""
@@ -51,9 +51,9 @@ class Builder:
         views = [x for x in arguments if isinstance(x, View)]
         require(all(view.size for view in views))
         is_large = flops >= MIN_PARALLEL_FLOPS or max(view.size for view in views) >= MIN_PARALLEL_ELEMENTS
-        reads = buffers_of(view for view in views if not any(view is written for written in writes))
+        reads = get_buffers(view for view in views if not any(view is written for written in writes))
         is_parallel = is_large and self.threads > 1
-        self.code.append(kernel := Kernel(reads, buffers_of(writes), name, list(arguments), is_parallel, draws, flops))
+        self.code.append(kernel := Kernel(reads, get_buffers(writes), name, list(arguments), is_parallel, draws, flops))
         return kernel
 
     def dense(self, x: View, order: Sequence[int] | None = None) -> View:

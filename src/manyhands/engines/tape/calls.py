@@ -14,7 +14,7 @@ from torch import Tensor
 END_OF_STEP: Any = "backward"
 
 
-class Role(Enum):
+class SlotRole(Enum):
     """What a slot holds."""
 
     PARAMETER = auto()  # the same object in every step, read where it lies
@@ -24,7 +24,7 @@ class Role(Enum):
     RESULT = auto()  # a tensor that a call returns
 
 
-class Effect(Enum):
+class CallEffect(Enum):
     """What a call does."""
 
     COMPUTES = auto()
@@ -35,7 +35,7 @@ class Effect(Enum):
     BACKWARD = auto()
 
 
-class Form(NamedTuple):
+class TensorMetadata(NamedTuple):
     """The metadata of a tensor: everything but its values."""
 
     shape: tuple[int, ...]
@@ -45,9 +45,9 @@ class Form(NamedTuple):
     is_leaf: bool
 
     @staticmethod
-    def of(x: Tensor) -> Form:
+    def of(x: Tensor) -> TensorMetadata:
         """Return the metadata of ``x``."""
-        return Form(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf)
+        return TensorMetadata(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf)
 
     def allocate(self, device: str = "cpu") -> Tensor:
         """Return an uninitialized tensor without gradients."""
@@ -57,36 +57,36 @@ class Form(NamedTuple):
 class Slot(NamedTuple):
     """A numbered argument or result of a recorded call."""
 
-    role: Role
-    #: The parameter or the constant; of other tensors, their `Form`.
+    role: SlotRole
+    #: The parameter or the constant; of other tensors, their `TensorMetadata`.
     value: Any = None
     #: The first slot with the same storage, and the offset from that tensor's.
     base: int = -1
     offset: int = 0
 
 
-class Nested(NamedTuple):
+class NestedArgument(NamedTuple):
     """A list or tuple with tensors in it."""
 
     kind: type
-    items: tuple[int | Nested, ...]
+    items: tuple[int | NestedArgument, ...]
 
 
-class Call(NamedTuple):
+class TranscriptCall(NamedTuple):
     """One call of a torch function. The values of the ``keywords`` are the last of the ``arguments``."""
 
     func: Callable[..., Any]
-    arguments: tuple[int | Nested, ...]
+    arguments: tuple[int | NestedArgument, ...]
     keywords: tuple[str, ...]
     has_grad: bool
     #: The number of slots before it.
     first_slot: int
-    effect: Effect = Effect.COMPUTES
-    result: int | Nested | None = None
+    effect: CallEffect = CallEffect.COMPUTES
+    result: int | NestedArgument | None = None
 
     def bind(self, values: Any) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments, given the ``values`` of the slots."""
-        arguments = [fill(argument, values) for argument in self.arguments]
+        arguments = [fill_slots(argument, values) for argument in self.arguments]
         split = len(arguments) - len(self.keywords)
         return arguments[:split], dict(zip(self.keywords, arguments[split:], strict=True))
 
@@ -101,7 +101,7 @@ class Call(NamedTuple):
 class Transcript:
     """The calls of a step; a finished one ends with backward."""
 
-    calls: list[Call] = field(default_factory=list)
+    calls: list[TranscriptCall] = field(default_factory=list)
     slots: list[Slot] = field(default_factory=list)
     #: For each call, a value that is equal in two transcripts if the calls up to there are.
     keys: list[tuple[Any, ...]] = field(default_factory=list)
@@ -110,9 +110,9 @@ class Transcript:
     #: Those of them into which values with gradients are written.
     gaining_history: set[int] = field(default_factory=set)
     #: The results that Python still holds at backward, with the forms that they have then.
-    kept: dict[int, Form] = field(default_factory=dict)
+    kept: dict[int, TensorMetadata] = field(default_factory=dict)
 
-    def find_slots(self, role: Role) -> list[int]:
+    def find_slots(self, role: SlotRole) -> list[int]:
         """Return the numbers of the slots with this role."""
         return [number for number, slot in enumerate(self.slots) if slot.role is role]
 
@@ -121,36 +121,36 @@ class Transcript:
         """The slot on which backward is called."""
         return next(iter_slots(self.calls[-1].arguments))
 
-    def iter_calls(self, values: dict[int, Any]) -> Iterator[Call]:
+    def iter_calls(self, values: dict[int, Any]) -> Iterator[TranscriptCall]:
         """Yield the calls that compute or read, and remove each result from ``values`` after its last use."""
         last_use = {n: i for i, call in enumerate(self.calls) for n in iter_slots((*call.arguments, call.result))}
         for index, call in enumerate(self.calls[:-1]):
-            if call.effect is not Effect.DESCRIBES:
+            if call.effect is not CallEffect.DESCRIBES:
                 yield call
             for number in iter_slots((*call.arguments, call.result)):
-                if last_use[number] == index and self.slots[number].role is Role.RESULT and number not in self.kept:
+                if last_use[number] == index and self.slots[number].role is SlotRole.RESULT and number not in self.kept:
                     values.pop(number, None)
 
 
-def fill(pattern: int | Nested | None, values: Any) -> Any:
+def fill_slots(pattern: int | NestedArgument | None, values: Any) -> Any:
     """Return ``pattern`` with ``values`` in the place of its slots."""
-    if isinstance(pattern, Nested):
-        return pattern.kind([fill(item, values) for item in pattern.items])
+    if isinstance(pattern, NestedArgument):
+        return pattern.kind([fill_slots(item, values) for item in pattern.items])
     return None if pattern is None else values[pattern]
 
 
-def iter_slots(patterns: Sequence[int | Nested | None]) -> Iterator[int]:
+def iter_slots(patterns: Sequence[int | NestedArgument | None]) -> Iterator[int]:
     """Yield the slots of ``patterns``."""
     for pattern in patterns:
-        if isinstance(pattern, Nested):
+        if isinstance(pattern, NestedArgument):
             yield from iter_slots(pattern.items)
         elif pattern is not None:
             yield pattern
 
 
-def iter_results(pattern: int | Nested | None, result: Any) -> Iterator[tuple[int, Tensor]]:
+def iter_results(pattern: int | NestedArgument | None, result: Any) -> Iterator[tuple[int, Tensor]]:
     """Yield each tensor of a call's ``result`` with its slot."""
-    if isinstance(pattern, Nested):
+    if isinstance(pattern, NestedArgument):
         for item, part in zip(pattern.items, result, strict=True):
             yield from iter_results(item, part)
     elif pattern is not None and isinstance(result, Tensor):
@@ -178,7 +178,7 @@ def copy_values_(target: Tensor, source: Tensor) -> Tensor:
     return target.copy_(source)
 
 
-def name_of(func: Any) -> str:
+def get_function_name(func: Any) -> str:
     """Return the name of a torch function, or of the attribute that it gets."""
     name = getattr(func, "__name__", str(func))
     return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name

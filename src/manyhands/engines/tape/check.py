@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import gradient_hooks, operator_name, run_engine
-from manyhands.engines.tape.calls import Effect, Role, Transcript, copy_values_, iter_results
-from manyhands.engines.tape.ir import Buffer, Instruction, TorchCall
+from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript, copy_values_, iter_results
+from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall
 
 #: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
 TIGHT, WIDE = 1e-3, 5e-2
@@ -34,16 +34,16 @@ DISCONTINUOUS = frozenset({
 })  # fmt: skip
 
 
-class Outcome(NamedTuple):
+class StepResults(NamedTuple):
     """What a step has computed, by slot: kept results and changed inputs, and gradients."""
 
     values: Mapping[int, Tensor]
     gradients: Mapping[int, Tensor]
 
 
-def find_discontinuous(code: Sequence[Instruction]) -> set[Buffer]:
+def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
     """Return the buffers that depend on a `DISCONTINUOUS` operator."""
-    rough: set[Buffer] = set()
+    rough: set[ProgramBuffer] = set()
     for call in code:
         if isinstance(call, TorchCall) and (
             call.reads & rough or operator_name(call.operator).strip("_") in DISCONTINUOUS
@@ -52,10 +52,10 @@ def find_discontinuous(code: Sequence[Instruction]) -> set[Buffer]:
     return rough
 
 
-def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], factor: float) -> Outcome:
+def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], factor: float) -> StepResults:
     """Play a step in plain torch, on the tensors and numbers ``step_inputs``. Only the generator is changed."""
-    values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is Role.CONSTANT}
-    values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(Role.PARAMETER)}
+    values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is SlotRole.CONSTANT}
+    values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(SlotRole.PARAMETER)}
     for number, x in step_inputs.items():
         is_input = isinstance(x, Tensor)
         values[number] = copy_values_(transcript.slots[number].value.allocate(), x.detach()) if is_input else x
@@ -65,11 +65,11 @@ def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], fac
         if isinstance(x, Tensor) and transcript.slots[n].value.requires_grad
     }
     for call in transcript.iter_calls(values):
-        if call.effect is not Effect.READS:
+        if call.effect is not CallEffect.READS:
             values.update(iter_results(call.result, call.play(values)))
     loss = values[transcript.loss]
     gradients = differentiate(loss, trained, torch.full_like(loss, factor), retain=False)
-    return Outcome({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
+    return StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
 
 
 def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *, retain: bool) -> dict[int, Tensor]:
@@ -97,7 +97,7 @@ def hide_gradient_hooks(tensors: Iterable[Tensor]) -> Iterator[None]:
 
 
 def describe_difference(
-    actual: Outcome, expected: Outcome, *, rough_values: Collection[int], rough_gradients: Collection[int]
+    actual: StepResults, expected: StepResults, *, rough_values: Collection[int], rough_gradients: Collection[int]
 ) -> str:
     """Return how ``actual`` differs from ``expected`` by more than rounding, or an empty string."""
     if actual.gradients.keys() != expected.gradients.keys():

@@ -28,18 +28,18 @@ from manyhands._internal.torch_compat import (
     storage_id,
 )
 from manyhands.engines.tape import interception
-from manyhands.engines.tape.calls import END_OF_STEP, name_of
-from manyhands.engines.tape.gradients import GRAD, GradientHomes
-from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import DESCRIPTIONS, FOREIGN_DRAWS, Log, call_or_undo_draws
+from manyhands.engines.tape.calls import END_OF_STEP, get_function_name
+from manyhands.engines.tape.gradients import GRAD, GradientBuffers
+from manyhands.engines.tape.ir import UnrecordableStep, flatten
+from manyhands.engines.tape.log import DESCRIPTIONS, FOREIGN_DRAWS, CallLog, call_or_undo_draws
 from manyhands.engines.tape.native_pass import NativePass
-from manyhands.engines.tape.replay import LateStart, Replay
-from manyhands.engines.tape.store import RARE, ProgramStore, Start
+from manyhands.engines.tape.replay import RecordingStartedLate, TapeReplay
+from manyhands.engines.tape.store import RARE, ProgramStore, StepStartRecord
 from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators.bindings import kernels
 
-DIFFERS = "the step differs from the recorded ones"
-NO_BACKWARD = "no backward pass follows the forward pass"
+STEP_DIFFERS_REASON = "the step differs from the recorded ones"
+NO_BACKWARD_REASON = "no backward pass follows the forward pass"
 
 #: Calls on parameters that begin no step.
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
@@ -60,20 +60,20 @@ class Follower(TorchFunctionMode):
 
     def __init__(
         self,
-        homes: GradientHomes | None = None,
+        homes: GradientBuffers | None = None,
         *,
         run_pass: Callable[[NativePass], None] = lambda native: native.run(1.0),
         keeps_graph: bool = False,
         on_reason: Callable[[str], object] = lambda _: None,
     ) -> None:
         super().__init__()
-        self.homes = homes or GradientHomes()
+        self.homes = homes or GradientBuffers()
         self._store = ProgramStore(self.homes, keeps_graph=keeps_graph)
         self.statistics = self._store.statistics
         #: Whether steps have to be followed from before the model's call.
         self.starts_early = False
         #: The program of the last native step.
-        self.newest: Replay | None = None
+        self.newest: TapeReplay | None = None
         #: An object that is kept alive as long as the modules that call `begin`.
         self.owner: object = None
         self._run_pass = run_pass
@@ -82,11 +82,11 @@ class Follower(TorchFunctionMode):
         #: Whether a step has begun and not ended.
         self.is_in_step = False
         self._is_pushed = self._is_in_backward = False
-        self._start: Start | None = None
-        self._replay: Replay | None = None
+        self._start: StepStartRecord | None = None
+        self._replay: TapeReplay | None = None
         self._tape: Tape | None = None  # of the replay
-        self._log: Log | None = None
-        self._open_logs: list[Log] = []  # given up, but still on the stack of dispatch modes
+        self._log: CallLog | None = None
+        self._open_logs: list[CallLog] = []  # given up, but still on the stack of dispatch modes
         self._reason = ""  # why torch computes the rest of this step
         self._uninstall = weakref.finalize(self, interception.install().close)
 
@@ -118,7 +118,7 @@ class Follower(TorchFunctionMode):
             interception.state.follower = self
             if self._is_pushed or function_mode_count() or dispatch_mode_count():
                 self._remove_leftovers()
-            if function_mode_count() or kernels.is_watched() or is_in_ddp_forward():
+            if function_mode_count() or kernels.is_torch_tracing() or is_in_ddp_forward():
                 self._reason = "a mode, a compiler or DistributedDataParallel watches the step"
             elif name := interception.find_replaced_function():
                 self._reason = f"{name} was replaced"
@@ -138,7 +138,7 @@ class Follower(TorchFunctionMode):
         if step is not None and step.has_drawn and function_mode_count():
             self.leave_to_torch(FOREIGN_DRAWS)
 
-    def settle(self, reason: str = NO_BACKWARD) -> None:
+    def settle(self, reason: str = NO_BACKWARD_REASON) -> None:
         """End the present step without a native backward pass."""
         if self.is_in_step and interception.state.follower is self and not self._is_in_backward:
             try:
@@ -193,7 +193,7 @@ class Follower(TorchFunctionMode):
         if not is_expected and self._switch_tape(END_OF_STEP, (loss,), None):
             is_expected = self._tape.follow(END_OF_STEP, (loss,), None) is not MISS
         assert self._replay is not None
-        if obstacle := self._replay.find_obstacle() if is_expected else DIFFERS:
+        if obstacle := self._replay.find_obstacle() if is_expected else STEP_DIFFERS_REASON:
             self._give_up(obstacle, logs=True)
         elif self._replay.delivery.is_borrowed():
             self.homes.copies = True
@@ -214,12 +214,12 @@ class Follower(TorchFunctionMode):
         del log
         try:
             self._replay = self._store.record(start, self._tape)
-        except Unrecordable as error:
-            self.starts_early |= isinstance(error, LateStart)
+        except UnrecordableStep as error:
+            self.starts_early |= isinstance(error, RecordingStartedLate)
             self._give_up(str(error))
         return None
 
-    def _check_log(self, log: Log) -> str:
+    def _check_log(self, log: CallLog) -> str:
         """Reject a logged step for reasons that only its real autograd graph shows."""
         if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in log.find_results().values()):
             return interception.CUSTOM_FUNCTION
@@ -260,7 +260,7 @@ class Follower(TorchFunctionMode):
         """Remove the modes of a step that has ended inside a torch function, or by an interrupt."""
         remove_function_mode(self)
         self._is_pushed = kernels.deferral.is_active = False
-        self._open_logs += [mode for mode in list_dispatch_modes() if isinstance(mode, Log)]
+        self._open_logs += [mode for mode in list_dispatch_modes() if isinstance(mode, CallLog)]
         self._close_logs()
 
     def _close_logs(self) -> None:
@@ -278,7 +278,7 @@ class Follower(TorchFunctionMode):
         self.is_in_step = self.homes.are_zero = False
         interception.state.follower = self._start = None
         self._reason = ""
-        if reason and (start is not None or reason != NO_BACKWARD):
+        if reason and (start is not None or reason != NO_BACKWARD_REASON):
             if reason not in self.statistics.torch_steps:
                 self._on_reason(reason)
             self._store.count_torch_step(start, reason)
@@ -350,7 +350,7 @@ class Follower(TorchFunctionMode):
         if self._switch_tape(func, args, kwargs):
             assert self._tape is not None
             return self._follow(self._tape, func, args, kwargs)
-        self._give_up(DIFFERS, logs=True)
+        self._give_up(STEP_DIFFERS_REASON, logs=True)
         return MISS
 
     def _is_part_of_step(self, arguments: Iterable[Any]) -> bool:
@@ -389,7 +389,7 @@ class Follower(TorchFunctionMode):
             self._replay = start.replays[0]
             self._tape = self._replay.tape
         elif self._store.is_worth_logging(start):
-            self._log = Log()
+            self._log = CallLog()
         else:
             self._reason = RARE
 
@@ -421,5 +421,5 @@ def _can_start(func: Any, tensors: Sequence[Tensor]) -> bool:
     """Return whether a call is the first that autograd would record."""
     if not _is_grad_enabled() or not any(map(_requires_grad, tensors)):
         return False
-    name = name_of(func)
+    name = get_function_name(func)
     return name not in _PASSIVE if getattr(func, "__name__", "") != "__get__" else name in ("T", "mT")

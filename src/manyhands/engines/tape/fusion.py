@@ -6,7 +6,7 @@ import collections
 import itertools
 from collections.abc import Collection, Sequence
 
-from manyhands.engines.tape.ir import Buffer, Instruction, Pause
+from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer
 from manyhands.engines.tape.map_encoding import load_step_codes
 from manyhands.engines.tape.maps import MAX_SLOTS, REDUCTIONS, Map, Step, can_be_reduced, count_slots, is_nested
 
@@ -32,15 +32,15 @@ def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
     second = code[position]
     if not isinstance(second, Map):
         return None
-    reads_between: set[Buffer] = set()
-    writes_between: set[Buffer] = set()
+    reads_between: set[ProgramBuffer] = set()
+    writes_between: set[ProgramBuffer] = set()
 
     def can_pass(x: Instruction) -> bool:
         return x.writes.isdisjoint(reads_between) and writes_between.isdisjoint(x.reads | x.writes)
 
     for index in range(position - 1, max(position - MAX_FUSION_DISTANCE - 2, -1), -1):
         first = code[index]
-        if isinstance(first, Pause):
+        if isinstance(first, PauseInstruction):
             break
         if isinstance(first, Map) and first.size == second.size and _can_join(first, second):
             if can_pass(second):
@@ -94,7 +94,7 @@ def _join(first: Map, second: Map) -> Map:
     )
 
 
-def merge_steps(instruction: Map, live: Collection[Buffer]) -> Map:
+def merge_steps(instruction: Map, live: Collection[ProgramBuffer]) -> Map:
     """Move each step whose result is used once into its user, if it is a copy or the kernel has a step for the pair."""
     if len(instruction.steps) == 1:
         return instruction

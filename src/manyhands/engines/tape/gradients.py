@@ -26,7 +26,7 @@ GRAD: Any = Tensor.grad
 _get_grad, _set_grad = GRAD.__get__, GRAD.__set__
 
 
-class GradientHomes:
+class GradientBuffers:
     """One tensor for each parameter's gradient, which all programs write, and which becomes its ``.grad``.
 
     ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a
@@ -61,10 +61,10 @@ class GradientHomes:
         self.loans.clear()
 
 
-class Delivery:
+class GradientDelivery:
     """Accumulates the gradients of one program into ``.grad``; ``gradients`` has their buffers by slot."""
 
-    def __init__(self, homes: GradientHomes, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
+    def __init__(self, homes: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
         # The last layer's first, as from autograd: buckets are sent in that order.
         numbers = sorted((n for n in gradients if isinstance(values[n], nn.Parameter)), reverse=True)
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]

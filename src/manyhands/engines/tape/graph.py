@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import saves_tensors
-from manyhands.engines.tape.ir import Unrecordable, View
-from manyhands.engines.tape.recorder import Recorder
+from manyhands.engines.tape.ir import UnrecordableStep, View
+from manyhands.engines.tape.recorder import AtenRecorder
 
 
-class UnreadableValue(Unrecordable):
+class UnreadableValue(UnrecordableStep):
     """A node of a recorded graph was asked for a value that the program does not keep."""
 
 
@@ -36,7 +36,7 @@ def check_graph(loss: Tensor, kept: Sequence[Tensor]) -> None:
     freed = {node for node in iter_nodes([loss]) if saves_tensors(node.__class__)}
     for x in kept:
         if x.requires_grad and x is not loss and freed.isdisjoint(iter_nodes([x])):
-            raise Unrecordable("the loop keeps a tensor for another backward pass, or to read its gradient")
+            raise UnrecordableStep("the loop keeps a tensor for another backward pass, or to read its gradient")
 
 
 @functools.lru_cache(maxsize=256, typed=True)
@@ -45,7 +45,7 @@ def _wrap_number(value: float) -> Tensor:
 
 
 @dataclass
-class _Saved:
+class _SavedValue:
     tensor: Tensor | None
     view: View
     number: int | None  # the slot, if it stands for a Python number
@@ -63,12 +63,12 @@ class SavedValues:
     ``numbers`` has the tensors that stand for Python numbers, by slot, and ``values`` the live values of slots.
     """
 
-    def __init__(self, recorder: Recorder, numbers: Mapping[int, Tensor], values: list[Any]) -> None:
+    def __init__(self, recorder: AtenRecorder, numbers: Mapping[int, Tensor], values: list[Any]) -> None:
         self.is_drawing = False
-        self._recorder: Recorder | None = recorder
+        self._recorder: AtenRecorder | None = recorder
         self._numbers = {recorder.view_of(x).buffer: number for number, x in numbers.items()}
         self._values = values
-        self._saved: list[_Saved] = []
+        self._saved: list[_SavedValue] = []
         self._is_in_backward = False
 
     def hooks(self) -> torch.autograd.graph.saved_tensors_hooks:
@@ -89,14 +89,14 @@ class SavedValues:
         self._saved = []
         self._recorder = None
 
-    def _pack(self, x: Tensor) -> _Saved:
+    def _pack(self, x: Tensor) -> _SavedValue:
         assert self._recorder is not None
         view = self._recorder.view_of(x)
         is_readable = not (x.requires_grad or self.is_drawing or self._is_in_backward)
-        self._saved.append(saved := _Saved(x.detach(), view, self._numbers.get(view.buffer), is_readable))
+        self._saved.append(saved := _SavedValue(x.detach(), view, self._numbers.get(view.buffer), is_readable))
         return saved
 
-    def _unpack(self, saved: _Saved) -> Tensor:
+    def _unpack(self, saved: _SavedValue) -> Tensor:
         if (tensor := saved.tensor) is not None:
             if self._is_in_backward:
                 saved.tensor = None

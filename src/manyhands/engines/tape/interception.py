@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from manyhands._internal.patching import replaced
+from manyhands._internal.patching import patch_attribute
 from manyhands._internal.torch_compat import FUNCTION_APPLY, FUNCTION_APPLY_OWNER
 
 CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
@@ -43,7 +43,7 @@ class StepFollower(Protocol):
         """Advance the random generator to the state that it would have in plain torch."""
 
 
-class _State(threading.local):
+class _InterceptionState(threading.local):
     #: The follower that is in a step on this thread.
     follower: StepFollower | None = None
     #: What `find_replaced_function` has last searched, and found.
@@ -51,7 +51,7 @@ class _State(threading.local):
     replaced = ""
 
 
-state = _State()
+state = _InterceptionState()
 _lock = threading.RLock()  # the garbage collector may close a follower at any time
 _users: list[object] = []
 _wrappers = contextlib.ExitStack()
@@ -71,7 +71,7 @@ def install() -> contextlib.ExitStack:
         if not _users:
             _wrappers.enter_context(_replace_attribute(Tensor, "backward", _wrap_backward(Tensor.backward)))
             _wrappers.enter_context(_replace_attribute(FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)))
-            _wrappers.enter_context(replaced(torch.random, "default_generator", _WatchedGenerator()))
+            _wrappers.enter_context(patch_attribute(torch.random, "default_generator", _WatchedGenerator()))
         _users.append(token)
     stack = contextlib.ExitStack()
     stack.callback(uninstall)

@@ -13,23 +13,23 @@ from torch import Tensor
 _SEQUENCES = (list, tuple)
 
 
-class Unrecordable(Exception):
+class UnrecordableStep(Exception):
     """Torch has to compute this step; the message completes "since …"."""
 
 
-class Unsupported(Exception):
+class UnsupportedOperator(Exception):
     """Torch has to compute this operator."""
 
 
 @dataclass(eq=False)
-class Buffer:
+class ProgramBuffer:
     """A block of memory. One without a ``storage`` gets its place in the arena."""
 
     size_B: int
     storage: Any = None
     start_B: int = 0
     #: An operand of the first instruction that writes this buffer, which that instruction may overwrite.
-    replaces: Buffer | None = None
+    replaces: ProgramBuffer | None = None
 
 
 class Expression:
@@ -78,7 +78,7 @@ class Formula(Expression):
 class View(Expression):
     """Strides over a buffer, as a tensor has over its storage. The offset and the strides count elements."""
 
-    buffer: Buffer
+    buffer: ProgramBuffer
     offset: int
     shape: tuple[int, ...]
     stride: tuple[int, ...]
@@ -92,14 +92,14 @@ class View(Expression):
         for dim in reversed(order or range(len(shape))):
             stride[dim] = size
             size *= shape[dim]
-        return View(Buffer(size * dtype.itemsize), 0, tuple(shape), tuple(stride), dtype)
+        return View(ProgramBuffer(size * dtype.itemsize), 0, tuple(shape), tuple(stride), dtype)
 
     @staticmethod
-    def of(tensor: Tensor, buffer: Buffer | None = None) -> View:
+    def of(tensor: Tensor, buffer: ProgramBuffer | None = None) -> View:
         """Return the view that ``tensor`` has of ``buffer``, by default of its own storage."""
         if buffer is None:
             storage = tensor.untyped_storage()
-            buffer = Buffer(storage.nbytes(), storage)
+            buffer = ProgramBuffer(storage.nbytes(), storage)
         return View(buffer, int(tensor.storage_offset()), tuple(tensor.shape), tensor.stride(), tensor.dtype)
 
     @property
@@ -155,8 +155,8 @@ class View(Expression):
 class Instruction:
     """One step of a program. A buffer that it only partly writes, or adds to, may be among ``writes`` alone."""
 
-    reads: set[Buffer]
-    writes: set[Buffer]
+    reads: set[ProgramBuffer]
+    writes: set[ProgramBuffer]
 
 
 @dataclass(eq=False)
@@ -184,11 +184,11 @@ class TorchCall(Instruction):
 
 
 @dataclass(eq=False)
-class Pause(Instruction):
+class PauseInstruction(Instruction):
     """The end of a part of the program, at which Python reads values. No instruction moves across it."""
 
 
-def buffers_of(items: Iterable[object]) -> set[Buffer]:
+def get_buffers(items: Iterable[object]) -> set[ProgramBuffer]:
     """Return the buffers of those of ``items`` that are views."""
     return {item.buffer for item in items if isinstance(item, View)}
 
@@ -206,6 +206,6 @@ def flatten(tree: Any) -> list[Any]:
     return leaves
 
 
-def channels_last(ndim: int) -> list[int]:
+def get_channels_last_order(ndim: int) -> list[int]:
     """Return the order of a feature map's dims in which its channels are innermost."""
     return [0, *range(2, ndim), 1]

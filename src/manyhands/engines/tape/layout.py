@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands._internal.torch_compat import operator_name
-from manyhands.engines.tape.ir import Buffer, Instruction, TorchCall, View, flatten
+from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall, View, flatten
 
 #: The layout does not spread through operators that gain nothing by it.
 BARRIERS = frozenset({"bmm", "baddbmm", "softmax", "safe_softmax", "log_softmax"})
@@ -22,14 +22,14 @@ BARRIERS = frozenset({"bmm", "baddbmm", "softmax", "safe_softmax", "log_softmax"
 STRIDE_DEPENDENT = ("as_strided", "mkldnn", "cdist", "scaled_dot_product", "ctc_loss", "fft", "rrelu", "fractional")
 
 
-class Planes(NamedTuple):
+class FeatureMapLayout(NamedTuple):
     """A buffer as ``[images][channels][pixels]``, which is to become ``[images][pixels][channels]``."""
 
     channels: int
     pixels: int
 
     @classmethod
-    def of(cls, view: View, channel_dim: int) -> Planes:
+    def of(cls, view: View, channel_dim: int) -> FeatureMapLayout:
         """Return the division of a buffer that makes this dim of ``view`` innermost."""
         pixels = max(view.stride[channel_dim], 1)
         outer = [stride for size, stride in zip(view.shape, view.stride, strict=True) if size > 1 and stride > pixels]
@@ -59,7 +59,7 @@ class Planes(NamedTuple):
         return (image * self.pixels + pixel) * self.channels + channel
 
 
-def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[Instruction]:
+def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
     """Return recorded ``code`` with channels last in convolutions, and in all that is computed from or for them.
 
     ``kept`` are the buffers that the caller has views of: results and inputs. They keep their layout.
@@ -69,22 +69,22 @@ def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[Buffer]) 
     if not pending:
         return list(code)
     fixed = set(kept).union(*(x.reads | x.writes for x in code if _depends_on_strides(x)))
-    uses: dict[Buffer, list[tuple[TorchCall, View]]] = collections.defaultdict(list)
+    uses: dict[ProgramBuffer, list[tuple[TorchCall, View]]] = collections.defaultdict(list)
     for call in calls:
         for view in _list_views(call):
             uses[view.buffer].append((call, view))
 
-    chosen: dict[Buffer, Planes] = {}
+    chosen: dict[ProgramBuffer, FeatureMapLayout] = {}
     while pending:
         view, channel_dim = pending.popleft()
         buffer = view.buffer
         if buffer in fixed or buffer in chosen or buffer.storage is not None or view.shape[channel_dim] == 1:
             continue
-        planes = Planes.of(view, channel_dim)
+        planes = FeatureMapLayout.of(view, channel_dim)
         moved = [(call, planes.transpose(use) if use.dtype is view.dtype else None) for call, use in uses[buffer]]
         if all(use is not None for _, use in moved):
             chosen[buffer] = planes
-            pending += [found for call, use in moved if use is not None for found in _find_neighbours(call, use)]
+            pending += [found for call, use in moved if use is not None for found in _find_neighbors(call, use)]
     return [_transpose_call(x, chosen) if isinstance(x, TorchCall) else x for x in code]
 
 
@@ -109,7 +109,7 @@ def _find_feature_maps(call: TorchCall) -> list[View]:
     return [view for view in views if view is not None and view.dtype is torch.float32]
 
 
-def _find_neighbours(call: TorchCall, view: View) -> list[tuple[View, int]]:
+def _find_neighbors(call: TorchCall, view: View) -> list[tuple[View, int]]:
     """Return the operands of ``call`` that should have the layout of ``view``, each with its innermost dim."""
     name = operator_name(call.operator).strip("_")
     innermost = [dim for dim, size in enumerate(view.shape) if size > 1 and view.stride[dim] == 1]
@@ -118,7 +118,7 @@ def _find_neighbours(call: TorchCall, view: View) -> list[tuple[View, int]]:
     return [(other, innermost[0]) for other in _list_views(call) if len(other.shape) == len(view.shape)]
 
 
-def _transpose_call(call: TorchCall, chosen: Mapping[Buffer, Planes]) -> TorchCall:
+def _transpose_call(call: TorchCall, chosen: Mapping[ProgramBuffer, FeatureMapLayout]) -> TorchCall:
     def transpose(tree: Any) -> Any:
         if isinstance(tree, list):
             return [transpose(item) for item in tree]

@@ -33,18 +33,18 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.calls import (
     END_OF_STEP,
-    Call,
-    Effect,
-    Form,
-    Nested,
-    Role,
+    CallEffect,
+    NestedArgument,
     Slot,
+    SlotRole,
+    TensorMetadata,
     Transcript,
+    TranscriptCall,
     copy_values_,
+    get_function_name,
     iter_slots,
-    name_of,
 )
-from manyhands.engines.tape.ir import Unrecordable, flatten
+from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.recorder import find_changed_arguments, has_dynamic_shape
 
 GENERATOR = torch.default_generator
@@ -90,14 +90,14 @@ def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Ma
     result = func(*args, **kwargs)
     if torch.equal(before, GENERATOR.get_state()):
         return result, False
-    name = name_of(func)
+    name = get_function_name(func)
     if kwargs.get("inplace") or (name.endswith("_") and ("dropout" in name or "rrelu" in name)):  # once is enough
         return result, False
     GENERATOR.set_state(before)
     return result, True
 
 
-class Log(EagerDispatchMode):
+class CallLog(EagerDispatchMode):
     """The torch calls of one step. As a dispatch mode it sees what each call changes, and operators outside any call.
 
     After a `reason` is set, the step cannot be recorded; torch's results are never affected.
@@ -133,7 +133,7 @@ class Log(EagerDispatchMode):
         """Return the results that are still alive, by slot."""
         slots = self.transcript.slots
         alive = ((number, reference()) for reference, number in self._tensors.values())
-        return {number: x for number, x in alive if x is not None and slots[number].role is Role.RESULT}
+        return {number: x for number, x in alive if x is not None and slots[number].role is SlotRole.RESULT}
 
     @property
     def has_drawn(self) -> bool:
@@ -143,7 +143,7 @@ class Log(EagerDispatchMode):
     def depends_on_step(self, x: Tensor) -> bool:
         """Return whether the values of ``x`` are computed by the step."""
         number = self._find_slot(x)
-        if number is not None and self.transcript.slots[number].role is Role.RESULT:
+        if number is not None and self.transcript.slots[number].role is SlotRole.RESULT:
             return True
         return bool(self._written) and is_plain_input(x) and storage_id(x) in self._written
 
@@ -155,7 +155,7 @@ class Log(EagerDispatchMode):
         """Return whether the step calls `torch.autograd.grad` on parameters."""
         calls = [call for call in self.transcript.calls if call.func is torch.autograd.grad]
         slots = self.transcript.slots
-        return any(slots[n].role is Role.PARAMETER for call in calls for n in iter_slots(call.arguments))
+        return any(slots[n].role is SlotRole.PARAMETER for call in calls for n in iter_slots(call.arguments))
 
     def run_other(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run a call without a tensor of the step. If it draws after the step has, it is logged to keep their order."""
@@ -180,7 +180,7 @@ class Log(EagerDispatchMode):
         try:
             result = func(*args, **kwargs)
         except BaseException:
-            self.reason = self.reason or f"{name_of(func)} has raised an error"
+            self.reason = self.reason or f"{get_function_name(func)} has raised an error"
             raise
         else:
             result = result if replace is None else replace(result)
@@ -199,13 +199,13 @@ class Log(EagerDispatchMode):
                 self._attempt(self._check_unchanged, number)
             for storage in self._checksums:
                 self._attempt(self._check_checksum, storage)
-            self._append(call._replace(effect=Effect.BACKWARD))
+            self._append(call._replace(effect=CallEffect.BACKWARD))
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
         was_in_call, self._is_in_call = self._is_in_call, True
         try:
             return None if self.reason else method(*args)
-        except Unrecordable as error:
+        except UnrecordableStep as error:
             self.reason = str(error)
             return None
         finally:
@@ -213,19 +213,19 @@ class Log(EagerDispatchMode):
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
-    def _begin_call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        name, slots = name_of(func), self.transcript.slots
+    def _begin_call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
+        name, slots = get_function_name(func), self.transcript.slots
         if len(self.transcript.calls) >= MAX_CALLS:
-            raise Unrecordable(f"the step has more than {MAX_CALLS:,} calls")
+            raise UnrecordableStep(f"the step has more than {MAX_CALLS:,} calls")
         if torch.is_autocast_enabled("cpu"):
-            raise Unrecordable("the step uses autocast")
+            raise UnrecordableStep("the step uses autocast")
         if has_saved_tensors_hooks():
-            raise Unrecordable("the step uses activation checkpointing or other hooks for saved tensors")
+            raise UnrecordableStep("the step uses activation checkpointing or other hooks for saved tensors")
         if is_in_transform() or is_in_forward_ad() or is_jit_tracing() or dispatch_mode_count() > 1:
-            raise Unrecordable("the step is traced or transformed")
+            raise UnrecordableStep("the step is traced or transformed")
         is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
         if is_foreign or name in UNSEEN_ACCESSES or name == "__set__":
-            raise Unrecordable(
+            raise UnrecordableStep(
                 "the step sets an attribute of a tensor" if name == "__set__" else f"the step calls {name}"
             )
         for x in flatten([args, *kwargs.values()]) if self._checksums else ():
@@ -233,23 +233,23 @@ class Log(EagerDispatchMode):
                 self._check_checksum(storage_id(x))
         first_slot = len(slots)
         if name in ARITHMETIC and not kwargs and len(args) == 2 and type(args[1]) in NUMBERS and _is_float32(args[0]):
-            arguments = self._encode(args[0], name), self._add_slot(Slot(Role.NUMBER), args[1])
+            arguments = self._encode(args[0], name), self._add_slot(Slot(SlotRole.NUMBER), args[1])
         else:
             arguments = tuple(self._encode(x, name) for x in (*args, *kwargs.values()))  # type: ignore[assignment]
-        return Call(func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot)
+        return TranscriptCall(func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot)
 
-    def _end_call(self, call: Call, arguments: Sequence[Any], result: Any, state_before: Tensor) -> None:
-        name = name_of(call.func)
+    def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any, state_before: Tensor) -> None:
+        name = get_function_name(call.func)
         has_tensors = any(isinstance(x, Tensor) for x in flatten(result))
         if name in READS or (name == "__format__" and not arguments[0].dim()):
             if isinstance(result, np.ndarray):
                 self._exposed.append(alias := arguments[0].detach())
                 self._checksums[storage_id(alias)] = weakref.ref(alias), _compute_checksum(alias)
-            return self._append(call._replace(effect=Effect.READS))
+            return self._append(call._replace(effect=CallEffect.READS))
         if name in DESCRIPTIONS and not has_tensors:
-            return self._append(call._replace(effect=Effect.DESCRIBES, result=self._encode(result, name)))
+            return self._append(call._replace(effect=CallEffect.DESCRIBES, result=self._encode(result, name)))
         if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and self._has_written)):
-            raise Unrecordable(f"the step calls {name}")
+            raise UnrecordableStep(f"the step calls {name}")
         for x in flatten(arguments):
             if isinstance(x, Tensor):
                 self._check_argument(x, name, result)
@@ -258,11 +258,11 @@ class Log(EagerDispatchMode):
             self._check_generator(state_before)
             self.generator_state = state_before if self.generator_state is None else self.generator_state
             self._expected_state = state
-            call = call._replace(effect=Effect.DRAWS)
+            call = call._replace(effect=CallEffect.DRAWS)
         if self._has_selected:
-            if call.effect is Effect.DRAWS or self._has_written:
-                raise Unrecordable(f"the shapes inside {name} depend on values")
-            call = call._replace(effect=Effect.SELECTS)
+            if call.effect is CallEffect.DRAWS or self._has_written:
+                raise UnrecordableStep(f"the shapes inside {name} depend on values")
+            call = call._replace(effect=CallEffect.SELECTS)
         call = call._replace(result=self._encode(result, name, is_result=True))
         for x in flatten(result):
             if isinstance(x, Tensor) and not x.requires_grad and self.depends_on_step(x):
@@ -272,31 +272,31 @@ class Log(EagerDispatchMode):
     def _check_checksum(self, storage: int) -> None:
         reference, checksum = self._checksums[storage]
         if (x := reference()) is not None and _compute_checksum(x) != checksum:
-            raise Unrecordable("NumPy or an extension changes a result of the step")
+            raise UnrecordableStep("NumPy or an extension changes a result of the step")
 
     def _check_argument(self, x: Tensor, name: str, result: Any) -> None:
         number = self._find_slot(x)
         assert number is not None
         slot = self.transcript.slots[number]
         if not x.is_floating_point() and x is not result and x.numel() and storage_id(x) not in self._operands:
-            raise Unrecordable(f"{name} reads sizes from a tensor")
-        if slot.role is Role.PARAMETER and name.endswith("_") and not name.endswith("__") and x is result:
-            raise Unrecordable(f"the step calls {name} on a parameter")
-        if slot.role is Role.INPUT and (form := Form.of(x)) != slot.value:
+            raise UnrecordableStep(f"{name} reads sizes from a tensor")
+        if slot.role is SlotRole.PARAMETER and name.endswith("_") and not name.endswith("__") and x is result:
+            raise UnrecordableStep(f"the step calls {name} on a parameter")
+        if slot.role is SlotRole.INPUT and (form := TensorMetadata.of(x)) != slot.value:
             gains_history = number in self.transcript.written and form[:3] == slot.value[:3] and view_base(x) is None
             if not gains_history:
-                raise Unrecordable(f"{name} changes a tensor from outside the step")
+                raise UnrecordableStep(f"{name} changes a tensor from outside the step")
 
     def _check_generator(self, state: Tensor) -> None:
         if self._expected_state is not None and not torch.equal(state, self._expected_state):
-            raise Unrecordable(FOREIGN_DRAWS)
+            raise UnrecordableStep(FOREIGN_DRAWS)
 
     def _check_unchanged(self, number: int) -> None:
         x, original = self.given[number], self.copies[number]
         if tensor_version(x) != self._versions[number] or not bool(((x == original) | (x != x)).all()):
-            raise Unrecordable("an input is changed in place before backward")
+            raise UnrecordableStep("an input is changed in place before backward")
 
-    def _append(self, call: Call) -> None:
+    def _append(self, call: TranscriptCall) -> None:
         transcript = self.transcript
         new = tuple(map(_describe, transcript.slots[call.first_slot :]))
         transcript.calls.append(call)
@@ -304,14 +304,14 @@ class Log(EagerDispatchMode):
 
     # -- slots -----------------------------------------------------------------------------------------------------
 
-    def _encode(self, x: Any, name: str, *, is_result: bool = False) -> int | Nested:
+    def _encode(self, x: Any, name: str, *, is_result: bool = False) -> int | NestedArgument:
         if isinstance(x, Tensor):
             return self._encode_tensor(x, is_result=is_result)
         if _is_constant(x):
-            return self._add_slot(Slot(Role.CONSTANT, copy.deepcopy(x) if isinstance(x, list | tuple) else x))
+            return self._add_slot(Slot(SlotRole.CONSTANT, copy.deepcopy(x) if isinstance(x, list | tuple) else x))
         if type(x) in (list, tuple) or type(x).__module__ == "torch.return_types":
-            return Nested(type(x), tuple(self._encode(item, name, is_result=is_result) for item in x))
-        raise Unrecordable(f"{name} takes or returns a {type(x).__name__}")
+            return NestedArgument(type(x), tuple(self._encode(item, name, is_result=is_result) for item in x))
+        raise UnrecordableStep(f"{name} takes or returns a {type(x).__name__}")
 
     def _encode_tensor(self, x: Tensor, *, is_result: bool) -> int:
         number = self._find_slot(x)
@@ -320,30 +320,32 @@ class Log(EagerDispatchMode):
                 self._check_unchanged(number)
             return number
         if not is_plain_input(x):
-            raise Unrecordable("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
+            raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
         number = len(self.transcript.slots)
         self._tensors[id(x)] = weakref.ref(x), number
         base = self._find_base(x)
         if is_result:
             base = base or self._add_storage(x, number)
-            return self._add_slot(Slot(Role.RESULT, Form.of(x), base[0], int(x.storage_offset()) - base[1]))
-        if base is not None and self.transcript.slots[base[0]].role is Role.RESULT:
-            raise Unrecordable("a result reaches the step again under another name")
+            return self._add_slot(
+                Slot(SlotRole.RESULT, TensorMetadata.of(x), base[0], int(x.storage_offset()) - base[1])
+            )
+        if base is not None and self.transcript.slots[base[0]].role is SlotRole.RESULT:
+            raise UnrecordableStep("a result reaches the step again under another name")
         if storage_id(x) in self._written:
-            raise Unrecordable("two inputs share memory that the step changes")
+            raise UnrecordableStep("two inputs share memory that the step changes")
         if x.requires_grad and x.dtype not in TRAINED_DTYPES:
-            raise Unrecordable(f"the step trains a tensor of {x.dtype}")
+            raise UnrecordableStep(f"the step trains a tensor of {x.dtype}")
         if base is None:
             self._add_storage(x, number)
         if type(x) is nn.Parameter:
             self._parameter_storages.add(storage_id(x))
-            return self._add_slot(Slot(Role.PARAMETER, x, number), x)
+            return self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
         if is_observed(x):
-            raise Unrecordable("an input has a hook, or retains its gradient")
-        form = Form.of(x)
+            raise UnrecordableStep("an input has a hook, or retains its gradient")
+        form = TensorMetadata.of(x)
         self.copies[number] = copy_values_(form.allocate(), x.detach())
         self._versions[number] = tensor_version(x)
-        return self._add_slot(Slot(Role.INPUT, form, number), x)
+        return self._add_slot(Slot(SlotRole.INPUT, form, number), x)
 
     def _add_slot(self, slot: Slot, given: Any = None) -> int:
         slots = self.transcript.slots
@@ -386,7 +388,7 @@ class Log(EagerDispatchMode):
             self._has_written = True
             self._checksums.pop(storage_id(x), None)
             owners = [n for n, y in self.given.items() if isinstance(y, Tensor) and storage_id(y) == storage_id(x)]
-            if any(self.transcript.slots[number].role is Role.PARAMETER for number in owners):
+            if any(self.transcript.slots[number].role is SlotRole.PARAMETER for number in owners):
                 self.reason = "the step changes a parameter before backward"
             elif owners and self._is_in_call:
                 if len(owners) > 1 or self.transcript.slots[owners[0]].value.requires_grad:
@@ -414,6 +416,6 @@ def _is_constant(x: Any) -> bool:
 
 def _describe(slot: Slot) -> Any:
     """Return what a slot of another transcript has to equal."""
-    if slot.role is Role.PARAMETER:
+    if slot.role is SlotRole.PARAMETER:
         return id(slot.value)
-    return repr(slot.value) if slot.role is Role.CONSTANT else slot
+    return repr(slot.value) if slot.role is SlotRole.CONSTANT else slot

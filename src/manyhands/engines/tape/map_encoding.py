@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from manyhands.engines.tape.ir import Buffer, Kernel, View
+from manyhands.engines.tape.ir import Kernel, ProgramBuffer, View
 from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern
 from manyhands.operators.bindings import library
 
@@ -21,7 +21,7 @@ STEP_WORDS = 2 + MAX_OPERANDS
 #: Registers are a vector apart, to use different sets of the cache. A scalar is as long as a step takes at a time.
 VECTOR_FLOATS = 16
 SCALAR_FLOATS = 4 * VECTOR_FLOATS
-#: The size of ``Partial``.
+#: The size of ``PartialSum``.
 PARTIAL_B = 48
 #: Threads share a map from so many elements times steps on; a step of `SLOW_STEPS` counts several times.
 MIN_PARALLEL_WORK = 24_576
@@ -34,7 +34,7 @@ SLOW_STEPS = frozenset(
 NO_STRIDES = (0,) * MAX_DIMS
 
 
-class Kind(enum.IntEnum):
+class MapSlotKind(enum.IntEnum):
     """Where a slot's values are; see ``program_map.cpp``."""
 
     REGISTER = 0
@@ -46,13 +46,13 @@ class Kind(enum.IntEnum):
     MAXIMUM = 6
 
 
-def encode(instruction: Map, live: Container[Buffer], threads: int) -> Kernel:
+def encode(instruction: Map, live: Container[ProgramBuffer], threads: int) -> Kernel:
     """Return the kernel for a map. Of the buffers that it writes, only the ``live`` ones get their values."""
     return _Encoder(instruction, live).build_kernel(threads)
 
 
 class _Encoder:
-    def __init__(self, instruction: Map, live: Container[Buffer]) -> None:
+    def __init__(self, instruction: Map, live: Container[ProgramBuffer]) -> None:
         self._map = instruction
         self._live = live
         self._starts = tuple(sorted(instruction.starts))
@@ -70,8 +70,8 @@ class _Encoder:
         self._register_floats = 0
         self._free_registers: list[int] = []
         self._registers: dict[object, int] = {}
-        self._reads: set[Buffer] = set()
-        self._writes: set[Buffer] = set()
+        self._reads: set[ProgramBuffer] = set()
+        self._writes: set[ProgramBuffer] = set()
 
     def build_kernel(self, threads: int) -> Kernel:
         reductions = self._add_steps()
@@ -117,7 +117,9 @@ class _Encoder:
         for position, name, target in reductions:
             strides = _compute_strides(target.pattern, self._starts)
             size = 1 + sum([stride * (n - 1) for stride, n in zip(strides, self._shape, strict=True)])
-            self._steps[position] = self._add_slot(target, Kind.SUM if name == "sum" else Kind.MAXIMUM, size)
+            self._steps[position] = self._add_slot(
+                target, MapSlotKind.SUM if name == "sum" else MapSlotKind.MAXIMUM, size
+            )
             self._writes.add(target.buffer)
         return len(reductions)
 
@@ -129,12 +131,12 @@ class _Encoder:
             if self._is_direct(x) or self._is_repeated(x):
                 return False
             self._reads.add(x.buffer)
-            name, strided, tile = "load", self._add_slot(x, Kind.REGISTER, 0), self._find_target(target)
+            name, strided, tile = "load", self._add_slot(x, MapSlotKind.REGISTER, 0), self._find_target(target)
         elif self._is_direct(x) and not self._is_direct(target) and self._last_use[target] == time:
             if target in self._numbers:
                 return False
             self._writes.add(target.buffer)
-            name, strided, tile = "store", self._add_slot(target, Kind.REGISTER, 0), self._find_operand(x)
+            name, strided, tile = "store", self._add_slot(target, MapSlotKind.REGISTER, 0), self._find_operand(x)
         else:
             return False
         self._steps += [load_step_codes()[name], strided, *[tile] * MAX_OPERANDS]
@@ -144,18 +146,18 @@ class _Encoder:
         if x is None:
             return 0
         if not isinstance(x, Access):  # not shared, since 0.0 equals -0.0
-            self._slots.append([Kind.CONSTANT, 0, None, self._reserve(SCALAR_FLOATS), x, *NO_STRIDES])
+            self._slots.append([MapSlotKind.CONSTANT, 0, None, self._reserve(SCALAR_FLOATS), x, *NO_STRIDES])
             return len(self._slots) - 1
         if x in self._numbers:
             return self._numbers[x]
         self._reads.add(x.buffer)
         if self._is_direct(x):
-            return self._add_slot(x, Kind.DIRECT, 0)
+            return self._add_slot(x, MapSlotKind.DIRECT, 0)
         if self._is_repeated(x) and x.pattern[0][1] == 0:
-            return self._add_slot(x, Kind.SCALAR, self._reserve(SCALAR_FLOATS))
+            return self._add_slot(x, MapSlotKind.SCALAR, self._reserve(SCALAR_FLOATS))
         if self._is_repeated(x):
-            return self._add_slot(x, Kind.REPEATED, self._reserve(self._tile_floats))
-        number = self._add_slot(x, Kind.REGISTER, self._allocate(x))
+            return self._add_slot(x, MapSlotKind.REPEATED, self._reserve(self._tile_floats))
+        number = self._add_slot(x, MapSlotKind.REGISTER, self._allocate(x))
         self._steps += [load_step_codes()["load"], number, *[number] * MAX_OPERANDS]
         return number
 
@@ -166,11 +168,11 @@ class _Encoder:
         if x in self._numbers:
             return self._numbers[x]
         if is_live and self._is_direct(x):
-            return self._add_slot(x, Kind.DIRECT, 0)
+            return self._add_slot(x, MapSlotKind.DIRECT, 0)
         if is_live:
-            return self._add_slot(x, Kind.REGISTER, self._allocate(x))
+            return self._add_slot(x, MapSlotKind.REGISTER, self._allocate(x))
         self._numbers[x] = len(self._slots)
-        self._slots.append([Kind.REGISTER, 0, None, self._allocate(x), 1.0, *NO_STRIDES])
+        self._slots.append([MapSlotKind.REGISTER, 0, None, self._allocate(x), 1.0, *NO_STRIDES])
         return self._numbers[x]
 
     def _is_direct(self, x: Access) -> bool:
@@ -183,7 +185,7 @@ class _Encoder:
         row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
         return x not in self._targets and (row_stride if self._tile_rows > 1 else column_stride) == 0
 
-    def _add_slot(self, x: Access, kind: Kind, place: int) -> int:
+    def _add_slot(self, x: Access, kind: MapSlotKind, place: int) -> int:
         memory = View(x.buffer, x.offset, (), (), x.dtype)
         strides = _compute_strides(x.pattern, self._starts)
         self._numbers[x] = len(self._slots)

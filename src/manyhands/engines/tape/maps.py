@@ -14,7 +14,16 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands.engines.tape.ir import Buffer, Formula, Instruction, Kernel, Operand, Unsupported, View, buffers_of
+from manyhands.engines.tape.ir import (
+    Formula,
+    Instruction,
+    Kernel,
+    Operand,
+    ProgramBuffer,
+    UnsupportedOperator,
+    View,
+    get_buffers,
+)
 
 #: Limits of the kernels: the dims that remain after merging, and a map's distinct operands and results.
 MAX_DIMS = 6
@@ -38,7 +47,7 @@ BROADCAST: Pattern = ((1, 0),)
 class Access(NamedTuple):
     """The elements of a buffer in the order of a map's iteration."""
 
-    buffer: Buffer
+    buffer: ProgramBuffer
     offset: int = 0
     pattern: Pattern = DENSE
     dtype: torch.dtype = torch.float32
@@ -93,7 +102,7 @@ class Copy(Instruction):
 def build_assignment(out: View, formula: Operand) -> list[Instruction]:
     """Return the instructions for `Builder.assign`."""
     if not out.size or _may_overlap_itself(out):
-        raise Unsupported
+        raise UnsupportedOperator
     views = _find_views(formula)
     if any(x.buffer is out.buffer and x != out and _may_overlap(x, out) for x in views):
         result = View.new(out.shape, out.order, out.dtype)
@@ -108,7 +117,7 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
         formula = Formula("trunc", formula)
     elif not is_mapped:
         if views:
-            raise Unsupported
+            raise UnsupportedOperator
         return [build_copy(out, _make_scalar(formula, out.dtype))]
     if out.dtype == torch.bool and not _is_truth(formula):
         formula = Formula("ne", formula, 0)
@@ -120,12 +129,12 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
 def build_sum(out: View, formula: Operand, over: View, *, factor: float = 1.0, name: str = "sum") -> list[Instruction]:
     """Return the instructions for `Builder.assign_sum`, times ``factor``. With the name "amax" it is a maximum."""
     if out.dtype != torch.float32 or not over.size or len(out.shape) > len(over.shape):
-        raise Unsupported
+        raise UnsupportedOperator
     out = out.unsqueeze(*range(len(over.shape) - len(out.shape)))
     if out.shape == over.shape:
         return build_assignment(out, formula if factor == 1 else Formula("mul", formula, factor))
     builder = _MapBuilder(over)
-    if not out.is_dense(builder.order) or out.buffer in buffers_of(_find_views(formula)):
+    if not out.is_dense(builder.order) or out.buffer in get_buffers(_find_views(formula)):
         result = View.new(out.shape, builder.order)
         return build_sum(result, formula, over, factor=factor, name=name) + build_assignment(out, result)
     terms = builder.add(formula)
@@ -159,7 +168,7 @@ class _MapBuilder:
 
     def access(self, x: View) -> Access:
         if x.dtype not in OPERAND_DTYPES:
-            raise Unsupported
+            raise UnsupportedOperator
         strides = _broadcast_strides(x, self.space.shape)
         pattern: list[tuple[int, int]] = []
         start = 1
@@ -195,14 +204,14 @@ class _MapBuilder:
                 operands = (*product.operands, other)
                 break
         values = tuple([self.add(operand) for operand in operands])
-        target = target or Access(Buffer(4 * self.size))
+        target = target or Access(ProgramBuffer(4 * self.size))
         self.steps.append(Step(name, target, values))
         return target
 
     def finish(self) -> list[Instruction]:
         instruction = Map.of(self.size, self.steps)
         if len(instruction.starts) > MAX_DIMS or count_slots(instruction.accesses, self.steps) > MAX_SLOTS:
-            raise Unsupported
+            raise UnsupportedOperator
         return [*self._copies, instruction]
 
 
@@ -213,7 +222,7 @@ def count_slots(accesses: Collection[Access], steps: Iterable[Step]) -> int:
 
 def _to_float(number: object) -> float:
     if not isinstance(number, int | float):
-        raise Unsupported
+        raise UnsupportedOperator
     return float(number)
 
 
@@ -237,11 +246,11 @@ def _is_integer_operation(formula: Formula, out: View) -> bool:
 
 def _make_scalar(value: Any, dtype: torch.dtype) -> View:
     if not isinstance(value, int | float):
-        raise Unsupported
+        raise UnsupportedOperator
     try:
         return View.of(torch.full((), value, dtype=dtype, device="cpu"))
     except (RuntimeError, OverflowError):
-        raise Unsupported from None
+        raise UnsupportedOperator from None
 
 
 def _broadcast_strides(x: View, shape: tuple[int, ...]) -> Sequence[int]:
@@ -249,7 +258,7 @@ def _broadcast_strides(x: View, shape: tuple[int, ...]) -> Sequence[int]:
         return x.stride
     missing = len(shape) - len(x.shape)
     if missing < 0 or any(size not in (1, full) for size, full in zip(x.shape, shape[missing:], strict=True)):
-        raise Unsupported
+        raise UnsupportedOperator
     return [0] * missing + [stride * (size > 1) for size, stride in zip(x.shape, x.stride, strict=True)]
 
 
@@ -285,7 +294,7 @@ def _is_transposed(x: View, space: View) -> bool:
 def build_copy(out: View, x: View) -> Copy:
     """Return the copy of a view to one of its dtype that it does not overlap."""
     if out.dtype.itemsize > 8:
-        raise Unsupported
+        raise UnsupportedOperator
     kernel = _build_walk("strided_copy", out.dtype.itemsize, [out, x], out.order)
     return Copy(kernel.reads, kernel.writes, out, x, kernel)
 
@@ -302,10 +311,10 @@ def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[i
         elif out.shape[dim] > 1:
             dims.append((out.shape[dim], strides))
     if len(dims) > MAX_DIMS:
-        raise Unsupported
+        raise UnsupportedOperator
     dims[1:] = sorted(dims[1:], key=lambda dim: dim[1][1] != 1)  # the source's innermost dim becomes the rows
     dims += [(1, [0] * len(views))] * (MAX_DIMS - len(dims))
     words: list[Any] = [option, *(size for size, _ in reversed(dims))]
     for index, view in enumerate(views):
         words += [view, *(strides[index] for _, strides in reversed(dims))]
-    return Kernel(buffers_of(views[1:]), {out.buffer}, name, words, out.size >= MIN_PARALLEL_COPY_ELEMENTS)
+    return Kernel(get_buffers(views[1:]), {out.buffer}, name, words, out.size >= MIN_PARALLEL_COPY_ELEMENTS)

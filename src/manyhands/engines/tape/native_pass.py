@@ -8,17 +8,17 @@ import torch
 from torch import Tensor
 
 from manyhands.engines.tape.gradients import run_torch_backward
-from manyhands.engines.tape.ir import Unrecordable
-from manyhands.engines.tape.replay import Replay
+from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.replay import TapeReplay
 
 
 class NativePass:
     """A step that has come to ``backward()``; its forward pass is computed."""
 
     def __init__(
-        self, replay: Replay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]
+        self, replay: TapeReplay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]
     ) -> None:
-        self._replay: Replay | None = replay
+        self._replay: TapeReplay | None = replay
         self._loss = loss
         self._give_up = give_up
         self._finish = finish
@@ -44,7 +44,7 @@ class NativePass:
         if self._replay is not None:
             try:
                 inputs = self._replay.run_backward(factor)
-            except Unrecordable as error:
+            except UnrecordableStep as error:
                 self.leave_to_torch(str(error))
             else:
                 self._finish()

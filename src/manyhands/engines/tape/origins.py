@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from manyhands._internal.torch_compat import operator_name
-from manyhands.engines.tape.ir import Instruction, TorchCall, View, buffers_of
+from manyhands.engines.tape.ir import Instruction, TorchCall, View, get_buffers
 
 
 def find_last_write(code: Sequence[Instruction], x: View) -> Instruction | None:
@@ -16,7 +16,7 @@ def find_last_write(code: Sequence[Instruction], x: View) -> Instruction | None:
     return next((instruction for instruction in reversed(code) if x.buffer in instruction.writes), None)
 
 
-class Origins:
+class ValueOrigins:
     """The recorded instructions before the one that is being lowered."""
 
     def __init__(self) -> None:
@@ -31,5 +31,5 @@ class Origins:
 
     def are_unchanged(self, views: Iterable[View | None], *, after: Instruction) -> bool:
         """Return whether nothing has written to ``views`` after an instruction."""
-        buffers = buffers_of(views)
+        buffers = get_buffers(views)
         return all(buffers.isdisjoint(later.writes) for later in self.code[self.code.index(after) + 1 :])

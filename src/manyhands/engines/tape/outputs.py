@@ -10,15 +10,15 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import DelayedError, swap_tensors
-from manyhands.engines.tape.calls import Form, Role, Transcript, copy_values_
-from manyhands.engines.tape.ir import Unrecordable
+from manyhands.engines.tape.calls import SlotRole, TensorMetadata, Transcript, copy_values_
+from manyhands.engines.tape.ir import UnrecordableStep
 
 SECOND_BACKWARD = (
     "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
 )
 
 
-class Outputs:
+class RetainedOutputs:
     """The kept results of a transcript, which the program leaves in ``sources``."""
 
     def __init__(self, transcript: Transcript, sources: Mapping[int, Tensor]) -> None:
@@ -27,21 +27,25 @@ class Outputs:
         for number in forms:
             groups[slots[number].base].append(number)
         self._clones: list[tuple[int, Tensor]] = []
-        self._groups: list[tuple[int, list[tuple[int, Form, int, Tensor]]]] = []  # each with its storage's length
-        self._aliases: list[tuple[int, Form, int, int]] = []  # slot, form, base, offset
+        self._groups: list[
+            tuple[int, list[tuple[int, TensorMetadata, int, Tensor]]]
+        ] = []  # each with its storage's length
+        self._aliases: list[tuple[int, TensorMetadata, int, int]] = []  # slot, form, base, offset
         for base, numbers in groups.items():
             if any(forms[n].dtype is not slots[base].value.dtype for n in numbers):
-                raise Unrecordable("the loop keeps a view with another dtype")
-            if slots[base].role is not Role.RESULT:
+                raise UnrecordableStep("the loop keeps a view with another dtype")
+            if slots[base].role is not SlotRole.RESULT:
                 if base in transcript.written and any(forms[n].requires_grad for n in numbers):
-                    raise Unrecordable("the loop keeps a view of an input that the step has changed")
+                    raise UnrecordableStep("the loop keeps a view of an input that the step has changed")
                 self._aliases += [(n, forms[n], base, slots[n].offset) for n in numbers]
             elif len(numbers) == 1 and sources[numbers[0]].clone().stride() == forms[numbers[0]].stride:
                 self._clones.append((numbers[0], sources[numbers[0]]))
             else:
                 start = min(slots[n].offset for n in numbers)
                 members = [(n, forms[n], slots[n].offset - start, sources[n]) for n in numbers]
-                self._groups.append((max(offset + _span(form) for _, form, offset, _ in members), members))
+                self._groups.append(
+                    (max(offset + _count_spanned_elements(form) for _, form, offset, _ in members), members)
+                )
         self._gaining_history = sorted(transcript.gaining_history)
         self._differentiable = [n for n in sources if forms[n].requires_grad]
 
@@ -69,7 +73,7 @@ class Outputs:
             values[number] = x
 
 
-def _span(form: Form) -> int:
+def _count_spanned_elements(form: TensorMetadata) -> int:
     """Return the number of elements from a tensor's first to its last."""
     return (
         0 if 0 in form.shape else 1 + sum((n - 1) * stride for n, stride in zip(form.shape, form.stride, strict=True))

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from manyhands.engines.tape.fusion import fuse_maps, merge_steps
-from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, TorchCall, View
+from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, TorchCall, View
 from manyhands.engines.tape.map_encoding import encode
 from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Copy, Map, Step, build_copy, count_slots
 
@@ -18,13 +18,13 @@ from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Co
 EFFECTS = frozenset({torch.Tag.nondeterministic_seeded, torch.Tag.dynamic_output_shape})
 
 
-def optimize(code: Sequence[Instruction], kept: Collection[Buffer], threads: int) -> list[Instruction]:
+def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
     """Return kernels, torch's calls and pauses that give ``kept`` buffers and those with a storage the same values."""
     code = remove_dead(inline_fills_and_masks(code, kept), kept)
     return encode_maps(fuse_maps(code), kept, threads)
 
 
-def remove_dead(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[Instruction]:
+def remove_dead(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
     """Drop the instructions whose results nobody reads."""
     live = set(kept)
     needed = []
@@ -41,13 +41,13 @@ def _has_effect(instruction: Instruction) -> bool:
     return not instruction.writes or (isinstance(instruction, Kernel) and instruction.draws)
 
 
-def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[Instruction]:
+def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
     """Let maps read a number instead of a buffer that is full of it, and a bool mask instead of its float32 multiple.
 
     Thus dropout's noise never exists in memory, and backward keeps one byte for each element.
     """
-    known: dict[Buffer, Access | float] = {}
-    copies_of: dict[Buffer, list[Buffer]] = collections.defaultdict(list)
+    known: dict[ProgramBuffer, Access | float] = {}
+    copies_of: dict[ProgramBuffer, list[ProgramBuffer]] = collections.defaultdict(list)
     result = []
     for instruction in code:
         if isinstance(instruction, Copy) and isinstance(mask := known.get(instruction.source.buffer), Access):
@@ -83,7 +83,7 @@ def _copy_mask(copy: Copy, mask: Access) -> list[Instruction]:
     return [build_copy(moved, source), Map.of(out.size, [step])]
 
 
-def _inline(step: Step, known: dict[Buffer, Access | float]) -> Step:
+def _inline(step: Step, known: dict[ProgramBuffer, Access | float]) -> Step:
     operands = list(step.operands)
     for index, x in enumerate(operands):
         if isinstance(x, Access) and x.buffer in known and x.dtype == torch.float32:
@@ -116,7 +116,7 @@ def _find_known_value(instruction: Map) -> Access | float | None:
     return x._replace(factor=value) if 0 < right < np.inf else None  # false has to stay +0
 
 
-def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: int) -> list[Instruction]:
+def encode_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
     """Replace each map by its kernel. What no later instruction reads stays in the kernel's registers."""
     read_later = set(kept)
     encoded = []
@@ -135,7 +135,7 @@ def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: 
     return encoded[::-1]
 
 
-def _offer_operands(instruction: Map, results: Collection[Buffer], dying: Collection[Buffer]) -> None:
+def _offer_operands(instruction: Map, results: Collection[ProgramBuffer], dying: Collection[ProgramBuffer]) -> None:
     """Let a map's results take the memory of operands that it has read for the last time, and which are in cache."""
     if not dying:
         return

@@ -15,7 +15,16 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall, Unrecordable, View, flatten
+from manyhands.engines.tape.ir import (
+    Instruction,
+    Kernel,
+    PauseInstruction,
+    ProgramBuffer,
+    TorchCall,
+    UnrecordableStep,
+    View,
+    flatten,
+)
 from manyhands.engines.tape.passes import optimize
 from manyhands.operators.bindings import kernels, library
 
@@ -25,15 +34,15 @@ HEAD_WORDS = 3
 Runnable = Callable[[], None]
 
 
-class Program:
-    """Runs ``code`` on ``threads`` threads, part by part; a `Pause` ends a part. See `Arena.place` for the buffers."""
+class NativeProgram:
+    """Runs ``code`` on ``threads`` threads, part by part; a `PauseInstruction` ends a part. See `Arena.place` for the buffers."""
 
     def __init__(
         self,
         code: Sequence[Instruction],
         arena: Arena,
         *,
-        kept: Collection[Buffer],
+        kept: Collection[ProgramBuffer],
         threads: int,
     ) -> None:
         self.threads = threads
@@ -42,7 +51,7 @@ class Program:
         self.parts: list[list[Runnable]] = [[]]
         for kind, group in itertools.groupby(self.code, type):
             instructions: list[Any] = list(group)
-            if kind is Pause:
+            if kind is PauseInstruction:
                 self.parts += [[] for _ in instructions]
             elif kind is TorchCall:
                 self.parts[-1] += map(_bind_torch_call, instructions)
@@ -74,7 +83,7 @@ def assemble(code: Sequence[Kernel], threads: int) -> Runnable:
     """Return a function that runs these kernels in one call. The caller keeps their buffers alive."""
     words = b"".join(map(_encode, code)) + bytes(8 * HEAD_WORDS)
     threads = threads if any(kernel.is_parallel for kernel in code) else 1
-    run_program = kernels.kernel("mh_run_program", "pip", "i")
+    run_program = kernels.load_kernel("mh_run_program", "pip", "i")
 
     def run(generator: int | None = None) -> None:
         if run_program(words, threads, generator):
@@ -121,7 +130,7 @@ def _bind_torch_call(call: TorchCall) -> Runnable:
         for target, result in zip(targets, flatten(call.operator(*operands, **kwargs)), strict=True):
             if isinstance(target, torch.Tensor):
                 if target.shape != result.shape:
-                    raise Unrecordable(f"the shape of the result of {operator_name(call.operator)} changes")
+                    raise UnrecordableStep(f"the shape of the result of {operator_name(call.operator)} changes")
                 target.copy_(result)
 
     return run

@@ -16,7 +16,16 @@ from manyhands._internal.torch_compat import (
     operator_namespace,
     written_arguments,
 )
-from manyhands.engines.tape.ir import Buffer, Instruction, Pause, TorchCall, Unrecordable, View, buffers_of, flatten
+from manyhands.engines.tape.ir import (
+    Instruction,
+    PauseInstruction,
+    ProgramBuffer,
+    TorchCall,
+    UnrecordableStep,
+    View,
+    flatten,
+    get_buffers,
+)
 
 #: Operators that only allocate.
 ALLOCATIONS = frozenset({"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "empty_permuted"})
@@ -26,30 +35,30 @@ UNDECLARED_VIEWS = frozenset({"unsafe_view", "unsafe_split", "unsafe_split_with_
 RESIZES = frozenset({"resize_", "resize_as_", "set_"})
 
 
-class Recorder(EagerDispatchMode):
+class AtenRecorder(EagerDispatchMode):
     """Notes the operators that run inside it as `code`. `layout.arrange_feature_maps` may then change strides."""
 
     def __init__(self) -> None:
         super().__init__()
         self.code: list[Instruction] = []
         # Weak, so that recording needs no more memory than the step.
-        self._buffers: dict[StorageWeakRef, Buffer] = {}
+        self._buffers: dict[StorageWeakRef, ProgramBuffer] = {}
 
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
         """Return the view that ``x`` is. Its buffer gets a place in the arena if it ``is_new``, else keeps its own."""
         if x.layout is not torch.strided or x.is_nested or not x.is_cpu or x.is_quantized:
-            raise Unrecordable("a tensor is sparse, nested, quantized or not on the CPU")
+            raise UnrecordableStep("a tensor is sparse, nested, quantized or not on the CPU")
         if x.is_conj() or x.is_neg() or is_zero_tensor(x):
-            raise Unrecordable("a tensor is conjugated lazily")
+            raise UnrecordableStep("a tensor is conjugated lazily")
         storage = x.untyped_storage()
         key = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
         if key not in self._buffers:
-            self._buffers[key] = Buffer(storage.nbytes(), None if is_new else storage)
+            self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
         return View.of(x, self._buffers[key])
 
     def pause(self, views: Iterable[View]) -> None:
         """End a part of the program; Python then reads ``views``."""
-        self.code.append(Pause(buffers_of(views), set()))
+        self.code.append(PauseInstruction(get_buffers(views), set()))
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
         if isinstance(tree, list | tuple):
@@ -61,21 +70,21 @@ class Recorder(EagerDispatchMode):
         name = operator_name(func)
         views = self._to_views(args)
         if name in RESIZES:
-            raise Unrecordable(f"the step calls {name}")
+            raise UnrecordableStep(f"the step calls {name}")
         if func.is_view or name.lstrip("_") in UNDECLARED_VIEWS or torch.Tag.inplace_view in func.tags:
             return func(*args, **kwargs)
         _check_operator(func)
         named = {key: self._to_views(value) for key, value in kwargs.items()}
         changed = find_changed_arguments(func, views, named)
-        call = TorchCall(buffers_of(flatten([views, *named.values()])), buffers_of(changed), func, views, named)
+        call = TorchCall(get_buffers(flatten([views, *named.values()])), get_buffers(changed), func, views, named)
         result = func(*args, **kwargs)
         results = flatten(self._to_views(result, is_new=True))
         if any(x is not None and not isinstance(x, View) for x in results):
-            raise Unrecordable(f"{name} returns a Python value")
+            raise UnrecordableStep(f"{name} returns a Python value")
         call.results = [None if x in changed else x for x in results]
-        if buffers_of(call.results) & call.reads:
-            raise Unrecordable(f"{name} returns a view or resizes its argument")
-        call.writes |= buffers_of(call.results)
+        if get_buffers(call.results) & call.reads:
+            raise UnrecordableStep(f"{name} returns a view or resizes its argument")
+        call.writes |= get_buffers(call.results)
         if name not in ALLOCATIONS:
             self.code.append(call)
         return result
@@ -97,6 +106,6 @@ def has_dynamic_shape(func: Any, args: Sequence[Any]) -> bool:
 
 def _check_operator(func: Any) -> None:
     if operator_namespace(func) != "aten":
-        raise Unrecordable(f"{func} is not one of torch's own operators")
+        raise UnrecordableStep(f"{func} is not one of torch's own operators")
     if torch.Tag.data_dependent_output in func.tags:
-        raise Unrecordable("a torch function reads a value of the step into Python or C++")
+        raise UnrecordableStep("a torch function reads a value of the step into Python or C++")

@@ -12,14 +12,14 @@ from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape import rules
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.calls import Effect, Role, Transcript, iter_results, iter_slots
-from manyhands.engines.tape.check import Outcome, differentiate, find_discontinuous, hide_gradient_hooks
-from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript, iter_results, iter_slots
+from manyhands.engines.tape.check import StepResults, differentiate, find_discontinuous, hide_gradient_hooks
+from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.graph import SavedValues, check_graph
-from manyhands.engines.tape.ir import Buffer, TorchCall, Unrecordable, Unsupported, View, buffers_of
+from manyhands.engines.tape.ir import ProgramBuffer, TorchCall, UnrecordableStep, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.layout import arrange_feature_maps
-from manyhands.engines.tape.program import Program
-from manyhands.engines.tape.recorder import Recorder
+from manyhands.engines.tape.program import NativeProgram
+from manyhands.engines.tape.recorder import AtenRecorder
 
 
 class Recording:
@@ -36,14 +36,14 @@ class Recording:
         inputs: Mapping[int, Tensor],
         values: list[Any],
         *,
-        homes: GradientHomes,
+        homes: GradientBuffers,
         arena: Arena,
         keeps_graph: bool,
     ) -> None:
-        recorder = Recorder()
+        recorder = AtenRecorder()
         played = _list_arguments(transcript, inputs)
         trained = {n: x for n, x in played.items() if isinstance(x, Tensor) and x.requires_grad}
-        saved = SavedValues(recorder, {n: inputs[n] for n in transcript.find_slots(Role.NUMBER)}, values)
+        saved = SavedValues(recorder, {n: inputs[n] for n in transcript.find_slots(SlotRole.NUMBER)}, values)
         factor = torch.ones((), dtype=torch.float32, device="cpu")
         with hide_gradient_hooks(trained.values()), saved.hooks(), recorder:
             reads = _play_forward(transcript, played, recorder, saved)
@@ -60,10 +60,10 @@ class Recording:
         #: The loss of the recorded step, if it ``keeps_graph``; its saved values are those of the program's last run.
         self.root = loss if keeps_graph else None
         #: What torch has computed while it was recorded; the first check takes it.
-        self.outcome: Outcome | None = Outcome(
+        self.outcome: StepResults | None = StepResults(
             {n: x.detach() for n, x in kept.items()} | {n: inputs[n].clone() for n in transcript.written}, gradients
         )
-        _check_writes(recorder, buffers_of(recorder.view_of(inputs[n]) for n in transcript.written))
+        _check_writes(recorder, get_buffers(recorder.view_of(inputs[n]) for n in transcript.written))
         outputs = {n: recorder.view_of(x) for n, x in results.items()}
         sources = {n: recorder.view_of(x) for n, x in gradients.items()}
         jumps = find_discontinuous(recorder.code)
@@ -73,10 +73,12 @@ class Recording:
         #: Where the program writes the gradient of each slot.
         self.gradients = {n: homes.find(trained[n]) for n in sources}
         builder = Builder(torch.get_num_threads())
-        rules.lower(arrange_feature_maps(recorder.code, buffers_of([*outputs.values(), *sources.values()])), builder)
+        rules.lower(arrange_feature_maps(recorder.code, get_buffers([*outputs.values(), *sources.values()])), builder)
         for number, view in sources.items():
-            _send_home(builder, view, View.of(self.gradients[number]), may_move=view.buffer not in forward_buffers)
-        self.program = Program(builder.code, arena, kept=buffers_of(outputs.values()), threads=builder.threads)
+            _write_to_gradient_buffer(
+                builder, view, View.of(self.gradients[number]), may_move=view.buffer not in forward_buffers
+            )
+        self.program = NativeProgram(builder.code, arena, kept=get_buffers(outputs.values()), threads=builder.threads)
         #: The program's values of the kept slots, and of the arguments of each read.
         self.outputs = {n: view.to_tensor() for n, view in outputs.items()}
         if self.root is not None and transcript.loss in self.outputs:
@@ -87,7 +89,7 @@ class Recording:
 
 def _list_arguments(transcript: Transcript, inputs: Mapping[int, Tensor]) -> dict[int, Any]:
     """Return the values of all slots but the results."""
-    values = {n: x.value for n, x in enumerate(transcript.slots) if x.role in (Role.CONSTANT, Role.PARAMETER)}
+    values = {n: x.value for n, x in enumerate(transcript.slots) if x.role in (SlotRole.CONSTANT, SlotRole.PARAMETER)}
     for number, x in inputs.items():
         form = transcript.slots[number].value
         values[number] = x.detach().requires_grad_(form is not None and form.requires_grad)
@@ -95,19 +97,19 @@ def _list_arguments(transcript: Transcript, inputs: Mapping[int, Tensor]) -> dic
 
 
 def _play_forward(
-    transcript: Transcript, values: dict[int, Any], recorder: Recorder, saved: SavedValues
+    transcript: Transcript, values: dict[int, Any], recorder: AtenRecorder, saved: SavedValues
 ) -> list[dict[int, View]]:
     """Play the calls; return the tensors of each read."""
     reads = []
     for call in transcript.iter_calls(values):
-        saved.is_drawing = call.effect is Effect.DRAWS
-        if call.effect is Effect.READS:
+        saved.is_drawing = call.effect is CallEffect.DRAWS
+        if call.effect is CallEffect.READS:
             numbers = [n for n in iter_slots(call.arguments) if isinstance(values[n], Tensor)]
             reads.append({n: recorder.view_of(values[n]) for n in numbers})
             recorder.pause(reads[-1].values())
         else:
             values.update(iter_results(call.result, call.play(values)))
-        if call.effect is Effect.SELECTS:
+        if call.effect is CallEffect.SELECTS:
             reads.append({})
             recorder.pause(())
     return reads
@@ -115,16 +117,16 @@ def _play_forward(
 
 def _is_alias(transcript: Transcript, number: int) -> bool:
     """Return whether a result is a view of a parameter or an input."""
-    return transcript.slots[transcript.slots[number].base].role is not Role.RESULT
+    return transcript.slots[transcript.slots[number].base].role is not SlotRole.RESULT
 
 
-def _check_writes(recorder: Recorder, allowed: set[Buffer]) -> None:
+def _check_writes(recorder: AtenRecorder, allowed: set[ProgramBuffer]) -> None:
     for call in recorder.code:
         if isinstance(call, TorchCall) and any(b.storage is not None and b not in allowed for b in call.writes):
-            raise Unrecordable(f"{operator_name(call.operator)} changes a constant or a parameter")
+            raise UnrecordableStep(f"{operator_name(call.operator)} changes a constant or a parameter")
 
 
-def _send_home(builder: Builder, gradient: View, home: View, *, may_move: bool) -> None:
+def _write_to_gradient_buffer(builder: Builder, gradient: View, home: View, *, may_move: bool) -> None:
     """Make the program compute a gradient directly in its buffer if the layouts match; otherwise copy it there."""
     buffer = gradient.buffer
     fits = (
@@ -136,6 +138,6 @@ def _send_home(builder: Builder, gradient: View, home: View, *, may_move: bool) 
     elif home.size:
         try:
             builder.assign(home, gradient)
-        except Unsupported:
+        except UnsupportedOperator:
             copy = torch.ops.aten.copy_.default
             builder.code.append(TorchCall({buffer}, {home.buffer}, copy, [home, gradient], {}, [None]))

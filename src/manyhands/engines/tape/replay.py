@@ -12,10 +12,10 @@ from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.engines.tape import check
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.calls import Role
-from manyhands.engines.tape.gradients import Delivery, GradientHomes
-from manyhands.engines.tape.ir import Unrecordable
-from manyhands.engines.tape.outputs import Outputs
+from manyhands.engines.tape.calls import SlotRole
+from manyhands.engines.tape.gradients import GradientBuffers, GradientDelivery
+from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.outputs import RetainedOutputs
 from manyhands.engines.tape.recording import Recording
 from manyhands.engines.tape.tape import Tape
 
@@ -27,10 +27,10 @@ MIN_TIMED_USES = 16
 MAX_IDLE_ARENA_B = 16 * 2**20
 
 
-class Replay:
-    """A tape with its program. Raises `Unrecordable`; the tape can then still recover."""
+class TapeReplay:
+    """A tape with its program. Raises `UnrecordableStep`; the tape can then still recover."""
 
-    def __init__(self, tape: Tape, homes: GradientHomes, arena: Arena, *, keeps_graph: bool) -> None:
+    def __init__(self, tape: Tape, homes: GradientBuffers, arena: Arena, *, keeps_graph: bool) -> None:
         self.tape = tape
         self.uses = 0
         #: The number of the follower's last native step that it has computed.
@@ -42,21 +42,21 @@ class Replay:
         self.flaw = ""
         transcript = tape.transcript
         self._arena = arena
-        self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(Role.INPUT))
+        self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
         self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
         if self._has_history and (keeps_graph or self._differentiates):
-            raise LateStart("a tensor with gradients is computed before the model is called")
+            raise RecordingStartedLate("a tensor with gradients is computed before the model is called")
         arena.release()
         self.recording = self._record(homes, keeps_graph)
         tape.attach(self.recording)
-        self.delivery = Delivery(homes, self.recording.gradients, tape.values)
-        self._outputs = Outputs(transcript, self.recording.outputs)
+        self.delivery = GradientDelivery(homes, self.recording.gradients, tape.values)
+        self._outputs = RetainedOutputs(transcript, self.recording.outputs)
         self._next_check = 1
         self._disagreements = 0
         self._forward_s = 0.0
         self._native_s = self._torch_s = math.inf  # the shortest times so far
 
-    def _record(self, homes: GradientHomes, keeps_graph: bool) -> Recording:
+    def _record(self, homes: GradientBuffers, keeps_graph: bool) -> Recording:
         tape = self.tape
         tape.rewind_program()
         try:
@@ -64,15 +64,15 @@ class Replay:
                 tape.transcript, tape.inputs, tape.values, homes=homes, arena=self._arena, keeps_graph=keeps_graph
             )
         except (RuntimeError, TypeError, ValueError) as error:
-            raise Unrecordable(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+            raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
         finally:
             tape.rewind_program()
         assert recording.outcome is not None
-        logged = check.Outcome({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
-        recorded = check.Outcome(recording.outcome.values, {})
+        logged = check.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
+        recorded = check.StepResults(recording.outcome.values, {})
         tape.logged_values = {}
         if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
-            raise Unrecordable("its calls compute something else when they are played again")
+            raise UnrecordableStep("its calls compute something else when they are played again")
         return recording
 
     def is_current(self) -> bool:
@@ -92,15 +92,15 @@ class Replay:
     def run_forward(self) -> None:
         """Run all that precedes backward."""
         if self.recording.program.arena_B > MAX_IDLE_ARENA_B and not self.uses:
-            process_memory.give_back()
+            process_memory.trim_heap()
         began = clock()
         self.tape.run_parts(len(self.recording.program.parts) - 1)
         self._forward_s = clock() - began
 
     def run_backward(self, factor: float) -> dict[int, Tensor]:
-        """Compute the gradients of ``factor`` times the loss; return the inputs for `Delivery.deliver`.
+        """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
 
-        If this raises `Unrecordable`, the tape can still recover.
+        If this raises `UnrecordableStep`, the tape can still recover.
         """
         recording, tape = self.recording, self.tape
         is_checked = self.uses + 1 >= self._next_check and factor != 0
@@ -114,7 +114,7 @@ class Replay:
                 self._compare(expected)
         except Exception as error:
             self.delivery.restore_earlier()
-            raise Unrecordable(str(error)) from error
+            raise UnrecordableStep(str(error)) from error
         if expected is None:
             self._native_s = min(self._native_s, self._forward_s + clock() - began)
         self.uses += 1
@@ -125,36 +125,36 @@ class Replay:
         tape.reset()
         return inputs
 
-    def _compute_by_torch(self, factor: float) -> check.Outcome:
+    def _compute_by_torch(self, factor: float) -> check.StepResults:
         tape, recorded = self.tape, self.recording.outcome
         self.recording.outcome = None
         if recorded is not None and not self.uses:
             gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
-            return check.Outcome(recorded.values, gradients)
+            return check.StepResults(recorded.values, gradients)
         is_large = self.recording.program.arena_B > MAX_IDLE_ARENA_B
         if is_large:
             self._arena.release()
         tape.rewind_program()
         given = {
-            n: x if tape.transcript.slots[n].role is Role.INPUT else tape.values[n] for n, x in tape.inputs.items()
+            n: x if tape.transcript.slots[n].role is SlotRole.INPUT else tape.values[n] for n, x in tape.inputs.items()
         }
         began = clock()
         try:
             outcome = check.compute_by_torch(tape.transcript, given, factor)
         except Exception as error:
-            raise Unrecordable(str(error)) from error
+            raise UnrecordableStep(str(error)) from error
         finally:
             self._torch_s = min(self._torch_s, clock() - began)
             tape.rewind_program()
         if is_large:
-            process_memory.give_back()
+            process_memory.trim_heap()
         return outcome
 
-    def _compare(self, expected: check.Outcome) -> None:
+    def _compare(self, expected: check.StepResults) -> None:
         recording = self.recording
         values = recording.outputs | {number: self.tape.inputs[number] for number in self.tape.transcript.written}
         difference = check.describe_difference(
-            check.Outcome(values, recording.gradients),
+            check.StepResults(values, recording.gradients),
             expected,
             rough_values=recording.rough_values,
             rough_gradients=recording.rough_gradients,
@@ -163,12 +163,12 @@ class Replay:
             self._disagreements += 1
             if self._disagreements >= MAX_DISAGREEMENTS:
                 self.flaw = difference
-            raise Unrecordable(difference)
+            raise UnrecordableStep(difference)
         self._disagreements = 0
         self._next_check = 2 * (self.uses + 1)
         if self.uses + 1 >= MIN_TIMED_USES and self._torch_s < self._native_s < math.inf:
             self.flaw = "its program is not faster"
 
 
-class LateStart(Unrecordable):
+class RecordingStartedLate(UnrecordableStep):
     """The step could be recorded if it were followed from an earlier point."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import Transcript
-from manyhands.engines.tape.gradients import GradientHomes
-from manyhands.engines.tape.replay import Replay
+from manyhands.engines.tape.gradients import GradientBuffers
+from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.tape import Tape
 
 #: How many kinds of step are recorded at first sight; further ones once they have occurred `MIN_SIGHTINGS` times.
@@ -34,10 +34,10 @@ MAX_REMEMBERED = 4096
 
 
 @dataclass
-class Start:
+class StepStartRecord:
     """What is known of the steps that begin with the same call."""
 
-    replays: list[Replay] = field(default_factory=list)  # the last used one first
+    replays: list[TapeReplay] = field(default_factory=list)  # the last used one first
     sightings: int = 0
     #: Grows with each step that was logged or followed in vain, and shrinks with each native one.
     debt: float = 0.0
@@ -47,7 +47,7 @@ class Start:
 
 
 @dataclass
-class Statistics:
+class ReplayStatistics:
     """How the backward passes so far were computed."""
 
     native_steps: int = 0
@@ -65,33 +65,33 @@ class Statistics:
 class ProgramStore:
     """The programs, by the first call of their steps. See `Recording` for ``keeps_graph``."""
 
-    def __init__(self, homes: GradientHomes, *, keeps_graph: bool) -> None:
-        self.statistics = Statistics()
+    def __init__(self, homes: GradientBuffers, *, keeps_graph: bool) -> None:
+        self.statistics = ReplayStatistics()
         self._homes = homes
         self._keeps_graph = keeps_graph
         self._arena = Arena()
-        self._starts: dict[Hashable, Start] = {}
+        self._starts: dict[Hashable, StepStartRecord] = {}
         self._sightings: collections.Counter[int] = collections.Counter()
 
-    def find_start(self, key: Hashable) -> Start:
+    def find_start(self, key: Hashable) -> StepStartRecord:
         """Count a step with this first call. The programs of the result are valid."""
         start = self._starts.get(key)
         if start is None:
             if len(self._starts) > MAX_REMEMBERED:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
-            start = self._starts[key] = Start()
+            start = self._starts[key] = StepStartRecord()
         start.sightings += 1
         if start.replays and not start.replays[0].is_current():
             start.debt += 1
             self.clear()
         return start
 
-    def is_worth_logging(self, start: Start) -> bool:
+    def is_worth_logging(self, start: StepStartRecord) -> bool:
         """Return whether to log a step for which there is no program."""
         is_early = self.statistics.recordings < FREE_RECORDINGS and len(self._starts) <= FREE_RECORDINGS
         return is_early or start.sightings >= MIN_SIGHTINGS
 
-    def is_worth_recording(self, start: Start, transcript: Transcript) -> bool:
+    def is_worth_recording(self, start: StepStartRecord, transcript: Transcript) -> bool:
         """Count a logged step; return whether to make a program of it."""
         if len(self._sightings) > MAX_REMEMBERED:
             self._sightings.clear()
@@ -107,8 +107,8 @@ class ProgramStore:
             start.debt += 1  # not just shapes vary, but the calls, as with the length of an episode
         return False
 
-    def record(self, start: Start, tape: Tape) -> Replay:
-        """Make and keep the program of a tape. Raises `Unrecordable`."""
+    def record(self, start: StepStartRecord, tape: Tape) -> TapeReplay:
+        """Make and keep the program of a tape. Raises `UnrecordableStep`."""
         for old in [replay for replay in start.replays if replay.tape.transcript.keys == tape.transcript.keys]:
             tape.transcript.kept |= old.tape.transcript.kept  # the loop keeps other results now
             start.replays.remove(old)
@@ -116,7 +116,7 @@ class ProgramStore:
         self._make_room()
         statistics = self.statistics
         statistics.recordings += 1
-        replay = Replay(tape, self._homes, self._arena, keeps_graph=self._keeps_graph)
+        replay = TapeReplay(tape, self._homes, self._arena, keeps_graph=self._keeps_graph)
         start.replays.insert(0, replay)
         statistics.programs += 1
         statistics.operators += replay.recording.operator_count
@@ -132,7 +132,7 @@ class ProgramStore:
             start.replays.remove(replay)
             start.sightings = 0
 
-    def count_native_step(self, start: Start, replay: Replay) -> None:
+    def count_native_step(self, start: StepStartRecord, replay: TapeReplay) -> None:
         """Note that ``replay`` has computed a step."""
         self.statistics.native_steps += 1
         self.statistics.checks += replay.was_checked
@@ -140,7 +140,7 @@ class ProgramStore:
         if start.debt and replay.uses > 1:
             start.debt = max(start.debt - 1, 0.0)
 
-    def count_torch_step(self, start: Start | None, reason: str) -> None:
+    def count_torch_step(self, start: StepStartRecord | None, reason: str) -> None:
         """Note that torch has computed a step."""
         self.statistics.torch_steps[reason] += 1
         if start is not None and start.skips:
@@ -151,7 +151,7 @@ class ProgramStore:
             if start.debt > MAX_DEBT:
                 start.skips = int(min(2 ** (start.debt - MAX_DEBT), MAX_SKIPPED_STEPS))
 
-    def drop(self, start: Start, replay: Replay) -> None:
+    def drop(self, start: StepStartRecord, replay: TapeReplay) -> None:
         """Give up a program that has a flaw, and leave such steps to torch for a long time."""
         if replay in start.replays:
             start.replays.remove(replay)

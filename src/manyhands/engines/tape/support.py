@@ -13,14 +13,14 @@ from manyhands.operators.bindings import library
 
 #: The releases of torch with which the engine's tests have passed.
 TESTED_VERSIONS = frozenset({"2.13", "2.14"})
-STEPS = 6
+TRIAL_STEPS = 6
 
 
 @functools.cache
 def find_obstacle() -> str:
     """Return why no step can be recorded in this process, or an empty string."""
     if library.load() is None:
-        return f"there is no native library: {library.missing()}"
+        return f"there is no native library: {library.explain_missing()}"
     if ".".join(torch.__version__.split(".")[:2]) in TESTED_VERSIONS:
         return ""
     try:
@@ -39,7 +39,7 @@ def run_trial() -> str:
             actual = _train(follower)
         finally:
             follower.close()
-    if follower.statistics.native_steps != STEPS - 1:
+    if follower.statistics.native_steps != TRIAL_STEPS - 1:
         return ", ".join(follower.statistics.torch_steps) or "a custom function went unseen"
     is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(actual, expected, strict=True))
     return "" if is_same else "it learns something else than torch"
@@ -61,7 +61,7 @@ def _train(follower: Follower | None) -> list[Tensor]:
     layers = nn.Linear(6, 9, bias=False), nn.BatchNorm1d(9), nn.Tanh(), nn.Dropout(0.25), nn.Linear(9, 3)
     model = nn.Sequential(*layers).float()
     kept = []
-    for step in range(STEPS):
+    for step in range(TRIAL_STEPS):
         x, target = torch.randn(8, 6, dtype=torch.float32), torch.randint(3, (8,))
         if follower is not None:
             follower.begin()

@@ -30,26 +30,26 @@ from manyhands._internal.torch_compat import (
     without_modes,
 )
 from manyhands.engines.tape.calls import (
-    Call,
-    Effect,
-    Form,
-    Nested,
-    Role,
+    CallEffect,
+    NestedArgument,
+    SlotRole,
+    TensorMetadata,
+    TranscriptCall,
     copy_values_,
-    fill,
+    fill_slots,
     is_same_constant,
     iter_results,
     iter_slots,
 )
-from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import FOREIGN_DRAWS, GENERATOR, NUMBERS, Log, is_observed
+from manyhands.engines.tape.ir import UnrecordableStep, flatten
+from manyhands.engines.tape.log import FOREIGN_DRAWS, GENERATOR, NUMBERS, CallLog, is_observed
 from manyhands.engines.tape.recording import Recording
 
 #: The result of a call that is not the tape's next.
 MISS = object()
 #: The value of an input that no call of this step has got yet.
 _UNBOUND = object()
-_READS, _SELECTS, _DRAWS = Effect.READS, Effect.SELECTS, Effect.DRAWS
+_READS, _SELECTS, _DRAWS = CallEffect.READS, CallEffect.SELECTS, CallEffect.DRAWS
 _requires_grad = operator.attrgetter("requires_grad")
 
 
@@ -58,18 +58,18 @@ class Tape:
 
     recording: Recording
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: CallLog) -> None:
         self.transcript = transcript = log.transcript
         slots = transcript.slots
         #: The present value of each slot, and a last one that equals no argument.
-        self.values: list[Any] = [slot.value if slot.role is Role.CONSTANT else None for slot in slots] + [_UNBOUND]
+        self.values: list[Any] = [slot.value if slot.role is SlotRole.CONSTANT else None for slot in slots] + [_UNBOUND]
         #: For each call: function, keywords, gradient mode, the arguments' number and getter, and a plain result.
         self.expected = [self._plan(call) for call in transcript.calls]
         self.position = len(transcript.calls)
         #: The tensors from which the program reads inputs and numbers.
         self.inputs = dict(log.copies)
         self._numbers: dict[int, Any] = {}
-        for number in transcript.find_slots(Role.NUMBER):
+        for number in transcript.find_slots(SlotRole.NUMBER):
             self.inputs[number] = torch.tensor(log.given[number], dtype=torch.float32, device="cpu")
             self._numbers[number] = self.inputs[number].numpy()
         for number, x in log.given.items():
@@ -87,7 +87,7 @@ class Tape:
         self.stale_storages = {storage_id(self.values[number]) for number in transcript.written}
         #: What torch has computed for the kept slots; the first check takes it.
         self.logged_values = self._replace_results(log)
-        self._parameters = [slots[number].value for number in transcript.find_slots(Role.PARAMETER)]
+        self._parameters = [slots[number].value for number in transcript.find_slots(SlotRole.PARAMETER)]
         self._aliases = [parameter.detach() for parameter in self._parameters]
         self.parameter_storages = frozenset(map(storage_id, self._parameters))
         self._addresses = list(map(Tensor.data_ptr, self._parameters))
@@ -95,13 +95,15 @@ class Tape:
         self._first_state = log.generator_state  # before the step's first draw
         self._last_state = None if self._first_state is None else GENERATOR.get_state()
         self._parts_run = 0
-        self._reads = sum(call.effect in (Effect.READS, Effect.SELECTS) for call in transcript.calls)
+        self._reads = sum(call.effect in (CallEffect.READS, CallEffect.SELECTS) for call in transcript.calls)
         self._get_hidden: Callable[[Sequence[Any]], Sequence[Any]] = tuple
         self._references = 0
 
-    def _plan(self, call: Call) -> tuple[Any, ...]:
-        indices = [-1 if isinstance(argument, Nested) else argument for argument in call.arguments]
-        is_plain = call.effect in (Effect.COMPUTES, Effect.DESCRIBES) and not isinstance(call.result, Nested)
+    def _plan(self, call: TranscriptCall) -> tuple[Any, ...]:
+        indices = [-1 if isinstance(argument, NestedArgument) else argument for argument in call.arguments]
+        is_plain = call.effect in (CallEffect.COMPUTES, CallEffect.DESCRIBES) and not isinstance(
+            call.result, NestedArgument
+        )
         return (
             call.func,
             call.keywords,
@@ -111,16 +113,16 @@ class Tape:
             call.result if is_plain else None,
         )
 
-    def _replace_results(self, log: Log) -> dict[int, Tensor]:
+    def _replace_results(self, log: CallLog) -> dict[int, Tensor]:
         """Turn the logged results into placeholders, which frees their graph; find those that Python still holds."""
         alive, forms, logged = {}, {}, {}
         for number, x in log.find_results().items():
-            forms[number] = Form.of(x)
+            forms[number] = TensorMetadata.of(x)
             logged[number] = x.detach()
             swap_tensors(x, _make_placeholder(forms[number]))
             alive[number] = weakref.ref(x)
             del x
-        for number in self.transcript.find_slots(Role.RESULT):
+        for number in self.transcript.find_slots(SlotRole.RESULT):
             held = alive[number]() if number in alive else None
             if held is not None:
                 self.transcript.kept[number] = forms[number]
@@ -130,7 +132,9 @@ class Tape:
     def attach(self, recording: Recording) -> None:
         """Use this program from now on."""
         self.recording = recording
-        hidden = [number for number in self.transcript.find_slots(Role.RESULT) if number not in self.transcript.kept]
+        hidden = [
+            number for number in self.transcript.find_slots(SlotRole.RESULT) if number not in self.transcript.kept
+        ]
         self._get_hidden = _get_items(hidden)
         self._references = self._count_references()
 
@@ -173,10 +177,10 @@ class Tape:
             if self._first_state is None:
                 self._first_state = self._last_state = GENERATOR.get_state()
         self.position += 1
-        return values[result] if type(result) is int else fill(result, values)
+        return values[result] if type(result) is int else fill_slots(result, values)
 
     def match(
-        self, call: Call, values: Sequence[Any], args: Sequence[Any], kwargs: Mapping[str, Any] | None
+        self, call: TranscriptCall, values: Sequence[Any], args: Sequence[Any], kwargs: Mapping[str, Any] | None
     ) -> dict[int, Any] | None:
         """Return the new inputs and numbers if ``call`` gets these arguments, otherwise None."""
         if call.has_grad is not torch.is_grad_enabled() or (is_any_autocast_enabled() and is_autocast_enabled("cpu")):
@@ -239,7 +243,7 @@ class Tape:
         if number in self.transcript.written:
             self.stale_storages.add(storage_id(x))
 
-    def _read(self, call: Call) -> Any:
+    def _read(self, call: TranscriptCall) -> Any:
         self.run_parts(self._reads + 1)
         tensors = self.recording.reads[self._reads]
         self._reads += 1
@@ -275,11 +279,11 @@ class Tape:
         other.rewind_program()
         count = self.transcript.calls[other.position].first_slot
         for number, slot in enumerate(self.transcript.slots[:count]):
-            if slot.role is Role.RESULT:
+            if slot.role is SlotRole.RESULT:
                 self.values[number], other.values[number] = other.values[number], self.values[number]
-            elif slot.role is Role.NUMBER:
+            elif slot.role is SlotRole.NUMBER:
                 self._bind(number, other.values[number])
-            elif slot.role is Role.INPUT:
+            elif slot.role is SlotRole.INPUT:
                 self._bind(number, other.values[number])
                 copy_values_(self.inputs[number], other.inputs[number])
                 self._versions[number] = other._versions[number]
@@ -308,7 +312,7 @@ class Tape:
 
     def _check_generator(self) -> None:
         if self.is_generator_changed():
-            raise Unrecordable(FOREIGN_DRAWS)
+            raise UnrecordableStep(FOREIGN_DRAWS)
 
     def rewind_program(self) -> None:
         """Bring the changed inputs and the generator back to where the step has begun."""
@@ -325,7 +329,7 @@ class Tape:
             # Not a new version: BatchNorm makes none, and an earlier graph may have saved its statistics.
             copy_values_(self.values[number].data, self.inputs[number])
 
-    def recover(self, *, logs: bool) -> Log | None:
+    def recover(self, *, logs: bool) -> CallLog | None:
         """Let torch compute the calls so far, and end the step on this tape. Return their log if asked."""
         is_enclosed = (
             dispatch_mode_count()
@@ -338,7 +342,7 @@ class Tape:
                 return self._recover(logs=False)
         return self._recover(logs=logs)
 
-    def _recover(self, *, logs: bool) -> Log | None:
+    def _recover(self, *, logs: bool) -> CallLog | None:
         state = GENERATOR.get_state()
         is_foreign_state = self.is_generator_changed()
         self.rewind_program()
@@ -346,14 +350,14 @@ class Tape:
         for number in self._versions.keys() - self.transcript.written:
             if not values[number].requires_grad and not torch.equal(values[number], self.inputs[number]):
                 values[number] = self.inputs[number].clone()  # the loop has changed it meanwhile
-        log = Log() if logs else None
+        log = CallLog() if logs else None
         try:
             for call in self.transcript.calls[: self.position]:
                 replace = functools.partial(self._adopt_results, call, values)
-                if log is not None and call.effect is not Effect.BACKWARD:
+                if log is not None and call.effect is not CallEffect.BACKWARD:
                     with torch.set_grad_enabled(call.has_grad):
                         log.run(call.func, *call.bind(values), replace)
-                elif call.effect in (Effect.COMPUTES, Effect.DRAWS, Effect.SELECTS):
+                elif call.effect in (CallEffect.COMPUTES, CallEffect.DRAWS, CallEffect.SELECTS):
                     replace(call.play(values))
         except BaseException:
             if log is not None:
@@ -366,21 +370,21 @@ class Tape:
                 GENERATOR.set_state(state)
         return log
 
-    def _adopt_results(self, call: Call, values: list[Any], result: Any) -> Any:
-        if call.effect is Effect.READS:
+    def _adopt_results(self, call: TranscriptCall, values: list[Any], result: Any) -> Any:
+        if call.effect is CallEffect.READS:
             return result
         for number, x in iter_results(call.result, result):
             if values[number].is_meta:
                 is_given = any(x is argument for argument in flatten(call.bind(values)[0]))
                 self.values[number] = x.view_as(x) if is_given else x
                 swap_tensors(values[number], self.values[number])
-        return fill(call.result, values)
+        return fill_slots(call.result, values)
 
     def _renew_placeholders(self, values: Sequence[Any]) -> None:
         """After an error, give up the placeholders that have got no value; the loop may still hold them."""
         stop = self.transcript.calls[min(self.position, len(self.transcript.calls) - 1)].first_slot
         for number, slot in enumerate(self.transcript.slots[:stop]):
-            if slot.role is Role.RESULT and self.values[number] is values[number]:
+            if slot.role is SlotRole.RESULT and self.values[number] is values[number]:
                 self.values[number] = _make_placeholder(slot.value)
 
     def reset(self) -> None:
@@ -393,7 +397,7 @@ class Tape:
         self._first_state = self._last_state = None
 
 
-def _make_placeholder(form: Form) -> Tensor:
+def _make_placeholder(form: TensorMetadata) -> Tensor:
     return form.allocate("meta").requires_grad_(form.requires_grad)
 
 

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
 
 
+@keep_old_names(
+    joins_gradients="aggregates_gradients",
+    plain_alone="single_worker_matches_optimizer",
+    sends_at_most="traffic_is_upper_bound",
+    weighs_shares="supports_uneven_shares",
+)
 class Guarantees(CommunicationPattern):
     """By default one worker equals plain PyTorch, runs are reproducible, and the declared traffic is exact."""
 
@@ -24,14 +31,14 @@ class Guarantees(CommunicationPattern):
         return "own"
 
     @property
-    def plain_alone(self) -> bool:
+    def single_worker_matches_optimizer(self) -> bool:
         """Whether a single worker does exactly what the user's optimizer does; false if a second rule follows it."""
         return True
 
     @property
     def deterministic(self) -> bool:
         """Whether task and plan determine the result: there are no races, and a resume is exact bit for bit."""
-        return self._partners_are(Partners.ALL, Partners.NEIGHBOURS, Partners.STAGES)
+        return self._communicates_with(Partners.ALL, Partners.NEIGHBOURS, Partners.STAGES)
 
     @property
     def averages_gradients(self) -> bool:
@@ -42,16 +49,16 @@ class Guarantees(CommunicationPattern):
         return False
 
     @property
-    def joins_gradients(self) -> bool:
+    def aggregates_gradients(self) -> bool:
         """Whether all workers update with the same gradient in every step, be it their mean or another aggregate."""
         return self.averages_gradients
 
     @property
-    def weighs_shares(self) -> bool:
+    def supports_uneven_shares(self) -> bool:
         """Whether workers are weighted by their samples, so that they may take unequal shares of a batch."""
         return self.averages_gradients
 
     @property
-    def sends_at_most(self) -> bool:
+    def traffic_is_upper_bound(self) -> bool:
         """Whether `Strategy.traffic` is only an upper bound, since it depends on who is late or has data to send."""
         return False

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from manyhands._internal.renamed import keep_old_names
+
 
 class Partners(Enum):
     """With whom a worker communicates."""
@@ -26,6 +28,12 @@ class Exchange:
     every: int | None = 1
 
 
+@keep_old_names(
+    alike="symmetric_traffic",
+    by_itself="profilable_alone",
+    scheduled="follows_schedule",
+    updates_within="updates_during_passes",
+)
 class CommunicationPattern:
     """A strategy declares `exchange`, by default all workers in every step; the other members follow from it."""
 
@@ -37,7 +45,7 @@ class CommunicationPattern:
     @property
     def lockstep(self) -> bool:
         """Whether all workers communicate in every step, so that an error stops all of them in the same step."""
-        return self._partners_are(Partners.ALL, Partners.STAGES, Partners.NODES) and self.exchange.every == 1
+        return self._communicates_with(Partners.ALL, Partners.STAGES, Partners.NODES) and self.exchange.every == 1
 
     def period(self, workers: int, steps: int) -> int:
         """Return the period, in steps, of the rarest exchange in a run of ``steps``; 1 if there is none."""
@@ -45,31 +53,31 @@ class CommunicationPattern:
         return every if every <= steps else 1
 
     @property
-    def by_itself(self) -> bool:
+    def profilable_alone(self) -> bool:
         """Whether a worker's step depends on the others only through waiting, so that it can be profiled alone."""
-        return self._partners_are(Partners.SERVERS)
+        return self._communicates_with(Partners.SERVERS)
 
     @property
-    def alike(self) -> bool:
+    def symmetric_traffic(self) -> bool:
         """Whether all ranks send and receive the same amount, so that profiling one of them is enough."""
-        return self._partners_are(Partners.NEIGHBOURS)
+        return self._communicates_with(Partners.NEIGHBOURS)
 
     @property
-    def updates_within(self) -> bool:
+    def updates_during_passes(self) -> bool:
         """Whether the partitioned model updates its parameters during forward and backward.
 
         Nothing is then left to exchange or to update afterwards. See `parallelism.cut_strategies`.
         """
-        return self._partners_are(Partners.STAGES, Partners.NODES)
+        return self._communicates_with(Partners.STAGES, Partners.NODES)
 
     @property
-    def scheduled(self) -> bool:
+    def follows_schedule(self) -> bool:
         """Whether a partitioned model follows a schedule.
 
         Otherwise messages are handled as they arrive: there are no micro-batches, and the order of a step's exchanges,
         and so its time, is known only afterwards.
         """
-        return not self._partners_are(Partners.NODES)
+        return not self._communicates_with(Partners.NODES)
 
-    def _partners_are(self, *among: Partners) -> bool:
+    def _communicates_with(self, *among: Partners) -> bool:
         return self.exchange.partners in among

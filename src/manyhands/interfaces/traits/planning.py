@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import Problem
 
 
 @dataclass(frozen=True)
-class Setting:
+class PlanContext:
     """The facts about a plan that a strategy may check before any worker starts."""
 
     workers: int  # replicas of the model, each with batches of its own
@@ -27,25 +28,26 @@ class Setting:
         return self.shares_memory or self.one_sided
 
 
+@keep_old_names(after_warm_up="split_warmup", with_state_shared="with_sharded_state")
 class PlanHooks:
     """By default a strategy accepts every plan, has no options to resolve and does not claim to be exact."""
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Return what cannot work in this setting; the plan is rejected with these messages."""
         return []
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         """Return whether N workers equal one worker on the combined batch, up to the order of summation."""
         return False
 
-    def resolve(self, setting: Setting) -> Self:
+    def resolve(self, setting: PlanContext) -> Self:
         """Return this strategy with every ``auto`` option resolved."""
         return self
 
-    def with_state_shared(self, shared: bool) -> Self | None:
+    def with_sharded_state(self, shared: bool) -> Self | None:
         """Return this strategy with its optimizer state sharded or replicated; None if it offers no such choice."""
         return None
 
-    def after_warm_up(self) -> tuple[int, Self]:
+    def split_warmup(self) -> tuple[int, Self]:
         """Return the number of warm-up steps, which all end with an exchange, and the strategy of the later steps."""
         return 0, self

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
 
 
+@keep_old_names(
+    server_ranks="count_server_ranks",
+    servers_add="servers_only_add",
+    servers_optimizer="server_optimizer_spec",
+    servers_update="servers_apply_optimizer",
+)
 class ServerRequirements(CommunicationPattern):
     """By default a strategy needs no server ranks."""
 
     #: Whether servers only add what is pushed to them, which takes almost no time.
-    servers_add: ClassVar[bool] = False
+    servers_only_add: ClassVar[bool] = False
 
-    def server_ranks(self, *, in_memory: bool) -> int:
+    def count_server_ranks(self, *, in_memory: bool) -> int:
         """Return the number of ranks needed as servers, besides the workers; ``comm.servers`` reaches them.
 
         ``in_memory`` is `Setting.servers_in_memory`.
@@ -21,12 +28,12 @@ class ServerRequirements(CommunicationPattern):
         return 0
 
     @property
-    def servers_optimizer(self) -> str:
+    def server_optimizer_spec(self) -> str:
         """The optimizer that servers apply instead of the user's; empty if they apply the user's."""
         return ""
 
     @property
-    def servers_update(self) -> bool:
+    def servers_apply_optimizer(self) -> bool:
         """Whether servers apply the user's optimizer, so that they must support it and each push costs an update."""
-        has_servers = self._partners_are(Partners.SERVERS, Partners.ROUND)
-        return has_servers and not self.servers_add and not self.servers_optimizer
+        has_servers = self._communicates_with(Partners.SERVERS, Partners.ROUND)
+        return has_servers and not self.servers_only_add and not self.server_optimizer_spec

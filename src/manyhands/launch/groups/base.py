@@ -6,10 +6,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any
 
-Report = Callable[[int, Any], None]
+ReportCallback = Callable[[int, Any], None]
 
 
-class Team(ABC):
+class WorkerGroup(ABC):
     """A group of ``size`` workers that run jobs together."""
 
     def __init__(self, transport: str, size: int) -> None:
@@ -24,7 +24,7 @@ class Team(ABC):
         self,
         job: str,
         *arguments: Any,
-        report: Report | None = None,
+        report: ReportCallback | None = None,
         deadline_s: float | None = None,
         may_lose: Collection[int] = (),
     ) -> list[Any]:
@@ -47,7 +47,7 @@ class Team(ABC):
         return False
 
     def pause(self) -> None:
-        """Ask the workers to stop for a handover (`Halt.pauses`). Call it from `poll`; ignored before step one."""
+        """Ask the workers to stop for a handover (`HaltState.pauses`). Call it from `poll`; ignored before step one."""
         return
 
     def end_pause(self) -> None:
@@ -63,7 +63,7 @@ class Team(ABC):
         """Process ids of the workers; empty if they are threads."""
         return []
 
-    def dismiss(self) -> None:
+    def request_exit(self) -> None:
         """Ask the workers to exit without waiting for them, so that several groups can shut down concurrently."""
         return
 
@@ -71,7 +71,7 @@ class Team(ABC):
         """End the workers. Safe to call twice."""
         return
 
-    def __enter__(self) -> Team:
+    def __enter__(self) -> WorkerGroup:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -14,7 +14,7 @@ from multiprocessing import forkserver, resource_tracker
 from manyhands._internal.host import socket_paths
 
 #: The module that the server imports, so that its workers need not.
-PRELOADED = "manyhands.training.preload"
+PRELOAD_MODULE = "manyhands.training.preload"
 
 
 def start() -> None:
@@ -25,7 +25,7 @@ def start() -> None:
         # This process is a worker that runs the user's script again. The launcher reports the error.
         raise SystemExit(1)
     socket_paths.shorten_for_multiprocessing()
-    multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED])
+    multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOAD_MODULE])
     # Ctrl-C goes to the whole terminal group, but only this process may react. The resource tracker comes first,
     # because starting it unblocks the signal again.
     resource_tracker.ensure_running()

@@ -15,18 +15,18 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.failure_reports import ended
+from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.groups import fork_server
-from manyhands.launch.groups.process_group import START_S, ProcessTeam
-from manyhands.launch.transfer.object_transfer import Belongings
-from manyhands.launch.worker_process import Setup, serve
+from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
+from manyhands.launch.transfer.object_transfer import PackedObjects
+from manyhands.launch.worker_process import WorkerSetup, serve
 
 #: Errors from starting a process that mean an object cannot be sent: not found under its name, local, or of a kind
 #: (a lock, a file, a process group) that cannot. The first is pickle's own, and is known by its name because no source
 #: here imports that module.
-_UNSENDABLE = ("PicklingError", "AttributeError", "TypeError", "NotImplementedError", "RuntimeError")
+_UNSENDABLE_ERRORS = ("PicklingError", "AttributeError", "TypeError", "NotImplementedError", "RuntimeError")
 _MAIN_ADVICE = (
     "The task names something that is defined in the main script, so each worker ran that script again, and it failed. "
     'Put code that should run only once under `if __name__ == "__main__":`, or move the factories into a module '
@@ -45,35 +45,35 @@ class _SentDescriptor:
         self._fd = fd
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unchanged, (reduction.DupFd(self._fd),)
+        return _identity, (reduction.DupFd(self._fd),)
 
 
-def _unchanged(handle: Any) -> Any:
+def _identity(handle: Any) -> Any:
     return handle
 
 
-class ForkserverTeam(ProcessTeam):
+class ForkserverGroup(SubprocessGroup):
     """Workers forked from a server that has already imported torch."""
 
-    def __init__(self, setups: Sequence[Setup], live: Any) -> None:
+    def __init__(self, setups: Sequence[WorkerSetup], live: Any) -> None:
         super().__init__(setups[0].transport, len(setups))
         self._processes: list[Any] = []
         self._needs_main = False
         context = multiprocessing.get_context("forkserver")
         fork_server.start()
-        packed_objects = Belongings(live)
-        self._rendezvous = transport_named(self.transport).rendezvous(self.size)
+        packed_objects = PackedObjects(live)
+        self._rendezvous = get_transport(self.transport).rendezvous(self.size)
         environment, folder = dict(os.environ), self._rendezvous.folder
         try:
             for setup in [dataclasses.replace(s, environment=environment, team_folder=folder) for s in setups]:
                 own_end, worker_end = context.Pipe()
                 self._connections.append(own_end)
                 try:
-                    self._processes.append(self._started(context, setup, worker_end, packed_objects))
+                    self._processes.append(self._start_with_fallback(context, setup, worker_end, packed_objects))
                 finally:
                     worker_end.close()
             try:
-                self._collect(deadline_s=START_S)
+                self._collect(deadline_s=START_TIMEOUT_S)
             except WorkerFailed as e:
                 if self._needs_main and not e.traceback:  # it died while it ran the main script
                     raise BadInput(f"{e}. {_MAIN_ADVICE}") from None
@@ -84,13 +84,13 @@ class ForkserverTeam(ProcessTeam):
         finally:
             packed_objects.forget()
 
-    def _started(self, context: Any, setup: Setup, worker_end: Any, live: Belongings) -> Any:
+    def _start_with_fallback(self, context: Any, setup: WorkerSetup, worker_end: Any, live: PackedObjects) -> Any:
         if not self._needs_main:
             try:
-                with _main_module_hidden():
+                with _hide_main_module():
                     return self._start(context, setup, worker_end, live)
             except Exception as e:
-                if type(e).__name__ not in _UNSENDABLE:
+                if type(e).__name__ not in _UNSENDABLE_ERRORS:
                     raise
                 # Something of __main__ is among the live objects, so the worker must run the main script, too.
                 _check_main(e)
@@ -98,11 +98,11 @@ class ForkserverTeam(ProcessTeam):
         try:
             return self._start(context, setup, worker_end, live)
         except Exception as e:
-            if type(e).__name__ not in _UNSENDABLE:
+            if type(e).__name__ not in _UNSENDABLE_ERRORS:
                 raise
-            raise _cannot_be_sent(e) from None
+            raise _make_unsendable_error(e) from None
 
-    def _start(self, context: Any, setup: Setup, worker_end: Any, live: Belongings) -> Any:
+    def _start(self, context: Any, setup: WorkerSetup, worker_end: Any, live: PackedObjects) -> Any:
         memory_fd = self._rendezvous.memory_fd
         memory = _SentDescriptor(memory_fd) if memory_fd >= 0 else None
         process = context.Process(
@@ -119,22 +119,22 @@ class ForkserverTeam(ProcessTeam):
         """Process ids of the workers."""
         return [p.pid for p in self._processes]
 
-    def _alive(self, rank: int) -> str | None:
+    def _describe_exit(self, rank: int) -> str | None:
         if rank >= len(self._processes):
             return None
         code = self._processes[rank].exitcode
-        return None if code is None else ended(code)
+        return None if code is None else describe_exit_code(code)
 
-    def _lose(self, rank: int) -> bool:
-        return self._rendezvous.lose(rank)
+    def _announce_loss(self, rank: int) -> bool:
+        return self._rendezvous.report_lost_rank(rank)
 
-    def _fail(self, rank: int) -> None:
+    def _announce_failure(self, rank: int) -> None:
         self._rendezvous.fail(rank)
 
-    def _step_of(self, rank: int) -> int | None:
-        return self._rendezvous.step_of(rank)
+    def _get_step(self, rank: int) -> int | None:
+        return self._rendezvous.get_step(rank)
 
-    def _end(self, timeout_s: float) -> None:
+    def _stop_processes(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         for process in self._processes:
             process.join(max(0.0, deadline - time.monotonic()))
@@ -156,10 +156,10 @@ def _check_main(error: Exception) -> None:
         raise SystemExit(1)
     file = getattr(main, "__file__", None)
     if getattr(main, "__spec__", None) is None and (file is None or not Path(file).is_file()):
-        raise _cannot_be_sent(error) from None
+        raise _make_unsendable_error(error) from None
 
 
-def _cannot_be_sent(error: Exception) -> BadInput:
+def _make_unsendable_error(error: Exception) -> BadInput:
     return BadInput(
         f"the task or plan cannot be sent to another process ({type(error).__name__}: {error}). Workers can import "
         "only what a module defines, not what is defined in a notebook, on standard input or inside a function. "
@@ -168,12 +168,12 @@ def _cannot_be_sent(error: Exception) -> BadInput:
     )
 
 
-def _serve_forked(setup: Setup, connection: Connection, memory: Any, live: Any) -> None:
+def _serve_forked(setup: WorkerSetup, connection: Connection, memory: Any, live: Any) -> None:
     serve(setup, connection, memory.detach() if memory is not None else -1, live)
 
 
 @contextlib.contextmanager
-def _main_module_hidden() -> Iterator[None]:
+def _hide_main_module() -> Iterator[None]:
     """Start a child without running the user's script in it, as multiprocessing does to provide ``__main__``.
 
     So a script needs no ``if __name__ == "__main__"``, unless it hands over something that it defines.

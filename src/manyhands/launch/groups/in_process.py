@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from manyhands._internal.host.process_memory import Allocator, tune
+from manyhands._internal.host.process_memory import Allocator, tune_allocator
 from manyhands._internal.registry import import_object
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transport import Transport
 from manyhands.errors import ManyhandsError, WorkerFailed
-from manyhands.launch.failure_reports import own_traceback
-from manyhands.launch.groups.base import Report, Team
-from manyhands.launch.interruption import Halt, halt_together
-from manyhands.launch.worker_process import Member
+from manyhands.launch.failure_reports import format_user_traceback
+from manyhands.launch.groups.base import ReportCallback, WorkerGroup
+from manyhands.launch.interruption import HaltState, halt_together
+from manyhands.launch.worker_process import WorkerContext
 
 
-class InProcessTeam(Team):
+class InProcessGroup(WorkerGroup):
     """One worker that is this very process, or workers that are threads of it."""
 
     def __init__(
@@ -25,7 +25,7 @@ class InProcessTeam(Team):
         super().__init__(transport.name, size)
         self._kind, self._timeout_s = transport, timeout_s
         self._allocator, self._threads, self._live = allocator, threads, live
-        self._halts = [Halt() for _ in range(size)]
+        self._halts = [HaltState() for _ in range(size)]
 
     def halt(self) -> bool:
         return halt_together(self._halts)
@@ -34,7 +34,7 @@ class InProcessTeam(Team):
         self,
         job: str,
         *arguments: Any,
-        report: Report | None = None,
+        report: ReportCallback | None = None,
         deadline_s: float | None = None,
         may_lose: Collection[int] = (),
     ) -> list[Any]:
@@ -45,12 +45,12 @@ class InProcessTeam(Team):
         import torch
 
         function = import_object(job, kind="job")
-        tuned = self._kind.alone() and self._allocator == "tuned" and tune()
+        tuned = self._kind.is_single_worker() and self._allocator == "tuned" and tune_allocator()
 
         def work(comm: Communicator) -> Any:
             send = (lambda value: report(comm.rank, value)) if report else (lambda _: None)
             allocator = "tuned" if tuned else "plain"
-            member = Member(comm, self._live, report=send, allocator=allocator, halt=self._halts[comm.rank])
+            member = WorkerContext(comm, self._live, report=send, allocator=allocator, halt=self._halts[comm.rank])
             return function(member, *arguments)
 
         world = self._kind.world(self.size, timeout_s=self._timeout_s)
@@ -63,7 +63,7 @@ class InProcessTeam(Team):
             if isinstance(e.__cause__, ManyhandsError):
                 raise e.__cause__ from None
             if e.__cause__ is not None:
-                e.traceback = own_traceback(e.__cause__)
+                e.traceback = format_user_traceback(e.__cause__)
             raise
         finally:
             torch.set_num_threads(threads_before)

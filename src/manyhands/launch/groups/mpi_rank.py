@@ -2,10 +2,10 @@
 
 import sys
 
-from manyhands._internal.fast_import import importing
+from manyhands._internal.fast_import import paused_gc
 
 if __name__ == "__main__":
-    with importing():
+    with paused_gc():
         from manyhands.launch import worker_process
 
     worker_process.main(sys.argv[1])

@@ -15,26 +15,26 @@ from multiprocessing.connection import Listener
 from typing import Any
 
 from manyhands._internal.host import socket_paths
-from manyhands.communication.rendezvous_folder import TeamFolder
-from manyhands.communication.transports.mpi.launcher import ANOTHER_MPI, mpiexec, variables
+from manyhands.communication.rendezvous_folder import RendezvousFolder
+from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.groups.process_group import START_S, ProcessTeam
+from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
 from manyhands.launch.protocol import WorkerHello
 from manyhands.launch.transfer.messages import decode, encode
-from manyhands.launch.worker_process import Setup
+from manyhands.launch.worker_process import WorkerSetup
 
 
-class MpiTeam(ProcessTeam):
+class MpiexecGroup(SubprocessGroup):
     """Workers started by ``mpiexec``."""
 
-    def __init__(self, setups: Sequence[Setup], live: Any, *, prints: bool = False) -> None:
+    def __init__(self, setups: Sequence[WorkerSetup], live: Any, *, prints: bool = False) -> None:
         super().__init__(setups[0].transport, len(setups))
         if live is not None:
             raise BadInput(
                 "live objects cannot be sent to workers under mpiexec. Give model and data as text or as "
                 "my_module:factory, or use another transport."
             )
-        self._folder = TeamFolder(socket_paths.place())
+        self._folder = RendezvousFolder(socket_paths.find_socket_dir())
         self._pids: dict[int, int] = {}
         self._process: subprocess.Popen[bytes] | None = None
         folder = self._folder.path
@@ -47,30 +47,30 @@ class MpiTeam(ProcessTeam):
                 self._process = subprocess.Popen(
                     [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.launch.groups.mpi_rank", str(folder)],
                     stdin=subprocess.DEVNULL,
-                    env=variables(),
+                    env=build_environment(),
                     stdout=sys.stderr.fileno() if not prints and _has_fileno(sys.stderr) else None,
                     start_new_session=True,
                 )
                 is_one_group = self._accept(listener)
-            self._collect(deadline_s=START_S)
+            self._collect(deadline_s=START_TIMEOUT_S)
         except BaseException:
             self.abandon()
             raise
         if not is_one_group:
             self.close()
-            raise BadInput(f"transport mpi with {self.size} workers: {ANOTHER_MPI}")
+            raise BadInput(f"transport mpi with {self.size} workers: {MPI_MISMATCH_MESSAGE}")
 
     def _accept(self, listener: Listener) -> bool:
         """Wait until all workers have connected; return whether they have different ranks."""
         is_one_group = True
         by_rank: dict[int, Any] = {}
         listener._listener._socket.settimeout(0.1)  # type: ignore[attr-defined]
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while len(by_rank) < self.size:
             assert self._process is not None
             if (status := self._process.poll()) is not None or time.monotonic() > deadline:
                 missing = sorted(set(range(self.size)) - set(by_rank))
-                what = f"stalled for {START_S:.0f} s" if status is None else f"ended with status {status}"
+                what = f"stalled for {START_TIMEOUT_S:.0f} s" if status is None else f"ended with status {status}"
                 raise WorkerFailed(
                     missing[0],
                     None,
@@ -95,7 +95,7 @@ class MpiTeam(ProcessTeam):
         """Process ids of the workers."""
         return [self._pids[r] for r in sorted(self._pids)]
 
-    def _alive(self, rank: int) -> str | None:
+    def _describe_exit(self, rank: int) -> str | None:
         pid = self._pids.get(rank)
         if pid is None:
             return None
@@ -105,7 +105,7 @@ class MpiTeam(ProcessTeam):
             return "ended"
         return None
 
-    def _end(self, timeout_s: float) -> None:
+    def _stop_processes(self, timeout_s: float) -> None:
         if self._process is not None:
             try:
                 self._process.wait(timeout_s)

@@ -14,8 +14,8 @@ from typing import Any
 from manyhands import errors
 from manyhands.errors import BadInput
 from manyhands.launch.failure_reports import FailureReport, raise_cause
-from manyhands.launch.groups.base import Report, Team
-from manyhands.launch.interruption import NEVER, agreed
+from manyhands.launch.groups.base import ReportCallback, WorkerGroup
+from manyhands.launch.interruption import UNREACHABLE_STEP, find_halt_step
 from manyhands.launch.protocol import (
     HALT,
     PAUSE,
@@ -32,16 +32,16 @@ from manyhands.launch.transfer.messages import decode, encode
 log = logging.getLogger(__name__)
 
 #: How long others may still report after the first failure, which is not always the cause.
-GRACE_S = 2.0
+FAILURE_GRACE_S = 2.0
 #: How long a worker may take to import torch and join.
-START_S = 120.0
+START_TIMEOUT_S = 120.0
 #: How long a worker may take to end when it is asked; then it is killed.
-END_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 #: How often the launcher checks on its workers while none of them reports.
 POLL_S = 0.2
 
 
-class ProcessTeam(Team):
+class SubprocessGroup(WorkerGroup):
     """A group of worker processes, with one connection to each."""
 
     def __init__(self, transport: str, size: int) -> None:
@@ -57,7 +57,7 @@ class ProcessTeam(Team):
         self._end_at = time.monotonic() + seconds
 
     def halt(self) -> bool:
-        """Request a halt (see `Team.halt`). `run` sends it, since the signal may arrive in the middle of a message."""
+        """Request a halt (see `WorkerGroup.halt`). `run` sends it, since the signal may arrive in the middle of a message."""
         self._halting = True
         return True
 
@@ -67,28 +67,28 @@ class ProcessTeam(Team):
     def end_pause(self) -> None:
         self._pausing, self._begun, self._settled = False, None, False
 
-    def _lose(self, rank: int) -> bool:
+    def _announce_loss(self, rank: int) -> bool:
         """Notify the other workers to continue without ``rank``; return False if that is impossible."""
         return False
 
-    def _fail(self, rank: int) -> None:
+    def _announce_failure(self, rank: int) -> None:
         """Notify the other workers that ``rank`` has failed, if that is possible."""
 
     @abstractmethod
-    def _alive(self, rank: int) -> str | None:
+    def _describe_exit(self, rank: int) -> str | None:
         """Return None while the worker runs, else how it ended."""
 
-    def _step_of(self, rank: int) -> int | None:
+    def _get_step(self, rank: int) -> int | None:
         return None
 
-    def _end(self, timeout_s: float) -> None:
+    def _stop_processes(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the workers to exit, then kill those that remain."""
 
     def run(
         self,
         job: str,
         *arguments: Any,
-        report: Report | None = None,
+        report: ReportCallback | None = None,
         deadline_s: float | None = None,
         may_lose: Collection[int] = (),
     ) -> list[Any]:
@@ -107,7 +107,7 @@ class ProcessTeam(Team):
             raise
 
     def _collect(
-        self, *, deadline_s: float | None, report: Report | None = None, may_lose: Collection[int] = ()
+        self, *, deadline_s: float | None, report: ReportCallback | None = None, may_lose: Collection[int] = ()
     ) -> list[Any]:
         """Wait until every worker is ready after its start, or has finished its job; return the results by rank."""
         # One selector for the whole job: on Linux it lists connections in the order in which they became ready. When a
@@ -121,7 +121,7 @@ class ProcessTeam(Team):
         self,
         selector: selectors.BaseSelector,
         *,
-        report: Report | None,
+        report: ReportCallback | None,
         deadline_s: float | None,
         may_lose: Collection[int],
     ) -> list[Any]:
@@ -159,24 +159,24 @@ class ProcessTeam(Team):
                         failures.append(failure)
                         if is_final:
                             ended.add(rank)
-                            self._fail(rank)
+                            self._announce_failure(rank)
                     case StepBegun(step) if self._begun is not None:
                         self._begun[rank] = step
                     case JobReport(value) if report is not None:
                         report(rank, value)
             for rank in range(self.size):
                 if rank not in results and rank not in ended and rank not in ready:
-                    ending = self._alive(rank)
+                    ending = self._describe_exit(rank)
                     if ending is not None and not self._connections[rank].poll(0):
                         ended.add(rank)
                         self._handle_death(rank, may_be_lost=rank in may_lose, survived=survived, failures=failures)
             if self._begun and not self._settled and len(self._begun.keys() | results.keys() | ended) == self.size:
-                self._settle(agreed(self._begun.values()), some_are_done=bool(results))
+                self._send_halt_step(find_halt_step(self._begun.values()), some_are_done=bool(results))
             now = time.monotonic()
             if self._end_at is not None:
                 deadline = self._end_at
             elif failures:
-                deadline = now + GRACE_S if deadline is None else min(deadline, now + GRACE_S)
+                deadline = now + FAILURE_GRACE_S if deadline is None else min(deadline, now + FAILURE_GRACE_S)
             if deadline is not None and now > deadline:
                 break
         if failures:
@@ -184,18 +184,18 @@ class ProcessTeam(Team):
         if len(results) + len(ended) < self.size:
             late_ranks = [r for r in range(self.size) if r not in results]
             raise errors.DeadlineExceeded(
-                late_ranks[0], "its own job to end", self._step_of(late_ranks[0]), deadline_s or 0.0, "run"
+                late_ranks[0], "its own job to end", self._get_step(late_ranks[0]), deadline_s or 0.0, "run"
             )
         return [results.get(r) for r in range(self.size)]
 
-    def _settle(self, step: int | None, *, some_are_done: bool) -> None:
+    def _send_halt_step(self, step: int | None, *, some_are_done: bool) -> None:
         """Send the workers the step before which they halt or pause; None means that no worker has begun a step."""
         command, self._settled = PAUSE, True
         if self._halting:
             command, self._halting = HALT, False
             if step is None:
                 raise KeyboardInterrupt  # nothing to save
-        self._send_to_all(command + str(NEVER if some_are_done or step is None else step).encode())
+        self._send_to_all(command + str(UNREACHABLE_STEP if some_are_done or step is None else step).encode())
         if step is None:
             self.end_pause()
 
@@ -207,41 +207,41 @@ class ProcessTeam(Team):
     def _handle_death(
         self, rank: int, *, may_be_lost: bool, survived: list[FailureReport], failures: list[FailureReport]
     ) -> None:
-        death = self._death_report(rank)
-        if may_be_lost and self._lose(rank):
+        death = self._make_death_report(rank)
+        if may_be_lost and self._announce_loss(rank):
             log.warning("worker %d is lost (%s); the others continue", rank, death.reason)
             survived.append(death)
             self.lost.add(rank)
         else:
             failures.append(death)
-            self._fail(rank)
+            self._announce_failure(rank)
 
-    def _death_report(self, rank: int) -> FailureReport:
+    def _make_death_report(self, rank: int) -> FailureReport:
         ending = None
         for _ in range(50):
-            if (ending := self._alive(rank)) is not None:
+            if (ending := self._describe_exit(rank)) is not None:
                 break
             time.sleep(0.01)
         reason = f"its process {ending or 'closed its connection'}"
-        return FailureReport(rank=rank, step=self._step_of(rank), reason=reason)
+        return FailureReport(rank=rank, step=self._get_step(rank), reason=reason)
 
-    def dismiss(self) -> None:
+    def request_exit(self) -> None:
         if not self._closed:
             self._send_to_all(encode(EndWorker()))
 
     def close(self) -> None:
         """Ask the workers to end, then make sure that they do."""
         if not self._closed:
-            self.dismiss()
-            self._leave(END_S)
+            self.request_exit()
+            self._shut_down(EXIT_TIMEOUT_S)
 
     def abandon(self) -> None:
         """End the workers at once, whatever they are doing."""
         if not self._closed:
-            self._leave(0.0)
+            self._shut_down(0.0)
 
-    def _leave(self, timeout_s: float) -> None:
+    def _shut_down(self, timeout_s: float) -> None:
         self._closed, self.poll = True, None
-        self._end(timeout_s)
+        self._stop_processes(timeout_s)
         for connection in self._connections:
             connection.close()

@@ -53,11 +53,11 @@ def decode(data: bytes) -> Any:
     n = int.from_bytes(data[:8], "little")
     structure, places = json.loads(data[8 : 8 + n])
     body = memoryview(data)[8 + n :]
-    tensors = {name: _tensor(body, *place) for name, place in places.items()}
+    tensors = {name: _decode_tensor(body, *place) for name, place in places.items()}
     return state_tree.decode(structure, tensors, _MESSAGE_TYPES)
 
 
-def _tensor(body: memoryview, name: str, shape: list[int], offset: int) -> Tensor:
+def _decode_tensor(body: memoryview, name: str, shape: list[int], offset: int) -> Tensor:
     dtype = getattr(torch, name)
     raw = bytearray(body[offset : offset + math.prod(shape) * dtype.itemsize])
     return torch.frombuffer(raw, dtype=dtype).reshape(shape) if raw else torch.empty(shape, dtype=dtype)

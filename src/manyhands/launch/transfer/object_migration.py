@@ -25,7 +25,7 @@ def pack(value: Any, staying: Mapping[str, Any]) -> Tensor:
 
     class Packer(ForkingPickler):
         def reducer_override(self, obj: Any) -> Any:
-            return (_counterpart, (names[id(obj)],)) if id(obj) in names else NotImplemented
+            return (_get_counterpart, (names[id(obj)],)) if id(obj) in names else NotImplemented
 
     stream = io.BytesIO()
     packer = Packer(stream)
@@ -43,5 +43,5 @@ def unpack(packed: Tensor, counterparts: Mapping[str, Any]) -> Any:
         _counterparts.reset(token)
 
 
-def _counterpart(name: str) -> Any:
+def _get_counterpart(name: str) -> Any:
     return _counterparts.get()[name]

@@ -4,7 +4,7 @@ PyTorch's own way shares one memory of a tensor among all processes, so what one
 appears in all others. It also needs a descriptor for each tensor, and a process has 250 of them. Here
 
     parameters and buffers of modules   are copied, through one file in memory
-    other tensors from `LARGE_B` on     stay where they are, and a worker that writes to one gets its own pages
+    other tensors from `MIN_SHARED_TENSOR_B` on     stay where they are, and a worker that writes to one gets its own pages
     all others                          likewise, in one file in memory
 
 so that all workers share one copy of a data set's samples. Large tensors count among the others if ``/dev/shm`` is too
@@ -35,21 +35,21 @@ from manyhands._internal.torch_compat import (
     gradient_hooks,
     share_storage,
 )
-from manyhands.models.factory import hooked
+from manyhands.models.factory import register_gradient_hooks
 
 #: Tensors from this size on are not copied but get a descriptor, up to this many of them.
-LARGE_B, DESCRIPTORS = 2**20, 64
+MIN_SHARED_TENSOR_B, MAX_DESCRIPTORS = 2**20, 64
 
 #: While objects arrive, ``files`` holds their storages (`_ArrivingFiles`).
 _arriving = threading.local()
 
 
-class Belongings:
+class PackedObjects:
     """Live objects, serialized once for any number of processes that are being started."""
 
     def __init__(self, live: Any) -> None:
         self._live = live
-        self._packed: _Packed | None = None
+        self._packed: _PickledPayload | None = None
 
     def forget(self) -> None:
         """Drop the packed objects; a worker that has them keeps them."""
@@ -59,13 +59,13 @@ class Belongings:
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         if self._packed is None:
-            self._packed = _Packed(self._live)
+            self._packed = _PickledPayload(self._live)
         packed = self._packed
         files = [None if file.fd < 0 else reduction.DupFd(file.fd) for file in (packed.own, packed.common)]
-        return _unpacked, (packed.text, *files, [(reduction.DupFd(fd), size_B) for fd, size_B in packed.large])
+        return _unpack, (packed.text, *files, [(reduction.DupFd(fd), size_B) for fd, size_B in packed.large])
 
 
-class _File:
+class _AppendOnlyFile:
     """An anonymous file in memory, to which bytes are appended."""
 
     def __init__(self) -> None:
@@ -91,15 +91,15 @@ class _File:
             self.fd = -1
 
 
-class _Packed:
-    """The objects of `Belongings`, pickled, with the bytes of tensors in files."""
+class _PickledPayload:
+    """The objects of `PackedObjects`, pickled, with the bytes of tensors in files."""
 
     def __init__(self, live: Any) -> None:
-        self.own, self.common = _File(), _File()
+        self.own, self.common = _AppendOnlyFile(), _AppendOnlyFile()
         self.large: list[tuple[int, int]] = []
         text = io.BytesIO()
         try:
-            _Packer(text, self).dump(live)
+            _StoragePickler(text, self).dump(live)
         except BaseException:
             self.close()
             raise
@@ -110,10 +110,10 @@ class _Packed:
         self.common.close()
 
 
-class _Packer(ForkingPickler):
+class _StoragePickler(ForkingPickler):
     """Pickles objects, but puts the bytes of tensors into files."""
 
-    def __init__(self, text: io.BytesIO, packed: _Packed) -> None:
+    def __init__(self, text: io.BytesIO, packed: _PickledPayload) -> None:
         super().__init__(text)
         self._packed = packed
         self._owned: set[int] = set()  # storages of modules
@@ -123,16 +123,19 @@ class _Packer(ForkingPickler):
         """Handle the bytes of tensors; torch does the rest."""
         if isinstance(obj, nn.Module):
             tensors = [*vars(obj).get(PARAMETER_TABLE, {}).values(), *vars(obj).get(BUFFER_TABLE, {}).values()]
-            self._owned |= {address for t in tensors if (address := _address(t))}
+            self._owned |= {address for t in tensors if (address := _get_storage_address(t))}
             if parametrize.is_parametrized(obj):
-                return _parametrized, _plain(obj), _state(obj)
+                return _rebuild_parametrized, _get_unparametrized_class(obj), _get_module_state(obj)
         elif isinstance(obj, nn.Parameter) and gradient_hooks(obj):
-            return hooked, (nn.Parameter(obj.detach(), obj.requires_grad), list(gradient_hooks(obj).values()))
+            return register_gradient_hooks, (
+                nn.Parameter(obj.detach(), obj.requires_grad),
+                list(gradient_hooks(obj).values()),
+            )
         elif isinstance(obj, torch.UntypedStorage) and obj.device.type == "cpu":
-            return _storage, self._place(obj)
+            return _rebuild_storage, self._locate_storage(obj)
         return NotImplemented
 
-    def _place(self, storage: torch.UntypedStorage) -> tuple[Any, ...]:
+    def _locate_storage(self, storage: torch.UntypedStorage) -> tuple[Any, ...]:
         address, size_B = storage.data_ptr(), storage.nbytes()
         if size_B == 0:
             return "own", 0, 0
@@ -142,7 +145,7 @@ class _Packer(ForkingPickler):
 
     def _write_storage(self, storage: torch.UntypedStorage, size_B: int, *, owned: bool) -> tuple[Any, ...]:
         packed = self._packed
-        if not owned and size_B >= LARGE_B and len(packed.large) < DESCRIPTORS and _can_share(storage):
+        if not owned and size_B >= MIN_SHARED_TENSOR_B and len(packed.large) < MAX_DESCRIPTORS and _can_share(storage):
             packed.large.append(share_storage(storage))
             return "large", len(packed.large) - 1, size_B
         content = torch.empty(0, dtype=torch.uint8).set_(storage)
@@ -153,19 +156,19 @@ class _Packer(ForkingPickler):
 
 def _can_share(storage: torch.UntypedStorage) -> bool:
     """Return whether a storage may move to ``/dev/shm``, leaving half of the free space for loader processes."""
-    room = quota.shm_room()
+    room = quota.get_shm_space()
     return sys.platform == "linux" and (storage.is_shared() or room is None or storage.nbytes() <= room.free_B // 2)
 
 
-def _plain(module: nn.Module) -> tuple[type[nn.Module], list[str]]:
+def _get_unparametrized_class(module: nn.Module) -> tuple[type[nn.Module], list[str]]:
     """Return a module's class from before tensors were parametrized, and the names of those tensors."""
     assert isinstance(module.parametrizations, nn.ModuleDict)
     return parametrize.type_before_parametrizations(module), list(module.parametrizations)
 
 
-def _state(module: nn.Module) -> Any:
+def _get_module_state(module: nn.Module) -> Any:
     """Return the state that a module's own class pickles, without torch's hook that reads old ``weight_norm`` files."""
-    state: Any = _plain(module)[0].__getstate__(module)  # type: ignore[no-untyped-call]
+    state: Any = _get_unparametrized_class(module)[0].__getstate__(module)  # type: ignore[no-untyped-call]
     hooks = LOAD_PRE_HOOKS
     if not isinstance(state, dict) or hooks not in state:
         return state
@@ -173,7 +176,7 @@ def _state(module: nn.Module) -> Any:
     return {**state, hooks: type(state[hooks])(own_hooks)}
 
 
-def _address(tensor: Tensor | None) -> int:
+def _get_storage_address(tensor: Tensor | None) -> int:
     """Return the address of a tensor's memory; 0 if it is not dense memory of the CPU."""
     plain = tensor is not None and tensor.layout is torch.strided and tensor.device.type == "cpu"
     return tensor.untyped_storage().data_ptr() if plain and tensor is not None else 0
@@ -187,8 +190,8 @@ class _ArrivingFiles:
 
     def __init__(self, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> None:
         self._own = -1 if own is None else own.detach()
-        self._common = None if common is None else _mapped(common.detach())
-        self._large = [torch.frombuffer(_mapped(fd.detach()), dtype=torch.uint8) for fd, _ in large]
+        self._common = None if common is None else _map_file(common.detach())
+        self._large = [torch.frombuffer(_map_file(fd.detach()), dtype=torch.uint8) for fd, _ in large]
         self._storages: dict[tuple[str, int], torch.UntypedStorage] = {}
 
     def storage(self, kind: str, place: int, size_B: int) -> torch.UntypedStorage:
@@ -215,7 +218,7 @@ class _ArrivingFiles:
             os.close(self._own)
 
 
-def _mapped(fd: int) -> mmap.mmap:
+def _map_file(fd: int) -> mmap.mmap:
     """Map a whole file; what is written to it stays with this process."""
     try:
         return mmap.mmap(fd, 0, flags=mmap.MAP_PRIVATE)
@@ -223,7 +226,7 @@ def _mapped(fd: int) -> mmap.mmap:
         os.close(fd)
 
 
-def _unpacked(text: bytes, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> Any:
+def _unpack(text: bytes, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> Any:
     _arriving.files = files = _ArrivingFiles(own, common, large)
     try:
         return ForkingPickler.loads(text)
@@ -232,14 +235,14 @@ def _unpacked(text: bytes, own: Any, common: Any, large: Sequence[tuple[Any, int
         del _arriving.files
 
 
-def _storage(kind: str, place: int, size_B: int) -> torch.UntypedStorage:
+def _rebuild_storage(kind: str, place: int, size_B: int) -> torch.UntypedStorage:
     if size_B == 0:
         return torch.UntypedStorage(0)  # type: ignore[no-untyped-call]
     storage: torch.UntypedStorage = _arriving.files.storage(kind, place, size_B)
     return storage
 
 
-def _parametrized(plain: type[nn.Module], names: Sequence[str]) -> nn.Module:
+def _rebuild_parametrized(plain: type[nn.Module], names: Sequence[str]) -> nn.Module:
     """Return a module of the class that torch makes for each one with parametrized tensors; its state comes later.
 
     Torch cannot pickle such a module, because its class has no name to be imported by.

@@ -13,15 +13,15 @@ from torch import nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
-from manyhands.interfaces import Setting, rows_of
-from manyhands.literature.ampnet.graph import Graph, check_norms, graph_of
-from manyhands.literature.ampnet.placement import fitted, sent_B
+from manyhands.interfaces import PlanContext, slice_samples
+from manyhands.literature.ampnet.graph import Graph, check_batch_norm_instances, to_graph
+from manyhands.literature.ampnet.placement import build_and_place_graph, measure_instance_traffic_B
 from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
 from manyhands.literature.ampnet.strategy import AMPNet
-from manyhands.parallelism.cut import Cut, Division, Held, Workload
+from manyhands.parallelism.cut import Cut, LocalPartition, RankOutline, Workload
 
 #: If each sample has its own graph, the traffic of this many samples is measured, and that of the others estimated.
-FEW = 64
+MAX_MEASURED_SAMPLES = 64
 
 
 @dataclass(frozen=True)
@@ -38,10 +38,10 @@ class AMPNetCut(Cut):
         """The number of ranks that own nodes."""
         return self.asked.mesh["pipeline"]
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def find_problems(self, setting: PlanContext) -> list[Problem]:
         """Return the base problems, and reject schedules, micro-batches and the tensor axis."""
         options = self.asked
-        problems = super().problems(setting)
+        problems = super().find_problems(setting)
         for name, value in (
             ("pipeline", options.pipeline),
             ("recompute", options.recompute),
@@ -70,42 +70,44 @@ class AMPNetCut(Cut):
             raise BadInput(
                 "ampnet with loss=None: the graph ends in a loss node, which needs a loss. Give the loss to the task."
             )
-        graph, place = fitted(model, self.strategy, self.ranks, workload.sample[0])
-        check_norms(graph, self.strategy.samples, workload.batch_sizes())
+        graph, place = build_and_place_graph(model, self.strategy, self.ranks, workload.sample[0])
+        check_batch_norm_instances(graph, self.strategy.samples, workload.batch_sizes())
         nodes = [", ".join(name for name, owner in place.items() if owner == rank) for rank in range(self.ranks)]
         notes.append("; ".join(f"nodes of worker {rank}: {names}" for rank, names in enumerate(nodes)))
         return {}
 
-    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         """Keep this rank's nodes, in a placement that rank 0 computes and broadcasts."""
-        group = comm.over(frozenset({"pipeline"}))
-        graph = graph_of(model)
+        group = comm.get_axis_group(frozenset({"pipeline"}))
+        graph = to_graph(model)
         ranks = torch.zeros(len(graph.nodes), dtype=torch.int64)
         if comm.rank == 0:
-            place = fitted(model, self.strategy, group.size, workload.sample[0])[1]
+            place = build_and_place_graph(model, self.strategy, group.size, workload.sample[0])[1]
             ranks = torch.tensor([place[name] for name in graph.nodes])
-        with comm.counting("control"):
+        with comm.count_as("control"):
             comm.broadcast(ranks).wait()
-        return self._on(model, graph, dict(zip(graph.nodes, ranks.tolist(), strict=True)), group.rank)
+        return self._keep_local_nodes(model, graph, dict(zip(graph.nodes, ranks.tolist(), strict=True)), group.rank)
 
-    def _on(self, model: nn.Module, graph: Graph, place: dict[str, int], rank: int) -> Division:
+    def _keep_local_nodes(self, model: nn.Module, graph: Graph, place: dict[str, int], rank: int) -> LocalPartition:
         keep_nodes(model, graph, place, rank)
         replica = functools.partial(GraphReplica, graph=graph, place=place, strategy=self.strategy)
-        return Division(replica, nodes=tuple(name for name, owner in place.items() if owner == rank))
+        return LocalPartition(replica, nodes=tuple(name for name, owner in place.items() if owner == rank))
 
-    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+    def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the whole model, since the memory prediction treats all nodes as one stage."""
         return [model]
 
-    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+    def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         """Yield each rank's nodes and traffic; if each sample has its own graph, extrapolate from the first samples."""
-        rows = self.share(workload)
+        rows = self.replica_batch_size(workload)
         inputs = workload.inputs(rows)
-        graph, place = fitted(model, self.strategy, self.ranks, rows_of(inputs, 0, 1))
-        measured = rows if graph.batched else min(rows, FEW)
+        graph, place = build_and_place_graph(model, self.strategy, self.ranks, slice_samples(inputs, 0, 1))
+        measured = rows if graph.batched else min(rows, MAX_MEASURED_SAMPLES)
         bounds = [(0, measured)] if graph.batched else [(i, i + 1) for i in range(measured)]
-        by_sample = [sent_B(graph, place, self.ranks, rows_of(inputs, lo, hi)) for lo, hi in bounds]
+        by_sample = [
+            measure_instance_traffic_B(graph, place, self.ranks, slice_samples(inputs, lo, hi)) for lo, hi in bounds
+        ]
         for rank in ranks:
             copied = copy.deepcopy(model)
-            division = self._on(copied, graph_of(copied), place, rank)
-            yield Held(rank, copied, division, sum(sent[rank] for sent in by_sample) * rows // measured)
+            division = self._keep_local_nodes(copied, to_graph(copied), place, rank)
+            yield RankOutline(rank, copied, division, sum(sent[rank] for sent in by_sample) * rows // measured)

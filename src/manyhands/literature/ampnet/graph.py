@@ -20,12 +20,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, UnknownName
-from manyhands.interfaces import rows_of
+from manyhands.interfaces import slice_samples
 from manyhands.literature.ampnet.message import Message
-from manyhands.literature.ampnet.nodes.node import Loss, Node, Source, Store
+from manyhands.literature.ampnet.nodes.node import Loss, Node, NodeStore, Source
 from manyhands.literature.ampnet.nodes.transform import Transform
-from manyhands.parallelism.common.inspection import batch_norms, tensors_in
+from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms
 
 
 class Port(NamedTuple):
@@ -48,6 +49,7 @@ class Edge(NamedTuple):
         return f"{self.start} -> {self.end}"
 
 
+@keep_old_names(learners="trainable_nodes", passing="iter_messages")
 class Graph(nn.Module):
     """A network of named nodes, with edges given as text. Raises `BadInput` that lists every error in them.
 
@@ -72,13 +74,13 @@ class Graph(nn.Module):
                 )
             if isinstance(node, Transform):
                 self.add_module(name, node.module)
-        self.edges = [_edge(text, self.nodes) for text in edges]
+        self.edges = [_parse_edge(text, self.nodes) for text in edges]
         #: By port, the number of the edge that leaves an out port, and of the edge that enters an in port.
         self.leaving = {e.start: i for i, e in enumerate(self.edges)}
         self.coming = {e.end: i for i, e in enumerate(self.edges)}
-        errors = [*_ports(self), *_kinds(self)]
+        errors = [*_find_port_errors(self), *_find_terminal_errors(self)]
         if not errors:
-            errors = [*_cycles(self), *_shared(self), *_widths(self)]
+            errors = [*_find_cycle_errors(self), *_find_shared_parameters(self), *_find_width_errors(self)]
         if errors:
             raise BadInput("This graph is not valid: " + "; ".join(errors) + f".\n{self}")
 
@@ -93,9 +95,9 @@ class Graph(nn.Module):
         return next(name for name, node in self.nodes.items() if isinstance(node, Loss))
 
     @property
-    def learners(self) -> list[str]:
+    def trainable_nodes(self) -> list[str]:
         """The names of nodes with trainable parameters."""
-        return [name for name, node in self.nodes.items() if isinstance(node, Transform) and node.learns]
+        return [name for name, node in self.nodes.items() if isinstance(node, Transform) and node.is_trainable]
 
     def __repr__(self) -> str:
         lines = [f"  {name}: {node}" for name, node in self.nodes.items()] + [f"  {e}" for e in self.edges]
@@ -103,22 +105,26 @@ class Graph(nn.Module):
 
     def forward(self, inputs: Any) -> Tensor:
         """Return the outputs of all samples, concatenated along the first dim; they are differentiable."""
-        count = rows_in(inputs)
+        count = count_samples(inputs)
         if self.batched:
-            return self._instance(inputs)
-        return torch.cat([self._instance(rows_of(inputs, i, i + 1)) for i in range(count)])
+            return self._forward_instance(inputs)
+        return torch.cat([self._forward_instance(slice_samples(inputs, i, i + 1)) for i in range(count)])
 
-    def _instance(self, inputs: Any) -> Tensor:
-        (output,) = [output_of(message) for edge, message in self.passing(inputs) if edge.end.node == self.loss]
+    def _forward_instance(self, inputs: Any) -> Tensor:
+        (output,) = [
+            get_output_tensor(message) for edge, message in self.iter_messages(inputs) if edge.end.node == self.loss
+        ]
         return output
 
-    def passing(self, inputs: Any) -> Iterator[tuple[Edge, Message]]:
+    def iter_messages(self, inputs: Any) -> Iterator[tuple[Edge, Message]]:
         """Run an instance forward, and yield each message with its edge before the receiving node processes it.
 
         Raises `BadInput` at the end unless the instance has reached the loss once and left nothing behind.
         """
-        stores = {name: Store(learning=False) for name in self.nodes}
-        queue = deque((self._leaving(name, 0), source.begin(0, inputs)) for name, source in self.sources.items())
+        stores = {name: NodeStore(learning=False) for name in self.nodes}
+        queue = deque(
+            (self._get_out_edge(name, 0), source.make_message(0, inputs)) for name, source in self.sources.items()
+        )
         outputs = 0
         while queue:
             edge, message = queue.popleft()
@@ -126,13 +132,14 @@ class Graph(nn.Module):
             name, port = edge.end
             node = self.nodes[name]
             if isinstance(node, Loss):
-                output_of(message)
+                get_output_tensor(message)
                 outputs += 1
                 continue
             queue.extend(
-                (self._leaving(name, out_port), sent) for out_port, sent in node.forward(port, message, stores[name])
+                (self._get_out_edge(name, out_port), sent)
+                for out_port, sent in node.forward(port, message, stores[name])
             )
-        stuck = [f"{name} {store.left()}" for name, store in stores.items() if not store.empty]
+        stuck = [f"{name} {store.describe_pending()}" for name, store in stores.items() if not store.is_empty]
         if stuck or not outputs:
             raise BadInput(f"An instance does not reach the loss: {'; '.join(stuck) or 'no message arrives there'}.")
         if outputs > 1:
@@ -141,16 +148,16 @@ class Graph(nn.Module):
                 "have several rows."
             )
 
-    def _leaving(self, name: str, out_port: int) -> Edge:
+    def _get_out_edge(self, name: str, out_port: int) -> Edge:
         return self.edges[self.leaving[Port(name, out_port)]]
 
 
-def modules_of(graph: Graph) -> dict[str, nn.Module]:
+def get_node_modules(graph: Graph) -> dict[str, nn.Module]:
     """Return the module of each node that has one."""
     return {name: node.module for name, node in graph.nodes.items() if isinstance(node, Transform)}
 
 
-def output_of(message: Message) -> Tensor:
+def get_output_tensor(message: Message) -> Tensor:
     """Return the tensor that a message brings to the loss. Raises `BadInput` unless it is one tensor."""
     if len(message.payload) != 1 or message.payload[0] is None:
         raise BadInput(
@@ -160,9 +167,9 @@ def output_of(message: Message) -> Tensor:
     return message.payload[0]
 
 
-def check_norms(graph: Graph, samples: int, batch_sizes: Iterable[int]) -> None:
+def check_batch_norm_instances(graph: Graph, samples: int, batch_sizes: Iterable[int]) -> None:
     """Reject single-sample instances if the graph has BatchNorm; ``batch_sizes`` are those of the run."""
-    if not batch_norms(graph):
+    if not find_batch_norms(graph):
         return
     sizes = set(batch_sizes)
 
@@ -184,7 +191,7 @@ def check_norms(graph: Graph, samples: int, batch_sizes: Iterable[int]) -> None:
     )
 
 
-def check_samples(graph: Graph, samples: int) -> None:
+def check_instance_size(graph: Graph, samples: int) -> None:
     """Reject instances of several samples where each sample has a graph of its own."""
     if samples > 1 and not graph.batched:
         raise BadInput(
@@ -193,19 +200,19 @@ def check_samples(graph: Graph, samples: int) -> None:
         )
 
 
-def rows_in(inputs: Any) -> int:
+def count_samples(inputs: Any) -> int:
     """Return the number of samples in a pytree of tensors."""
-    return len(tensors_in(inputs)[0])
+    return len(collect_tensors(inputs)[0])
 
 
-def _edge(text: str, nodes: Mapping[str, Node]) -> Edge:
+def _parse_edge(text: str, nodes: Mapping[str, Node]) -> Edge:
     start, arrow, end = text.partition("->")
     if not arrow:
         raise BadInput(f"edge {text!r}: the form is 'a -> b', with ports as in 'a.1 -> b.0'.")
-    return Edge(_port(start, nodes), _port(end, nodes))
+    return Edge(_parse_port(start, nodes), _parse_port(end, nodes))
 
 
-def _port(text: str, nodes: Mapping[str, Node]) -> Port:
+def _parse_port(text: str, nodes: Mapping[str, Node]) -> Port:
     name, dot, number = text.strip().partition(".")
     if name not in nodes:
         raise UnknownName("node", name, nodes)
@@ -214,12 +221,12 @@ def _port(text: str, nodes: Mapping[str, Node]) -> Port:
     return Port(name, int(number) if dot else 0)
 
 
-def _ports(graph: Graph) -> list[str]:
+def _find_port_errors(graph: Graph) -> list[str]:
     """Describe ports that do not exist, have no edge, or several."""
     errors = []
     starts, ends = [e.start for e in graph.edges], [e.end for e in graph.edges]
     for name, node in graph.nodes.items():
-        for ports, ways, what in ((starts, node.ways_out, "out"), (ends, node.ways_in, "in")):
+        for ports, ways, what in ((starts, node.num_outputs, "out"), (ends, node.num_inputs, "in")):
             used = [p.number for p in ports if p.node == name]
             errors += [f"{name} has no {what} port {n}" for n in sorted(set(used)) if n >= ways]
             errors += [f"{what} port {n} of {name} has no edge" for n in range(ways) if n not in used]
@@ -231,13 +238,13 @@ def _ports(graph: Graph) -> list[str]:
     return errors
 
 
-def _kinds(graph: Graph) -> list[str]:
+def _find_terminal_errors(graph: Graph) -> list[str]:
     errors = [] if graph.sources else ["it has no source"]
     losses = sum(isinstance(node, Loss) for node in graph.nodes.values())
     return errors if losses == 1 else [*errors, f"it has {losses} losses instead of one"]
 
 
-def _cycles(graph: Graph) -> list[str]:
+def _find_cycle_errors(graph: Graph) -> list[str]:
     """Describe nodes that no source reaches, and cycles that do not change the state.
 
     Two iterations of such a cycle would be indistinguishable.
@@ -261,75 +268,75 @@ def _cycles(graph: Graph) -> list[str]:
     return [f"no source leads to {name}" for name in graph.nodes if name not in reached]
 
 
-def _shared(graph: Graph) -> list[str]:
+def _find_shared_parameters(graph: Graph) -> list[str]:
     owner: dict[int, str] = {}
     errors = []
-    for name, module in modules_of(graph).items():
+    for name, module in get_node_modules(graph).items():
         for p in module.parameters():
             if owner.setdefault(id(p), name) != name:
                 errors.append(f"{owner[id(p)]} and {name} share a parameter (let a loop visit one node twice)")
     return list(dict.fromkeys(errors))
 
 
-def _widths(graph: Graph) -> list[str]:
+def _find_width_errors(graph: Graph) -> list[str]:
     """Describe edges whose two ends have different numbers of features, where both are known."""
     known: dict[Port, int | None] = {}
     errors: dict[str, None] = {}
     for _ in graph.nodes:  # each round passes the known widths on by one node
         for name, node in graph.nodes.items():
-            incoming = [known.get(graph.edges[graph.coming[Port(name, i)]].start) for i in range(node.ways_in)]
+            incoming = [known.get(graph.edges[graph.coming[Port(name, i)]].start) for i in range(node.num_inputs)]
             try:
-                for i, width in enumerate(node.widths(incoming)):
+                for i, width in enumerate(node.infer_widths(incoming)):
                     known[Port(name, i)] = width
             except ValueError as e:
                 errors[f"{name} {e}"] = None
     return list(errors)
 
 
-def graph_of(model: nn.Module) -> Graph:
+def to_graph(model: nn.Module) -> Graph:
     """Return ``model`` if it is a graph; wrap the modules of an `nn.Sequential` in one.
 
     Raises `BadInput` for other models.
     """
     if isinstance(model, Graph):
         return model
-    if not _is_chain(model):
+    if not _is_sequential(model):
         raise BadInput(
             f"ampnet with a {type(model).__name__}: the model must be an ampnet Graph or a plain nn.Sequential, which "
             "say which part sends its outputs to which. Let the model's factory return either, or use mesh=pipeline=2 "
             "with strategy=synchronous, which traces models."
         )
-    nodes: dict[str, Node] = {"source": Source(whole_input)}
-    for i, parts in enumerate(_parts(model)):
+    nodes: dict[str, Node] = {"source": Source(pick_whole_input)}
+    for i, parts in enumerate(_group_modules(model)):
         nodes[f"part{i}"] = Transform(parts[0] if len(parts) == 1 else nn.Sequential(*parts))
     nodes["loss"] = Loss()
     names = list(nodes)
     return Graph(nodes, [f"{a} -> {b}" for a, b in itertools.pairwise(names)], batched=True)
 
 
-def whole_input(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
+def pick_whole_input(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
     """Return all of an instance's input as the payload of one message, without counters."""
     return ((inputs,) if isinstance(inputs, Tensor) else tuple(inputs)), {}
 
 
-def _is_chain(module: nn.Module) -> bool:
+def _is_sequential(module: nn.Module) -> bool:
     return isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
 
 
-def _leaves(module: nn.Module) -> Iterator[nn.Module]:
+def _iter_leaf_modules(module: nn.Module) -> Iterator[nn.Module]:
     assert isinstance(module, nn.Sequential), "a chain is an nn.Sequential"
     for child in module:  # not children(), which leaves out repeated modules
-        if _is_chain(child):
-            yield from _leaves(child)
+        if _is_sequential(child):
+            yield from _iter_leaf_modules(child)
         else:
             yield child
 
 
-def _parts(model: nn.Module) -> list[list[nn.Module]]:
+def _group_modules(model: nn.Module) -> list[list[nn.Module]]:
     """Group consecutive modules so that each group has one module with parameters; leading others join the first."""
     parts: list[list[nn.Module]] = [[]]
     has_seen_parameters = False
-    for module in _leaves(model):
+    for module in _iter_leaf_modules(model):
         has_parameters = any(True for _ in module.parameters())
         if has_parameters and has_seen_parameters:
             parts.append([])

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands.literature.ampnet.graph import Graph
 from manyhands.literature.ampnet.message import Payload, State
 from manyhands.literature.ampnet.nodes.concat import Broadcast, Concat
@@ -25,7 +25,7 @@ from manyhands.literature.ampnet.nodes.transform import Transform
 from manyhands.literature.ampnet.strategy import AMPNet
 
 
-class Start(nn.Module):
+class InitialHiddenState(nn.Module):
     """The learned state before the list, ``(1, hidden)``, whatever the input."""
 
     def __init__(self, hidden: int) -> None:
@@ -43,20 +43,20 @@ def list_rnn(classes: int, *, hidden: int = 64, embedding: int = 16, tokens: int
     Maps ``{"token": (1, longest), "length": (1,)} → (1, classes)``.
     Parameters: tokens·e + h + (e + h)·h + h + h·classes + classes.
     """
-    hidden = whole("model list_rnn: hidden", hidden)
-    embedding = whole("model list_rnn: embedding", embedding)
+    hidden = check_integer("model list_rnn: hidden", hidden)
+    embedding = check_integer("model list_rnn: embedding", embedding)
     nodes = {
-        "list": Source(_tokens),
+        "list": Source(_pick_tokens),
         "both": Broadcast(2),
-        "unroll": Ungroup(_positions),
-        "embed": Transform(nn.Embedding(whole("model list_rnn: tokens", tokens), embedding)),
-        "start": Transform(Start(hidden)),
+        "unroll": Ungroup(_make_position_states),
+        "embed": Transform(nn.Embedding(check_integer("model list_rnn: tokens", tokens), embedding)),
+        "start": Transform(InitialHiddenState(hidden)),
         "first": Isu(Begin("t")),
         "loop": Phi(2),
         "meet": Concat(2, dim=-1),
         "cell": Transform(nn.Sequential(nn.Linear(embedding + hidden, hidden), nn.Tanh())),
         "next": Isu(Add("t")),
-        "more": Cond(_more),
+        "more": Cond(_has_more_tokens),
         "over": Isu(Drop("t")),
         "head": Transform(nn.Linear(hidden, classes)),
         "loss": Loss(),
@@ -74,14 +74,14 @@ vars(list_rnn)["data"] = "list_reduction(samples=200, test=20)"  # the samples t
 vars(list_rnn)["paper"] = AMPNet.paper
 
 
-def _tokens(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
+def _pick_tokens(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
     n = int(inputs["length"][0])
     return (inputs["token"][0, :n],), {"n": n}
 
 
-def _positions(state: State, _: Payload) -> Sequence[State]:
-    return [state.put(t=t) for t in range(state["n"])]
+def _make_position_states(state: State, _: Payload) -> Sequence[State]:
+    return [state.with_counters(t=t) for t in range(state["n"])]
 
 
-def _more(state: State) -> int:
+def _has_more_tokens(state: State) -> int:
     return state["t"] < state["n"]

@@ -12,12 +12,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 
 #: Forward: tensors. Backward: their gradients, None where there is none.
 Payload = tuple[Tensor | None, ...]
 
 
+@keep_old_names(of="from_counters", put="with_counters", without="without_counters")
 @dataclass(frozen=True, slots=True)
 class State:
     """Identifies a message: its instance's key, and named counters sorted by name."""
@@ -26,9 +28,9 @@ class State:
     counters: tuple[tuple[str, int], ...] = ()
 
     @classmethod
-    def of(cls, key: int, **counters: int) -> State:
+    def from_counters(cls, key: int, **counters: int) -> State:
         """Create the state of instance ``key`` with the given counters."""
-        return cls(key).put(**counters)
+        return cls(key).with_counters(**counters)
 
     def __getitem__(self, name: str) -> int:
         for counter, value in self.counters:
@@ -39,11 +41,11 @@ class State:
     def __contains__(self, name: object) -> bool:
         return any(counter == name for counter, _ in self.counters)
 
-    def put(self, **counters: int) -> State:
+    def with_counters(self, **counters: int) -> State:
         """Return a copy with these counters added or replaced."""
         return State(self.key, tuple(sorted((dict(self.counters) | counters).items())))
 
-    def without(self, *names: str) -> State:
+    def without_counters(self, *names: str) -> State:
         """Return a copy without these counters."""
         return State(self.key, tuple((counter, value) for counter, value in self.counters if counter not in names))
 
@@ -61,22 +63,22 @@ class Message:
     state: State
 
 
-def tensor(x: Tensor | None) -> Tensor:
+def require_tensor(x: Tensor | None) -> Tensor:
     """Return ``x`` after asserting that it is not None, as holds for every forward payload."""
     assert x is not None, "what flows forward are tensors"
     return x
 
 
-def only_tensor(message: Message) -> Tensor:
+def get_single_tensor(message: Message) -> Tensor:
     """Return the one tensor of a message; raises `BadInput` if there is none or several."""
     if len(message.payload) != 1:
         raise BadInput(
             f"{message.state} has {len(message.payload)} tensors: this node joins or splits messages with one tensor."
         )
-    return tensor(message.payload[0])
+    return require_tensor(message.payload[0])
 
 
-def mark_like(x: Tensor, sources: Sequence[Tensor]) -> Tensor:
+def inherit_requires_grad(x: Tensor, sources: Sequence[Tensor]) -> Tensor:
     """Return ``x`` with ``requires_grad`` set if any tensor in ``sources`` has it.
 
     If autograd is enabled, it has set the flag already.
@@ -86,7 +88,7 @@ def mark_like(x: Tensor, sources: Sequence[Tensor]) -> Tensor:
     return x
 
 
-def join_gradients(gradients: Sequence[Tensor | None], likes: Sequence[Tensor], dim: int) -> Tensor | None:
+def concat_gradients(gradients: Sequence[Tensor | None], likes: Sequence[Tensor], dim: int) -> Tensor | None:
     """Concatenate gradients along ``dim``, with zeros for missing ones; return None if all are missing."""
     if all(g is None for g in gradients):
         return None

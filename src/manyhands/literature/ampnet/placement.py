@@ -20,24 +20,24 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from manyhands.errors import BadInput
-from manyhands.literature.ampnet.graph import Edge, Graph, Port, check_samples, graph_of, modules_of
+from manyhands.literature.ampnet.graph import Edge, Graph, Port, check_instance_size, get_node_modules, to_graph
 from manyhands.literature.ampnet.nodes.node import Loss, Source
 from manyhands.literature.ampnet.nodes.transform import Transform
 from manyhands.literature.ampnet.strategy import AMPNet
-from manyhands.parallelism.pipeline.splitting.balance import cheapest_runs
+from manyhands.parallelism.pipeline.splitting.balance import minimize_max_run_cost
 
 #: Seconds, of which only ratios matter: CPU time on a core of a 2.5 GHz Xeon, torch 2.13, forward and back together.
-MODULE_S = 100e-6  # a visit to a module (or the loss) that computes next to nothing
-OTHER_S = 10e-6  # a visit to any other node
+MODULE_VISIT_S = 100e-6  # a visit to a module (or the loss) that computes next to nothing
+ROUTING_VISIT_S = 10e-6  # a visit to any other node
 MESSAGE_S = 60e-6  # a message and its gradient, at either end
 OPERATION_S = 5e-11  # one operation of forward, with the two of backward
 PARAMETER_S = 1e-9  # one parameter's gradient and update
 
 
-def fitted(model: nn.Module, strategy: AMPNet, ranks: int, sample: Any) -> tuple[Graph, dict[str, int]]:
+def build_and_place_graph(model: nn.Module, strategy: AMPNet, ranks: int, sample: Any) -> tuple[Graph, dict[str, int]]:
     """Return a model's graph and the rank of every node; raise `BadInput` if the options do not fit the model."""
-    graph = graph_of(model)
-    check_samples(graph, strategy.samples)
+    graph = to_graph(model)
+    check_instance_size(graph, strategy.samples)
     return graph, place_nodes(graph, ranks, sample, strategy.samples)
 
 
@@ -46,14 +46,14 @@ def place_nodes(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict
 
     Raises `BadInput` where there are more ranks than parameterized nodes.
     """
-    trainable = graph.learners
+    trainable = graph.trainable_nodes
     if ranks > len(trainable):
         raise BadInput(
             f"ampnet on {ranks} ranks: the graph has {len(trainable)} nodes with parameters ({', '.join(trainable)}), "
             f"and every rank needs at least one. Use mesh=pipeline={max(1, len(trainable))} at most."
         )
-    seconds, messages = _costs_and_messages(graph, sample, samples)
-    hosts = _homes(graph, messages)
+    seconds, messages = _estimate_node_costs(graph, sample, samples)
+    hosts = _find_host_modules(graph, messages)
     order = list(dict.fromkeys(hosts[name] for name in seconds))
     order += [name for name in graph.nodes if hosts[name] == name and name not in order]
     position = {name: order.index(hosts[name]) for name in graph.nodes}
@@ -63,12 +63,12 @@ def place_nodes(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict
         a, b = position[edge.start.node], position[edge.end.node]
         message_s[a][b] += count * MESSAGE_S
         message_s[b][a] += count * MESSAGE_S
-    blocks = _balance(compute_s, message_s, [name in trainable for name in order], ranks)
+    blocks = _balance_runs(compute_s, message_s, [name in trainable for name in order], ranks)
     rank_of = [rank for rank, (lo, hi) in enumerate(blocks) for _ in range(lo, hi)]
     return {name: 0 if name in graph.sources else rank_of[position[name]] for name in graph.nodes}
 
 
-def _homes(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]:
+def _find_host_modules(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]:
     """Map each node to the module that it is placed with: its own, or the first one that its messages reach.
 
     The loss, and nodes that lead only to the loss, lie with the module from which the loss gets outputs.
@@ -90,11 +90,11 @@ def _homes(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]:
     return hosts
 
 
-def sent_B(graph: Graph, place: Mapping[str, int], ranks: int, inputs: Any) -> list[int]:
+def measure_instance_traffic_B(graph: Graph, place: Mapping[str, int], ranks: int, inputs: Any) -> list[int]:
     """Measure the bytes that each rank sends for an instance: activations to other ranks, and gradients back."""
     sent = [0] * ranks
-    with _without_side_effects(graph):
-        for edge, message in graph.passing(inputs):
+    with _suppress_side_effects(graph):
+        for edge, message in graph.iter_messages(inputs):
             start, end = place[edge.start.node], place[edge.end.node]
             if start != end:
                 sent[start] += sum(x.nbytes for x in message.payload if x is not None)
@@ -102,30 +102,30 @@ def sent_B(graph: Graph, place: Mapping[str, int], ranks: int, inputs: Any) -> l
     return sent
 
 
-def _costs_and_messages(graph: Graph, sample: Any, samples: int) -> tuple[dict[str, float], Counter[Edge]]:
+def _estimate_node_costs(graph: Graph, sample: Any, samples: int) -> tuple[dict[str, float], Counter[Edge]]:
     """Estimate each node's seconds per instance, in the order of first visits, and count the messages on each edge."""
     seconds: dict[str, float] = {}
     messages: Counter[Edge] = Counter()
     receiver = ""  # the node that took the last message did all computing since then
     earlier_operations = 0
-    with _without_side_effects(graph), torch.no_grad(), FlopCounterMode(display=False) as counter:
-        for edge, _ in graph.passing(sample):
+    with _suppress_side_effects(graph), torch.no_grad(), FlopCounterMode(display=False) as counter:
+        for edge, _ in graph.iter_messages(sample):
             operations = counter.get_total_flops()
             if receiver:
                 seconds[receiver] += (operations - earlier_operations) * OPERATION_S * samples
             messages[edge] += 1
             receiver = edge.end.node
             earlier_operations = operations
-            visit = MODULE_S if isinstance(graph.nodes[receiver], Transform | Loss) else OTHER_S
+            visit = MODULE_VISIT_S if isinstance(graph.nodes[receiver], Transform | Loss) else ROUTING_VISIT_S
             seconds[receiver] = seconds.get(receiver, 0.0) + visit
-    for name, module in modules_of(graph).items():
+    for name, module in get_node_modules(graph).items():
         if name in seconds:
             seconds[name] += PARAMETER_S * sum(p.numel() for p in module.parameters())
     return seconds, messages
 
 
 @contextlib.contextmanager
-def _without_side_effects(graph: Graph) -> Iterator[None]:
+def _suppress_side_effects(graph: Graph) -> Iterator[None]:
     """Run the body in evaluation mode and restore the random state, so that the graph's state does not change."""
     was_training = graph.training
     rng_state = torch.get_rng_state()
@@ -137,7 +137,7 @@ def _without_side_effects(graph: Graph) -> Iterator[None]:
         torch.set_rng_state(rng_state)
 
 
-def _balance(
+def _balance_runs(
     costs: Sequence[float], between: Sequence[Sequence[float]], is_trainable: Sequence[bool], ranks: int
 ) -> list[tuple[int, int]]:
     """Return ``ranks`` contiguous runs, each with a trainable node, that minimize the cost of the most expensive one.
@@ -158,5 +158,5 @@ def _balance(
         inside = within[hi][hi] - within[lo][hi] - within[hi][lo] + within[lo][lo]
         return alone[hi] - alone[lo] - inside
 
-    starts = cheapest_runs(n, ranks, cost)[1]
+    starts = minimize_max_run_cost(n, ranks, cost)[1]
     return list(itertools.pairwise([*starts, n]))

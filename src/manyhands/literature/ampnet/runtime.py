@@ -30,17 +30,17 @@ from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Communicator, Work
 from manyhands.errors import BadInput, CommunicationError, Deadlock
-from manyhands.interfaces import rows_of
+from manyhands.interfaces import slice_samples
 from manyhands.literature.ampnet import wire
-from manyhands.literature.ampnet.graph import Graph, Port, check_samples, modules_of, output_of
+from manyhands.literature.ampnet.graph import Graph, Port, check_instance_size, get_node_modules, get_output_tensor
 from manyhands.literature.ampnet.message import Message, State
-from manyhands.literature.ampnet.nodes.node import Store
-from manyhands.literature.ampnet.update_rule import Learning, Update
-from manyhands.literature.ampnet.wire import Kind, Parcel
+from manyhands.literature.ampnet.nodes.node import NodeStore
+from manyhands.literature.ampnet.update_rule import NodeUpdate, NodeUpdateTracker
+from manyhands.literature.ampnet.wire import Parcel, ParcelKind
 from manyhands.replica.backward import backward
 
 #: The number of updates that the log keeps; counts include all.
-LOGGED = 10_000
+MAX_LOGGED_UPDATES = 10_000
 
 
 class _Destination(NamedTuple):
@@ -52,16 +52,16 @@ class _Destination(NamedTuple):
 
 
 @dataclass
-class _Direction:
+class _MessageRoutes:
     """The routes of one direction, forward or backward: where each edge leads, and the messages that wait here."""
 
-    kind: Kind
+    kind: ParcelKind
     targets: list[_Destination]
     queue: deque[tuple[int, Message]] = field(default_factory=deque)
 
 
 @dataclass
-class _Batch:
+class _InstanceBatch:
     """The instances that are being processed."""
 
     inputs: Any
@@ -70,14 +70,14 @@ class _Batch:
     learning: bool
     admitted: int = 0
     active: dict[int, int] = field(default_factory=dict)  # key → messages of it that are not back yet; on rank 0
-    room: bool = True  # whether another instance may fit in: one has ended since
+    may_admit: bool = True  # whether another instance may fit in: one has ended since
     arrived: set[int] = field(default_factory=set)  # keys whose outputs have come; where the loss is
-    answers: dict[int, Tensor] = field(default_factory=dict)  # outputs by key; where the loss is
+    outputs: dict[int, Tensor] = field(default_factory=dict)  # outputs by key; where the loss is
     loss: float = 0.0
     finite: bool = True
 
 
-class Runtime:
+class GraphRuntime:
     """Runs this rank's nodes. All ranks of ``comm`` create one, with the same graph and placement, and make the same
     calls.
 
@@ -102,19 +102,19 @@ class Runtime:
         samples: int = 1,
         autocast: Callable[[], AbstractContextManager[Any]] = contextlib.nullcontext,
     ) -> None:
-        _check(graph, place, comm, samples)
+        _validate_placement(graph, place, comm, samples)
         self.graph = graph
         self.place = dict(place)
         self.loss = loss
         self.max_active_keys = max_active_keys
         self.samples = samples
-        self.learning = {
-            name: Learning(name, max_active_keys, min_update_frequency)
-            for name in graph.learners
+        self.update_trackers = {
+            name: NodeUpdateTracker(name, max_active_keys, min_update_frequency)
+            for name in graph.trainable_nodes
             if place[name] == comm.rank
         }
         #: The newest updates of this rank's nodes, and the number of all updates by staleness.
-        self.updates: deque[Update] = deque(maxlen=LOGGED)
+        self.updates: deque[NodeUpdate] = deque(maxlen=MAX_LOGGED_UPDATES)
         self.staleness: Counter[int] = Counter()
         #: The most instances that were in flight at once; on rank 0.
         self.peak_active = 0
@@ -122,18 +122,24 @@ class Runtime:
         self._update = update
         self._autocast = autocast
         self._loss_node = graph.loss
-        self._loss_at = place[graph.loss]
+        self._loss_rank = place[graph.loss]
         self._sources = graph.sources
-        self._modules = modules_of(graph)
-        self._forward = _Direction(Kind.FORWARD, [_Destination(place[e.end.node], *e.end) for e in graph.edges])
-        self._backward = _Direction(Kind.BACKWARD, [_Destination(place[e.start.node], *e.start) for e in graph.edges])
+        self._modules = get_node_modules(graph)
+        self._forward = _MessageRoutes(
+            ParcelKind.FORWARD, [_Destination(place[e.end.node], *e.end) for e in graph.edges]
+        )
+        self._backward = _MessageRoutes(
+            ParcelKind.BACKWARD, [_Destination(place[e.start.node], *e.start) for e in graph.edges]
+        )
         # By node and port: the edge.
-        self._out = {name: [graph.leaving[Port(name, i)] for i in range(n.ways_out)] for name, n in graph.nodes.items()}
-        self._in = {name: [graph.coming[Port(name, i)] for i in range(n.ways_in)] for name, n in graph.nodes.items()}
-        self._stores: dict[str, Store] = {}
+        self._out = {
+            name: [graph.leaving[Port(name, i)] for i in range(n.num_outputs)] for name, n in graph.nodes.items()
+        }
+        self._in = {name: [graph.coming[Port(name, i)] for i in range(n.num_inputs)] for name, n in graph.nodes.items()}
+        self._stores: dict[str, NodeStore] = {}
         self._sent: list[Work] = []
         self._ended = False
-        self._batch = _Batch(None, None, [], learning=False)
+        self._batch = _InstanceBatch(None, None, [], learning=False)
 
     def train(self, inputs: Any, target: Any, count: int) -> tuple[float, bool]:
         """Train on ``count`` samples, split into instances. Collective; the result is the same on all ranks.
@@ -142,46 +148,50 @@ class Runtime:
         returns, no node holds anything of any instance. An instance whose loss is not finite sends no gradient back.
         Returns the instances' mean loss, weighted by their samples, and whether all were finite.
         """
-        self._run(_Batch(inputs, target, self._bounds(count, self.samples), learning=True))
+        self._run(_InstanceBatch(inputs, target, self._split_instances(count, self.samples), learning=True))
         result = torch.tensor([self._batch.loss / (count or 1), float(self._batch.finite)], dtype=torch.float64)
-        with self._comm.counting("control"):
-            self._comm.broadcast(result, self._loss_at).wait()
+        with self._comm.count_as("control"):
+            self._comm.broadcast(result, self._loss_rank).wait()
         return float(result[0]), bool(result[1])
 
-    def answer(self, inputs: Any, count: int) -> Tensor:
+    def evaluate(self, inputs: Any, count: int) -> Tensor:
         """Return the outputs of ``count`` samples along the first dim, on every rank, by forward passes alone.
         Collective.
         """
-        self._run(_Batch(inputs, None, self._bounds(count, count if self.graph.batched else 1), learning=False))
+        self._run(
+            _InstanceBatch(
+                inputs, None, self._split_instances(count, count if self.graph.batched else 1), learning=False
+            )
+        )
         comm = self._comm
-        outputs = self._batch.answers
-        if comm.rank != self._loss_at:
-            with self._errors_explained():
-                (output,) = wire.receive(comm, self._loss_at).message.payload
+        outputs = self._batch.outputs
+        if comm.rank != self._loss_rank:
+            with self._explain_communication_errors():
+                (output,) = wire.receive(comm, self._loss_rank).message.payload
             assert output is not None
             return output
         output = torch.cat([outputs[key] for key in range(len(outputs))])
-        parcel = Parcel(Kind.OUTPUT, wire.NO_EDGE, Message((output,), State(0)))
+        parcel = Parcel(ParcelKind.OUTPUT, wire.NO_EDGE, Message((output,), State(0)))
         works = [work for p in range(comm.size) if p != comm.rank for work in wire.send(comm, p, parcel)]
         for work in works:
             work.wait()
         return output
 
     @staticmethod
-    def _bounds(count: int, samples: int) -> list[tuple[int, int]]:
+    def _split_instances(count: int, samples: int) -> list[tuple[int, int]]:
         return [(lo, min(lo + samples, count)) for lo in range(0, count, samples or 1)]
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 
-    def _run(self, batch: _Batch) -> None:
+    def _run(self, batch: _InstanceBatch) -> None:
         self._batch = batch
         self._ended = False
         self._stores = {
-            name: Store(learning=batch.learning) for name, owner in self.place.items() if owner == self._comm.rank
+            name: NodeStore(learning=batch.learning) for name, owner in self.place.items() if owner == self._comm.rank
         }
-        with self._errors_explained(), torch.no_grad():  # modules and the loss turn autograd on
+        with self._explain_communication_errors(), torch.no_grad():  # modules and the loss turn autograd on
             while True:
-                if batch.room and self._comm.rank == 0:
+                if batch.may_admit and self._comm.rank == 0:
                     self._admit()
                 if self._ended:
                     break
@@ -190,7 +200,7 @@ class Runtime:
                 work.wait()
             self._comm.barrier()  # else the next batch's first message might overtake the end of this one
         self._sent.clear()
-        leftovers = [f"{name} {store.left()}" for name, store in self._stores.items() if not store.empty]
+        leftovers = [f"{name} {store.describe_pending()}" for name, store in self._stores.items() if not store.is_empty]
         for edge, message in self._forward.queue:
             leftovers.append(f"{message.state} is still on its way to {self._forward.targets[edge].node}")
         if leftovers:
@@ -203,7 +213,7 @@ class Runtime:
     def _process_next(self) -> None:
         """Receive what has come, and process one message; wait for one if there is none."""
         received = False
-        while self._comm.size > 1 and wire.arrived(self._comm):
+        while self._comm.size > 1 and wire.has_message(self._comm):
             self._receive()
             received = True
         direction = self._backward if self._backward.queue else self._forward
@@ -219,30 +229,30 @@ class Runtime:
         try:
             process(name, port, message)
         except Exception as e:
-            _blame(e, name, message.state)
+            _annotate_error(e, name, message.state)
             raise
 
     def _admit(self) -> None:
         """Admit instances, up to the limit; when all are over, notify the other ranks. On rank 0."""
         batch = self._batch
-        batch.room = False
+        batch.may_admit = False
         while batch.admitted < len(batch.bounds) and len(batch.active) < self.max_active_keys:
             key = batch.admitted
             batch.admitted += 1
             batch.active[key] = len(self._sources) if batch.learning else 1
             self.peak_active = max(self.peak_active, len(batch.active))
-            inputs = rows_of(batch.inputs, *batch.bounds[key])
+            inputs = slice_samples(batch.inputs, *batch.bounds[key])
             for name, source in self._sources.items():
                 try:
-                    message = source.begin(key, inputs)
+                    message = source.make_message(key, inputs)
                 except Exception as e:
-                    _blame(e, name, State(key))
+                    _annotate_error(e, name, State(key))
                     raise
                 self._send(self._forward, self._out[name][0], message)
         if not batch.active:
             self._ended = True
             for p in range(1, self._comm.size):
-                self._post(p, Parcel(Kind.END, wire.NO_EDGE, Message((), State(0))))
+                self._post(p, Parcel(ParcelKind.END, wire.NO_EDGE, Message((), State(0))))
 
     def _count_returned(self, key: int) -> None:
         """Count a message that is back at its source; in evaluation, an instance's output that is known."""
@@ -250,7 +260,7 @@ class Runtime:
         active[key] -= 1
         if active[key] == 0:
             del active[key]
-            self._batch.room = True
+            self._batch.may_admit = True
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -264,8 +274,8 @@ class Runtime:
         if name in self._modules:
             with self._autocast():
                 sent = node.forward(port, message, store)
-            if store.learning and name in self.learning:
-                self.learning[name].count_forward(message.state)
+            if store.learning and name in self.update_trackers:
+                self.update_trackers[name].count_forward(message.state)
         else:
             sent = node.forward(port, message, store)
         for next_port, outgoing in sent:
@@ -277,14 +287,14 @@ class Runtime:
             self._count_returned(message.state.key)
             return
         gradients = self.graph.nodes[name].backward(port, message, self._stores[name])
-        if name in self.learning:
-            self._learn(name, message)
+        if name in self.update_trackers:
+            self._record_backward(name, message)
         for next_port, gradient in gradients:
             self._send(self._backward, self._in[name][next_port], gradient)
 
-    def _learn(self, name: str, message: Message) -> None:
+    def _record_backward(self, name: str, message: Message) -> None:
         has_gradient = any(g is not None for g in message.payload)
-        update = self.learning[name].count_backward(message.state, gradient=has_gradient)
+        update = self.update_trackers[name].count_backward(message.state, gradient=has_gradient)
         if update is not None:
             self._update(name, update.gathered)
             self.updates.append(update)
@@ -294,7 +304,7 @@ class Runtime:
         """Compute an output's loss and send back its gradient; in evaluation, store the output."""
         batch = self._batch
         key = message.state.key
-        output = output_of(message)
+        output = get_output_tensor(message)
         if key in batch.arrived:
             raise BadInput(
                 f"instance {key} reaches the loss again: it must reach it once, with one output, which may have "
@@ -302,17 +312,17 @@ class Runtime:
             )
         batch.arrived.add(key)
         if not batch.learning:
-            batch.answers[key] = output
+            batch.outputs[key] = output
             if self._comm.rank == 0:
                 self._count_returned(key)
             else:
-                self._post(0, Parcel(Kind.ANSWERED, wire.NO_EDGE, Message((), State(key))))
+                self._post(0, Parcel(ParcelKind.ANSWERED, wire.NO_EDGE, Message((), State(key))))
             return
         lo, hi = batch.bounds[key]
         leaf = output.detach().requires_grad_(output.requires_grad)
         assert self.loss is not None, "checked when the runtime was made"
         with torch.enable_grad(), self._autocast():
-            objective = _mean(self.loss(leaf, rows_of(batch.target, lo, hi)))
+            objective = _to_objective(self.loss(leaf, slice_samples(batch.target, lo, hi)))
         value = objective.item()
         batch.loss += value * (hi - lo)
         if not math.isfinite(value):
@@ -321,7 +331,7 @@ class Runtime:
             backward(objective)
         self._send(self._backward, edge, Message((leaf.grad,), message.state))
 
-    def _send(self, direction: _Direction, edge: int, message: Message) -> None:
+    def _send(self, direction: _MessageRoutes, edge: int, message: Message) -> None:
         """Send a message along its edge, or a gradient back along it."""
         rank = direction.targets[edge].rank
         if rank == self._comm.rank:
@@ -335,37 +345,37 @@ class Runtime:
     def _receive(self) -> None:
         """Receive a message, waiting for it if none is here."""
         kind, edge, message = wire.receive(self._comm)
-        if kind is Kind.FORWARD:
+        if kind is ParcelKind.FORWARD:
             self._forward.queue.append((edge, message))
-        elif kind is Kind.BACKWARD:
+        elif kind is ParcelKind.BACKWARD:
             self._backward.queue.append((edge, message))
-        elif kind is Kind.ANSWERED:
+        elif kind is ParcelKind.ANSWERED:
             self._count_returned(message.state.key)
         else:
-            assert kind is Kind.END, "outputs are received by name"
+            assert kind is ParcelKind.END, "outputs are received by name"
             self._ended = True
 
     # -- errors --------------------------------------------------------------------------------------------------------
 
-    def _pending(self) -> str:
+    def _describe_pending(self) -> str:
         for name, store in self._stores.items():
-            if not store.empty:
-                return f"node {name} {store.left()}"
+            if not store.is_empty:
+                return f"node {name} {store.describe_pending()}"
         if self._batch.active:
             return f"instance {next(iter(self._batch.active))} has not ended"
         return "no node holds anything"
 
     @contextlib.contextmanager
-    def _errors_explained(self) -> Iterator[None]:
+    def _explain_communication_errors(self) -> Iterator[None]:
         """Add what this rank was waiting for to the message of a communication error."""
         try:
             yield
         except CommunicationError as e:
-            e.args = (f"{e} (ampnet, rank {self._comm.rank}: {self._pending()})",)
+            e.args = (f"{e} (ampnet, rank {self._comm.rank}: {self._describe_pending()})",)
             raise
 
 
-def _blame(error: Exception, name: str, state: State) -> None:
+def _annotate_error(error: Exception, name: str, state: State) -> None:
     """Name the node and the instance in an error."""
     if isinstance(error, BadInput):
         error.args = (f"node {name}: {error}",)
@@ -373,7 +383,7 @@ def _blame(error: Exception, name: str, state: State) -> None:
         error.add_note(f"in node {name} of an ampnet graph, {state}")
 
 
-def _mean(result: Any) -> Tensor:
+def _to_objective(result: Any) -> Tensor:
     """Return an instance's objective: the loss's mean, or the sum if the loss returns one."""
     if isinstance(result, Tensor):
         return result
@@ -382,7 +392,7 @@ def _mean(result: Any) -> Tensor:
     return objective
 
 
-def _check(graph: Graph, place: Mapping[str, int], comm: Communicator, samples: int) -> None:
+def _validate_placement(graph: Graph, place: Mapping[str, int], comm: Communicator, samples: int) -> None:
     if set(place) != set(graph.nodes) or not set(place.values()) <= set(range(comm.size)):
         raise BadInput(
             f"Nodes {', '.join(sorted(place))} are placed on ranks {sorted(set(place.values()))}: each of the nodes "
@@ -393,4 +403,4 @@ def _check(graph: Graph, place: Mapping[str, int], comm: Communicator, samples: 
         raise BadInput(
             f"Sources {', '.join(misplaced)} are not on rank 0: rank 0 admits instances, so all sources must be there."
         )
-    check_samples(graph, samples)
+    check_instance_size(graph, samples)

@@ -15,16 +15,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.registry import Reference
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.errors import Problem
-from manyhands.interfaces import Exchange, Partners, Setting
-from manyhands.parallelism.common.self_updating import SelfUpdating
+from manyhands.interfaces import Exchange, Partners, PlanContext
+from manyhands.parallelism.common.self_updating import SelfUpdatingStrategy
 
 
 @dataclass(frozen=True)
-class AMPNet(SelfUpdating):
+class AMPNet(SelfUpdatingStrategy):
     """Instances pass through a graph of nodes on the ranks of the mesh's pipeline axis; nodes update by themselves.
 
     - ``max_active_keys``: how many instances may be in flight at once.
@@ -54,16 +54,16 @@ class AMPNet(SelfUpdating):
     )
     exchange: ClassVar[Exchange] = Exchange(Partners.NODES)
     cut: ClassVar[str] = "manyhands.literature.ampnet.cut:AMPNetCut"
-    needs_cpu: ClassVar[str] = "its nodes pack and route their messages in host memory."
-    plain_alone: ClassVar[bool] = False
-    steadier: ClassVar[str] = "with ampnet, a smaller max_active_keys="
+    gpu_unsupported_reason: ClassVar[str] = "its nodes pack and route their messages in host memory."
+    single_worker_matches_optimizer: ClassVar[bool] = False
+    divergence_hint: ClassVar[str] = "with ampnet, a smaller max_active_keys="
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Reject options out of range, replicas, NCCL and gradient clipping."""
         problems = [
             Problem(f"ampnet({name}={value!r})", f"{name} must be a positive integer.", f"E.g. {name}=4.")
             for name in ("max_active_keys", "min_update_frequency", "samples")
-            if not is_whole(value := getattr(self, name), 1)
+            if not is_int_at_least(value := getattr(self, name), 1)
         ]
         if setting.workers > 1:
             problems.append(
@@ -73,7 +73,7 @@ class AMPNet(SelfUpdating):
                     f"Use mesh=pipeline={setting.workers} (--mesh pipeline={setting.workers}), or workers=1.",
                 )
             )
-        if not transport_named(setting.transport).hears_anyone:
+        if not get_transport(setting.transport).supports_recv_from_any:
             problems.append(
                 Problem(
                     f"ampnet over {setting.transport}",

@@ -15,14 +15,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.literature.ampnet import Concat, Cond, Drop, Group, Isu, Loss, Phi, Source, Transform, Ungroup
 from manyhands.literature.ampnet.graph import Graph
 from manyhands.literature.ampnet.message import Payload, State
 
 
-class Look(nn.Module):
+class TokenEmbedding(nn.Module):
     """An embedding of the tokens numbered from ``first``; it ignores the tree position that comes with a token."""
 
     def __init__(self, tokens: int, hidden: int, first: int) -> None:
@@ -36,7 +36,7 @@ class Look(nn.Module):
         return embedded
 
 
-class Merge(nn.Module):
+class TreeCell(nn.Module):
     """Combines an operator's embedding ``(1, h)`` and its children's states ``(2, h)`` into one state ``(1, h)``."""
 
     def __init__(self, hidden: int) -> None:
@@ -54,19 +54,19 @@ def tree_rnn(classes: int, *, hidden: int = 32, leaves: int = 2, operators: int 
     Maps ``{"token": (1, most), "place": (1, most)} → (1, classes)``. ``place`` is 0 where there is no token. Tokens are
     the ``leaves`` kinds of leaf, then the ``operators``.
     """
-    hidden = whole("model tree_rnn: hidden", hidden)
-    kinds = whole("model tree_rnn: leaves", leaves)
+    hidden = check_integer("model tree_rnn: hidden", hidden)
+    kinds = check_integer("model tree_rnn: leaves", leaves)
     nodes = {
-        "tree": Source(_nodes),
-        "unroll": Ungroup(_places),
+        "tree": Source(_pick_tree_nodes),
+        "unroll": Ungroup(_make_node_states),
         "kind": Cond(_is_inner),
-        "leaf": Transform(Look(kinds, hidden, 0)),
-        "operator": Transform(Look(whole("model tree_rnn: operators", operators), hidden, kinds)),
+        "leaf": Transform(TokenEmbedding(kinds, hidden, 0)),
+        "operator": Transform(TokenEmbedding(check_integer("model tree_rnn: operators", operators), hidden, kinds)),
         "up": Phi(2),
         "root": Cond(_is_root),
-        "siblings": Group(_parent, _side, _two),
+        "siblings": Group(_get_parent_state, _get_sibling_index, _count_siblings),
         "meet": Concat(2),
-        "cell": Transform(Merge(hidden)),
+        "cell": Transform(TreeCell(hidden)),
         "over": Isu(Drop("at", "inner")),
         "head": Transform(nn.Linear(hidden, classes)),
         "loss": Loss(),
@@ -88,17 +88,17 @@ vars(tree_rnn)["paper"] = Reference(
 )
 
 
-def _nodes(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
+def _pick_tree_nodes(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
     exists = inputs["place"][0] > 0
     return (inputs["token"][0][exists], inputs["place"][0][exists]), {}
 
 
-def _places(state: State, payload: Payload) -> Sequence[State]:
+def _make_node_states(state: State, payload: Payload) -> Sequence[State]:
     places = payload[1]
     assert places is not None
     numbers = places.tolist()
     existing = set(numbers)
-    return [state.put(at=at, inner=int(2 * at in existing)) for at in numbers]
+    return [state.with_counters(at=at, inner=int(2 * at in existing)) for at in numbers]
 
 
 def _is_inner(state: State) -> int:
@@ -109,13 +109,13 @@ def _is_root(state: State) -> int:
     return state["at"] == 1
 
 
-def _parent(state: State) -> State:
-    return state.put(at=state["at"] // 2, inner=1)
+def _get_parent_state(state: State) -> State:
+    return state.with_counters(at=state["at"] // 2, inner=1)
 
 
-def _side(state: State) -> int:
+def _get_sibling_index(state: State) -> int:
     return state["at"] % 2
 
 
-def _two(_: State) -> int:
+def _count_siblings(_: State) -> int:
     return 2

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from manyhands.literature.ampnet.message import State
 
 
-class Update(NamedTuple):
+class NodeUpdate(NamedTuple):
     """A record of one update: its node, its number there, its number of gradients, and their largest staleness."""
 
     node: str
@@ -32,7 +32,7 @@ class Update(NamedTuple):
 
 
 @dataclass
-class Learning:
+class NodeUpdateTracker:
     """Counts the visits, gradients and updates of one parameterized node."""
 
     name: str
@@ -40,37 +40,37 @@ class Learning:
     min_update_frequency: int
     updates: int = 0
     gathered: int = 0  # gradients since the last update
-    stalest: int = 0  # the greatest staleness of their visits
+    max_staleness: int = 0  # the greatest staleness of their visits
     visits: dict[State, int] = field(default_factory=dict)  # in flight: how many updates there were before each
-    of_instance: Counter[int] = field(default_factory=Counter)  # visits in flight, by instance
-    wanted: set[int] = field(default_factory=set)  # instances for which a visit has brought a gradient
+    visits_by_instance: Counter[int] = field(default_factory=Counter)  # visits in flight, by instance
+    keys_with_gradient: set[int] = field(default_factory=set)  # instances for which a visit has brought a gradient
 
     def count_forward(self, state: State) -> None:
         """Count a visit that has gone forward."""
         self.visits[state] = self.updates
-        self.of_instance[state.key] += 1
+        self.visits_by_instance[state.key] += 1
 
-    def count_backward(self, state: State, *, gradient: bool) -> Update | None:
+    def count_backward(self, state: State, *, gradient: bool) -> NodeUpdate | None:
         """Count a visit that is back, with a gradient or without; returns the update that is now due, if any."""
         staleness = self.updates - self.visits.pop(state)
         if gradient:
-            self.stalest = max(self.stalest, staleness)
-            self.wanted.add(state.key)
-        self.of_instance[state.key] -= 1
-        if self.of_instance[state.key] == 0:
-            del self.of_instance[state.key]
-            if state.key in self.wanted:
-                self.wanted.remove(state.key)
+            self.max_staleness = max(self.max_staleness, staleness)
+            self.keys_with_gradient.add(state.key)
+        self.visits_by_instance[state.key] -= 1
+        if self.visits_by_instance[state.key] == 0:
+            del self.visits_by_instance[state.key]
+            if state.key in self.keys_with_gradient:
+                self.keys_with_gradient.remove(state.key)
                 self.gathered += 1
-        return self._due()
+        return self._take_due_update()
 
-    def _due(self) -> Update | None:
+    def _take_due_update(self) -> NodeUpdate | None:
         if self.gathered < self.min_update_frequency:
             return None
         oldest = min(self.visits.values(), default=self.updates)
         if self.updates + 1 - oldest > self.max_active_keys:
             return None
         self.updates += 1
-        update = Update(self.name, self.updates, self.gathered, self.stalest)
-        self.gathered = self.stalest = 0
+        update = NodeUpdate(self.name, self.updates, self.gathered, self.max_staleness)
+        self.gathered = self.max_staleness = 0
         return update

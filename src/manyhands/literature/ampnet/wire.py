@@ -19,8 +19,8 @@ from manyhands.communication.communicator import Communicator, Work
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.message import Message, State
 
-_ENVELOPES = 7301
-_TENSORS = 7302
+_ENVELOPE_TAG = 7301
+_TENSOR_TAG = 7302
 #: The edge number of a message that does not travel along an edge.
 NO_EDGE = -1
 #: Bytes of an envelope: room for some 100 bytes of text and 200 numbers of float32. Less than fits into a packet.
@@ -31,11 +31,11 @@ _DTYPES = (
     *(torch.float32, torch.float64, torch.float16, torch.bfloat16),
     *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
 )
-_CODES = {dtype: code for code, dtype in enumerate(_DTYPES)}
-_text = json.JSONEncoder(separators=(",", ":")).encode
+_DTYPE_CODES = {dtype: code for code, dtype in enumerate(_DTYPES)}
+_encode_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-class Kind(IntEnum):
+class ParcelKind(IntEnum):
     """The kinds of message between ranks."""
 
     FORWARD = 0  # a payload has come along an edge
@@ -48,7 +48,7 @@ class Kind(IntEnum):
 class Parcel(NamedTuple):
     """A message with its kind and the number of its edge (or `NO_EDGE`)."""
 
-    kind: Kind
+    kind: ParcelKind
     edge: int
     message: Message
 
@@ -59,8 +59,8 @@ def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
     Tensors' bytes count as ``cut``, also in an envelope; envelopes count as ``control``.
     """
     message = parcel.message
-    specs = [x if x is None else _form(x) for x in message.payload]
-    text = _text([parcel.kind, parcel.edge, message.state.key, message.state.counters, specs]).encode()
+    specs = [x if x is None else _describe_tensor(x) for x in message.payload]
+    text = _encode_json([parcel.kind, parcel.edge, message.state.key, message.state.counters, specs]).encode()
     if _LENGTH_B + len(text) > ENVELOPE_B:
         raise BadInput(
             f"a message of {message.state} is too large: its counters and shapes take {len(text)} bytes as text, and "
@@ -68,20 +68,20 @@ def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
         )
     tensors = [x.detach().contiguous().view(-1).view(torch.uint8) for x in message.payload if x is not None]
     sizes = [x.numel() for x in tensors]
-    offset = _aligned(_LENGTH_B + len(text))
-    separate = offset + sum(map(_aligned, sizes)) > ENVELOPE_B
+    offset = _align(_LENGTH_B + len(text))
+    separate = offset + sum(map(_align, sizes)) > ENVELOPE_B
     buffer = bytearray(ENVELOPE_B)
     buffer[:_LENGTH_B] = (len(text) << 1 | separate).to_bytes(_LENGTH_B, "little")
     buffer[_LENGTH_B : _LENGTH_B + len(text)] = text
     if not separate:
         for x, n_B in zip(tensors, sizes, strict=True):
             buffer[offset : offset + n_B] = x.numpy().data
-            offset += _aligned(n_B)
-    with comm.counting("control"):
-        works = [comm.send(torch.frombuffer(buffer, dtype=torch.uint8), to, _ENVELOPES)]
+            offset += _align(n_B)
+    with comm.count_as("control"):
+        works = [comm.send(torch.frombuffer(buffer, dtype=torch.uint8), to, _ENVELOPE_TAG)]
     if separate:
-        with comm.counting("cut"):
-            works += [comm.send(x, to, _TENSORS) for x in tensors]
+        with comm.count_as("cut"):
+            works += [comm.send(x, to, _TENSOR_TAG) for x in tensors]
     elif tensors:
         tally = comm.counters.tallies["cut"]["send"]
         tally.calls += 1
@@ -93,11 +93,11 @@ def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
 def receive(comm: Communicator, frm: int | None = None) -> Parcel:
     """Receive the next message from rank ``frm``, or from any rank."""
     buffer = bytearray(ENVELOPE_B)
-    source = comm.recv(torch.frombuffer(buffer, dtype=torch.uint8), frm, _ENVELOPES).source
+    source = comm.recv(torch.frombuffer(buffer, dtype=torch.uint8), frm, _ENVELOPE_TAG).source
     length = int.from_bytes(buffer[:_LENGTH_B], "little")
     length, separate = length >> 1, length & 1
     kind, edge, key, counters, specs = json.loads(buffer[_LENGTH_B : _LENGTH_B + length])
-    offset = _aligned(_LENGTH_B + length)
+    offset = _align(_LENGTH_B + length)
     payload: list[Tensor | None] = []
     for spec in specs:
         if spec is None:
@@ -109,29 +109,29 @@ def receive(comm: Communicator, frm: int | None = None) -> Parcel:
         if separate or not numel:
             x = torch.empty(shape, dtype=dtype)
             if separate:
-                comm.recv(x.view(-1).view(torch.uint8), source, _TENSORS)
+                comm.recv(x.view(-1).view(torch.uint8), source, _TENSOR_TAG)
         else:
             x = torch.frombuffer(buffer, dtype=dtype, count=numel, offset=offset).view(shape)
-            offset += _aligned(numel * dtype.itemsize)
+            offset += _align(numel * dtype.itemsize)
         payload.append(x.requires_grad_() if needs_gradient else x)
-    return Parcel(Kind(kind), edge, Message(tuple(payload), State(key, tuple((n, v) for n, v in counters))))
+    return Parcel(ParcelKind(kind), edge, Message(tuple(payload), State(key, tuple((n, v) for n, v in counters))))
 
 
-def arrived(comm: Communicator) -> bool:
+def has_message(comm: Communicator) -> bool:
     """Return whether a message is here to be received, as far as the transport can tell without waiting."""
-    return comm.arrived(_ENVELOPES)
+    return comm.has_message(_ENVELOPE_TAG)
 
 
-def _form(x: Tensor) -> list[int]:
+def _describe_tensor(x: Tensor) -> list[int]:
     """Encode a tensor's dtype, ``requires_grad`` and shape as integers."""
-    if x.dtype not in _CODES or x.layout is not torch.strided:
+    if x.dtype not in _DTYPE_CODES or x.layout is not torch.strided:
         raise BadInput(
             f"a message has a tensor of {x.dtype} in {x.layout} layout: only dense tensors of common float, integer "
             "and boolean dtypes can be sent."
         )
-    return [_CODES[x.dtype], int(x.requires_grad), *x.shape]
+    return [_DTYPE_CODES[x.dtype], int(x.requires_grad), *x.shape]
 
 
-def _aligned(n_B: int) -> int:
+def _align(n_B: int) -> int:
     """Round a byte offset up to the alignment of the widest dtype."""
     return -(-n_B // 8) * 8

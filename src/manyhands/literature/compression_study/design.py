@@ -9,25 +9,27 @@ sent; the time on a link is computed afterwards (`report`).
 
 from __future__ import annotations
 
-from manyhands.literature.compression_study.settings import SETTINGS, Settings
-from manyhands.studies.grid import Grid, Study, Value
+from manyhands.literature.compression_study.settings import SETTINGS, CompressionTaskSettings
+from manyhands.studies.grid import FactorGrid, Study, Value
 
 #: The name of each task's grids, by its key in `SETTINGS`.
-TASKS = {"cnn": "image", "gpt": "text"}
+GRID_NAMES = {"cnn": "image", "gpt": "text"}
 #: Steps between evaluations.
-LOOK = {"cnn": 100, "gpt": 50}
-QUICK_LOOK = 20
-WORKERS = 2
+EVAL_INTERVAL_STEPS = {"cnn": 100, "gpt": 50}
+QUICK_EVAL_INTERVAL_STEPS = 20
+DEFAULT_WORKERS = 2
 
 
-def compression(most: int | None = None, *, quick: bool = False) -> Study:
+def build_compression_study(most: int | None = None, *, quick: bool = False) -> Study:
     """Accuracy against bytes, and against time on a slow link, for every compressor with 2 workers.
 
     ``most`` is the number of workers. ``quick``: only 10,000 of the images.
     """
-    intervals = {"cnn": QUICK_LOOK} if quick else LOOK
+    intervals = {"cnn": QUICK_EVAL_INTERVAL_STEPS} if quick else EVAL_INTERVAL_STEPS
     grids = [
-        grid for name, interval in intervals.items() for grid in _grids(name, SETTINGS[name], most or WORKERS, interval)
+        grid
+        for name, interval in intervals.items()
+        for grid in _build_grids(name, SETTINGS[name], most or DEFAULT_WORKERS, interval)
     ]
     return Study(
         "compression",
@@ -41,7 +43,7 @@ def compression(most: int | None = None, *, quick: bool = False) -> Study:
     )
 
 
-def _grids(name: str, settings: Settings, workers: int, every: int) -> list[Grid]:
+def _build_grids(name: str, settings: CompressionTaskSettings, workers: int, every: int) -> list[FactorGrid]:
     """Build one grid per optimizer."""
     task_factors: dict[str, tuple[Value, ...]] = {}
     if name != "cnn":
@@ -50,5 +52,5 @@ def _grids(name: str, settings: Settings, workers: int, every: int) -> list[Grid
     for optimizer in dict.fromkeys(setting.optimizer for setting in settings.settings):
         texts = tuple(s.compress for s in settings.settings if s.optimizer == optimizer)
         factors = {**task_factors, "task.optimizer": (optimizer,), "plan.compress": texts, "plan.workers": (workers,)}
-        grids.append(Grid(factors, TASKS[name], evaluate=every))
+        grids.append(FactorGrid(factors, GRID_NAMES[name], evaluate=every))
     return grids

@@ -38,7 +38,7 @@ from manyhands.studies.grid import Value
 
 
 @dataclass(frozen=True)
-class Setting:
+class CompressorSetting:
     """A recommended compressor with its optimizer."""
 
     compress: str
@@ -53,86 +53,88 @@ class Setting:
 
 
 @dataclass(frozen=True)
-class Settings:
+class CompressionTaskSettings:
     """One task with its dense runs and the setting of every scheme."""
 
     task: Mapping[str, Value]
-    dense: tuple[Setting, ...]
-    schemes: tuple[Setting, ...]
+    dense: tuple[CompressorSetting, ...]
+    schemes: tuple[CompressorSetting, ...]
     by_loss: bool = False  # judged by the test loss, else by accuracy
 
     @property
-    def settings(self) -> tuple[Setting, ...]:
+    def settings(self) -> tuple[CompressorSetting, ...]:
         """All settings, dense ones first."""
         return (*self.dense, *self.schemes)
 
 
-def _settings(optimizer: str, against: str, *texts: str) -> tuple[Setting, ...]:
-    return tuple(Setting(text, optimizer, against) for text in texts)
+def _make_settings(optimizer: str, against: str, *texts: str) -> tuple[CompressorSetting, ...]:
+    return tuple(CompressorSetting(text, optimizer, against) for text in texts)
 
 
-_IMAGES, _PLAIN, _FAST = "sgd(lr=0.05, momentum=0.9)", "sgd(lr=0.3)", "sgd(lr=0.5)"
-_WIDE = "sgd(lr=0.1, momentum=0.9)"
-_TEXT, _TEXT_SGD = "adamw(lr=0.0045)", "sgd(lr=0.1, momentum=0.9)"
+_CNN_SGD, _PLAIN_SGD, _HIGH_LR_SGD = "sgd(lr=0.05, momentum=0.9)", "sgd(lr=0.3)", "sgd(lr=0.5)"
+_PERCEPTRON_SGD = "sgd(lr=0.1, momentum=0.9)"
+_GPT_ADAMW, _GPT_SGD = "adamw(lr=0.0045)", "sgd(lr=0.1, momentum=0.9)"
 
 #: Settings by task; the first dense run of a task is the best.
-SETTINGS: Mapping[str, Settings] = {
-    "cnn": Settings(
+SETTINGS: Mapping[str, CompressionTaskSettings] = {
+    "cnn": CompressionTaskSettings(
         {"model": "cnn", "data": "mnist", "batch_size": 100, "epochs": 1},
-        (Setting("none", _IMAGES),),
+        (CompressorSetting("none", _CNN_SGD),),
         (
-            Setting("strom(threshold=0.1)", _FAST, _IMAGES, fewer=50),
-            *_settings(
-                _FAST,
-                _IMAGES,
+            CompressorSetting("strom(threshold=0.1)", _HIGH_LR_SGD, _CNN_SGD, fewer=50),
+            *_make_settings(
+                _HIGH_LR_SGD,
+                _CNN_SGD,
                 *("strom_adaptive(threshold=0.1, most=0.1)", "two_bit(threshold=0.1)", "one_bit"),
                 "entropy(of='strom(threshold=0.1)')",
             ),
-            *_settings(_PLAIN, _IMAGES, "random_k(ratio=0.05)", "sign_sgd(feedback=True)"),
-            *_settings(_IMAGES, _IMAGES, "top_k", "terngrad", "qsgd(coding='elias')", "powersgd(rank=1)"),
-            *_settings(_IMAGES, _IMAGES, "int8", "float16", "bfloat16", "flexpoint"),
-            Setting("dgc(ratio=0.01)", "sgd(lr=0.05)", _IMAGES),
+            *_make_settings(_PLAIN_SGD, _CNN_SGD, "random_k(ratio=0.05)", "sign_sgd(feedback=True)"),
+            *_make_settings(_CNN_SGD, _CNN_SGD, "top_k", "terngrad", "qsgd(coding='elias')", "powersgd(rank=1)"),
+            *_make_settings(_CNN_SGD, _CNN_SGD, "int8", "float16", "bfloat16", "flexpoint"),
+            CompressorSetting("dgc(ratio=0.01)", "sgd(lr=0.05)", _CNN_SGD),
         ),
     ),
-    "perceptron": Settings(
+    "perceptron": CompressionTaskSettings(
         {"model": "perceptron(hidden=(1000, 200))", "data": "mnist", "batch_size": 100, "epochs": 1},
-        (Setting("none", _WIDE),),
+        (CompressorSetting("none", _PERCEPTRON_SGD),),
         (
-            Setting("strom(threshold=0.02)", _FAST, _WIDE, fewer=300),
-            *_settings(
-                _FAST,
-                _WIDE,
+            CompressorSetting("strom(threshold=0.02)", _HIGH_LR_SGD, _PERCEPTRON_SGD, fewer=300),
+            *_make_settings(
+                _HIGH_LR_SGD,
+                _PERCEPTRON_SGD,
                 *("strom_adaptive(threshold=0.02)", "two_bit(threshold=0.02)", "one_bit"),
                 *("entropy(of='strom(threshold=0.02)')", "random_k(ratio=0.05)", "sign_sgd(feedback=True)"),
             ),
-            *_settings(_WIDE, _WIDE, "top_k", "terngrad", "qsgd(coding='elias')", "powersgd"),
-            *_settings(_WIDE, _WIDE, "int8", "float16", "bfloat16", "flexpoint"),
-            Setting("dgc(ratio=0.001)", "sgd(lr=0.1)", _WIDE),
+            *_make_settings(_PERCEPTRON_SGD, _PERCEPTRON_SGD, "top_k", "terngrad", "qsgd(coding='elias')", "powersgd"),
+            *_make_settings(_PERCEPTRON_SGD, _PERCEPTRON_SGD, "int8", "float16", "bfloat16", "flexpoint"),
+            CompressorSetting("dgc(ratio=0.001)", "sgd(lr=0.1)", _PERCEPTRON_SGD),
         ),
     ),
-    "gpt": Settings(
+    "gpt": CompressionTaskSettings(
         {"model": "gpt(layers=2, width=64)", "data": "tinyshakespeare", "batch_size": 16, "steps": 300},
-        (Setting("none", _TEXT), Setting("none", _TEXT_SGD)),
+        (CompressorSetting("none", _GPT_ADAMW), CompressorSetting("none", _GPT_SGD)),
         (
-            *_settings(_TEXT, _TEXT, "terngrad", "qsgd(coding='elias')", "int8", "float16", "bfloat16", "flexpoint"),
-            Setting("random_k(ratio=0.25, feedback=False)", "adamw(lr=0.0075)", _TEXT),
-            Setting("sign_sgd", "sgd(lr=0.0015, momentum=0.9)", _TEXT),
-            *_settings(
-                _FAST,
-                _TEXT_SGD,
+            *_make_settings(
+                _GPT_ADAMW, _GPT_ADAMW, "terngrad", "qsgd(coding='elias')", "int8", "float16", "bfloat16", "flexpoint"
+            ),
+            CompressorSetting("random_k(ratio=0.25, feedback=False)", "adamw(lr=0.0075)", _GPT_ADAMW),
+            CompressorSetting("sign_sgd", "sgd(lr=0.0015, momentum=0.9)", _GPT_ADAMW),
+            *_make_settings(
+                _HIGH_LR_SGD,
+                _GPT_SGD,
                 *("strom(threshold=0.01)", "strom_adaptive(threshold=0.01)", "two_bit(threshold=0.01)", "one_bit"),
                 "entropy(of='strom(threshold=0.01)')",
             ),
-            Setting("top_k", "sgd(lr=0.2, momentum=0.5)", _TEXT_SGD),
-            Setting("powersgd", _TEXT_SGD, _TEXT_SGD),
-            Setting("dgc(ratio=0.01)", "sgd(lr=0.1)", _TEXT_SGD),
+            CompressorSetting("top_k", "sgd(lr=0.2, momentum=0.5)", _GPT_SGD),
+            CompressorSetting("powersgd", _GPT_SGD, _GPT_SGD),
+            CompressorSetting("dgc(ratio=0.01)", "sgd(lr=0.1)", _GPT_SGD),
         ),
         by_loss=True,
     ),
 }
 
 
-def recommended(name: str) -> list[tuple[str, Setting]]:
+def get_recommended_settings(name: str) -> list[tuple[str, CompressorSetting]]:
     """Return (task, setting) pairs for one compressor; for ``none``, the best uncompressed setting of each task."""
     by_task = ((task, (*of.schemes, of.dense[0])) for task, of in SETTINGS.items())
     return [(task, next(s for s in of if s.compress.partition("(")[0] == name)) for task, of in by_task]

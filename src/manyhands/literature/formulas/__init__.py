@@ -7,25 +7,25 @@ derived here from the paper's definitions. Nothing here imports torch.
 The rest of the package uses only this table. `roofline` and `winograd` lie outside, since predictions need them.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-formulas = Catalogue(
+formulas = Registry(
     "formula",
     {
         "thakur": "manyhands.literature.formulas.thakur:all_reduce_s",
         "hierarchical": "manyhands.literature.formulas.hierarchical:all_reduce_s",
         "parameter_server": "manyhands.literature.formulas.parameter_server:exchange_s",
         "paleo": "manyhands.literature.formulas.paleo:step_s",
-        "roofline": "manyhands.prediction.analytic.roofline:seconds",
-        "winograd": "manyhands.prediction.analytic.winograd:multiplications",
+        "roofline": "manyhands.prediction.analytic.roofline:compute_min_time_s",
+        "winograd": "manyhands.prediction.analytic.winograd:count_multiplications",
         "wait_free": "manyhands.literature.formulas.wait_free:backward_s",
         "oyama": "manyhands.literature.formulas.oyama:effective_batch",
         "yan": "manyhands.literature.formulas.yan:epoch_s",
-        "bunch_mode": "manyhands.literature.formulas.bunch_mode:crossover",
+        "bunch_mode": "manyhands.literature.formulas.bunch_mode:crossover_bunch_size",
         "null_step": "manyhands.literature.formulas.null_step:step_s",
         "pipeline": "manyhands.literature.formulas.pipeline:step_s",
         "megatron": "manyhands.literature.formulas.megatron:flops_per_step",
-        "checkpoint_interval": "manyhands.literature.formulas.checkpoint_interval:daly_s",
+        "checkpoint_interval": "manyhands.literature.formulas.checkpoint_interval:compute_daly_interval_s",
     },
 )
 

@@ -20,7 +20,7 @@ from manyhands._internal.registry import Reference
 
 
 @dataclass(frozen=True)
-class Nodes:
+class NodeSpeeds:
     """The speed of a node, and the time that it needs for a message and a word."""
 
     connections_per_s: float  # weights that one node trains per second, one pattern after another
@@ -28,19 +28,19 @@ class Nodes:
     message_s: float = 0.0
 
 
-def weights(units: Sequence[int]) -> int:
+def count_weights(units: Sequence[int]) -> int:
     """Return the number of connections of a perceptron with these layers, without biases."""
     return sum(a * b for a, b in pairwise(units))
 
 
-def pattern_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: Nodes) -> float:
+def pattern_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: NodeSpeeds) -> float:
     """Return the seconds of a bunch whose patterns are divided among ``nodes``; the busiest node has ⌈b/P⌉."""
-    words = 2 * (nodes - 1) / nodes * weights(units)
-    compute_s = math.ceil(bunch / nodes) * weights(units) / machine.connections_per_s
+    words = 2 * (nodes - 1) / nodes * count_weights(units)
+    compute_s = math.ceil(bunch / nodes) * count_weights(units) / machine.connections_per_s
     return compute_s + words * machine.word_s + 2 * (nodes - 1) * machine.message_s
 
 
-def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: Nodes) -> float:
+def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: NodeSpeeds) -> float:
     """Return the seconds of a bunch with units divided among ``nodes``; a bunch's activations are sent together, layer
     by layer.
 
@@ -55,10 +55,10 @@ def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: No
 
 def connection_updates_per_s(units: Sequence[int], bunch: int, step_s: float) -> float:
     """Return the connection updates per second (CUPS): weights times patterns per second."""
-    return weights(units) * bunch / step_s
+    return count_weights(units) * bunch / step_s
 
 
-def crossover(units: Sequence[int], nodes: int, machine: Nodes) -> float:
+def crossover_bunch_size(units: Sequence[int], nodes: int, machine: NodeSpeeds) -> float:
     """Return the bunch size from which pattern parallelism is faster, if the work is divided evenly.
 
     Computing is then equal, so only communication counts: b* = (W − (L−1)·P·α/β)/Σ hidden units, with L hidden layers.
@@ -69,9 +69,9 @@ def crossover(units: Sequence[int], nodes: int, machine: Nodes) -> float:
         return math.inf
     more_messages = 2 * (nodes - 1) * (1 - len(hidden)) * machine.message_s
     saved = 2 * (nodes - 1) / nodes * machine.word_s
-    return max(0.0, (saved * weights(units) + more_messages) / (saved * sum(hidden)))
+    return max(0.0, (saved * count_weights(units) + more_messages) / (saved * sum(hidden)))
 
 
-vars(crossover)["paper"] = Reference(
+vars(crossover_bunch_size)["paper"] = Reference(
     "P. Färber, K. Asanović", "Parallel neural network training on Multi-Spert", 1997, "ICA3PP", survey="V-A"
 )

@@ -13,9 +13,9 @@ from __future__ import annotations
 import math
 
 from manyhands._internal.registry import Reference
-from manyhands.simulation.faults.failures import daly_s
+from manyhands.simulation.faults.failures import compute_daly_interval_s
 
-__all__ = ["daly_s", "wall_s", "young_s"]
+__all__ = ["compute_daly_interval_s", "wall_s", "young_s"]
 
 
 def young_s(write_s: float, failure_s: float) -> float:
@@ -29,7 +29,7 @@ def wall_s(work_s: float, interval_s: float, write_s: float, restart_s: float, f
     return failure_s * math.exp(restart_s / failure_s) * attempts * work_s / interval_s
 
 
-vars(daly_s)["paper"] = Reference(
+vars(compute_daly_interval_s)["paper"] = Reference(
     "J. T. Daly",
     "A higher order estimate of the optimum checkpoint interval for restart dumps",
     2006,

@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from manyhands._internal.registry import Reference
-from manyhands.literature.formulas.thakur import Hop, ring_all_gather_s, ring_reduce_scatter_s
+from manyhands.literature.formulas.thakur import HopCost, ring_all_gather_s, ring_reduce_scatter_s
 from manyhands.literature.formulas.thakur import all_reduce_s as flat_all_reduce_s
 
 
-def all_reduce_s(size_B: float, levels: Sequence[tuple[int, Hop]], *, algorithm: str | None = "ring") -> float:
+def all_reduce_s(size_B: float, levels: Sequence[tuple[int, HopCost]], *, algorithm: str | None = "ring") -> float:
     """Return the seconds of an all-reduce of ``size_B`` bytes over Π pᵢ ranks; ``levels`` are (pᵢ, hop), innermost
     first.
 

@@ -22,7 +22,7 @@ Recompute = Literal["none", "attention", "full"]
 
 
 @dataclass(frozen=True)
-class Transformer:
+class TransformerShape:
     """The sizes of a transformer: l layers of width h with a heads, sequences of s tokens, a vocabulary of V."""
 
     layers: int
@@ -32,7 +32,7 @@ class Transformer:
     vocabulary: int = 51200
 
 
-def flops_per_step(model: Transformer, sequences: int, *, recompute: Recompute = "none") -> float:
+def flops_per_step(model: TransformerShape, sequences: int, *, recompute: Recompute = "none") -> float:
     """Count the operations of all devices in one step of ``sequences``; a multiplication and an addition count as two.
 
     A layer's forward takes 24·s·h²·(1 + s/(6h)) per sequence, backward twice that, recomputing it once more; the logits
@@ -45,7 +45,7 @@ def flops_per_step(model: Transformer, sequences: int, *, recompute: Recompute =
 
 
 def activation_B_per_layer(
-    model: Transformer,
+    model: TransformerShape,
     micro_batch: int,
     tensor: int = 1,
     *,
@@ -62,7 +62,7 @@ def activation_B_per_layer(
 
 
 def activation_B(
-    model: Transformer,
+    model: TransformerShape,
     micro_batch: int,
     tensor: int = 1,
     pipeline: int = 1,
@@ -80,7 +80,7 @@ def activation_B(
     return layer * model.layers * interleaving
 
 
-def tensor_traffic_B(model: Transformer, micro_batch: int, *, recompute: Recompute = "none") -> float:
+def tensor_traffic_B(model: TransformerShape, micro_batch: int, *, recompute: Recompute = "none") -> float:
     """Return the bytes of all-reduce that one layer needs per micro-batch; sequence parallelism sends as many, in
     halves.
     """

@@ -20,7 +20,7 @@ from manyhands._internal.registry import Reference
 
 
 @dataclass(frozen=True)
-class Service:
+class ServerPool:
     """A set of parameter servers, as seen by the workers."""
 
     servers: int
@@ -30,7 +30,7 @@ class Service:
     per_worker_s: float = 0.0
 
 
-def step_s(moved_B: float, workers: int, service: Service) -> float:
+def step_s(moved_B: float, workers: int, service: ServerPool) -> float:
     """Return the seconds of a null step in which each worker moves ``moved_B`` bytes of parameters, and as many of
     gradients.
     """

@@ -24,7 +24,7 @@ from manyhands._internal.registry import Reference
 
 
 @dataclass(frozen=True)
-class Distribution:
+class DiscreteDistribution:
     """The probabilities of ``first``, ``first + step``, ``first + 2·step`` …"""
 
     first: int
@@ -56,37 +56,37 @@ class Distribution:
                 return x
         return self.values[-1]
 
-    def __add__(self, other: Distribution) -> Distribution:
+    def __add__(self, other: DiscreteDistribution) -> DiscreteDistribution:
         """Return the distribution of the sum of two independent values with equal steps."""
         joint = [0.0] * (len(self.probabilities) + len(other.probabilities) - 1)
         for i, p in enumerate(self.probabilities):
             for j, q in enumerate(other.probabilities):
                 joint[i + j] += p * q
-        return Distribution(self.first + other.first, tuple(joint), self.step)
+        return DiscreteDistribution(self.first + other.first, tuple(joint), self.step)
 
 
-def in_interval(length_s: float, period_s: float) -> Distribution:
+def count_events_in_interval(length_s: float, period_s: float) -> DiscreteDistribution:
     """Return the distribution of how many periodic events, with a random phase, fall into an interval."""
     ratio = length_s / period_s
     events = math.floor(ratio * (1 + 1e-12))
     extra = max(0.0, ratio - events)
-    return Distribution(events, (1.0 - extra, extra) if extra > 0 else (1.0,))
+    return DiscreteDistribution(events, (1.0 - extra, extra) if extra > 0 else (1.0,))
 
 
-def effective_batch(workers: int, batch: int, gradient_s: float, update_s: float) -> Distribution:
+def effective_batch(workers: int, batch: int, gradient_s: float, update_s: float) -> DiscreteDistribution:
     """Return the distribution of the samples in an update, which collects the gradients of ``update_s`` seconds.
 
     Each of ``workers`` computes a gradient of ``batch`` samples every ``gradient_s``.
     """
-    gradients = in_interval(update_s, gradient_s)
+    gradients = count_events_in_interval(update_s, gradient_s)
     extra = gradients.probabilities[1] if len(gradients.probabilities) > 1 else 0.0
     binomial = tuple(math.comb(workers, k) * extra**k * (1 - extra) ** (workers - k) for k in range(workers + 1))
-    return Distribution(workers * batch * gradients.first, binomial if extra else (1.0,), batch)
+    return DiscreteDistribution(workers * batch * gradients.first, binomial if extra else (1.0,), batch)
 
 
-def staleness(gradient_s: float, update_s: float) -> Distribution:
+def staleness_distribution(gradient_s: float, update_s: float) -> DiscreteDistribution:
     """Return the distribution of the number of updates between reading the parameters and finishing the gradient."""
-    return in_interval(gradient_s, update_s)
+    return count_events_in_interval(gradient_s, update_s)
 
 
 def sweep_s(samples: int, workers: int, batch: int, gradient_s: float, *, slowed: float = 1.0) -> float:
@@ -106,16 +106,16 @@ def server_cycle_s(workers: int, gradient_s: float, service_s: float) -> float:
     return max(gradient_s + service_s, workers * service_s)
 
 
-def server_staleness(cycles_s: Sequence[float], worker: int) -> Distribution:
+def server_staleness(cycles_s: Sequence[float], worker: int) -> DiscreteDistribution:
     """Return the distribution of others' updates between two of ``worker``'s own, given all workers' ``cycles_s``.
 
     Each gradient is an update. The result is the sum over the others of how often they fall into its cycle, with
     independent phases. If all cycles are equal, it is always exactly W − 1.
     """
-    total = Distribution(0, (1.0,))
+    total = DiscreteDistribution(0, (1.0,))
     for other, cycle_s in enumerate(cycles_s):
         if other != worker:
-            total += in_interval(cycles_s[worker], cycle_s)
+            total += count_events_in_interval(cycles_s[worker], cycle_s)
     return total
 
 

@@ -18,11 +18,11 @@ from typing import Literal
 
 from manyhands._internal.registry import Reference
 
-Scheme = Literal["one_to_all", "tree", "butterfly"]
+ExchangeScheme = Literal["one_to_all", "tree", "butterfly"]
 
 
 @dataclass(frozen=True)
-class Layer:
+class PaleoLayer:
     """What a layer computes, reads and writes for one batch, forward and backward together."""
 
     flops: float
@@ -41,13 +41,13 @@ class Platform:
     percent_of_network: float = 1.0
 
 
-def layer_s(layer: Layer, platform: Platform) -> float:
+def layer_s(layer: PaleoLayer, platform: Platform) -> float:
     """Return the seconds to read, compute and write, one after the other."""
     moved_s = (layer.read_B + layer.written_B) / platform.memory_Bps
     return (moved_s + layer.flops / platform.peak_flops_per_s) / platform.percent_of_peak
 
 
-def exchange_s(parameter_B: float, workers: int, platform: Platform, *, scheme: Scheme) -> float:
+def exchange_s(parameter_B: float, workers: int, platform: Platform, *, scheme: ExchangeScheme) -> float:
     """Return the seconds to sum the gradients of ``workers`` and send the sum to all of them."""
     if workers == 1:
         return 0.0
@@ -57,21 +57,26 @@ def exchange_s(parameter_B: float, workers: int, platform: Platform, *, scheme: 
 
 
 def step_s(
-    layers: Iterable[Layer], parameter_B: float, workers: int, platform: Platform, *, scheme: Scheme = "tree"
+    layers: Iterable[PaleoLayer],
+    parameter_B: float,
+    workers: int,
+    platform: Platform,
+    *,
+    scheme: ExchangeScheme = "tree",
 ) -> float:
     """Return the seconds of a synchronous data-parallel step; ``layers`` are for one worker's share of the batch."""
     return math.fsum(layer_s(x, platform) for x in layers) + exchange_s(parameter_B, workers, platform, scheme=scheme)
 
 
 def hybrid_step_s(
-    data_parallel: Iterable[Layer],
-    model_parallel: Iterable[Layer],
+    data_parallel: Iterable[PaleoLayer],
+    model_parallel: Iterable[PaleoLayer],
     exchanged_B: float,
     boundary_B: float,
     workers: int,
     platform: Platform,
     *,
-    scheme: Scheme = "tree",
+    scheme: ExchangeScheme = "tree",
 ) -> float:
     """Return the seconds of a step with data-parallel convolutions and model-parallel dense layers (one weird trick).
 
@@ -84,7 +89,7 @@ def hybrid_step_s(
     return step_s(data_parallel, exchanged_B, workers, platform, scheme=scheme) + dense_s + boundary_s
 
 
-def percent_of_peak(pairs: Iterable[tuple[float, float]]) -> float:
+def fit_percent_of_peak(pairs: Iterable[tuple[float, float]]) -> float:
     """Fit c to pairs of (predicted at c = 1, measured) seconds: Σ predicted / Σ measured."""
     predicted, measured = (math.fsum(x) for x in zip(*pairs, strict=True))
     return predicted / measured

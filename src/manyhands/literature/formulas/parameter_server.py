@@ -28,7 +28,7 @@ def exchange_s(
     return 2 * one_way if both_ways else one_way
 
 
-def enough_servers(workers: int, *, worker_Bps: float, server_Bps: float) -> int:
+def min_servers_needed(workers: int, *, worker_Bps: float, server_Bps: float) -> int:
     """Return the fewest servers that are no bottleneck for the workers' own ports: ⌈W·B_worker/B_server⌉."""
     return max(1, int(-(-workers * worker_Bps // server_Bps)))
 

@@ -5,7 +5,7 @@
 
 Y. Huang et al. 2019, "GPipe: Efficient Training of Giant Neural Networks using Pipeline Parallelism", NeurIPS; D.
 Narayanan et al. 2021, "Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM", SC, section
-2.2. Stages are equal; for unequal ones, `schedule.makespan` in `parallelism.pipeline.scheduling` finds the
+2.2. Stages are equal; for unequal ones, `schedule.compute_makespan` in `parallelism.pipeline.scheduling` finds the
 longest path.
 """
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 from manyhands._internal.registry import Reference
 
 
-def bubble(stages: int, micro_batches: int, chunks: int = 1) -> float:
+def bubble_fraction(stages: int, micro_batches: int, chunks: int = 1) -> float:
     """Return the fraction of a step in which a stage is idle."""
     return (stages - 1) / (chunks * micro_batches + stages - 1)
 
@@ -37,7 +37,7 @@ def step_s(
     return micro_batches * (forward_s + backward_s) + fill + 2 * (stages * chunks - 1) * hand_over_s
 
 
-def in_flight(stage: int, stages: int, micro_batches: int, *, flush: bool = False) -> int:
+def max_in_flight(stage: int, stages: int, micro_batches: int, *, flush: bool = False) -> int:
     """Return the peak number of micro-batches that a stage holds: with 1F1B, or with GPipe (``flush``) all of them."""
     return micro_batches if flush else min(micro_batches, stages - stage)
 

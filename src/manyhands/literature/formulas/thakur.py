@@ -21,7 +21,7 @@ from manyhands.errors import UnknownName
 
 
 @dataclass(frozen=True)
-class Hop:
+class HopCost:
     """The cost of a message between two ranks: seconds, seconds per byte, and seconds per byte that is reduced."""
 
     latency_s: float
@@ -33,98 +33,98 @@ class Hop:
         return self.latency_s * messages + self.s_per_B * sent_B + self.reduce_s_per_B * reduced_B
 
 
-def ring_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+def ring_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a ring all-reduce, 2(p−1)α + 2(p−1)/p·nβ + (p−1)/p·nγ: the fewest bytes, the most messages."""
     fraction = (ranks - 1) / ranks
     return hop.cost(2 * (ranks - 1), 2 * fraction * size_B, fraction * size_B)
 
 
-def ring_reduce_scatter_s(size_B: float, ranks: int, hop: Hop) -> float:
+def ring_reduce_scatter_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a ring reduce-scatter: (p−1)α + (p−1)/p·n(β + γ)."""
     fraction = (ranks - 1) / ranks
     return hop.cost(ranks - 1, fraction * size_B, fraction * size_B)
 
 
-def ring_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
+def ring_all_gather_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a ring all-gather: (p−1)α + (p−1)/p·nβ."""
     return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
 
 
-def recursive_doubling_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+def recursive_doubling_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate an all-reduce by recursive doubling: log₂p·(α + n(β + γ)).
 
     It has the fewest messages, for small vectors. A fold adds two messages.
     """
-    doublings, fold = _power(ranks)
+    doublings, fold = _split_power_of_two(ranks)
     return hop.cost(doublings + 2 * fold, (doublings + 2 * fold) * size_B, (doublings + fold) * size_B)
 
 
-def recursive_halving_reduce_scatter_s(size_B: float, ranks: int, hop: Hop) -> float:
+def recursive_halving_reduce_scatter_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a reduce-scatter by recursive halving: log₂p·α + (p−1)/p·n(β + γ).
 
     A fold adds the whole vector before and one slice after it.
     """
-    doublings, fold = _power(ranks)
-    fraction = _halved(ranks) + fold
+    doublings, fold = _split_power_of_two(ranks)
+    fraction = _halving_sent_fraction(ranks) + fold
     return hop.cost(doublings + 2 * fold, (fraction + fold / ranks) * size_B, fraction * size_B)
 
 
-def recursive_doubling_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
+def recursive_doubling_all_gather_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate an all-gather by recursive doubling, the reverse of the reduce-scatter: log₂p·α + (p−1)/p·nβ."""
-    doublings, fold = _power(ranks)
-    return hop.cost(doublings + 2 * fold, (_halved(ranks) + fold + fold / ranks) * size_B)
+    doublings, fold = _split_power_of_two(ranks)
+    return hop.cost(doublings + 2 * fold, (_halving_sent_fraction(ranks) + fold + fold / ranks) * size_B)
 
 
-def rabenseifner_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+def rabenseifner_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate an all-reduce by halving, then doubling: 2·log₂p·α + 2(p−1)/p·nβ + (p−1)/p·nγ.
 
     A fold adds two whole vectors.
     """
-    doublings, fold = _power(ranks)
+    doublings, fold = _split_power_of_two(ranks)
     fraction = (2**doublings - 1) / 2**doublings
     return hop.cost(2 * doublings + 2 * fold, 2 * (fraction + fold) * size_B, (fraction + fold) * size_B)
 
 
-def binomial_broadcast_s(size_B: float, ranks: int, hop: Hop) -> float:
+def binomial_broadcast_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a broadcast along a binomial tree: ⌈log₂p⌉·(α + nβ)."""
-    depth = _depth(ranks)
+    depth = _tree_depth(ranks)
     return hop.cost(depth, depth * size_B)
 
 
-def binomial_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+def binomial_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a reduce along a binomial tree: ⌈log₂p⌉·(α + n(β + γ))."""
-    depth = _depth(ranks)
+    depth = _tree_depth(ranks)
     return hop.cost(depth, depth * size_B, depth * size_B)
 
 
-def scatter_gather_broadcast_s(size_B: float, ranks: int, hop: Hop) -> float:
+def scatter_gather_broadcast_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate van de Geijn's broadcast, for large vectors: (⌈log₂p⌉ + p−1)α + 2(p−1)/p·nβ."""
-    return hop.cost(_depth(ranks) + ranks - 1, 2 * (ranks - 1) / ranks * size_B)
+    return hop.cost(_tree_depth(ranks) + ranks - 1, 2 * (ranks - 1) / ranks * size_B)
 
 
-def bruck_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
+def bruck_all_gather_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate Bruck's all-gather, for any number of ranks: ⌈log₂p⌉·α + (p−1)/p·nβ."""
-    return hop.cost(_depth(ranks), (ranks - 1) / ranks * size_B)
+    return hop.cost(_tree_depth(ranks), (ranks - 1) / ranks * size_B)
 
 
-def pairwise_all_to_all_s(size_B: float, ranks: int, hop: Hop) -> float:
+def pairwise_all_to_all_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate a pairwise all-to-all: (p−1)α + (p−1)/p·nβ; n is what one rank holds, including its own part."""
     return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
 
 
-def bruck_all_to_all_s(size_B: float, ranks: int, hop: Hop) -> float:
+def bruck_all_to_all_s(size_B: float, ranks: int, hop: HopCost) -> float:
     """Estimate Bruck's all-to-all, for small vectors and powers of two: ⌈log₂p⌉·(α + n/2·β)."""
-    return hop.cost(_depth(ranks), _depth(ranks) * size_B / 2)
+    return hop.cost(_tree_depth(ranks), _tree_depth(ranks) * size_B / 2)
 
 
-ALL_REDUCES: dict[str, Callable[[float, int, Hop], float]] = {
+ALL_REDUCES: dict[str, Callable[[float, int, HopCost], float]] = {
     "ring": ring_all_reduce_s,
     "recursive_doubling": recursive_doubling_all_reduce_s,
     "rabenseifner": rabenseifner_all_reduce_s,
 }
 
 
-def all_reduce_s(size_B: float, ranks: int, hop: Hop, *, algorithm: str | None = None) -> float:
+def all_reduce_s(size_B: float, ranks: int, hop: HopCost, *, algorithm: str | None = None) -> float:
     """Return the seconds of an all-reduce by ``algorithm`` (ring, recursive_doubling, rabenseifner); None: the fastest
     one.
     """
@@ -144,21 +144,21 @@ vars(all_reduce_s)["paper"] = Reference(
 )
 
 
-def _depth(ranks: int) -> int:
+def _tree_depth(ranks: int) -> int:
     return math.ceil(math.log2(ranks))
 
 
-def _power(ranks: int) -> tuple[int, int]:
+def _split_power_of_two(ranks: int) -> tuple[int, int]:
     """Return log₂ of the largest power of two within ``ranks``, and 1 if ranks are left over."""
     doublings = ranks.bit_length() - 1
     return doublings, int(ranks != 2**doublings)
 
 
-def _halved(ranks: int) -> float:
+def _halving_sent_fraction(ranks: int) -> float:
     """Return the fraction of a vector sent in all halvings.
 
     Each time it is the heavier of two blocks, with the ranks that were folded into it.
     """
-    doublings, _ = _power(ranks)
+    doublings, _ = _split_power_of_two(ranks)
     extra = ranks - (1 << doublings)
     return sum((1 << bit) + min(extra, 1 << bit) for bit in range(doublings)) / ranks

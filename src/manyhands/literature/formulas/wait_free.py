@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from manyhands._internal.registry import Reference
 
 #: For each layer, in the order of the phase: seconds of computing, and seconds to send its parameters or gradients.
-Timed = Sequence[tuple[float, float]]
+LayerTimes = Sequence[tuple[float, float]]
 
 
 def backward_s(layers: Sequence[Sequence[float]]) -> float:
@@ -35,7 +35,7 @@ def backward_s(layers: Sequence[Sequence[float]]) -> float:
     return max([computed, *free_at])
 
 
-def forward_s(layers: Timed) -> float:
+def forward_s(layers: LayerTimes) -> float:
     """Return the seconds until the last layer is computed; ``layers`` in order, with all parameters requested at the
     start.
     """

@@ -25,7 +25,7 @@ from manyhands.errors import BadInput
 
 
 @dataclass(frozen=True)
-class Layer:
+class YanLayer:
     """A layer's operations (forward and backward) and output bytes per example, and the bytes of its weights."""
 
     flops: float
@@ -34,7 +34,7 @@ class Layer:
 
 
 @dataclass(frozen=True)
-class Machine:
+class YanMachine:
     """One of the cluster's identical machines."""
 
     flops_per_s: float  # of a single thread
@@ -45,7 +45,7 @@ class Machine:
 
 
 @dataclass(frozen=True)
-class Configuration:
+class MachineAllocation:
     """An allocation of machines to model partitions, replicas and servers, and the threads on each."""
 
     partitions: int
@@ -59,15 +59,17 @@ class Configuration:
         return self.partitions * self.replicas + self.servers
 
 
-def rate(machine: Machine, threads: int) -> float:
+def machine_flops_per_s(machine: YanMachine, threads: int) -> float:
     """Return the operations per second of ``threads`` threads together on one machine."""
     return threads * machine.flops_per_s / (1 + machine.interference * (threads - 1))
 
 
-def example_s(layers: Sequence[Layer], machine: Machine, config: Configuration) -> float:
+def example_s(layers: Sequence[YanLayer], machine: YanMachine, config: MachineAllocation) -> float:
     """Return the seconds of forward and backward for one example, on one of h concurrent threads of a replica."""
     compute_s = (
-        math.fsum(x.flops for x in layers) / config.partitions / (rate(machine, config.threads) / config.threads)
+        math.fsum(x.flops for x in layers)
+        / config.partitions
+        / (machine_flops_per_s(machine, config.threads) / config.threads)
     )
     if config.partitions == 1:
         return compute_s
@@ -78,7 +80,7 @@ def example_s(layers: Sequence[Layer], machine: Machine, config: Configuration) 
     return compute_s + moved_B * config.threads / machine.network_Bps + messages * machine.latency_s
 
 
-def exchange_s(layers: Sequence[Layer], machine: Machine, config: Configuration) -> float:
+def exchange_s(layers: Sequence[YanLayer], machine: YanMachine, config: MachineAllocation) -> float:
     """Return the seconds to push gradients and pull weights, limited by the busier of partition and server."""
     if config.servers == 0:
         return 0.0
@@ -88,9 +90,9 @@ def exchange_s(layers: Sequence[Layer], machine: Machine, config: Configuration)
 
 
 def epoch_s(
-    layers: Sequence[Layer],
-    machine: Machine,
-    config: Configuration,
+    layers: Sequence[YanLayer],
+    machine: YanMachine,
+    config: MachineAllocation,
     *,
     examples: int,
     batch: int,
@@ -107,27 +109,28 @@ def epoch_s(
     return examples / (config.replicas * batch) * round_s
 
 
-def configurations(machines: int, threads: int) -> Iterator[Configuration]:
+def iter_allocations(machines: int, threads: int) -> Iterator[MachineAllocation]:
     """Yield every way to use at most ``machines``; a single replica needs no server."""
     for partitions in range(1, machines + 1):
         for replicas in range(1, machines // partitions + 1):
             left = machines - partitions * replicas
             servers = range(1, left + 1) if replicas > 1 else (0,)
             yield from (
-                Configuration(partitions, replicas, s, h) for s, h in itertools.product(servers, _upto(threads))
+                MachineAllocation(partitions, replicas, s, h)
+                for s, h in itertools.product(servers, _thread_counts(threads))
             )
 
 
-def best(
-    layers: Sequence[Layer],
-    machine: Machine,
+def find_best_allocation(
+    layers: Sequence[YanLayer],
+    machine: YanMachine,
     machines: int,
     *,
     examples: int,
     batch: int,
     memory_B: float = math.inf,
     overlapped: bool = True,
-) -> Configuration:
+) -> MachineAllocation:
     """Find the fastest configuration of at most ``machines`` whose partition of the weights fits into ``memory_B``.
 
     More servers never slow it down, but leave fewer machines for replicas. So for given P and R, all remaining machines
@@ -135,12 +138,12 @@ def best(
     """
     weight_B = math.fsum(x.weight_B for x in layers)
     candidates = [
-        Configuration(p, r, machines - p * r if r > 1 else 0, h)
+        MachineAllocation(p, r, machines - p * r if r > 1 else 0, h)
         for p in range(1, machines + 1)
         if weight_B / p <= memory_B
         for r in range(1, machines // p + 1)
         if r == 1 or machines > p * r
-        for h in _upto(machine.threads)
+        for h in _thread_counts(machine.threads)
     ]
     if not candidates:
         raise BadInput(
@@ -152,7 +155,7 @@ def best(
     )
 
 
-def _upto(threads: int) -> range:
+def _thread_counts(threads: int) -> range:
     return range(1, threads + 1)
 
 

@@ -11,20 +11,20 @@ from typing import ClassVar
 from torch import nn
 
 from manyhands._internal.registry import Reference
-from manyhands.communication.autograd_collectives import part_lengths
+from manyhands.communication.autograd_collectives import compute_shard_lengths
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
-from manyhands.interfaces import Setting
+from manyhands.interfaces import PlanContext
 from manyhands.literature.one_weird_trick.network import SplitNetwork, split_network
 from manyhands.literature.one_weird_trick.replica import SplitNetworkReplica
-from manyhands.parallelism.common.single_rank import LoneRank
-from manyhands.parallelism.cut import Cut, Division, Held, Workload, of_whole_tensors
-from manyhands.parallelism.data_parallel import Undivided
-from manyhands.parallelism.tensor.dry_run import Rehearsed, rehearse_scheme
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.cut import Cut, LocalPartition, RankOutline, Workload, make_whole_tensor_problem
+from manyhands.parallelism.data_parallel import DataParallelCut
+from manyhands.parallelism.tensor.dry_run import TensorPartition, dry_run_scheme
 
 
 @dataclass(frozen=True)
-class OneWeirdTrick(Undivided):
+class OneWeirdTrick(DataParallelCut):
     """Convolutions divided by images and dense layers by neurons, on the same workers: those of the data axis.
 
     - ``scheme``: the passes in which images go through the dense layers, a, b or c
@@ -33,7 +33,7 @@ class OneWeirdTrick(Undivided):
       `nn.Sequential` with only functions of single elements between them
     """
 
-    needs_the_loop: ClassVar[str] = Cut.needs_the_loop
+    user_loop_unsupported_reason: ClassVar[str] = Cut.user_loop_unsupported_reason
     scheme: str = "a"
     updates: str = "step"
     dense: str = ""
@@ -51,22 +51,22 @@ class OneWeirdTrick(Undivided):
         return f"tensor={self.asked.tensor}"
 
     @property
-    def divides(self) -> bool:
+    def is_partitioned(self) -> bool:
         """Whether there are several workers."""
         return self.asked.mesh["data"] > 1
 
     @property
-    def in_step(self) -> bool:
-        return not self.divides
+    def runs_in_lockstep(self) -> bool:
+        return not self.is_partitioned
 
-    def rows(self, batch: int) -> int:
+    def max_local_batch_size(self, batch: int) -> int:
         """Return the whole ``batch``, because all images pass through every worker's dense layers."""
         return batch
 
-    def problems(self, setting: Setting) -> list[Problem]:
-        return [*super().problems(setting), *self._conflicts(setting)]
+    def find_problems(self, setting: PlanContext) -> list[Problem]:
+        return [*super().find_problems(setting), *self._iter_conflicts(setting)]
 
-    def _conflicts(self, setting: Setting) -> Iterator[Problem]:
+    def _iter_conflicts(self, setting: PlanContext) -> Iterator[Problem]:
         options = self.asked
         mesh = options.mesh
         if any(mesh[axis] > 1 for axis in mesh if axis != "data"):
@@ -95,7 +95,7 @@ class OneWeirdTrick(Undivided):
                 "Leave micro_batches out, or use scheme=b or c for smaller passes.",
             )
         if not setting.elementwise and mesh["data"] > 1:
-            yield of_whole_tensors(str(self))
+            yield make_whole_tensor_problem(str(self))
         if setting.clip and self.updates == "each":
             yield Problem(
                 f"{self} with clip",
@@ -109,40 +109,42 @@ class OneWeirdTrick(Undivided):
                 f"{self} with loss=None: the outputs go to the task's loss. Give the loss to the task and let the "
                 "model return outputs."
             )
-        if self.divides:
-            partition = self.rehearse(model, workload.sample[0])
+        if self.is_partitioned:
+            partition = self.dry_run(model, workload.sample[0])
             notes.append(f"cut among {self.asked.mesh['data']} workers: {partition}")
         return {}
 
-    def rehearse(self, model: nn.Module, inputs: object) -> Rehearsed:
+    def dry_run(self, model: nn.Module, inputs: object) -> TensorPartition:
         """Try the partition on ``inputs`` without changing ``model``, and return it. Raises `BadInput` if it fails."""
         size = self.asked.mesh["data"]
         text = str(self.asked.tensor)
-        return rehearse_scheme(model, self._split, size, inputs, text=text, alike=False)
+        return dry_run_scheme(model, self._split, size, inputs, text=text, same_rng=False)
 
     def _split(self, model: nn.Module, group: Communicator) -> SplitNetwork:
         return split_network(model, group, self.scheme, self.updates, self.dense)
 
-    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
-        if not self.divides:
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
+        if not self.is_partitioned:
             return super().divide(model, workload, comm)
-        network = self._split(model, comm.over(frozenset({"data"})))
-        return Division(functools.partial(SplitNetworkReplica, network=network, blocks=network.blocks), network.blocks)
+        network = self._split(model, comm.get_axis_group(frozenset({"data"})))
+        return LocalPartition(
+            functools.partial(SplitNetworkReplica, network=network, blocks=network.blocks), network.blocks
+        )
 
-    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+    def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the whole network, on which the memory prediction is based."""
         return [model]
 
-    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+    def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         """Yield each rank's outline; traffic comes from a formula, since a dry run has only one worker's images."""
-        if not self.divides:
-            yield from super().outline(model, workload, ranks)
+        if not self.is_partitioned:
+            yield from super().outline_ranks(model, workload, ranks)
             return
         mesh = self.asked.mesh
         images = min(len(workload.train), workload.batch_size)
-        counts = part_lengths(images, mesh.size)
+        counts = compute_shard_lengths(images, mesh.size)
         for rank in ranks:
             part = copy.deepcopy(model)
-            network = self._split(part, LoneRank.on(mesh, rank))
-            division = Division(SplitNetworkReplica, network.blocks)
-            yield Held(rank, part, division, network.sent_B(counts, rank))
+            network = self._split(part, DryRunCommunicator.from_mesh(mesh, rank))
+            division = LocalPartition(SplitNetworkReplica, network.blocks)
+            yield RankOutline(rank, part, division, network.sent_B(counts, rank))

@@ -10,22 +10,22 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.autograd_collectives import (
-    conjugate,
+    all_gather_cat,
+    all_gather_values,
+    apply_conjugate,
+    compute_shard_lengths,
     exchange_parts,
-    from_every_rank,
-    join,
-    part_lengths,
-    sum_part,
+    reduce_scatter_uneven,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import reference_B
-from manyhands.communication.topology import shares
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput
 
 Bounds = tuple[int, int]
 
 
-def passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
+def plan_passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
     """Return each rank's row range in every nonempty pass, where a rank has ``counts[rank]`` rows.
 
     >>> passes("b", [3, 2])
@@ -39,11 +39,11 @@ def passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
     elif scheme == "b":
         rows_by_pass = [[(0, n) if p == k else (0, 0) for p, n in enumerate(counts)] for k in range(size)]
     else:
-        rows_by_pass = [[shares(n, size)[k] for n in counts] for k in range(size)]
+        rows_by_pass = [[split_evenly(n, size)[k] for n in counts] for k in range(size)]
     return [rows for rows in rows_by_pass if any(lo < hi for lo, hi in rows)]
 
 
-class Exchanged(NamedTuple):
+class DenseTraffic(NamedTuple):
     """Bytes that a rank sends in a step because the dense layers are sharded, forward and backward together."""
 
     boundary: int  # between the convolutions and the first dense layer
@@ -51,44 +51,44 @@ class Exchanged(NamedTuple):
     outputs: int  # the last layer's outputs, sent to the owners of the images, and their gradients sent back
 
 
-def exchanged_B(
+def dense_traffic_B(
     scheme: str, counts: Sequence[int], widths: Sequence[int], rank: int = 0, *, itemsize: int = 4
-) -> Exchanged:
+) -> DenseTraffic:
     """Return the bytes that ``rank`` sends in a step if the ranks have ``counts`` images.
 
     ``widths`` are the numbers of features and of each dense layer's neurons. For gathers this is the mean over the
-    ranks, as in `reference_B`; for messages it is exact.
+    ranks, as in `compute_reference_bytes`; for messages it is exact.
     """
     size = len(counts)
     total = sum(counts)
     own = counts[rank]
     if size == 1:
-        return Exchanged(0, 0, 0)
+        return DenseTraffic(0, 0, 0)
     features, *hidden, outputs = (width * itemsize for width in widths)
-    parts = part_lengths(widths[-1], size)
+    parts = compute_shard_lengths(widths[-1], size)
     boundary_B = (total - own) * features
     between_B = 0
-    for rows in passes(scheme, counts):
+    for rows in plan_passes(scheme, counts):
         lengths = [hi - lo for lo, hi in rows]
-        root = _only_rank(lengths)
+        root = _find_only_sender(lengths)
         if root is None:
-            boundary_B += reference_B("all_gather", sum(lengths) * features, size)
+            boundary_B += compute_reference_bytes("all_gather", sum(lengths) * features, size)
         else:
-            boundary_B += reference_B("broadcast", sum(lengths) * features, size, rank=rank, root=root)
-        between_B += sum(reference_B("all_gather", sum(lengths) * width, size) for width in hidden)
+            boundary_B += compute_reference_bytes("broadcast", sum(lengths) * features, size, rank=rank, root=root)
+        between_B += sum(compute_reference_bytes("all_gather", sum(lengths) * width, size) for width in hidden)
     for width in widths[1:-1]:
-        lo, hi = shares(width, size)[rank]
+        lo, hi = split_evenly(width, size)[rank]
         between_B += total * (width - (hi - lo)) * itemsize
     returned_B = (total - own) * parts[rank] * itemsize + own * (outputs - parts[rank] * itemsize)
-    return Exchanged(boundary_B, between_B, returned_B)
+    return DenseTraffic(boundary_B, between_B, returned_B)
 
 
-def averaged_B(parameters: int, size: int, *, itemsize: int = 4) -> int:
+def gradient_traffic_B(parameters: int, size: int, *, itemsize: int = 4) -> int:
     """Return the bytes that a rank sends to average the gradients of ``parameters`` elements (the convolutions')."""
-    return reference_B("all_reduce", parameters * itemsize, size)
+    return compute_reference_bytes("all_reduce", parameters * itemsize, size)
 
 
-def _only_rank(lengths: Sequence[int]) -> int | None:
+def _find_only_sender(lengths: Sequence[int]) -> int | None:
     """Return the rank that has rows, if it is the only one."""
     ranks = [p for p, n in enumerate(lengths) if n]
     return ranks[0] if len(ranks) == 1 else None
@@ -99,18 +99,18 @@ def _only_rank(lengths: Sequence[int]) -> int | None:
 
 def _gather_rows(x: Tensor, group: Communicator, lengths: Sequence[int]) -> Tensor:
     """Gather all ranks' rows; by a broadcast if only one rank has any."""
-    root = _only_rank(lengths)
+    root = _find_only_sender(lengths)
     if root is None:
-        return join(x, group, 0, lengths)
+        return all_gather_cat(x, group, 0, lengths)
     rows = x.new_empty(lengths[root], x.shape[1])
     if root == group.rank:
         rows.copy_(x)
-    with group.counting("cut"):
+    with group.count_as("cut"):
         group.broadcast(rows, root).wait()
     return rows
 
 
-def _redivide(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], others: Sequence[int]) -> Tensor:
+def _reshard(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], others: Sequence[int]) -> Tensor:
     """Send each rank p its part of ``lengths[p]`` along ``dim``, and join the received parts along the other dim.
 
     The part from rank q has length ``others[q]`` along that dim.
@@ -120,7 +120,7 @@ def _redivide(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], 
     return torch.cat(exchange_parts(torch.split(x, list(lengths), dim), shapes, group), 1 - dim)
 
 
-class Rows:
+class RowExchange:
     """Moves rows into and out of the dense layers. It knows each rank's row count, or exchanges it in evaluation."""
 
     def __init__(self, group: Communicator) -> None:
@@ -129,7 +129,7 @@ class Rows:
         self._lengths_known = False
 
     @contextlib.contextmanager
-    def of_pass(self, lengths: list[int]) -> Iterator[None]:
+    def use_lengths(self, lengths: list[int]) -> Iterator[None]:
         """Use these row counts during one pass of a training step, in which all ranks know them."""
         self.lengths = lengths
         self._lengths_known = True
@@ -138,7 +138,7 @@ class Rows:
         finally:
             self._lengths_known = False
 
-    def enter(self, x: Tensor) -> Tensor:
+    def gather_rows(self, x: Tensor) -> Tensor:
         """Gather all ranks' rows; the gradient of a row is summed on its owner. Collective."""
         if x.dim() != 2:
             raise BadInput(
@@ -146,17 +146,19 @@ class Rows:
                 "Put an nn.Flatten before it."
             )
         if not self._lengths_known:
-            self.lengths = [int(n) for n in from_every_rank([len(x)], self.group)[:, 0]]
+            self.lengths = [int(n) for n in all_gather_values([len(x)], self.group)[:, 0]]
         group = self.group
         rows = self.lengths
-        return conjugate(x, lambda x: _gather_rows(x, group, rows), lambda grad: sum_part(grad, group, 0, rows))
+        return apply_conjugate(
+            x, lambda x: _gather_rows(x, group, rows), lambda grad: reduce_scatter_uneven(grad, group, 0, rows)
+        )
 
-    def leave(self, y: Tensor, columns: Sequence[int]) -> Tensor:
+    def return_rows(self, y: Tensor, columns: Sequence[int]) -> Tensor:
         """Exchange all rows of this rank's neurons for this rank's rows of all neurons; reversed in backward.
         Collective.
         """
         group = self.group
         rows = self.lengths
-        return conjugate(
-            y, lambda y: _redivide(y, group, 0, rows, columns), lambda grad: _redivide(grad, group, 1, columns, rows)
+        return apply_conjugate(
+            y, lambda y: _reshard(y, group, 0, rows, columns), lambda grad: _reshard(grad, group, 1, columns, rows)
         )

@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.communication.autograd_collectives import from_every_rank
-from manyhands.interfaces import Batch, Piece, rows_of
+from manyhands.communication.autograd_collectives import all_gather_values
+from manyhands.interfaces import Batch, Piece, slice_samples
 from manyhands.literature.one_weird_trick.network import AXIS, SplitNetwork
-from manyhands.literature.one_weird_trick.passes import passes
+from manyhands.literature.one_weird_trick.passes import plan_passes
 from manyhands.replica.backward import backward
 from manyhands.replica.data_replica import DataReplica
-from manyhands.replica.passes import LastPass
+from manyhands.replica.passes import LastPassHook
 
 
 class SplitNetworkReplica(DataReplica):
@@ -35,31 +35,33 @@ class SplitNetworkReplica(DataReplica):
         self._dense = [piece for piece in self.pieces if AXIS not in piece.replicated_over]
         weight = next(p for p in network.dense.parameters())
         bfloat16 = options.get("precision") == "bfloat16"
-        self._no_features = weight.new_empty(0, network.widths[0], dtype=torch.bfloat16 if bfloat16 else weight.dtype)
-        self._learns = any(p.requires_grad for p in network.convolutions.parameters())
+        self._empty_features = weight.new_empty(
+            0, network.widths[0], dtype=torch.bfloat16 if bfloat16 else weight.dtype
+        )
+        self._trains_convolutions = any(p.requires_grad for p in network.convolutions.parameters())
         self._updates_each_pass = network.updates == "each"
         self._updating = False
 
-    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        features = self._no_features
+    def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
+        features = self._empty_features
         rank = self._group.rank
         if batch.count:
             with self._autocast():
                 features = self._network.convolutions(batch.inputs).to(features.dtype)
-        counts = [int(n) for n in from_every_rank([batch.count], self._group)[:, 0]]
+        counts = [int(n) for n in all_gather_values([batch.count], self._group)[:, 0]]
         loss_sums = torch.zeros(2, dtype=torch.float64)
-        grads = [self._no_features]
-        for rows in passes(self._network.scheme, counts):
+        grads = [self._empty_features]
+        for rows in plan_passes(self._network.scheme, counts):
             lo, hi = rows[rank]
-            part = features.detach()[lo:hi].requires_grad_(self._learns)
-            pass_sums = self._pass(part, rows_of(batch.target, lo, hi), [b - a for a, b in rows])
+            part = features.detach()[lo:hi].requires_grad_(self._trains_convolutions)
+            pass_sums = self._run_dense_pass(part, slice_samples(batch.target, lo, hi), [b - a for a, b in rows])
             loss_sums += pass_sums
             if part.grad is not None:
                 grads.append(part.grad)
             if self._updates_each_pass and not self._update_dense(pass_sums):
                 break
-        total, counted = from_every_rank(loss_sums.tolist(), self._group).sum(0).tolist()
-        is_sum = self._sums()
+        total, counted = all_gather_values(loss_sums.tolist(), self._group).sum(0).tolist()
+        is_sum = self._is_loss_summed()
         local_count = float(loss_sums[1])
         # The strategy takes the mean over workers; a loss that is a sum has to become the sum over them.
         count, weight = (1.0, 1.0 / self._group.size) if is_sum else (local_count, local_count or 1.0)
@@ -74,14 +76,14 @@ class SplitNetworkReplica(DataReplica):
             torch.autograd.backward(features, torch.cat(grads).div_(weight))
         return loss, count
 
-    def _pass(self, part: Tensor, target: Any, lengths: list[int]) -> Tensor:
+    def _run_dense_pass(self, part: Tensor, target: Any, lengths: list[int]) -> Tensor:
         """Run the dense layers forward and backward; return this rank's total loss and its count."""
-        with self._rows.of_pass(lengths):
+        with self._rows.use_lengths(lengths):
             with self._autocast():
                 outputs = self._network.dense(part)
                 if len(part):
                     assert self.loss is not None
-                    total, counted = self._total(self.loss(outputs, target), None, target, len(part))
+                    total, counted = self._compute_total_loss(self.loss(outputs, target), None, target, len(part))
                 else:  # this worker has no image in this pass, but has to take part in backward
                     total, counted = outputs.sum(), 0.0
             backward(total)
@@ -89,13 +91,13 @@ class SplitNetworkReplica(DataReplica):
 
     def _update_dense(self, pass_sums: Tensor) -> bool:
         """Update the dense layers on the mean over a pass; False, without an update, if its loss is not finite."""
-        total, counted = from_every_rank(pass_sums.tolist(), self._group).sum(0).tolist()
+        total, counted = all_gather_values(pass_sums.tolist(), self._group).sum(0).tolist()
         if not math.isfinite(total):
             return False
         before = self.update_s
         self._updating = True
         for piece in self._dense:
-            if not self._sums():
+            if not self._is_loss_summed():
                 piece.grad.div_(counted or 1.0)
             self.apply(piece, 0, piece.flat.numel())
             piece.grad.zero_()

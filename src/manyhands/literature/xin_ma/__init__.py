@@ -19,33 +19,35 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 #: Seconds per iteration on the slides, by batch size. Only the shape compares, as the number of nodes is not stated.
-PUBLISHED_S = {50: 9.1768, 100: 11.94646, 150: 12.99369, 200: 11.68846}
-BATCHES = tuple(PUBLISHED_S)
+PUBLISHED_EPOCH_S = {50: 9.1768, 100: 11.94646, 150: 12.99369, 200: 11.68846}
+BATCH_SIZES = tuple(PUBLISHED_EPOCH_S)
 #: λ of the slides' loss ½Σ(y − f)² + λ/2·‖w‖².
-LAMBDA = 5.0
+L2_COEFFICIENT = 5.0
 
 
 @dataclass(frozen=True)
-class Variant:
+class UpdateVariant:
     """One interpretation of the parameter update that the slides describe."""
 
     name: str
     strategy: str
     own_batch: bool  # one batch per node (weak scaling), else one in all (strong)
-    says: str
+    description: str
 
 
 VARIANTS = (
-    Variant("U1", "replica_average", True, "a batch a node, all-gather of whole gradients, local mean"),
-    Variant("U1s", "replica_average", False, "the same with one batch divided over the nodes"),
-    Variant("U2", "slice_update", False, "the whole batch on every node, a slice of the update each"),
-    Variant("U2b", "slice_own_batch", True, "a batch a node, a slice of the update each, gradients stay at home"),
-    Variant("sharded", "synchronous(update='sharded')", True, "a batch a node, reduce-scatter, update, all-gather"),
+    UpdateVariant("U1", "replica_average", True, "a batch a node, all-gather of whole gradients, local mean"),
+    UpdateVariant("U1s", "replica_average", False, "the same with one batch divided over the nodes"),
+    UpdateVariant("U2", "slice_update", False, "the whole batch on every node, a slice of the update each"),
+    UpdateVariant("U2b", "slice_own_batch", True, "a batch a node, a slice of the update each, gradients stay at home"),
+    UpdateVariant(
+        "sharded", "synchronous(update='sharded')", True, "a batch a node, reduce-scatter, update, all-gather"
+    ),
 )
 
 
 @dataclass(frozen=True)
-class Setting:
+class NetworkSetting:
     """A network with a loss, and a learning rate that is stable at all batch sizes."""
 
     name: str
@@ -60,13 +62,13 @@ class Setting:
         so that the same update needs lr/P and Pλ.
         """
         factor = nodes if self.squared and own_batch else 1
-        loss = f"squared_error(l2={LAMBDA * factor})" if self.squared else "cross_entropy"
+        loss = f"squared_error(l2={L2_COEFFICIENT * factor})" if self.squared else "cross_entropy"
         return {"model": self.model, "loss": loss, "optimizer": f"sgd(lr={self.lr / factor:g})"}
 
 
-ANN_10 = Setting("ANN 10, squared loss", "perceptron(hidden=10)", True, 3e-4)
-ANN_50 = Setting("ANN 50, squared loss", "perceptron(hidden=50)", True, 3e-4)
-ANN_50_CE = Setting("ANN 50, cross-entropy", "perceptron(hidden=50)", False, 0.1)
-CNN = Setting("CNN, cross-entropy", "cnn", False, 0.05)
-CNN_SQUARED = Setting("CNN, squared loss", "cnn", True, 3e-4)
+ANN_10 = NetworkSetting("ANN 10, squared loss", "perceptron(hidden=10)", True, 3e-4)
+ANN_50 = NetworkSetting("ANN 50, squared loss", "perceptron(hidden=50)", True, 3e-4)
+ANN_50_CE = NetworkSetting("ANN 50, cross-entropy", "perceptron(hidden=50)", False, 0.1)
+CNN = NetworkSetting("CNN, cross-entropy", "cnn", False, 0.05)
+CNN_SQUARED = NetworkSetting("CNN, squared loss", "cnn", True, 3e-4)
 SETTINGS = (ANN_10, ANN_50, ANN_50_CE, CNN, CNN_SQUARED)

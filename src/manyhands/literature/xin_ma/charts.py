@@ -5,40 +5,46 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
-from manyhands._internal.grouping import by_key
+from manyhands._internal.grouping import group_pairs
 from manyhands.communication.transports.shared import Shared
-from manyhands.literature.xin_ma import PUBLISHED_S, VARIANTS, design
-from manyhands.literature.xin_ma.conclusions import outcome_of, variance_exponent, variances
-from manyhands.literature.xin_ma.design import CENTRE_BATCH, LARGE, LEARNING_OPTIMIZER, SMALL
-from manyhands.literature.xin_ma.trials import Trial, median, of, per_doubling, settings
+from manyhands.literature.xin_ma import PUBLISHED_EPOCH_S, VARIANTS, design
+from manyhands.literature.xin_ma.conclusions import classify_interval, collect_variances, fit_variance_exponent
+from manyhands.literature.xin_ma.design import CENTER_BATCH, LARGE_BATCH, LEARNING_OPTIMIZER, SMALL_BATCH
+from manyhands.literature.xin_ma.trials import (
+    XinMaTrial,
+    estimate_median,
+    fit_accuracy_per_doubling,
+    list_settings,
+    select_trials,
+)
 from manyhands.reports.document import Chart, Point, Series
-from manyhands.reports.formatting import counted
-from manyhands.studies.analysis.charts import slug
+from manyhands.reports.formatting import format_count
+from manyhands.studies.analysis.charts import slugify
 from manyhands.studies.fits import noise_scale
 
-_REPEATS = "Points are medians over repeats with 95 % bootstrap intervals."
-_SEEDS = "Points are means over seeds, with the lowest and the highest."
+_REPEATS_NOTE = "Points are medians over repeats with 95 % bootstrap intervals."
+_SEEDS_NOTE = "Points are means over seeds, with the lowest and the highest."
 
 
-def figures(runs: Sequence[Trial]) -> tuple[Chart, ...]:
+def build_charts(runs: Sequence[XinMaTrial]) -> tuple[Chart, ...]:
     """Build every chart for which there is data."""
     charts: list[Chart | None] = [
-        *(time_against_nodes(runs, setting) for setting in settings(runs, design.TIME_NODES)),
-        time_against_batch(runs),
-        accuracy_against_batch(runs),
-        *(accuracy_against_nodes(runs, setting) for setting in settings(runs, design.ACCURACY_NODES)),
-        *(noise(runs, setting) for setting in settings(runs, design.NOISE)),
-        bytes_per_step(runs),
-        learning(runs),
+        *(plot_time_by_nodes(runs, setting) for setting in list_settings(runs, design.TIME_BY_NODES_GRID)),
+        plot_time_by_batch(runs),
+        plot_accuracy_by_batch(runs),
+        *(plot_accuracy_by_nodes(runs, setting) for setting in list_settings(runs, design.ACCURACY_BY_NODES_GRID)),
+        *(plot_update_variance(runs, setting) for setting in list_settings(runs, design.NOISE_GRID)),
+        plot_bytes_per_step(runs),
+        plot_learning_curves(runs),
     ]
     return tuple(chart for chart in charts if chart is not None and any(s.points for s in chart.series))
 
 
-def time_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
+def plot_time_by_nodes(runs: Sequence[XinMaTrial], setting: str) -> Chart | None:
     """Plot the step time of each variant and transport on two nodes, next to one node (experiment 1)."""
-    cells = [t for t in of(runs, design.TIME_NODES, setting=setting) if not t.oversubscribed]
+    cells = [t for t in select_trials(runs, design.TIME_BY_NODES_GRID, setting=setting) if not t.oversubscribed]
     single_s = [t.step_s for t in cells if t.nodes == 1]
-    two_s = by_key(
+    two_s = group_pairs(
         (t.variant if t.transport == Shared.name else f"{t.variant} on {t.transport}", t.step_s)
         for t in cells
         if t.nodes == 2
@@ -46,67 +52,73 @@ def time_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
     if not single_s or not two_s:
         return None
     steps_s = {"one node": single_s, **two_s}
-    bars = {label: Point.at(label, median(times).map(lambda s: 1e3 * s)) for label, times in steps_s.items()}
+    bars = {label: Point.at(label, estimate_median(times).map(lambda s: 1e3 * s)) for label, times in steps_s.items()}
     ratios = {v.name: bars[v.name].y / bars["one node"].y for v in VARIANTS if v.own_batch and v.name in bars}
     title = (
-        f"two nodes do twice the work of one in {_named_range(ratios)} its time" if ratios else "one node beside two"
+        f"two nodes do twice the work of one in {_format_named_range(ratios)} its time"
+        if ratios
+        else "one node beside two"
     )
     if any(t.row.noisy for t in cells):
         title = "one node beside two, with disturbed runs"
     elif min(ratios.values(), default=1.0) * cells[0].row.cores < 2:
         title = "one node beside two; ratios above the cores are doubtful"
     return Chart(
-        f"time-against-nodes-{slug(setting)}",
+        f"time-against-nodes-{slugify(setting)}",
         f"{setting}: {title}",
         "update variant, two nodes",
         "time per step, ms",
         (Series("median step", tuple(bars.values())),),
         kind="bars",
-        note=f"Batch {CENTRE_BATCH}: a node's own under U1, U2b and sharded, so that two nodes do twice the work in a "
-        f"step; the one batch of all under U1s and U2. {_REPEATS}",
+        note=f"Batch {CENTER_BATCH}: a node's own under U1, U2b and sharded, so that two nodes do twice the work in a "
+        f"step; the one batch of all under U1s and U2. {_REPEATS_NOTE}",
     )
 
 
-def time_against_batch(runs: Sequence[Trial]) -> Chart | None:
+def plot_time_by_batch(runs: Sequence[XinMaTrial]) -> Chart | None:
     """Plot the epoch time relative to batch size 50, next to the slides' values (experiment 2)."""
     series = []
-    for setting in settings(runs, design.TIME_BATCH):
+    for setting in list_settings(runs, design.TIME_BY_BATCH_GRID):
         for nodes in design.NODES_FOR_TIME:
-            cells = [t for t in of(runs, design.TIME_BATCH, setting=setting, nodes=nodes) if not t.oversubscribed]
-            base = median([t.step_s / t.batch for t in cells if t.batch == SMALL] or [0.0]).value
+            cells = [
+                t
+                for t in select_trials(runs, design.TIME_BY_BATCH_GRID, setting=setting, nodes=nodes)
+                if not t.oversubscribed
+            ]
+            base = estimate_median([t.step_s / t.batch for t in cells if t.batch == SMALL_BATCH] or [0.0]).value
             if not base:
                 continue
-            per_sample = by_key((t.batch, t.step_s / t.batch / base) for t in cells)
-            points = tuple(Point.at(batch, median(times)) for batch, times in sorted(per_sample.items()))
-            series.append(Series(f"{setting.partition(',')[0]}, {counted(nodes, 'node')}", points))
+            per_sample = group_pairs((t.batch, t.step_s / t.batch / base) for t in cells)
+            points = tuple(Point.at(batch, estimate_median(times)) for batch, times in sorted(per_sample.items()))
+            series.append(Series(f"{setting.partition(',')[0]}, {format_count(nodes, 'node')}", points))
     if not series:
         return None
-    shape = {batch: s / PUBLISHED_S[SMALL] for batch, s in PUBLISHED_S.items()}
+    shape = {batch: s / PUBLISHED_EPOCH_S[SMALL_BATCH] for batch, s in PUBLISHED_EPOCH_S.items()}
     series.append(Series("slides, 2018", tuple(Point(b, y) for b, y in shape.items()), "published"))
-    at_large = [p.y for s in series[:-1] for p in s.points if p.x == LARGE]
-    quiet = not any(t.row.noisy for t in of(runs, design.TIME_BATCH))
-    text = f"An epoch at batch {LARGE} takes {_from_to(at_large)} of its time at batch {SMALL}; on the slides it took "
+    at_large = [p.y for s in series[:-1] for p in s.points if p.x == LARGE_BATCH]
+    quiet = not any(t.row.noisy for t in select_trials(runs, design.TIME_BY_BATCH_GRID))
+    text = f"An epoch at batch {LARGE_BATCH} takes {_format_range(at_large)} of its time at batch {SMALL_BATCH}; on the slides it took "
     return Chart(
         "time-against-batch",
-        f"{text}{shape[LARGE]:.2f}" if at_large and quiet else "Time for an epoch against the batch size",
+        f"{text}{shape[LARGE_BATCH]:.2f}" if at_large and quiet else "Time for an epoch against the batch size",
         "batch size of a node",
-        f"time per epoch, over that at batch {SMALL}",
+        f"time per epoch, over that at batch {SMALL_BATCH}",
         tuple(series),
         note="The slides give 9.18, 11.95, 12.99 and 11.69 s an iteration, taken to be an epoch, without the number of "
-        f"nodes or the machine: only their shape compares. {_REPEATS}",
+        f"nodes or the machine: only their shape compares. {_REPEATS_NOTE}",
     )
 
 
-def accuracy_against_batch(runs: Sequence[Trial]) -> Chart:
+def plot_accuracy_by_batch(runs: Sequence[XinMaTrial]) -> Chart:
     """Plot accuracy against batch size after the same number of samples (experiment 3)."""
     verbs = {"supported": "raises", "not supported": "lowers", "undecided": "does not clearly move"}
     signs: dict[str, list[str]] = {verb: [] for verb in verbs.values()}
     series = []
-    for setting in settings(runs, design.SAMPLES):
-        cells = of(runs, design.SAMPLES, setting=setting)
-        if points := _accuracies(cells, "batch"):
+    for setting in list_settings(runs, design.EQUAL_SAMPLES_GRID):
+        cells = select_trials(runs, design.EQUAL_SAMPLES_GRID, setting=setting)
+        if points := _make_accuracy_points(cells, "batch"):
             series.append(Series(setting, points))
-            signs[verbs[outcome_of(per_doubling(cells, "batch"))]].append(setting)
+            signs[verbs[classify_interval(fit_accuracy_per_doubling(cells, "batch"))]].append(setting)
     finding = "; ".join(f"{verb} {' and '.join(f'“{n}”' for n in names)}" for verb, names in signs.items() if names)
     return Chart(
         "accuracy-against-batch",
@@ -115,50 +127,50 @@ def accuracy_against_batch(runs: Sequence[Trial]) -> Chart:
         "test accuracy, %",
         tuple(series),
         note="One node. The slides' loss is a sum over the batch beside a fixed λ, so a larger batch weighs the data "
-        f"more against λ and makes larger steps; under cross-entropy it only makes fewer. {_SEEDS}",
+        f"more against λ and makes larger steps; under cross-entropy it only makes fewer. {_SEEDS_NOTE}",
     )
 
 
-def accuracy_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
+def plot_accuracy_by_nodes(runs: Sequence[XinMaTrial], setting: str) -> Chart | None:
     """Plot accuracy against the number of nodes after the same number of updates (experiment 4)."""
-    cells = of(runs, design.ACCURACY_NODES, setting=setting)
+    cells = select_trials(runs, design.ACCURACY_BY_NODES_GRID, setting=setting)
     series = tuple(
-        Series(f"batch {batch} a node", _accuracies([t for t in cells if t.batch == batch], "nodes"))
-        for batch in (SMALL, LARGE)
+        Series(f"batch {batch} a node", _make_accuracy_points([t for t in cells if t.batch == batch], "nodes"))
+        for batch in (SMALL_BATCH, LARGE_BATCH)
     )
     if not all(s.points for s in series):
         return None
     gains = [f"{s.points[-1].y - s.points[0].y:+.1f}".replace("-", "−") for s in series]
     least, most = series[0].points[0].x, series[0].points[-1].x
     return Chart(
-        f"accuracy-against-nodes-{slug(setting)}",
-        f"{setting}: {most} nodes instead of {least} change accuracy by {gains[0]} points at batch {SMALL} and by "
-        f"{gains[1]} at batch {LARGE}",
+        f"accuracy-against-nodes-{slugify(setting)}",
+        f"{setting}: {most} nodes instead of {least} change accuracy by {gains[0]} points at batch {SMALL_BATCH} and by "
+        f"{gains[1]} at batch {LARGE_BATCH}",
         "nodes",
         "test accuracy, %",
         series,
         log_x=True,
-        note=f"U1, as many updates for each; more nodes see more samples. {_SEEDS}",
+        note=f"U1, as many updates for each; more nodes see more samples. {_SEEDS_NOTE}",
     )
 
 
-def noise(runs: Sequence[Trial], setting: str) -> Chart | None:
+def plot_update_variance(runs: Sequence[XinMaTrial], setting: str) -> Chart | None:
     """Plot the variance of each variant's update against the number of nodes (conclusion d)."""
     series = []
     for variant in VARIANTS:
-        points = variances(runs, setting, variant.name)
+        points = collect_variances(runs, setting, variant.name)
         if len(points) > 1:
-            series.append(Series(variant.name, _means(points)))
+            series.append(Series(variant.name, _make_mean_points(points)))
     if not series:
         return None
-    alone = [v for p, v in variances(runs, setting, "U1") if p == 1]
+    alone = [v for p, v in collect_variances(runs, setting, "U1") if p == 1]
     counts = sorted({p.x for s in series for p in s.points if not isinstance(p.x, str)})
     if alone:
         series.append(Series("1/P", tuple(Point(p, statistics.fmean(alone) / p) for p in counts), "ideal"))
-    law = variance_exponent(runs, setting, "U1")
+    law = fit_variance_exponent(runs, setting, "U1")
     finding = f"falls as nodes to the power of {law}" if law else "is drawn against nodes"
     return Chart(
-        f"noise-{slug(setting)}",
+        f"noise-{slugify(setting)}",
         f"{setting}: the variance of U1's update {finding.replace('-', '−')}",
         "nodes",
         "variance of an update (trace of its covariance)",
@@ -166,15 +178,15 @@ def noise(runs: Sequence[Trial], setting: str) -> Chart | None:
         log_x=True,
         log_y=True,
         note="64 updates after each of three trainings: their mean, the lowest and the highest. Batch "
-        f"{SMALL} a node (U1, U2b, sharded) or in all (U1s, U2). U2b averages nothing: each slice has the noise of one "
+        f"{SMALL_BATCH} a node (U1, U2b, sharded) or in all (U1s, U2). U2b averages nothing: each slice has the noise of one "
         "node's batch.",
     )
 
 
-def bytes_per_step(runs: Sequence[Trial]) -> Chart | None:
+def plot_bytes_per_step(runs: Sequence[XinMaTrial]) -> Chart | None:
     """Plot the bytes that each variant sends per step."""
-    cells = of(runs, design.TIME_NODES, nodes=2, transport="shared")
-    names = settings(cells, design.TIME_NODES)
+    cells = select_trials(runs, design.TIME_BY_NODES_GRID, nodes=2, transport="shared")
+    names = list_settings(cells, design.TIME_BY_NODES_GRID)
     series = []
     for setting in names:
         sent = {
@@ -198,15 +210,15 @@ def bytes_per_step(runs: Sequence[Trial]) -> Chart | None:
     )
 
 
-def learning(runs: Sequence[Trial]) -> Chart:
+def plot_learning_curves(runs: Sequence[XinMaTrial]) -> Chart:
     """Plot the accuracy of the CNN over a full training run."""
-    curves = by_key(
+    curves = group_pairs(
         (t.variant, (round(measured.epochs * record["step"] / measured.steps, 3), 100 * record["test_accuracy"]))
-        for t in of(runs, design.LEARNING)
+        for t in select_trials(runs, design.LEARNING_GRID)
         for record in t.row.history
         if record["test_accuracy"] is not None and (measured := t.row.measurement)
     )
-    series = tuple(Series(name, _means(curve)) for name, curve in curves.items())
+    series = tuple(Series(name, _make_mean_points(curve)) for name, curve in curves.items())
     ends = ", ".join(f"{s.points[-1].y:.2f} % under {s.name}" for s in series)
     return Chart(
         "learning",
@@ -214,34 +226,36 @@ def learning(runs: Sequence[Trial]) -> Chart:
         "epochs",
         "test accuracy, %",
         series,
-        note=f"Two nodes, batch {CENTRE_BATCH}, {LEARNING_OPTIMIZER}, the rate falling along a cosine. Means of "
+        note=f"Two nodes, batch {CENTER_BATCH}, {LEARNING_OPTIMIZER}, the rate falling along a cosine. Means of "
         "seeds, from the lowest to the highest.",
     )
 
 
-def scale_sentence(runs: Sequence[Trial], setting: str) -> str:
+def describe_noise_scale(runs: Sequence[XinMaTrial], setting: str) -> str:
     """Describe the gradient noise scale fitted to the runs of variant U1."""
-    cells = [t for t in of(runs, design.NOISE, setting=setting, variant="U1") if t.row.noise is not None]
+    cells = [
+        t for t in select_trials(runs, design.NOISE_GRID, setting=setting, variant="U1") if t.row.noise is not None
+    ]
     fit = noise_scale([(t.row.noise["batch"], t.row.noise["mean_square"]) for t in cells if t.row.noise])
     return f"{setting}: {fit.sentence()}"
 
 
-def _accuracies(cells: Sequence[Trial], factor: str) -> tuple[Point, ...]:
-    return _means((getattr(t, factor), 100 * t.accuracy) for t in cells if t.accuracy is not None)
+def _make_accuracy_points(cells: Sequence[XinMaTrial], factor: str) -> tuple[Point, ...]:
+    return _make_mean_points((getattr(t, factor), 100 * t.accuracy) for t in cells if t.accuracy is not None)
 
 
-def _means(pairs: Iterable[tuple[float, float]]) -> tuple[Point, ...]:
+def _make_mean_points(pairs: Iterable[tuple[float, float]]) -> tuple[Point, ...]:
     """Return one point per distinct x, with the mean, minimum and maximum of its y values."""
-    return tuple(Point(x, sum(ys) / len(ys), min(ys), max(ys)) for x, ys in sorted(by_key(pairs).items()))
+    return tuple(Point(x, sum(ys) / len(ys), min(ys), max(ys)) for x, ys in sorted(group_pairs(pairs).items()))
 
 
-def _named_range(values: Mapping[str, float]) -> str:
+def _format_named_range(values: Mapping[str, float]) -> str:
     """Format the smallest and the largest value with their names."""
     least, most = min(values, key=values.__getitem__), max(values, key=values.__getitem__)
     text = f"{values[least]:.2f} ({least})"
     return text if least == most else f"{text} to {values[most]:.2f} ({most}) times"
 
 
-def _from_to(values: Sequence[float]) -> str:
+def _format_range(values: Sequence[float]) -> str:
     low, high = min(values, default=0.0), max(values, default=0.0)
     return f"{low:.2f}" if f"{low:.2f}" == f"{high:.2f}" else f"{low:.2f} to {high:.2f}"

@@ -17,65 +17,82 @@ from dataclasses import dataclass
 from typing import get_args
 
 from manyhands.literature.xin_ma import design
-from manyhands.literature.xin_ma.design import LARGE, SMALL
-from manyhands.literature.xin_ma.trials import Trial, of, per_doubling, ratio_of, settings
-from manyhands.reports.document import Outcome, Verdict
+from manyhands.literature.xin_ma.design import LARGE_BATCH, SMALL_BATCH
+from manyhands.literature.xin_ma.trials import (
+    XinMaTrial,
+    estimate_ratio,
+    fit_accuracy_per_doubling,
+    list_settings,
+    select_trials,
+)
+from manyhands.reports.document import ClaimOutcome, Verdict
 from manyhands.studies.fits import Estimate, PowerLaw, power_law
 
 #: The largest gain in accuracy per doubling of the nodes that counts as "little": a quarter of a point.
-LITTLE = 0.0025
+MAX_NEGLIGIBLE_GAIN = 0.0025
 #: The smallest overhead ratio that counts as a difference.
-MARGIN = 1.1
+MIN_OVERHEAD_RATIO = 1.1
 #: The minimum number of undisturbed repeats for a verdict on overhead.
-LEAST = 3
+MIN_REPEATS = 3
 #: The largest distance from −1 of the exponent of the variance over nodes, including its interval.
-NEAR = 0.15
-_OPPOSITE: dict[Outcome, Outcome] = {"supported": "not supported", "not supported": "supported"}
+EXPONENT_TOLERANCE = 0.15
+_OPPOSITE: dict[ClaimOutcome, ClaimOutcome] = {"supported": "not supported", "not supported": "supported"}
 
 
 @dataclass(frozen=True)
-class Finding:
+class SettingOutcome:
     """Whether the runs of one network and loss support a conclusion, with the evidence."""
 
     setting: str
-    outcome: Outcome
+    outcome: ClaimOutcome
     evidence: str
 
 
 @dataclass(frozen=True)
-class Judged:
+class ConclusionResult:
     """The verdict on one conclusion, with the outcome for each network and loss."""
 
     verdict: Verdict
-    findings: tuple[Finding, ...]
+    findings: tuple[SettingOutcome, ...]
     parts: str = ""  # the outcome of each part, if the claim has several
 
     @property
     def brief(self) -> str:
         """The outcome in a sentence, with the number of networks and losses for and against."""
-        counts = {o: sum(f.outcome == o for f in self.findings) for o in get_args(Outcome)}
+        counts = {o: sum(f.outcome == o for f in self.findings) for o in get_args(ClaimOutcome)}
         words = {"supported": "for", "not supported": "against", "undecided": "neither"}
         summary = self.parts or ", ".join(f"{n} {words[o]}" for o, n in counts.items() if n)
         return f"{self.verdict.claim}: {self.verdict.outcome}{f' ({summary})' if len(self.findings) > 1 else ''}."
 
 
-def conclusions(runs: Sequence[Trial]) -> tuple[Judged, ...]:
+def evaluate_conclusions(runs: Sequence[XinMaTrial]) -> tuple[ConclusionResult, ...]:
     """Judge all four conclusions."""
-    return (larger_batch(runs), many_nodes_at_large_batch(runs), many_nodes_at_small_batch(runs), smoothing(runs))
+    return (
+        evaluate_larger_batch(runs),
+        evaluate_nodes_at_large_batch(runs),
+        evaluate_nodes_at_small_batch(runs),
+        evaluate_gradient_smoothing(runs),
+    )
 
 
-def larger_batch(runs: Sequence[Trial]) -> Judged:
+def evaluate_larger_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
     """Judge (a): a larger batch helps convergence."""
     findings, by_updates = [], []
-    for setting in settings(runs, design.SAMPLES):
-        fit = per_doubling(of(runs, design.SAMPLES, setting=setting), "batch")
-        findings.append(Finding(setting, outcome_of(fit), f"{setting}: {_points(fit)} per doubling of the batch"))
-        updates_fit = per_doubling(of(runs, design.UPDATES, setting=setting), "batch")
-        by_updates.append(f"{setting} {_points(updates_fit)}")
-    why = _joined(findings)
+    for setting in list_settings(runs, design.EQUAL_SAMPLES_GRID):
+        fit = fit_accuracy_per_doubling(select_trials(runs, design.EQUAL_SAMPLES_GRID, setting=setting), "batch")
+        findings.append(
+            SettingOutcome(
+                setting, classify_interval(fit), f"{setting}: {_format_slope(fit)} per doubling of the batch"
+            )
+        )
+        updates_fit = fit_accuracy_per_doubling(
+            select_trials(runs, design.EQUAL_UPDATES_GRID, setting=setting), "batch"
+        )
+        by_updates.append(f"{setting} {_format_slope(updates_fit)}")
+    why = _join_evidence(findings)
     if by_updates:
         why += f"\nWith as many updates instead of as many samples: {'; '.join(by_updates)}."
-    return _judged(
+    return _build_result(
         findings,
         "(a) A larger batch helps convergence",
         why,
@@ -84,110 +101,124 @@ def larger_batch(runs: Sequence[Trial]) -> Judged:
     )
 
 
-def many_nodes_at_large_batch(runs: Sequence[Trial]) -> Judged:
+def evaluate_nodes_at_large_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
     """Judge (b): at a large batch more nodes bring little."""
     findings = []
-    for setting in settings(runs, design.ACCURACY_NODES):
-        large, small = (_gain(runs, setting, batch) for batch in (LARGE, SMALL))
-        outcome = outcome_of(large, above=LITTLE, below=LITTLE)
-        evidence = f"{setting}: {_points(large)} per doubling of the nodes, against {_points(small)} at batch {SMALL}"
-        findings.append(Finding(setting, _OPPOSITE.get(outcome, outcome), evidence))
-    return _judged(
+    for setting in list_settings(runs, design.ACCURACY_BY_NODES_GRID):
+        large, small = (_fit_accuracy_gain(runs, setting, batch) for batch in (LARGE_BATCH, SMALL_BATCH))
+        outcome = classify_interval(large, above=MAX_NEGLIGIBLE_GAIN, below=MAX_NEGLIGIBLE_GAIN)
+        evidence = f"{setting}: {_format_slope(large)} per doubling of the nodes, against {_format_slope(small)} at batch {SMALL_BATCH}"
+        findings.append(SettingOutcome(setting, _OPPOSITE.get(outcome, outcome), evidence))
+    return _build_result(
         findings,
-        f"(b) At a large batch ({LARGE}) more nodes bring little",
-        _joined(findings),
+        f"(b) At a large batch ({LARGE_BATCH}) more nodes bring little",
+        _join_evidence(findings),
         "Slope of test accuracy on log₂ of the nodes (1 … 8) after as many updates, over seeds: supported if its 95 % "
-        f"interval lies below {100 * LITTLE:g} points, a loss included, contradicted if above.",
+        f"interval lies below {100 * MAX_NEGLIGIBLE_GAIN:g} points, a loss included, contradicted if above.",
     )
 
 
-def many_nodes_at_small_batch(runs: Sequence[Trial]) -> Judged:
+def evaluate_nodes_at_small_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
     """Judge (c): at a small batch more nodes help, with more overhead. Both parts must hold."""
     helps = []
-    for setting in settings(runs, design.ACCURACY_NODES):
-        fit = _gain(runs, setting, SMALL)
-        helps.append(Finding(setting, outcome_of(fit), f"Help, {setting}: {_points(fit)} per doubling of the nodes"))
+    for setting in list_settings(runs, design.ACCURACY_BY_NODES_GRID):
+        fit = _fit_accuracy_gain(runs, setting, SMALL_BATCH)
+        helps.append(
+            SettingOutcome(
+                setting, classify_interval(fit), f"Help, {setting}: {_format_slope(fit)} per doubling of the nodes"
+            )
+        )
     overheads = []
-    for setting in settings(runs, design.TIME_BATCH):
-        ratio, quiet = overhead_ratio(runs, setting)
+    for setting in list_settings(runs, design.TIME_BY_BATCH_GRID):
+        ratio, quiet = compute_overhead_ratio(runs, setting)
         if ratio is not None:
-            evidence = f"Overhead, {setting}: {ratio} times the share of a step that it takes at batch {LARGE}"
-            outcome = outcome_of(ratio, above=MARGIN, below=1 / MARGIN) if quiet else "undecided"
-            overheads.append(Finding(setting, outcome, evidence + ("" if quiet else ", from runs that were disturbed")))
+            evidence = f"Overhead, {setting}: {ratio} times the share of a step that it takes at batch {LARGE_BATCH}"
+            outcome = (
+                classify_interval(ratio, above=MIN_OVERHEAD_RATIO, below=1 / MIN_OVERHEAD_RATIO)
+                if quiet
+                else "undecided"
+            )
+            overheads.append(
+                SettingOutcome(setting, outcome, evidence + ("" if quiet else ", from runs that were disturbed"))
+            )
     findings = [*helps, *overheads]
     verdict = Verdict(
-        f"(c) At a small batch ({SMALL}) more nodes help, with more overhead",
-        both(combined(helps), combined(overheads)),
-        _joined(findings),
+        f"(c) At a small batch ({SMALL_BATCH}) more nodes help, with more overhead",
+        require_both(combine_outcomes(helps), combine_outcomes(overheads)),
+        _join_evidence(findings),
         "Help: the slope of (b) at the small batch lies above 0. Overhead: the share of communication and waiting in a "
-        f"step of two nodes, batch {SMALL} over batch {LARGE}, lies beyond {MARGIN:g} by its whole interval (Student's "
-        f"on logarithms, {LEAST} repeats or more that nothing disturbed). Both must be supported; if "
+        f"step of two nodes, batch {SMALL_BATCH} over batch {LARGE_BATCH}, lies beyond {MIN_OVERHEAD_RATIO:g} by its whole interval (Student's "
+        f"on logarithms, {MIN_REPEATS} repeats or more that nothing disturbed). Both must be supported; if "
         "one is contradicted, so is the claim.",
     )
-    return Judged(verdict, tuple(findings), f"help {combined(helps)}, overhead {combined(overheads)}")
+    return ConclusionResult(
+        verdict, tuple(findings), f"help {combine_outcomes(helps)}, overhead {combine_outcomes(overheads)}"
+    )
 
 
-def smoothing(runs: Sequence[Trial]) -> Judged:
+def evaluate_gradient_smoothing(runs: Sequence[XinMaTrial]) -> ConclusionResult:
     """Judge (d): more nodes smooth the gradient."""
     findings = []
-    for setting in settings(runs, design.NOISE):
-        exponent = variance_exponent(runs, setting, "U1")
-        outcome: Outcome = "undecided"
+    for setting in list_settings(runs, design.NOISE_GRID):
+        exponent = fit_variance_exponent(runs, setting, "U1")
+        outcome: ClaimOutcome = "undecided"
         evidence = "too few points"
         if exponent is not None and exponent.ends:
             low, high = exponent.ends
-            near = low >= -1 - NEAR and high <= -1 + NEAR
+            near = low >= -1 - EXPONENT_TOLERANCE and high <= -1 + EXPONENT_TOLERANCE
             outcome = "supported" if near else "not supported" if low > -0.5 else outcome
             evidence = f"the variance of an update goes as nodes to the power of {exponent}"
-        findings.append(Finding(setting, outcome, f"{setting}: {evidence}"))
-    return _judged(
+        findings.append(SettingOutcome(setting, outcome, f"{setting}: {evidence}"))
+    return _build_result(
         findings,
         "(d) More nodes smooth the gradient",
-        _joined(findings) + _other_exponents(runs),
-        f"Exponent of the variance of U1's update over 1 … 8 nodes, batch {SMALL} a node, after three trainings: "
-        f"supported if its 95 % interval lies within −1 ± {NEAR}, contradicted if above −0.5.",
+        _join_evidence(findings) + _describe_other_exponents(runs),
+        f"Exponent of the variance of U1's update over 1 … 8 nodes, batch {SMALL_BATCH} a node, after three trainings: "
+        f"supported if its 95 % interval lies within −1 ± {EXPONENT_TOLERANCE}, contradicted if above −0.5.",
     )
 
 
-def _judged(findings: Sequence[Finding], claim: str, why: str, rule: str) -> Judged:
-    return Judged(Verdict(claim, combined(findings), why, rule), tuple(findings))
+def _build_result(findings: Sequence[SettingOutcome], claim: str, why: str, rule: str) -> ConclusionResult:
+    return ConclusionResult(Verdict(claim, combine_outcomes(findings), why, rule), tuple(findings))
 
 
-def variance_exponent(runs: Sequence[Trial], setting: str, variant: str) -> Estimate | None:
+def fit_variance_exponent(runs: Sequence[XinMaTrial], setting: str, variant: str) -> Estimate | None:
     """Fit a power law to the update variance over the number of nodes, and return its exponent."""
-    fit = power_law(variances(runs, setting, variant))
+    fit = power_law(collect_variances(runs, setting, variant))
     return fit.exponent if isinstance(fit, PowerLaw) else None
 
 
-def variances(runs: Sequence[Trial], setting: str, variant: str) -> list[tuple[int, float]]:
+def collect_variances(runs: Sequence[XinMaTrial], setting: str, variant: str) -> list[tuple[int, float]]:
     """Return (nodes, update variance) pairs for a variant; all variants share the single-node runs."""
-    cells = of(runs, design.NOISE, setting=setting)
+    cells = select_trials(runs, design.NOISE_GRID, setting=setting)
     chosen = [t for t in cells if t.variant == variant or t.nodes == 1]
     return sorted((t.nodes, t.row.noise["variance"]) for t in chosen if t.row.noise is not None)
 
 
-def overhead_ratio(runs: Sequence[Trial], setting: str) -> tuple[Estimate | None, bool]:
+def compute_overhead_ratio(runs: Sequence[XinMaTrial], setting: str) -> tuple[Estimate | None, bool]:
     """Estimate the ratio of communication overhead at the small batch to that at the large batch, on two nodes.
 
-    The flag is True if at least `LEAST` pairs of undisturbed runs were used; else all runs were.
+    The flag is True if at least `MIN_REPEATS` pairs of undisturbed runs were used; else all runs were.
     """
-    cells = [t for t in of(runs, design.TIME_BATCH, setting=setting, nodes=2) if not t.oversubscribed]
-    small = {t.row.repeat: t for t in cells if t.batch == SMALL and t.overhead > 0}
-    large = {t.row.repeat: t for t in cells if t.batch == LARGE and t.overhead > 0}
+    cells = [
+        t for t in select_trials(runs, design.TIME_BY_BATCH_GRID, setting=setting, nodes=2) if not t.oversubscribed
+    ]
+    small = {t.row.repeat: t for t in cells if t.batch == SMALL_BATCH and t.overhead > 0}
+    large = {t.row.repeat: t for t in cells if t.batch == LARGE_BATCH and t.overhead > 0}
     pairs = [(small[r], large[r]) for r in sorted(small.keys() & large.keys())]
     quiet = [pair for pair in pairs if not any(t.row.noisy for t in pair)]
-    chosen = quiet if len(quiet) >= LEAST else pairs
-    return (ratio_of([(a.overhead, b.overhead) for a, b in chosen]) if chosen else None), chosen is quiet
+    chosen = quiet if len(quiet) >= MIN_REPEATS else pairs
+    return (estimate_ratio([(a.overhead, b.overhead) for a, b in chosen]) if chosen else None), chosen is quiet
 
 
-def both(one: Outcome, other: Outcome) -> Outcome:
+def require_both(one: ClaimOutcome, other: ClaimOutcome) -> ClaimOutcome:
     """Return the outcome of a claim that holds only if both of its parts hold."""
     if "not supported" in (one, other):
         return "not supported"
     return "supported" if one == other == "supported" else "undecided"
 
 
-def combined(findings: Iterable[Finding]) -> Outcome:
+def combine_outcomes(findings: Iterable[SettingOutcome]) -> ClaimOutcome:
     """Combine the outcomes of several settings by the rule in the module docstring."""
     outcomes = {f.outcome for f in findings}
     if outcomes == {"supported"}:
@@ -195,11 +226,13 @@ def combined(findings: Iterable[Finding]) -> Outcome:
     return "not supported" if "not supported" in outcomes and "supported" not in outcomes else "undecided"
 
 
-def _gain(runs: Sequence[Trial], setting: str, batch: int) -> Estimate | None:
-    return per_doubling(of(runs, design.ACCURACY_NODES, setting=setting, batch=batch), "nodes")
+def _fit_accuracy_gain(runs: Sequence[XinMaTrial], setting: str, batch: int) -> Estimate | None:
+    return fit_accuracy_per_doubling(
+        select_trials(runs, design.ACCURACY_BY_NODES_GRID, setting=setting, batch=batch), "nodes"
+    )
 
 
-def outcome_of(estimate: Estimate | None, *, above: float = 0.0, below: float = 0.0) -> Outcome:
+def classify_interval(estimate: Estimate | None, *, above: float = 0.0, below: float = 0.0) -> ClaimOutcome:
     """Classify an interval: supported if it lies over ``above``, not supported if under ``below``, else undecided."""
     if estimate is None or estimate.ends is None:
         return "undecided"
@@ -207,24 +240,24 @@ def outcome_of(estimate: Estimate | None, *, above: float = 0.0, below: float = 
     return "supported" if low > above else "not supported" if high < below else "undecided"
 
 
-def _points(slope: Estimate | None) -> str:
+def _format_slope(slope: Estimate | None) -> str:
     """Format an accuracy slope in percentage points."""
     if slope is None:
         return "no slope (too few runs)"
     points = slope.map(lambda share: 100 * share)
-    return f"{points.value:+.2f} points [{points.range_text('{:+.2f}'.format)}]".replace("-", "−")
+    return f"{points.value:+.2f} points [{points.format_range('{:+.2f}'.format)}]".replace("-", "−")
 
 
-def _joined(findings: Sequence[Finding]) -> str:
+def _join_evidence(findings: Sequence[SettingOutcome]) -> str:
     """Join the evidence of the findings, one per line."""
     return "\n".join(f"{f.evidence}." for f in findings) or "No runs answer this."
 
 
-def _other_exponents(runs: Sequence[Trial]) -> str:
+def _describe_other_exponents(runs: Sequence[XinMaTrial]) -> str:
     """Describe the variance exponents of the variants other than U1, for the first setting."""
-    names = settings(runs, design.NOISE)
+    names = list_settings(runs, design.NOISE_GRID)
     if not names:
         return ""
-    laws = {v: variance_exponent(runs, names[0], v) for v in ("U1s", "U2", "U2b", "sharded")}
+    laws = {v: fit_variance_exponent(runs, names[0], v) for v in ("U1s", "U2", "U2b", "sharded")}
     exponents = [f"{v} {law.value:+.2f}".replace("-", "−") for v, law in laws.items() if law is not None]
     return f"\nExponents of the other variants ({names[0]}): {', '.join(exponents)}." if exponents else ""

@@ -6,38 +6,38 @@ from collections.abc import Sequence
 from typing import get_args
 
 from manyhands.literature.xin_ma import design
-from manyhands.literature.xin_ma.charts import figures, scale_sentence
-from manyhands.literature.xin_ma.conclusions import conclusions
-from manyhands.literature.xin_ma.trials import Trial, of, settings, trials
-from manyhands.reports.document import Analysis, Outcome
-from manyhands.studies.analysis.cell_summary import Line
-from manyhands.studies.analysis.sentences import trust, wrong
+from manyhands.literature.xin_ma.charts import build_charts, describe_noise_scale
+from manyhands.literature.xin_ma.conclusions import evaluate_conclusions
+from manyhands.literature.xin_ma.trials import XinMaTrial, collect_trials, list_settings, select_trials
+from manyhands.reports.document import Analysis, ClaimOutcome
+from manyhands.studies.analysis.cell_summary import CellSummary
+from manyhands.studies.analysis.sentences import describe_failures, describe_reliability
 from manyhands.studies.grid import Study
 from manyhands.studies.store import Row
 
 
-def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
+def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
     """Judge the slides' four conclusions."""
-    finished = trials(study, rows)
-    results = conclusions(finished)
-    scales = [scale_sentence(finished, setting) for setting in settings(finished, design.NOISE)]
+    finished = collect_trials(study, rows)
+    results = evaluate_conclusions(finished)
+    scales = [describe_noise_scale(finished, setting) for setting in list_settings(finished, design.NOISE_GRID)]
     return Analysis(
-        (_summary([j.verdict.outcome for j in results]), *(j.brief for j in results)),
-        charts=figures(finished),
+        (_summarize_outcomes([j.verdict.outcome for j in results]), *(j.brief for j in results)),
+        charts=build_charts(finished),
         verdicts=tuple(j.verdict for j in results),
-        notes=(*_full_trainings(finished), *scales, *trust(lines), *wrong(lines)),
+        notes=(*_describe_full_trainings(finished), *scales, *describe_reliability(lines), *describe_failures(lines)),
     )
 
 
-def _summary(outcomes: Sequence[Outcome]) -> str:
-    counts = {outcome: outcomes.count(outcome) for outcome in get_args(Outcome)}
+def _summarize_outcomes(outcomes: Sequence[ClaimOutcome]) -> str:
+    counts = {outcome: outcomes.count(outcome) for outcome in get_args(ClaimOutcome)}
     text = [f"{n} {'is' if n == 1 else 'are'} {outcome}" for outcome, n in counts.items() if n]
     return f"Of the slides' {len(outcomes)} conclusions {', '.join(text)}, judged by several networks and losses."
 
 
-def _full_trainings(runs: Sequence[Trial]) -> list[str]:
+def _describe_full_trainings(runs: Sequence[XinMaTrial]) -> list[str]:
     return [
         f"Trained to its end under {t.variant} (seed {t.seed}), the CNN reaches {100 * t.accuracy:.2f} % accuracy."
-        for t in of(runs, design.LEARNING)
+        for t in select_trials(runs, design.LEARNING_GRID)
         if t.accuracy is not None
     ]

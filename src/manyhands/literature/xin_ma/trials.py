@@ -8,15 +8,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands._internal.statistics import student_mean
+from manyhands._internal.statistics import estimate_student_mean
 from manyhands.literature.xin_ma import SETTINGS, VARIANTS
 from manyhands.studies.fits import Estimate, SlopeFit, bootstrap, slope
-from manyhands.studies.grid import PER_WORKER, Cell, Study
+from manyhands.studies.grid import BATCH_PER_WORKER, Cell, Study
 from manyhands.studies.store import Row
 
 
 @dataclass(frozen=True)
-class Trial:
+class XinMaTrial:
     """One finished run, described by the factors that the slides use: network, update variant, nodes and batch size."""
 
     grids: tuple[str, ...]
@@ -53,48 +53,48 @@ class Trial:
         return self.nodes * (self.row.threads or 1) > self.row.cores
 
 
-def trials(study: Study, rows: Iterable[Row]) -> list[Trial]:
+def collect_trials(study: Study, rows: Iterable[Row]) -> list[XinMaTrial]:
     """Return one trial per finished run."""
     cells = {cell.id: cell for cell in study.cells()}
-    return [_trial(cells[row.cell], row) for row in rows if row.status == "done" and row.cell in cells]
+    return [_make_trial(cells[row.cell], row) for row in rows if row.status == "done" and row.cell in cells]
 
 
-def _trial(cell: Cell, row: Row) -> Trial:
-    per_node = PER_WORKER in cell.task
-    batch = cell.task[PER_WORKER] if per_node else cell.task.get("batch_size", 0)
+def _make_trial(cell: Cell, row: Row) -> XinMaTrial:
+    per_node = BATCH_PER_WORKER in cell.task
+    batch = cell.task[BATCH_PER_WORKER] if per_node else cell.task.get("batch_size", 0)
     strategy = str(cell.plan.get("strategy"))
     variant = next((v.name for v in VARIANTS if v.strategy == strategy and v.own_batch == per_node), strategy)
     squared = str(cell.task.get("loss", "")).startswith("squared_error")
     setting = next((s.name for s in SETTINGS if s.model == cell.task.get("model") and s.squared == squared), "")
     nodes = int(cell.plan.get("workers", 1))
-    return Trial(
+    return XinMaTrial(
         cell.grids, setting, variant, nodes, int(batch), row.transport or "", int(cell.task.get("seed", 0)), row
     )
 
 
-def of(runs: Iterable[Trial], grid: str, **filters: Any) -> list[Trial]:
+def select_trials(runs: Iterable[XinMaTrial], grid: str, **filters: Any) -> list[XinMaTrial]:
     """Return the trials of ``grid`` whose fields match ``filters``."""
     return [t for t in runs if grid in t.grids and all(getattr(t, k) == v for k, v in filters.items())]
 
 
-def settings(runs: Sequence[Trial], grid: str) -> list[str]:
+def list_settings(runs: Sequence[XinMaTrial], grid: str) -> list[str]:
     """Return the names of the settings that ran in ``grid``."""
     return list(dict.fromkeys(t.setting for t in runs if grid in t.grids))
 
 
-def median(values: Sequence[float]) -> Estimate:
+def estimate_median(values: Sequence[float]) -> Estimate:
     """Estimate the median over repeats with its 95 % bootstrap interval."""
     estimate = bootstrap(list(values))
     return estimate if isinstance(estimate, Estimate) else Estimate(statistics.median(values))
 
 
-def ratio_of(pairs: Sequence[tuple[float, float]]) -> Estimate:
+def estimate_ratio(pairs: Sequence[tuple[float, float]]) -> Estimate:
     """Estimate the geometric mean of a/b, with Student's 95 % interval on logarithms given three or more pairs."""
-    ratio = student_mean([math.log(a / b) for a, b in pairs]).map(math.exp)
+    ratio = estimate_student_mean([math.log(a / b) for a, b in pairs]).map(math.exp)
     return ratio if len(pairs) >= 3 else Estimate(ratio.value)
 
 
-def per_doubling(runs: Iterable[Trial], factor: str) -> Estimate | None:
+def fit_accuracy_per_doubling(runs: Iterable[XinMaTrial], factor: str) -> Estimate | None:
     """Fit the change in accuracy per doubling of ``factor`` (batch or nodes); return None if there are too few runs."""
     fit = slope((math.log2(getattr(t, factor)), t.accuracy) for t in runs if t.accuracy is not None)
     return fit.slope if isinstance(fit, SlopeFit) else None

@@ -14,13 +14,13 @@ from collections import OrderedDict
 
 from torch import nn
 
-from manyhands._internal.number_checks import is_positive, whole
+from manyhands._internal.number_checks import check_integer, is_positive
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
 _CHANNELS = (64, 192, 384, 256, 256)
-_HIDDEN = 4096
+_HIDDEN_SIZE = 4096
 
 
 def alexnet(
@@ -37,22 +37,22 @@ def alexnet(
 
     Returns a `nn.Sequential` of two others: ``features`` (the convolutions) and ``classifier`` (the dense layers).
     """
-    shape = sample_shape("alexnet", inputs)
-    whole("model alexnet: classes", classes)
-    whole("model alexnet: stride", stride)
+    shape = check_sample_shape("alexnet", inputs)
+    check_integer("model alexnet: classes", classes)
+    check_integer("model alexnet: stride", stride)
     if not is_positive(scale):
         raise BadInput(f"model alexnet: scale={scale!r}; it must be a positive number, e.g. 0.125.")
     if type(dropout) not in (int, float) or not 0 <= dropout < 1:
         raise BadInput(f"model alexnet: dropout={dropout!r}; it must be a number from 0 to below 1.")
-    if len(shape) != 3 or min(shape[1:]) < _smallest(stride):
+    if len(shape) != 3 or min(shape[1:]) < _compute_min_input_size(stride):
         raise BadInput(
             f"model alexnet: inputs={shape} does not fit; with stride={stride} it takes images (channels, height, "
-            f"width) of at least {_smallest(stride)}×{_smallest(stride)} pixels, with stride=1 from {_smallest(1)}×"
-            f'{_smallest(1)}. E.g. --data "synthetic(inputs=(3, 64, 64))"; smaller images suit cnn.'
+            f"width) of at least {_compute_min_input_size(stride)}×{_compute_min_input_size(stride)} pixels, with stride=1 from {_compute_min_input_size(1)}×"
+            f'{_compute_min_input_size(1)}. E.g. --data "synthetic(inputs=(3, 64, 64))"; smaller images suit cnn.'
         )
     channels, height, width = shape
-    hidden, *maps = (max(1, round(scale * n)) for n in (_HIDDEN, *_CHANNELS))
-    pixels = _pixels(height, stride) * _pixels(width, stride)
+    hidden, *maps = (max(1, round(scale * n)) for n in (_HIDDEN_SIZE, *_CHANNELS))
+    pixels = _compute_output_size(height, stride) * _compute_output_size(width, stride)
     features = OrderedDict[str, nn.Module](
         conv1=nn.Conv2d(channels, maps[0], 11, stride=stride, padding=2),
         relu1=nn.ReLU(),
@@ -79,7 +79,7 @@ def alexnet(
         output=nn.Linear(hidden, classes),
     )
     model = nn.Sequential(OrderedDict(features=nn.Sequential(features), classifier=nn.Sequential(classifier)))
-    _initialise_(model)
+    _init_weights_(model)
     return model
 
 
@@ -92,7 +92,7 @@ vars(alexnet)["paper"] = Reference(
 )
 
 
-def _initialise_(model: nn.Module) -> None:
+def _init_weights_(model: nn.Module) -> None:
     """Draw weights with variance 2 / inputs (He et al. 2015, arXiv:1502.01852, equation 10).
 
     Torch's default is a sixth of that, and after eight such layers no difference between images would be left. The
@@ -106,7 +106,7 @@ def _initialise_(model: nn.Module) -> None:
     nn.init.normal_(model.get_submodule("classifier.output").get_parameter("weight"), std=0.01)
 
 
-def _pixels(side: int, stride: int) -> int:
+def _compute_output_size(side: int, stride: int) -> int:
     """Return the side length after ``features`` (a convolution and three pools); below 1 for too small an image."""
     side = (side + 4 - 11) // stride + 1
     for _ in range(3):
@@ -114,6 +114,6 @@ def _pixels(side: int, stride: int) -> int:
     return side
 
 
-def _smallest(stride: int) -> int:
+def _compute_min_input_size(stride: int) -> int:
     """Return the smallest side length for which ``features`` outputs at least one pixel."""
     return 14 * stride + 7

@@ -16,10 +16,10 @@ from typing import ClassVar
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
 
 class ChannelsLast(nn.Module):
@@ -48,7 +48,7 @@ def cnn(
     Takes images of at least 4×4 pixels; each pooling halves the sides, rounding down. Returns a plain `nn.Sequential`,
     which can be split between any two layers. ``batch_norm`` adds batch normalization after each pooling.
     """
-    shape = sample_shape("cnn", inputs)
+    shape = check_sample_shape("cnn", inputs)
     if len(shape) != 3 or min(shape[1:]) < 4:
         raise BadInput(
             f"model cnn: inputs={shape} does not fit; it takes images (channels, height, width) of at least 4×4 "
@@ -66,7 +66,7 @@ def cnn(
         "pool2": nn.MaxPool2d(2),
         **({"norm2": nn.BatchNorm2d(32)} if batch_norm else {}),
         "flatten": nn.Flatten(),
-        "output": nn.Linear(32 * (height // 4) * (width // 4), whole("model cnn: classes", classes)),
+        "output": nn.Linear(32 * (height // 4) * (width // 4), check_integer("model cnn: classes", classes)),
     }
     model = nn.Sequential(OrderedDict(layers))
     return model.to(memory_format=torch.channels_last) if channels_last else model  # type: ignore[call-overload]

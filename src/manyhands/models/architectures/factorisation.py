@@ -11,13 +11,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
 
-class Factorisation(nn.Module):
+class MatrixFactorization(nn.Module):
     """Maps ``(n, 2)`` row numbers of the table, a user's and an item's, to ``(n, 1)`` entries.
 
     Initial outputs are about a quarter, because at 0 all gradients would be 0.
@@ -35,14 +35,14 @@ class Factorisation(nn.Module):
         return product
 
 
-def factorisation(inputs: tuple[int, ...], *, rank: int = 4) -> Factorisation:
+def factorisation(inputs: tuple[int, ...], *, rank: int = 4) -> MatrixFactorization:
     """Build a matrix factorization, ``(n, 2) → (n, 1)``; ``rank`` parameters for each user and each item."""
-    shape = sample_shape("factorisation", inputs)
+    shape = check_sample_shape("factorisation", inputs)
     if len(shape) != 1:
         raise BadInput(
             f"model factorisation: inputs={shape} does not fit; it takes entries of a matrix, such as data=ratings."
         )
-    return Factorisation(shape[0], whole("model factorisation: rank", rank))
+    return MatrixFactorization(shape[0], check_integer("model factorisation: rank", rank))
 
 
 vars(factorisation)["data"] = "ratings"  # a data set that suits it

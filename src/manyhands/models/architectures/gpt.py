@@ -16,12 +16,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
-_DEVIATION = 0.02  # standard deviation of the initial weights, as in GPT-2's published code
+_INIT_STD = 0.02  # standard deviation of the initial weights, as in GPT-2's published code
 
 
 class Embedding(nn.Module):
@@ -68,7 +68,7 @@ class Attention(nn.Module):
         return output
 
 
-class Block(nn.Module):
+class TransformerBlock(nn.Module):
     """Attention, then a perceptron with one hidden layer, four times as wide; each is added to its input."""
 
     def __init__(self, width: int, heads: int, dropout: float) -> None:
@@ -116,26 +116,26 @@ def gpt(
     on one tensor, so it can be split between any two of them. The linear layers of a block are ``attention.query``,
     ``key``, ``value``, ``out`` and ``mlp.up``, ``down``.
     """
-    shape = sample_shape("gpt", inputs)
+    shape = check_sample_shape("gpt", inputs)
     if len(shape) != 1:
         raise BadInput(
             f"model gpt: inputs={shape} does not fit; it takes windows of characters, such as data=tinyshakespeare or "
             "data=markov, which needs no file."
         )
-    whole("model gpt: classes", classes)
-    whole("model gpt: layers", layers)
-    if whole("model gpt: width", width) % whole("model gpt: heads", heads):
+    check_integer("model gpt: classes", classes)
+    check_integer("model gpt: layers", layers)
+    if check_integer("model gpt: width", width) % check_integer("model gpt: heads", heads):
         raise BadInput(
             f"model gpt: width={width}, heads={heads}; width must be a multiple of heads, e.g. width={heads * 32}."
         )
     if type(dropout) not in (int, float) or not 0 <= dropout < 1:
         raise BadInput(f"model gpt: dropout={dropout!r}; it must be a number from 0 to below 1.")
     chain: dict[str, nn.Module] = {"embedding": Embedding(classes, shape[0], width, dropout)}
-    chain |= {f"block{i}": Block(width, heads, dropout) for i in range(1, layers + 1)}
+    chain |= {f"block{i}": TransformerBlock(width, heads, dropout) for i in range(1, layers + 1)}
     chain |= {"norm": nn.LayerNorm(width), "head": nn.Linear(width, classes, bias=False)}
     chain["classes_first"] = ClassesFirst()
     model = nn.Sequential(OrderedDict(chain))
-    _initialise_(model, layers)
+    _init_weights_(model, layers)
     return model
 
 
@@ -149,11 +149,11 @@ vars(gpt)["paper"] = Reference(
 
 
 @torch.no_grad()
-def _initialise_(model: nn.Module, layers: int) -> None:
+def _init_weights_(model: nn.Module, layers: int) -> None:
     """Set biases to 0 and draw normal weights, smaller in the 2·``layers`` ones that add to the residual."""
     for name, module in model.named_modules():
         if isinstance(module, nn.Linear | nn.Embedding):
             adds_to_residual = name.endswith(("attention.out", "mlp.down"))
-            module.weight.normal_(std=_DEVIATION / (2 * layers) ** 0.5 if adds_to_residual else _DEVIATION)
+            module.weight.normal_(std=_INIT_STD / (2 * layers) ** 0.5 if adds_to_residual else _INIT_STD)
         if isinstance(module, nn.Linear) and module.bias is not None:
             module.bias.zero_()

@@ -11,15 +11,15 @@ from math import prod
 
 from torch import nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
 
 def logistic(inputs: tuple[int, ...], classes: int) -> nn.Sequential:
     """Build a logistic regression, ``(n, *inputs) → (n, classes)``; (d + 1)·classes parameters, 7,850 on MNIST."""
-    d = prod(sample_shape("logistic", inputs))
-    layers = {"flatten": nn.Flatten(), "output": nn.Linear(d, whole("model logistic: classes", classes))}
+    d = prod(check_sample_shape("logistic", inputs))
+    layers = {"flatten": nn.Flatten(), "output": nn.Linear(d, check_integer("model logistic: classes", classes))}
     return nn.Sequential(OrderedDict(layers))
 
 

@@ -12,10 +12,10 @@ from math import prod
 
 from torch import nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import UnknownName
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
 ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh, "sigmoid": nn.Sigmoid, "gelu": nn.GELU}
 
@@ -31,12 +31,15 @@ def perceptron(
     sizes = tuple(hidden) if isinstance(hidden, tuple | list) else (hidden,)
     if activation not in ACTIVATIONS:
         raise UnknownName("activation", activation, ACTIVATIONS)
-    widths = [prod(sample_shape("perceptron", inputs)), *(whole("model perceptron: hidden", h) for h in sizes)]
+    widths = [
+        prod(check_sample_shape("perceptron", inputs)),
+        *(check_integer("model perceptron: hidden", h) for h in sizes),
+    ]
     layers: dict[str, nn.Module] = {"flatten": nn.Flatten()}
     for i, (n_in, n_out) in enumerate(pairwise(widths), 1):
         layers[f"hidden{i}"] = nn.Linear(n_in, n_out)
         layers[f"activation{i}"] = ACTIVATIONS[activation]()
-    layers["output"] = nn.Linear(widths[-1], whole("model perceptron: classes", classes))
+    layers["output"] = nn.Linear(widths[-1], check_integer("model perceptron: classes", classes))
     return nn.Sequential(OrderedDict(layers))
 
 

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.models.architectures.input_shape import sample_shape
+from manyhands.models.architectures.input_shape import check_sample_shape
 
 
 class SparseLogistic(nn.Module):
@@ -36,7 +36,7 @@ class SparseLogistic(nn.Module):
 
 def sparse_logistic(inputs: tuple[int, ...], classes: int = 2) -> SparseLogistic:
     """Build a sparse logistic regression, ``((n, support), (n, support)) → (n, 2)``; one parameter for each feature."""
-    shape = sample_shape("sparse_logistic", inputs)
+    shape = check_sample_shape("sparse_logistic", inputs)
     if len(shape) != 1 or classes != 2:
         raise BadInput(
             f"model sparse_logistic: inputs={shape} in {classes} classes does not fit; it takes sparse samples of two "

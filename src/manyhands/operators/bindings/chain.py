@@ -14,15 +14,15 @@ from torch import Tensor
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.chain_layers import (
     BatchNormLayer,
+    ChainLayer,
     ConvolutionLayer,
     DropoutLayer,
-    Layer,
     LinearLayer,
     PoolingLayer,
 )
 
 #: Kinds of layers, in the order of the library's own list in `native/chain.cpp`.
-KINDS = (
+LAYER_KINDS = (
     "convolution",
     "pooling",
     "relu",
@@ -41,10 +41,10 @@ _NO_TENSOR = -1
 
 
 #: For each dropout layer, the address of the factors drawn for it.
-Drawn = ctypes.Array[ctypes.c_void_p] | None
+DropoutMaskPointers = ctypes.Array[ctypes.c_void_p] | None
 
 
-def addresses(tensors: Sequence[Tensor]) -> Drawn:
+def make_pointer_array(tensors: Sequence[Tensor]) -> DropoutMaskPointers:
     """Return the addresses of ``tensors`` as a C array; None if there are none."""
     return (ctypes.c_void_p * len(tensors))(*(x.data_ptr() for x in tensors)) if tensors else None
 
@@ -55,7 +55,7 @@ class _BatchNormOptions(ctypes.Structure):
     _fields_ = (("buffers", ctypes.c_int32 * 3), ("momentum", ctypes.c_float), ("eps", ctypes.c_float))
 
 
-class _Options(ctypes.Union):
+class _LayerOptions(ctypes.Union):
     """The options of a layer; all kinds but batch normalization have only integers."""
 
     _fields_ = (("integers", ctypes.c_int32 * 9), ("batch_norm", _BatchNormOptions))
@@ -68,7 +68,7 @@ class _LayerSpec(ctypes.Structure):
         ("kind", ctypes.c_int32),
         ("weight", ctypes.c_int32),
         ("bias", ctypes.c_int32),
-        ("options", _Options),
+        ("options", _LayerOptions),
     )
 
 
@@ -83,7 +83,7 @@ class _TensorSpec(ctypes.Structure):
     )
 
 
-class Chain:
+class NativeChain:
     """Layers with float32 parameters that keep their memory, for samples of ``shape`` (channels, height, width).
 
     Gradients are written to the parameters' ``grad``, or to the tensors that ``gradients`` has for them by `id`; a
@@ -93,11 +93,11 @@ class Chain:
     """
 
     def __init__(
-        self, layers: Sequence[Layer], shape: tuple[int, int, int], gradients: Mapping[int, Tensor] | None = None
+        self, layers: Sequence[ChainLayer], shape: tuple[int, int, int], gradients: Mapping[int, Tensor] | None = None
     ) -> None:
         table = self._table = _TensorTable(gradients)
         specs = _encode_layers(layers, table)
-        self._call = _functions()
+        self._call = _load_functions()
         self._chain = self._call.new(len(layers), specs, table.encode(), *shape)
         if not self._chain:
             raise ValueError("a convolution is larger than the native kernels take")
@@ -112,7 +112,7 @@ class Chain:
         by_class: bool,
         scale: float,
         add: bool = False,
-        drawn: Drawn = None,
+        drawn: DropoutMaskPointers = None,
     ) -> float | None:
         """Write the gradient of ``scale`` times the samples' summed losses, or add it (``add``); returns the sum.
 
@@ -124,7 +124,7 @@ class Chain:
         total: float = self._call.step(self._chain, inputs, target, samples, loss, by_class, scale, add, drawn)
         return None if total < 0 else total
 
-    def forward(self, inputs: Tensor, outputs: Tensor, drawn: Drawn = None) -> None:
+    def forward(self, inputs: Tensor, outputs: Tensor, drawn: DropoutMaskPointers = None) -> None:
         """Write the outputs of a batch, and keep what `backward` needs; all tensors are contiguous."""
         self._call.forward(self._chain, inputs.data_ptr(), len(inputs), outputs.data_ptr(), drawn)
 
@@ -136,7 +136,7 @@ class Chain:
         self._call.backward(self._chain, inputs.data_ptr(), len(inputs), gradient.data_ptr(), input_gradient)
 
 
-class _Functions(NamedTuple):
+class _ChainFunctions(NamedTuple):
     new: Callable[..., int | None]
     free: Callable[[int], None]
     step: Callable[..., float]
@@ -145,10 +145,10 @@ class _Functions(NamedTuple):
 
 
 @functools.cache
-def _functions() -> _Functions:
+def _load_functions() -> _ChainFunctions:
     """Return the library's functions with their argument types, so that a wrong argument raises before the call."""
     native = library.load()
-    assert native is not None, library.missing()
+    assert native is not None, library.explain_missing()
     address, number = ctypes.c_void_p, ctypes.c_int
     signatures = {
         "new": (address, (number, address, address, number, number, number)),
@@ -161,11 +161,11 @@ def _functions() -> _Functions:
     for name, (result, arguments) in signatures.items():
         function = functions[name] = native[f"mh_chain_{name}"]
         function.restype, function.argtypes = result, arguments
-    return _Functions(**functions)
+    return _ChainFunctions(**functions)
 
 
 class _TensorTable:
-    """The tensors of a chain, which it keeps alive. ``gradients``: see `Chain`."""
+    """The tensors of a chain, which it keeps alive. ``gradients``: see `NativeChain`."""
 
     def __init__(self, gradients: Mapping[int, Tensor] | None) -> None:
         self._gradients = gradients
@@ -202,11 +202,11 @@ class _TensorTable:
         return (_TensorSpec * max(1, len(self._specs)))(*self._specs)
 
 
-def _encode_layers(layers: Sequence[Layer], table: _TensorTable) -> ctypes.Array[_LayerSpec]:
+def _encode_layers(layers: Sequence[ChainLayer], table: _TensorTable) -> ctypes.Array[_LayerSpec]:
     """Return the layers as the library reads them, and add their tensors to ``table``."""
     specs = [
         _LayerSpec(
-            kind=KINDS.index(layer.kind),
+            kind=LAYER_KINDS.index(layer.kind),
             weight=table.add_parameter(layer.weight),
             bias=table.add_parameter(layer.bias),
             options=_encode_options(layer, table),
@@ -216,21 +216,21 @@ def _encode_layers(layers: Sequence[Layer], table: _TensorTable) -> ctypes.Array
     return (_LayerSpec * len(specs))(*reversed(specs))
 
 
-def _encode_options(layer: Layer, table: _TensorTable) -> _Options:
+def _encode_options(layer: ChainLayer, table: _TensorTable) -> _LayerOptions:
     """Return the options of ``layer`` in the order in which `native/chain.cpp` reads them."""
     match layer:
         case ConvolutionLayer():
             geometry = (*layer.kernel_size, *layer.stride, *layer.padding)
-            return _Options(integers=(layer.out_channels, *geometry, layer.pool_size, layer.has_relu))
+            return _LayerOptions(integers=(layer.out_channels, *geometry, layer.pool_size, layer.has_relu))
         case PoolingLayer():
-            return _Options(integers=(*layer.kernel_size, *layer.stride, *layer.padding, layer.mode))
+            return _LayerOptions(integers=(*layer.kernel_size, *layer.stride, *layer.padding, layer.mode))
         case LinearLayer():
-            return _Options(integers=(layer.out_features, layer.has_relu))
+            return _LayerOptions(integers=(layer.out_features, layer.has_relu))
         case BatchNormLayer():
             buffers = tuple(map(table.add_buffer, layer.statistics or (None, None, None)))
-            return _Options(batch_norm=_BatchNormOptions(buffers=buffers, momentum=layer.momentum, eps=layer.eps))
+            return _LayerOptions(batch_norm=_BatchNormOptions(buffers=buffers, momentum=layer.momentum, eps=layer.eps))
         case _:
-            return _Options()
+            return _LayerOptions()
 
 
 def draw_dropout(layers: Sequence[DropoutLayer], samples: int) -> list[Tensor]:

@@ -16,7 +16,7 @@ Size2d = tuple[int, int]
 
 
 @dataclass(frozen=True, eq=False)
-class Layer:
+class ChainLayer:
     """One layer. Activations and ``flatten`` have no options, and need no subclass."""
 
     kind: str
@@ -26,7 +26,7 @@ class Layer:
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class ConvolutionLayer(Layer):
+class ConvolutionLayer(ChainLayer):
     """A 2D convolution, into which the max pooling and ReLU that follow it can be fused."""
 
     kind: str = field(default="convolution", init=False)
@@ -39,7 +39,7 @@ class ConvolutionLayer(Layer):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class LinearLayer(Layer):
+class LinearLayer(ChainLayer):
     """A linear layer, into which the ReLU that follows it can be fused."""
 
     kind: str = field(default="linear", init=False)
@@ -56,7 +56,7 @@ class PoolingMode(IntEnum):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class PoolingLayer(Layer):
+class PoolingLayer(ChainLayer):
     """2D max or average pooling."""
 
     kind: str = field(default="pooling", init=False)
@@ -67,7 +67,7 @@ class PoolingLayer(Layer):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class DropoutLayer(Layer):
+class DropoutLayer(ChainLayer):
     """Dropout with probability ``p``. The library gets its mask from `chain.draw_dropout`."""
 
     kind: str = field(default="dropout", init=False)
@@ -85,7 +85,7 @@ class RunningStatistics(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class BatchNormLayer(Layer):
+class BatchNormLayer(ChainLayer):
     """Batch normalization in training mode."""
 
     kind: str = field(default="batch_normalisation", init=False)

@@ -36,16 +36,16 @@ deferral = _Deferral()
 
 
 @functools.cache
-def kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
+def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
     """Return a native function. Types are letters: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float."""
-    native = _library()
+    native = _load_library()
     assert native is not None
     function = native[name]
     function.argtypes, function.restype = [_TYPES[letter] for letter in arguments], _TYPES[result]
     return function
 
 
-def address(tensor: Tensor | None) -> int | None:
+def get_address(tensor: Tensor | None) -> int | None:
     """Return a tensor's data pointer. The caller keeps the tensor alive until the kernel has returned."""
     return None if tensor is None else tensor.data_ptr()
 
@@ -54,7 +54,7 @@ def can_compute(*tensors: Tensor | None) -> bool:
     """Return whether native kernels can run: the library exists, torch neither traces nor autocasts, and ``tensors``
     are dense float32 CPU tensors.
     """
-    if is_watched() or torch.is_autocast_enabled("cpu") or _library() is None:
+    if is_torch_tracing() or torch.is_autocast_enabled("cpu") or _load_library() is None:
         return False
     return all(x is None or (is_plain(x) and x.is_cpu) for x in tensors)
 
@@ -72,7 +72,7 @@ def is_plain(x: Any) -> bool:
     )
 
 
-def is_watched() -> bool:
+def is_torch_tracing() -> bool:
     """Return whether torch is tracing, compiling, counting or transforming operators; it would miss a native kernel."""
     return (
         torch.compiler.is_compiling()
@@ -97,7 +97,7 @@ def find_openmp() -> list[ctypes.c_void_p]:
 
 
 @functools.cache
-def _library() -> ctypes.CDLL | None:
+def _load_library() -> ctypes.CDLL | None:
     native = library.load()
     if native is not None:
         functions = find_openmp()

@@ -1,7 +1,7 @@
 """The native library: compiled when the package is built, found here, called through ctypes.
 
 There is one build for each instruction set; the best one that this processor can run is loaded. Without a build torch
-computes everything, and `missing` explains why there is none.
+computes everything, and `explain_missing` explains why there is none.
 
 The interface is plain C, so one wheel serves all versions of Python and torch, and its users need no compiler.
 """
@@ -21,11 +21,11 @@ FOLDER = Path(__file__).parents[1] / "native"
 ABI = 4
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
-REINSTALL = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
+REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
 
 
 @dataclass(frozen=True)
-class Search:
+class LibrarySearchResult:
     """The library and its instruction set, or why there is none and what would help."""
 
     library: ctypes.CDLL | None = None
@@ -39,18 +39,18 @@ def load() -> ctypes.CDLL | None:
     return search().library
 
 
-def name() -> str:
+def get_instruction_set() -> str:
     """Return the instruction set of the loaded build: avx512, avx2 or neon; empty if there is none."""
     return search().name
 
 
-def missing() -> str:
+def explain_missing() -> str:
     """Return why there is no native library and how to get one; empty if there is one."""
     result = search()
     return f"{result.reason}; {result.cure}" if result.cure else result.reason
 
 
-def search() -> Search:
+def search() -> LibrarySearchResult:
     """Find the library; the search is done once in a process."""
     with _lock:
         return _search()
@@ -60,16 +60,16 @@ _lock = threading.Lock()
 
 
 @functools.cache
-def _search() -> Search:
-    runnable = _able()
+def _search() -> LibrarySearchResult:
+    runnable = _list_runnable_builds()
     if not runnable:
-        return Search(
+        return LibrarySearchResult(
             reason="there is no build for this processor: builds are for Linux on x86-64 with AVX2, and on aarch64"
         )
     builds = {name: path for name in runnable if (path := FOLDER / f"manyhands-{name}.so").exists()}
     if not builds:
-        cure = f"install a C++ compiler and run {REINSTALL}"
-        return Search(reason="it was not compiled when manyhands was installed", cure=cure)
+        cure = f"install a C++ compiler and run {REINSTALL_HINT}"
+        return LibrarySearchResult(reason="it was not compiled when manyhands was installed", cure=cure)
     reasons = []
     for name, path in builds.items():
         try:
@@ -79,12 +79,12 @@ def _search() -> Search:
             reasons.append(f"{path} is damaged ({error})")
             continue
         if abi == ABI:
-            return Search(library, name)
+            return LibrarySearchResult(library, name)
         reasons.append(f"{path} belongs to another version of manyhands (its interface is {abi}, not {ABI})")
-    return Search(reason=reasons[0], cure=f"run {REINSTALL}, or make in a clone")
+    return LibrarySearchResult(reason=reasons[0], cure=f"run {REINSTALL_HINT}, or make in a clone")
 
 
-def _able() -> list[str]:
+def _list_runnable_builds() -> list[str]:
     """Return the builds that this processor can run, best first."""
     if sys.platform != "linux":
         return []

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import function_mode_count, has_storage, is_zero_tensor, make_layout_check
-from manyhands.operators.bindings.kernels import is_watched, kernel
-from manyhands.operators.bindings.updates import SPREAD
+from manyhands.operators.bindings.kernels import is_torch_tracing, load_kernel
+from manyhands.operators.bindings.updates import TORCH_GRAIN_SIZE
 
 
 def is_intercepted() -> bool:
     """Return whether a mode of torch expects to see the operators that a native call would replace."""
-    return function_mode_count() > 0 or is_watched()
+    return function_mode_count() > 0 or is_torch_tracing()
 
 
 def is_dense(tensor: Any) -> bool:
@@ -37,7 +37,7 @@ def is_dense(tensor: Any) -> bool:
 
 def count_threads(elements: int) -> int:
     """Return the number of threads for one pass over so many elements."""
-    return 1 if elements < 2 * SPREAD else min(torch.get_num_threads(), elements // SPREAD)
+    return 1 if elements < 2 * TORCH_GRAIN_SIZE else min(torch.get_num_threads(), elements // TORCH_GRAIN_SIZE)
 
 
 class TensorList:
@@ -58,7 +58,7 @@ class TensorList:
             return False
         addresses = self._pack(*map(Tensor.data_ptr, tensors))
         if addresses != self.addresses:
-            if not kernel("mh_are_disjoint", "ppl", "i")(addresses, self.sizes, self.count):
+            if not load_kernel("mh_are_disjoint", "ppl", "i")(addresses, self.sizes, self.count):
                 return False
             self.addresses = addresses
         return True

@@ -17,43 +17,43 @@ import torch
 from torch import Tensor
 
 from manyhands.operators.bindings import library
-from manyhands.optim.update_rules import Apply, adagrad_, adam_, rmsprop_, sgd_
+from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, rmsprop_, sgd_
 
 #: Number of elements from which torch spreads an operation over its threads (at::internal::GRAIN_SIZE). The library
 #: uses one thread.
-SPREAD = 32768
+TORCH_GRAIN_SIZE = 32768
 #: Number of threads with which torch is about as fast on such vectors: on one core its operations take 3.4 ms for
 #: AdamW's update of a million elements, the library 0.9 ms (Zen 3, torch 2.13).
-ENOUGH_THREADS = 4
+BREAK_EVEN_THREADS = 4
 #: Number of elements that are compared. If products and sums are fused differently, at least one in 400 differs.
-COMPARED = 8191
+COMPARED_ELEMENTS = 8191
 
 
-def quickest(apply: Apply, vectors: Sequence[Tensor]) -> Apply:
+def choose_fastest_update(apply: UpdateFunction, vectors: Sequence[Tensor]) -> UpdateFunction:
     """Return ``apply`` or its native equivalent, whichever is faster for these vectors: θ, g and all state vectors."""
     n = vectors[0].numel()
-    if apply not in NATIVE or (n > SPREAD and torch.get_num_threads() >= ENOUGH_THREADS):
+    if apply not in NATIVE_UPDATES or (n > TORCH_GRAIN_SIZE and torch.get_num_threads() >= BREAK_EVEN_THREADS):
         return apply
     plain = all(
         type(x) is Tensor and x.dtype == torch.float32 and x.device.type == "cpu" and x.is_contiguous() for x in vectors
     )
-    return NATIVE[apply][0] if plain and is_exact(apply) else apply
+    return NATIVE_UPDATES[apply][0] if plain and is_exact(apply) else apply
 
 
-def _sgd(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+def _apply_sgd(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     momentum = group["momentum"]
-    _call("mh_sgd")(
+    _load_function("mh_sgd")(
         theta.data_ptr(), g.data_ptr(), state[0].data_ptr() if momentum else None, theta.numel(),
         t == 1, group["nesterov"], group["lr"], group["weight_decay"], momentum, 1 - group["dampening"],
     )  # fmt: skip
 
 
-def _adagrad(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+def _apply_adagrad(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     (squares,) = state
     if t == 1 and group["initial_accumulator_value"]:
         squares.fill_(group["initial_accumulator_value"])
     rate = group["lr"] / (1 + (float(t) - 1) * group["lr_decay"])
-    _call("mh_adagrad")(
+    _load_function("mh_adagrad")(
         find_square_root(),
         theta.data_ptr(),
         g.data_ptr(),
@@ -65,12 +65,12 @@ def _adagrad(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
     )
 
 
-def _adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+def _apply_adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     (beta1, beta2), lr, decay = group["betas"], group["lr"], group["weight_decay"]
     shrink = 1.0
     if group["decoupled_weight_decay"]:
         shrink, decay = 1 - lr * decay, 0.0
-    _call("mh_adam")(
+    _load_function("mh_adam")(
         find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(),
         state[2].data_ptr() if len(state) > 2 else None, theta.numel(),
         shrink, decay, 1 - beta1, beta2, 1 - beta2, (1 - beta2 ** float(t)) ** 0.5, group["eps"],
@@ -78,9 +78,9 @@ def _adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
     )  # fmt: skip
 
 
-def _rmsprop(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+def _apply_rmsprop(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     momentum, alpha = group["momentum"], group["alpha"]
-    _call("mh_rmsprop")(
+    _load_function("mh_rmsprop")(
         find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(),
         state[1].data_ptr() if momentum > 0 else None,
         state[-1].data_ptr() if group["centered"] else None, theta.numel(),
@@ -106,7 +106,7 @@ def find_square_root() -> int | None:
 
 
 @functools.cache
-def _call(name: str) -> Callable[..., None]:
+def _load_function(name: str) -> Callable[..., None]:
     native = library.load()
     assert native is not None, "only called after `is_exact` has found the library"
     function: Any = getattr(native, name)
@@ -117,23 +117,23 @@ def _call(name: str) -> Callable[..., None]:
 _OPTIONS = {"lr": 0.01, "weight_decay": 0.1, "momentum": 0.9, "eps": 1e-8}
 #: For each rule: its native form, the number of state vectors, and options that use all of its features, for the
 #: comparison.
-NATIVE: Mapping[Apply, tuple[Apply, int, Mapping[str, Any]]] = {
-    sgd_: (_sgd, 1, {"dampening": 0.1, "nesterov": True}),
-    adagrad_: (_adagrad, 1, {"lr_decay": 0.1, "initial_accumulator_value": 0.1}),
-    adam_: (_adam, 3, {"betas": (0.9, 0.999), "decoupled_weight_decay": False}),
-    rmsprop_: (_rmsprop, 3, {"alpha": 0.99, "centered": True}),
+NATIVE_UPDATES: Mapping[UpdateFunction, tuple[UpdateFunction, int, Mapping[str, Any]]] = {
+    sgd_: (_apply_sgd, 1, {"dampening": 0.1, "nesterov": True}),
+    adagrad_: (_apply_adagrad, 1, {"lr_decay": 0.1, "initial_accumulator_value": 0.1}),
+    adam_: (_apply_adam, 3, {"betas": (0.9, 0.999), "decoupled_weight_decay": False}),
+    rmsprop_: (_apply_rmsprop, 3, {"alpha": 0.99, "centered": True}),
 }
 
 
 @functools.cache
-def is_exact(apply: Apply) -> bool:
+def is_exact(apply: UpdateFunction) -> bool:
     """Return whether there is a library, and its results equal those of ``apply`` in three updates."""
     native_library = library.load()
     if native_library is None or not hasattr(native_library, "mh_update"):
         return False
-    native, slots, options = NATIVE[apply]
+    native, slots, options = NATIVE_UPDATES[apply]
     generator = torch.Generator().manual_seed(0)
-    start, *gradients = torch.randn(4, COMPARED, generator=generator, dtype=torch.float32, device="cpu")
+    start, *gradients = torch.randn(4, COMPARED_ELEMENTS, generator=generator, dtype=torch.float32, device="cpu")
     results = []
     for update in (apply, native):
         vectors = [start.clone(), *(torch.zeros_like(start) for _ in range(slots))]

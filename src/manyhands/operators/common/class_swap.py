@@ -22,7 +22,7 @@ Model = TypeVar("Model", bound=nn.Module)
 
 
 @functools.cache
-def _classes() -> dict[type[nn.Module], type[Operator]]:
+def _get_operator_classes() -> dict[type[nn.Module], type[Operator]]:
     """Return the operator class for each supported torch class, and for each operator class itself."""
     return {
         key: operator_class
@@ -31,20 +31,20 @@ def _classes() -> dict[type[nn.Module], type[Operator]]:
     }
 
 
-def torch_class(module: nn.Module) -> type[nn.Module]:
+def get_torch_class(module: nn.Module) -> type[nn.Module]:
     """Return the class of ``module``, or for an operator the torch class that it replaces."""
-    return module.replaces if isinstance(module, Operator) and type(module) in _classes() else type(module)
+    return module.replaces if isinstance(module, Operator) and type(module) in _get_operator_classes() else type(module)
 
 
-def computes_as(module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
+def has_torch_class(module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
     """Return whether ``module`` is exactly of the torch class ``kind``, or is the operator that replaces it."""
-    return torch_class(module) is kind
+    return get_torch_class(module) is kind
 
 
-def replaceable(model: nn.Module) -> dict[str, nn.Module]:
+def find_replaceable_layers(model: nn.Module) -> dict[str, nn.Module]:
     """Return by name the modules that are operators or can become one. Subclasses and patched layers are left out."""
     check_model(model)
-    return {name: m for name, m in model.named_modules() if type(m) in _classes() and not is_patched(m)}
+    return {name: m for name, m in model.named_modules() if type(m) in _get_operator_classes() and not is_patched(m)}
 
 
 def is_patched(layer: nn.Module) -> bool:
@@ -59,31 +59,31 @@ def check_model(model: object) -> None:
 
 
 def make_operator(module: nn.Module) -> Operator:
-    """Turn a `replaceable` module into an operator."""
-    module.__class__ = _classes()[type(module)]
+    """Turn a `find_replaceable_layers` module into an operator."""
+    module.__class__ = _get_operator_classes()[type(module)]
     assert isinstance(module, Operator)
     return module
 
 
 def view_as_operator(module: nn.Module) -> Operator:
-    """Return an operator that shares all attributes with a `replaceable` module, which keeps its class."""
-    operator = object.__new__(_classes()[type(module)])
+    """Return an operator that shares all attributes with a `find_replaceable_layers` module, which keeps its class."""
+    operator = object.__new__(_get_operator_classes()[type(module)])
     object.__setattr__(operator, "__dict__", vars(module))
     return operator
 
 
 def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
     """Give layers their algorithms, by name. Nothing is changed if a name is unknown."""
-    layers = replaceable(model)
+    layers = find_replaceable_layers(model)
     if not hasattr(algorithms, "items"):
         raise BadInput(f"algorithms={algorithms!r}: it must map layers to algorithms, e.g. {{'conv1': 'direct'}}.")
     for name, algorithm in algorithms.items():
         if name not in layers:
             raise UnknownName("layer with algorithms", str(name), layers)
-        _classes()[type(layers[name])].check_name(algorithm)
+        _get_operator_classes()[type(layers[name])].check_name(algorithm)
     for name, algorithm in algorithms.items():
         if algorithm != TORCH or isinstance(layers[name], Operator):
-            make_operator(layers[name]).use(algorithm)
+            make_operator(layers[name]).set_algorithm(algorithm)
 
 
 def restore(model: Model) -> Model:
@@ -91,8 +91,8 @@ def restore(model: Model) -> Model:
     check_model(model)
     for module in model.modules():
         operator_class, current_class = parametrize.type_before_parametrizations(module), type(module)
-        if isinstance(module, Operator) and operator_class in _classes():
-            for name in [name for name in vars(module) if _is_ours(module, name)]:
+        if isinstance(module, Operator) and operator_class in _get_operator_classes():
+            for name in [name for name in vars(module) if _is_operator_attribute(module, name)]:
                 delattr(module, name)
             # A parametrization derives a class of its own, with a property for each computed tensor.
             restored_class: Any = (
@@ -104,17 +104,17 @@ def restore(model: Model) -> Model:
     return model
 
 
-def _is_ours(operator: Operator, attribute: str) -> bool:
+def _is_operator_attribute(operator: Operator, attribute: str) -> bool:
     return hasattr(type(operator), attribute) and not hasattr(operator.replaces, attribute)
 
 
 @contextlib.contextmanager
-def as_torch(model: nn.Module) -> Iterator[None]:
+def use_torch_classes(model: nn.Module) -> Iterator[None]:
     """Turn the operators of ``model`` back into torch's modules inside the context."""
-    classes = {module: type(module) for module in model.modules() if torch_class(module) is not type(module)}
+    classes = {module: type(module) for module in model.modules() if get_torch_class(module) is not type(module)}
     try:
         for module in classes:
-            module.__class__ = torch_class(module)
+            module.__class__ = get_torch_class(module)
         yield
     finally:
         for module, operator_class in classes.items():

@@ -12,21 +12,21 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import hook_tables, tree_leaves, tree_map_only
-from manyhands.operators.common.class_swap import make_operator, replaceable
+from manyhands.operators.common.class_swap import find_replaceable_layers, make_operator
 from manyhands.operators.operator import TORCH, Operator
 
 #: Greatest difference from torch that counts as rounding, as a fraction of a result's norm. A wrong kernel is off by
 #: far more; a near-tie in a ReLU moves a gradient by up to 1e-3.
-ROUNDING = 0.01
+ROUNDING_TOLERANCE = 0.01
 
 
 class LayerCall:
     """One call of a layer, on a copy: the layer's hooks must not see it, and other workers may write its weights."""
 
     def __init__(self, module: nn.Module, inputs: Sequence[Any]) -> None:
-        self.key = key_of(module, inputs)
+        self.key = make_call_key(module, inputs)
         self.backward = _has_backward(module, inputs)
-        self.operator = _twin(module)
+        self.operator = _copy_as_operator(module)
         self.inputs = tree_map_only(Tensor, lambda x: x.detach().clone().requires_grad_(x.requires_grad), tuple(inputs))
         # One operator for each algorithm, since an algorithm may keep what it has prepared, such as rounded weights.
         self._prepared: dict[str, tuple[Operator, list[Tensor]]] = {}
@@ -34,14 +34,14 @@ class LayerCall:
     def run(self, algorithm: str, *, backward: bool = True) -> list[Tensor]:
         """Compute the outputs with ``algorithm``, and in training also the gradients of half their squared norm."""
         if algorithm not in self._prepared:
-            (duplicate := _twin(self.operator, self.operator.parameters())).use(algorithm)
+            (duplicate := _copy_as_operator(self.operator, self.operator.parameters())).set_algorithm(algorithm)
             self._prepared[algorithm] = (
                 duplicate,
-                [x for x in (*_tensors(self.inputs), *duplicate.parameters()) if x.requires_grad],
+                [x for x in (*_list_tensors(self.inputs), *duplicate.parameters()) if x.requires_grad],
             )
         operator, leaves = self._prepared[algorithm]
         with torch.set_grad_enabled(self.backward):
-            outputs = [y for y in _tensors(operator.forward(*self.inputs)) if y.is_floating_point()]
+            outputs = [y for y in _list_tensors(operator.forward(*self.inputs)) if y.is_floating_point()]
         values = [y.detach() for y in outputs]
         if not backward or not outputs[0].requires_grad:
             return values
@@ -51,9 +51,9 @@ class LayerCall:
     def workspaces(self) -> Mapping[str, int]:
         """Return the workspace size of each native algorithm that supports this call."""
         with torch.set_grad_enabled(self.backward):
-            return self.operator.workspaces(*self.inputs)
+            return self.operator.get_workspaces(*self.inputs)
 
-    def agrees(self, algorithm: str) -> bool:
+    def matches_torch(self, algorithm: str) -> bool:
         """Return whether ``algorithm`` gives torch's outputs and gradients, where those are finite."""
         results = []
         for name in (TORCH, algorithm):
@@ -61,28 +61,28 @@ class LayerCall:
                 results.append(self.run(name))
         norms = [float(x.norm()) for x in results[0]]
         return not all(x.isfinite().all() for x in results[0]) or all(
-            float((ours - expected).norm()) <= ROUNDING * norm + 1e-6 * max(norms)
+            float((ours - expected).norm()) <= ROUNDING_TOLERANCE * norm + 1e-6 * max(norms)
             for expected, ours, norm in zip(*results, norms, strict=True)
         )
 
 
-def record(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]]:
+def record_layer_calls(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]]:
     """Call a copy of ``model`` and return the calls of each replaceable layer. Calls of equal sizes are one object."""
     calls: dict[str, list[LayerCall]] = {}
     by_key: dict[str, LayerCall] = {}
 
     def forward(name: str, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         outputs = type(module).forward(module, *args, **kwargs)
-        arguments = by_position(module, args, kwargs)
-        if not any(x.is_nested or x.is_complex() for x in _tensors(arguments)):
-            if (key := key_of(module, arguments)) not in by_key:
+        arguments = to_positional_args(module, args, kwargs)
+        if not any(x.is_nested or x.is_complex() for x in _list_tensors(arguments)):
+            if (key := make_call_key(module, arguments)) not in by_key:
                 by_key[key] = LayerCall(module, arguments)
             calls.setdefault(name, []).append(by_key[key])
         return outputs
 
-    model = working_copy(model)
+    model = copy_live_model(model)
     # Not by hooks: with those, torch's transformers call layers that they otherwise pass by.
-    for name, module in replaceable(model).items():
+    for name, module in find_replaceable_layers(model).items():
         vars(module)["forward"] = functools.partial(forward, name, module)
     with torch.random.fork_rng(devices=[]), torch.set_grad_enabled(model.training and torch.is_grad_enabled()):
         model(*tree_map_only(Tensor, Tensor.clone, tuple(inputs)))  # some models overwrite their inputs
@@ -91,7 +91,7 @@ def record(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]
     return calls
 
 
-def working_copy(model: nn.Module, replacements: Mapping[int, Any] | None = None) -> nn.Module:
+def copy_live_model(model: nn.Module, replacements: Mapping[int, Any] | None = None) -> nn.Module:
     """Deep-copy a model that is in use. ``replacements`` maps the `id` of an object to what takes its place."""
     values = tree_leaves([vars(module) for module in model.modules()])
     # Torch cannot copy computed tensors, such as a recurrent state or a pruned weight.
@@ -103,35 +103,35 @@ def working_copy(model: nn.Module, replacements: Mapping[int, Any] | None = None
         return copy.deepcopy(model, {id(x): x for x in values if not isinstance(x, Tensor | nn.Module)} | memo)
 
 
-def by_position(module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
+def to_positional_args(module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
     """Return the arguments of a call of ``module`` as positional arguments."""
     return inspect.signature(type(module).forward).bind(module, *args, **kwargs).args[1:] if kwargs else args
 
 
-def key_of(module: nn.Module, inputs: Sequence[Any]) -> str:
+def make_call_key(module: nn.Module, inputs: Sequence[Any]) -> str:
     """Return a cache key with everything that the time of a call depends on, except the machine and versions."""
     options = {k: v for k, v in vars(module).items() if isinstance(v, int | float | str | tuple) and k[0] != "_"}
     options.pop("algorithm", None)
     backward = _has_backward(module, inputs)
     tensors = [
         (tuple(x.shape), x.layout is torch.strided and x.stride(), x.dtype, x.device.type, backward and x.requires_grad)
-        for x in (*_tensors(inputs), *module.parameters())
+        for x in (*_list_tensors(inputs), *module.parameters())
     ]
     return repr((type(module).__name__, sorted(options.items()), tensors, torch.get_num_threads()))
 
 
 def _has_backward(module: nn.Module, inputs: Sequence[Any]) -> bool:
-    return torch.is_grad_enabled() and any(x.requires_grad for x in (*_tensors(inputs), *module.parameters()))
+    return torch.is_grad_enabled() and any(x.requires_grad for x in (*_list_tensors(inputs), *module.parameters()))
 
 
-def _tensors(tree: Any) -> list[Tensor]:
+def _list_tensors(tree: Any) -> list[Tensor]:
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
-def _twin(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
+def _copy_as_operator(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
     """Copy a layer as an operator without hooks."""
     attributes = vars(module)
     dropped = {id(x): type(x)() for x in hook_tables(module)}
-    duplicate = working_copy(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
+    duplicate = copy_live_model(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
     vars(duplicate).pop("forward", None)
     return make_operator(duplicate)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from manyhands.errors import BadInput
-from manyhands.operators.common.class_swap import Model, make_operator, replaceable, set_algorithms
+from manyhands.operators.common.class_swap import Model, find_replaceable_layers, make_operator, set_algorithms
 from manyhands.operators.tuning.selection import tune
 
 
@@ -33,6 +33,6 @@ def replace(
     if algorithms is not None:
         set_algorithms(model, algorithms)
     else:
-        for module in replaceable(model).values():
+        for module in find_replaceable_layers(model).values():
             make_operator(module)
     return model

@@ -19,22 +19,22 @@ CALL_METHODS = (
     *PRIVATE_CALL_METHODS,
 )
 #: The functions of `torch.nn.functional` that native layers and losses replace.
-FUNCTIONS = (
+NATIVE_FUNCTION_NAMES = (
     *("linear", "conv2d", "max_pool2d", "avg_pool2d", "adaptive_avg_pool2d", "batch_norm", "dropout", "relu", "gelu"),
     *("log_softmax", "cross_entropy", "nll_loss", "mse_loss"),
 )
 #: What a user's subclass may define although its base has it, since no call of a module uses it.
-_UNCALLED = frozenset({
+_HARMLESS_OVERRIDES = frozenset({
     "__init__", "__module__", "__doc__", "__annotations__", "__slotnames__", "__firstlineno__", "__static_attributes__",
     "__repr__", "extra_repr", "reset_parameters", "__getstate__", "__dict__", "__weakref__",
 })  # fmt: skip
-_LIBRARIES = ("torch.nn.modules.", "torch.nn.functional", BOOLEAN_DISPATCH_MODULE, "manyhands.")
+_LIBRARY_MODULES = ("torch.nn.modules.", "torch.nn.functional", BOOLEAN_DISPATCH_MODULE, "manyhands.")
 
 
 def is_library_function(function: object) -> bool:
     """Return whether torch or manyhands has defined ``function``. Its ``__module__`` may be copied from another."""
     if isinstance(function, FunctionType):
-        return str(function.__globals__.get("__name__")).startswith(_LIBRARIES)
+        return str(function.__globals__.get("__name__")).startswith(_LIBRARY_MODULES)
     return isinstance(function, BuiltinFunctionType)
 
 
@@ -47,20 +47,22 @@ def find_user_method(module: nn.Module) -> str:
     for name in CALL_METHODS:
         if name in vars(module) or (hasattr(kind, name) and not is_library_function(getattr(kind, name))):
             return name
-    if kind.__module__.startswith(_LIBRARIES):
+    if kind.__module__.startswith(_LIBRARY_MODULES):
         return ""
-    library_bases = [base for base in kind.__mro__ if base is object or base.__module__.startswith(_LIBRARIES)]
+    library_bases = [base for base in kind.__mro__ if base is object or base.__module__.startswith(_LIBRARY_MODULES)]
     for base in kind.__mro__:
         for name, value in () if base in library_bases else vars(base).items():
             # A property, such as that of a parametrization, may replace a parameter or a setting.
             is_descriptor = hasattr(value, "__get__") and not isinstance(
                 value, FunctionType | staticmethod | classmethod
             )
-            if name not in _UNCALLED and (is_descriptor or any(name in vars(other) for other in library_bases)):
+            if name not in _HARMLESS_OVERRIDES and (
+                is_descriptor or any(name in vars(other) for other in library_bases)
+            ):
                 return name
     return ""
 
 
-def find_patched_function(names: Iterable[str] = FUNCTIONS) -> str:
+def find_patched_function(names: Iterable[str] = NATIVE_FUNCTION_NAMES) -> str:
     """Return the name of a function of `torch.nn.functional` that a user has replaced, or an empty string."""
     return next((name for name in names if not is_library_function(getattr(F, name))), "")

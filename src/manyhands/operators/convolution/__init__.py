@@ -1,11 +1,11 @@
 """Convolution with a choice of algorithms (section IV of the survey). The drop-in module is `module.Conv2d`.
 
-`algorithms` is the registry: a new algorithm is one file with an `algorithm.Algorithm`, and one line here.
+`algorithms` is the registry: a new algorithm is one file with an `algorithm.ConvAlgorithm`, and one line here.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-algorithms = Catalogue(
+algorithms = Registry(
     "algorithm of convolution",
     {
         "direct": "manyhands.operators.convolution.direct:Direct",

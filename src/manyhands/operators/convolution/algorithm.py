@@ -10,10 +10,10 @@ from torch import Tensor
 
 from manyhands._internal.registry import Reference
 from manyhands.operators.convolution import algorithms
-from manyhands.operators.convolution.problem import Pass, Problem
+from manyhands.operators.convolution.problem import ConvPass, ConvProblem
 
 
-class Tensors(NamedTuple):
+class ConvOperands(NamedTuple):
     """The operands of a pass, dense in the layouts that the problem names.
 
     The pass overwrites one of the first three: the outputs, or the gradient that stands in place of the inputs or of
@@ -26,31 +26,31 @@ class Tensors(NamedTuple):
     bias: Tensor | None = None
 
 
-class Algorithm(ABC):
+class ConvAlgorithm(ABC):
     """A stateless way to compute the forward pass, the input gradient and the weight gradient."""
 
     name: ClassVar[str]
     paper: ClassVar[Reference]
 
-    def takes(self, problem: Problem) -> bool:
+    def supports(self, problem: ConvProblem) -> bool:
         """Return whether this algorithm can compute ``problem``."""
         return True
 
     @abstractmethod
-    def compute_(self, problem: Problem, which: Pass, tensors: Tensors) -> None:
+    def compute_(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> None:
         """Write the result of one pass."""
 
     @abstractmethod
-    def workspace_B(self, problem: Problem, which: Pass) -> int:
+    def workspace_B(self, problem: ConvProblem, which: ConvPass) -> int:
         """Return the peak temporary memory of `compute_`."""
 
     @abstractmethod
-    def traffic(self, problem: Problem, cache: int) -> float:
+    def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
         """Estimate the floats that miss a cache of ``cache`` floats in the forward pass, on one thread."""
 
 
 @functools.cache
-def named(name: str) -> Algorithm:
+def get_conv_algorithm(name: str) -> ConvAlgorithm:
     """Return the algorithm registered under ``name``."""
-    algorithm: Algorithm = algorithms.load(name)()
+    algorithm: ConvAlgorithm = algorithms.load(name)()
     return algorithm

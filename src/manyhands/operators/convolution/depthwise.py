@@ -10,21 +10,21 @@ groups. The workspace is about 100 kB for each thread. Its reference in plain to
 from __future__ import annotations
 
 from manyhands._internal.registry import Reference
-from manyhands.operators.convolution.native import Blocks, Native, lanes
-from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
-from manyhands.operators.convolution.traffic import misses, used_inputs
+from manyhands.operators.convolution.native import ConvBlocking, NativeConv, get_panel_width
+from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
+from manyhands.operators.convolution.traffic import count_cache_misses, count_used_inputs
 
 #: For panels: the pixels of a box (200 were a fifth slower, 3,200 no faster), and the terms summed in registers.
-PIXELS, DEPTH = 800, 128
+MAX_BOX_PIXELS, REDUCTION_DEPTH = 800, 128
 
 
-def in_strips(problem: Problem) -> bool:
+def supports_strip_kernel(problem: ConvProblem) -> bool:
     """Return whether the faster kernels of ``native/conv2d_depthwise.cpp`` apply; they use 32-bit indices."""
     usual = all((a.kernel, a.padding, a.dilation) == (3, 1, 1) and a.input < 2**30 for a in (problem.y, problem.x))
     return usual and problem.y.stride == problem.x.stride <= 2 and not (problem.channels_last and problem.groups % 8)
 
 
-class Depthwise(Native):
+class Depthwise(NativeConv):
     """For layers with as many groups as channels, in one sweep over the images."""
 
     name = "depthwise"
@@ -35,31 +35,35 @@ class Depthwise(Native):
         "arXiv 1704.04861",
     )
 
-    def takes(self, problem: Problem) -> bool:
+    def supports(self, problem: ConvProblem) -> bool:
         return problem.inputs == problem.outputs == 1
 
-    def function(self, problem: Problem) -> str:
-        return f"mh_conv2d_depthwise_stride_{problem.y.stride}" if in_strips(problem) else "mh_conv2d_depthwise"
+    def get_kernel_name(self, problem: ConvProblem) -> str:
+        return (
+            f"mh_conv2d_depthwise_stride_{problem.y.stride}"
+            if supports_strip_kernel(problem)
+            else "mh_conv2d_depthwise"
+        )
 
-    def panels(self, problem: Problem, which: Pass) -> int:
-        return ceil_div(problem.groups, lanes())
+    def count_panels(self, problem: ConvProblem, which: ConvPass) -> int:
+        return ceil_div(problem.groups, get_panel_width())
 
-    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
-        return Blocks(pixels.cut(PIXELS), DEPTH)
+    def choose_blocking(self, problem: ConvProblem, which: ConvPass, pixels: PixelBox) -> ConvBlocking:
+        return ConvBlocking(pixels.split_evenly(MAX_BOX_PIXELS), REDUCTION_DEPTH)
 
-    def traffic(self, problem: Problem, cache: int) -> float:
-        if in_strips(problem):
+    def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
+        if supports_strip_kernel(problem):
             # With channels last, three rows of inputs are read for each row of outputs.
             row_floats = (3 * problem.x.input + problem.x.output) * problem.groups if problem.channels_last else 0
-            inputs = misses(cache, problem.input_size, (3 / problem.y.stride, row_floats))
+            inputs = count_cache_misses(cache, problem.input_size, (3 / problem.y.stride, row_floats))
             return inputs + problem.output_size + problem.weight_size
-        box = self.blocks(problem, Pass.FORWARD, problem.output_pixels).box
-        boxes = problem.output_pixels.pieces(box)
-        panels = self.panels(problem, Pass.FORWARD)
-        copies = (problem.window(box).size + box.size + problem.taps) * lanes()
+        box = self.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels).box
+        boxes = problem.output_pixels.count_tiles(box)
+        panels = self.count_panels(problem, ConvPass.FORWARD)
+        copies = (problem.input_window(box).size + box.size + problem.taps) * get_panel_width()
         return (
-            used_inputs(problem)
+            count_used_inputs(problem)
             + problem.output_size
-            + misses(cache, problem.weight_size, (boxes, (panels + 1) * copies))
-            + misses(cache, copies, (boxes * panels, 2 * copies), (2, copies))
+            + count_cache_misses(cache, problem.weight_size, (boxes, (panels + 1) * copies))
+            + count_cache_misses(cache, copies, (boxes * panels, 2 * copies), (2, copies))
         )

@@ -15,15 +15,15 @@ from torch import Tensor
 from torch.nn import functional
 
 from manyhands._internal.registry import Reference
-from manyhands.operators.convolution.native import Blocks, Native, lanes
-from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
-from manyhands.operators.convolution.traffic import misses, used_inputs
+from manyhands.operators.convolution.native import ConvBlocking, NativeConv, get_panel_width
+from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
+from manyhands.operators.convolution.traffic import count_cache_misses, count_used_inputs
 
 #: The sizes of the arrays in ``native/conv2d_direct.cpp``.
-PIXELS, SOURCES = 256, 64
+MAX_BOX_PIXELS, MAX_SOURCE_CHANNELS = 256, 64
 
 
-def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
+def reference(problem: ConvProblem, input: Tensor, weight: Tensor) -> Tensor:
     """Compute the formula in plain torch."""
     y, x = problem.y, problem.x
     groups = (problem.groups, -1)
@@ -35,7 +35,7 @@ def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
     return output.flatten(1, 2)
 
 
-class Direct(Native):
+class Direct(NativeConv):
     """The definition's loops, blocked, without any workspace."""
 
     name = "direct"
@@ -48,21 +48,21 @@ class Direct(Native):
     )
     sums_in_parts = False
 
-    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
-        return Blocks(pixels.cut(PIXELS), SOURCES)
+    def choose_blocking(self, problem: ConvProblem, which: ConvPass, pixels: PixelBox) -> ConvBlocking:
+        return ConvBlocking(pixels.split_evenly(MAX_BOX_PIXELS), MAX_SOURCE_CHANNELS)
 
-    def traffic(self, problem: Problem, cache: int) -> float:
-        box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
-        boxes = problem.output_pixels.pieces(box)
-        panels = ceil_div(problem.outputs, lanes())
-        window = min(problem.window(box).size, box.size * problem.taps) * problem.inputs
-        sums = box.size * lanes()
+    def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
+        box, depth = self.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels)
+        boxes = problem.output_pixels.count_tiles(box)
+        panels = ceil_div(problem.outputs, get_panel_width())
+        window = min(problem.input_window(box).size, box.size * problem.taps) * problem.inputs
+        sums = box.size * get_panel_width()
         depth = min(depth, problem.inputs)
-        tap_floats = (box.size + 2 * lanes()) * depth + sums
-        panel_floats = window + problem.patch * lanes() + 2 * sums
+        tap_floats = (box.size + 2 * get_panel_width()) * depth + sums
+        panel_floats = window + problem.patch * get_panel_width() + 2 * sums
         box_floats = problem.groups * (window + box.size * problem.outputs) + problem.weight_size + sums
         if tap_floats > cache:
-            images = boxes * problem.groups * panels * problem.patch / depth * (tap_floats - depth * lanes())
+            images = boxes * problem.groups * panels * problem.patch / depth * (tap_floats - depth * get_panel_width())
         else:
-            images = misses(cache, used_inputs(problem), (panels, panel_floats)) + sums
-        return images + misses(cache, problem.weight_size, (boxes, box_floats)) + problem.output_size
+            images = count_cache_misses(cache, count_used_inputs(problem), (panels, panel_floats)) + sums
+        return images + count_cache_misses(cache, problem.weight_size, (boxes, box_floats)) + problem.output_size

@@ -9,40 +9,47 @@ import torch
 from torch import Tensor
 
 from manyhands.operators.bindings import kernels
-from manyhands.operators.convolution.algorithm import Algorithm, Tensors
-from manyhands.operators.convolution.problem import Pass, Problem
+from manyhands.operators.convolution.algorithm import ConvAlgorithm, ConvOperands
+from manyhands.operators.convolution.problem import ConvPass, ConvProblem
 
-#: Indexed by the flag ``channels_last``.
-FORMATS = (torch.contiguous_format, torch.channels_last)
+#: Indexed by the flag ``get_channels_last_order``.
+MEMORY_FORMATS = (torch.contiguous_format, torch.channels_last)
 
 
-def convolve(algorithm: Algorithm, problem: Problem, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+def convolve(
+    algorithm: ConvAlgorithm, problem: ConvProblem, input: Tensor, weight: Tensor, bias: Tensor | None
+) -> Tensor:
     """Convolve a batch of images with any memory strides, using ``algorithm``."""
-    input, weight = _dense(input, problem.channels_last), _dense(weight, problem.weight_channels_last)
-    compute = _Convolution.apply if torch.is_grad_enabled() else _forward
+    input, weight = (
+        _make_contiguous(input, problem.channels_last),
+        _make_contiguous(weight, problem.weight_channels_last),
+    )
+    compute = _ConvolutionFunction.apply if torch.is_grad_enabled() else _forward
     output: Tensor = compute(input, weight, None if bias is None else bias.contiguous(), algorithm, problem)
     return output
 
 
-def _dense(tensor: Tensor, channels_last: bool) -> Tensor:
-    return tensor.contiguous(memory_format=FORMATS[channels_last])
+def _make_contiguous(tensor: Tensor, channels_last: bool) -> Tensor:
+    return tensor.contiguous(memory_format=MEMORY_FORMATS[channels_last])
 
 
 def _empty(shape: Sequence[int], channels_last: bool) -> Tensor:
-    return torch.empty(shape, dtype=torch.float32, device="cpu", memory_format=FORMATS[channels_last])
+    return torch.empty(shape, dtype=torch.float32, device="cpu", memory_format=MEMORY_FORMATS[channels_last])
 
 
-def _forward(input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: Algorithm, problem: Problem) -> Tensor:
+def _forward(
+    input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: ConvAlgorithm, problem: ConvProblem
+) -> Tensor:
     shape = problem.batch, problem.groups * problem.outputs, problem.y.output, problem.x.output
     output = _empty(shape, problem.channels_last)
-    algorithm.compute_(problem, Pass.FORWARD, Tensors(input, weight, output, bias))
+    algorithm.compute_(problem, ConvPass.FORWARD, ConvOperands(input, weight, output, bias))
     return output
 
 
-class _Convolution(torch.autograd.Function):
+class _ConvolutionFunction(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: Algorithm, problem: Problem
+        ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: ConvAlgorithm, problem: ConvProblem
     ) -> Tensor:
         ctx.save_for_backward(input, weight)
         ctx.call = algorithm, problem, (input.shape, weight.shape)
@@ -60,14 +67,17 @@ class _Convolution(torch.autograd.Function):
             settings = weight.shape[:1], stride, padding, dilation, False, (0, 0), problem.groups
             results = torch.ops.aten.convolution_backward(gradient, input, weight, *settings, needed)
             return *(result if need else None for result, need in zip(results, needed, strict=True)), None, None
-        input, weight = _dense(input, problem.channels_last), _dense(weight, problem.weight_channels_last)
-        gradient = _dense(gradient, problem.channels_last)
+        input, weight = (
+            _make_contiguous(input, problem.channels_last),
+            _make_contiguous(weight, problem.weight_channels_last),
+        )
+        gradient = _make_contiguous(gradient, problem.channels_last)
         grad_bias = gradient.sum((0, 2, 3)) if needed[2] else None
         grad_input = grad_weight = None
         if needed[1]:
             grad_weight = _empty(weight.shape, problem.weight_channels_last)
-            algorithm.compute_(problem, Pass.WEIGHT_GRADIENT, Tensors(input, grad_weight, gradient))
+            algorithm.compute_(problem, ConvPass.WEIGHT_GRADIENT, ConvOperands(input, grad_weight, gradient))
         if needed[0]:  # last, so that the layer before finds it in the cache
             grad_input = _empty(input.shape, problem.channels_last)
-            algorithm.compute_(problem, Pass.INPUT_GRADIENT, Tensors(grad_input, weight, gradient))
+            algorithm.compute_(problem, ConvPass.INPUT_GRADIENT, ConvOperands(grad_input, weight, gradient))
         return grad_input, grad_weight, grad_bias, None, None

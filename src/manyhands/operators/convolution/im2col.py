@@ -15,50 +15,50 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.registry import Reference
-from manyhands.operators.convolution.algorithm import Algorithm, Tensors
-from manyhands.operators.convolution.problem import FLOAT_B, Axis, Box, Pass, Problem
-from manyhands.operators.convolution.traffic import misses, product_rereads
+from manyhands.operators.convolution.algorithm import ConvAlgorithm, ConvOperands
+from manyhands.operators.convolution.problem import FLOAT_B, ConvAxis, ConvPass, ConvProblem, PixelBox
+from manyhands.operators.convolution.traffic import count_cache_misses, count_gemm_rereads
 
 
-class Unrolled(Algorithm):
+class UnrolledConv(ConvAlgorithm):
     """Base of the algorithms that build the column matrix for one box of outputs at a time."""
 
     @abstractmethod
-    def box(self, problem: Problem) -> Box:
+    def choose_box(self, problem: ConvProblem) -> PixelBox:
         """Return the box of outputs whose columns exist at the same time."""
 
-    def workspace_B(self, problem: Problem, which: Pass) -> int:
-        return FLOAT_B * sum(_sizes(problem, self.box(problem)))
+    def workspace_B(self, problem: ConvProblem, which: ConvPass) -> int:
+        return FLOAT_B * sum(_count_box_floats(problem, self.choose_box(problem)))
 
-    def compute_(self, problem: Problem, which: Pass, tensors: Tensors) -> None:
+    def compute_(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> None:
         input, weight, output, bias = tensors
-        box = self.box(problem)
-        workspace = input.new_empty(sum(_sizes(problem, box)))
-        if which is not Pass.FORWARD:
-            (input if which is Pass.INPUT_GRADIENT else weight).zero_()
+        box = self.choose_box(problem)
+        workspace = input.new_empty(sum(_count_box_floats(problem, box)))
+        if which is not ConvPass.FORWARD:
+            (input if which is ConvPass.INPUT_GRADIENT else weight).zero_()
         for n, top, left in itertools.product(*map(range, (0, 0, 0), problem.output_pixels, box)):
             outputs = output[n : n + box.images, :, top : top + box.height, left : left + box.width]
             _compute_box_(
-                problem, which, Tensors(input[n : n + box.images], weight, outputs, bias), top, left, workspace
+                problem, which, ConvOperands(input[n : n + box.images], weight, outputs, bias), top, left, workspace
             )
 
-    def traffic(self, problem: Problem, cache: int) -> float:
-        box = self.box(problem)
-        boxes = problem.output_pixels.pieces(box)
-        window, columns, products = _sizes(problem, box)
+    def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
+        box = self.choose_box(problem)
+        boxes = problem.output_pixels.count_tiles(box)
+        window, columns, products = _count_box_floats(problem, box)
         product_floats = columns + products + problem.weight_size
         each_box = boxes, product_floats + 2 * window + products
         return (
             problem.input_size
             + problem.output_size
-            + misses(cache, problem.weight_size, each_box)
-            + misses(cache, window, each_box, (2, columns / 2), (1.5, window))
-            + misses(cache, columns + products, each_box, (2, product_floats))
-            + boxes * problem.groups * product_rereads(cache, problem.outputs, box.size, problem.patch)
+            + count_cache_misses(cache, problem.weight_size, each_box)
+            + count_cache_misses(cache, window, each_box, (2, columns / 2), (1.5, window))
+            + count_cache_misses(cache, columns + products, each_box, (2, product_floats))
+            + boxes * problem.groups * count_gemm_rereads(cache, problem.outputs, box.size, problem.patch)
         )
 
 
-class Im2col(Unrolled):
+class Im2col(UnrolledConv):
     """The patches of the whole batch as one matrix."""
 
     name = "im2col"
@@ -69,41 +69,43 @@ class Im2col(Unrolled):
         survey="IV",
     )
 
-    def box(self, problem: Problem) -> Box:
+    def choose_box(self, problem: ConvProblem) -> PixelBox:
         return problem.output_pixels
 
 
-def _sizes(problem: Problem, box: Box) -> tuple[int, ...]:
+def _count_box_floats(problem: ConvProblem, box: PixelBox) -> tuple[int, ...]:
     """Count the floats in the padded inputs, the columns and the products of one box."""
-    group_floats = problem.window(box).size * problem.inputs, box.size * problem.patch, box.size * problem.outputs
+    group_floats = problem.input_window(box).size * problem.inputs, box.size * problem.patch, box.size * problem.outputs
     return tuple(problem.groups * size for size in group_floats)
 
 
-def _overlap(axis: Axis, first: int, outputs: int) -> tuple[slice, slice]:
+def _find_overlap(axis: ConvAxis, first: int, outputs: int) -> tuple[slice, slice]:
     """Return the overlap of the images and the window of some outputs, as a slice of each."""
     corner = first * axis.stride - axis.padding
     start = max(corner, 0)
-    stop = max(start, min(corner + axis.window(outputs), axis.input))
+    stop = max(start, min(corner + axis.input_extent(outputs), axis.input))
     return slice(start, stop), slice(start - corner, stop - corner)
 
 
-def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, left: int, workspace: Tensor) -> None:
+def _compute_box_(
+    problem: ConvProblem, which: ConvPass, tensors: ConvOperands, top: int, left: int, workspace: Tensor
+) -> None:
     """Compute one box; ``tensors`` holds its images and its outputs, which begin at (top, left)."""
     input, weight, output, bias = tensors
     y = problem.y
     x = problem.x
     groups = problem.groups
     input, output = input.transpose(0, 1), output.transpose(0, 1)
-    box = Box(*output.shape[1:])
-    sizes = _sizes(problem, box)
+    box = PixelBox(*output.shape[1:])
+    sizes = _count_box_floats(problem, box)
     window, columns, products = workspace[: sum(sizes)].split_with_sizes(sizes)
-    window = window.view(-1, *problem.window(box)).zero_()
+    window = window.view(-1, *problem.input_window(box)).zero_()
     columns, products = columns.view(groups, -1, box.size), products.view(groups, -1, box.size)
-    (rows, window_rows), (places, window_places) = _overlap(y, top, box.height), _overlap(x, left, box.width)
+    (rows, window_rows), (places, window_places) = _find_overlap(y, top, box.height), _find_overlap(x, left, box.width)
     input = input[..., rows, places]
     inside = window[..., window_rows, window_places]
 
-    patches = window.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
+    patches = window.unfold(2, y.input_extent(1), y.stride).unfold(3, x.input_extent(1), x.stride)
     patches = patches[..., :: y.dilation, :: x.dilation].permute(0, 4, 5, 1, 2, 3)
     patches = patches.view(groups, -1, y.kernel, x.kernel, *box)
     if problem.weight_channels_last:  # the columns follow the weights' order, which saves a copy of those
@@ -112,9 +114,9 @@ def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, lef
         unrolled = columns.view(patches.shape)
     weight = weight.view(-1).view(groups, problem.outputs, problem.patch)
 
-    if which is not Pass.FORWARD:
+    if which is not ConvPass.FORWARD:
         products.view(output.shape).copy_(output)
-    if which is Pass.INPUT_GRADIENT:
+    if which is ConvPass.INPUT_GRADIENT:
         torch.bmm(weight.mT, products, out=columns)
         for r, s in itertools.product(range(y.kernel), range(x.kernel)):
             patches[:, :, r, s].add_(unrolled[:, :, r, s])
@@ -122,7 +124,7 @@ def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, lef
         return
     inside.copy_(input)
     unrolled.copy_(patches)
-    if which is Pass.WEIGHT_GRADIENT:
+    if which is ConvPass.WEIGHT_GRADIENT:
         weight.baddbmm_(products, columns.mT)
         return
     products = torch.bmm(weight, columns, out=products).view(output.shape)

@@ -15,29 +15,29 @@ from torch import Tensor
 from torch.nn import functional
 
 from manyhands._internal.registry import Reference
-from manyhands.operators.convolution.native import Blocks, Native, Sides, lanes
-from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
-from manyhands.operators.convolution.traffic import misses, used_inputs
+from manyhands.operators.convolution.native import ConvBlocking, NativeConv, PassShape, get_panel_width
+from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
+from manyhands.operators.convolution.traffic import count_cache_misses, count_used_inputs
 
 #: Floats in the copy of the sources: half of an L2 cache of 512 kB.
-STAGED = 65_536
+MAX_STAGED_FLOATS = 65_536
 #: Pixels in a box. Each box reorders the weights again, which costs as much as about ten pixels.
-FEWEST, MOST = 400, 1024
+MIN_BOX_PIXELS, MAX_BOX_PIXELS = 400, 1024
 #: Floats in the part of a panel that stays in the L1 cache: a third of 32 kB was fastest.
-PIECE = 2560
+L1_PANEL_FLOATS = 2560
 
 
-def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
+def reference(problem: ConvProblem, input: Tensor, weight: Tensor) -> Tensor:
     """Compute the formula in plain torch, with the patches as a view."""
     y, x = problem.y, problem.x
     groups = (problem.groups, -1)
     padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding))
-    patches = padded.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
+    patches = padded.unfold(2, y.input_extent(1), y.stride).unfold(3, x.input_extent(1), x.stride)
     patches = torch.unflatten(patches[..., :: y.dilation, :: x.dilation], 1, groups)
     return torch.einsum("ngcijrs,gkcrs->ngkij", patches, torch.unflatten(weight, 0, groups)).flatten(1, 2)
 
 
-class ImplicitGemm(Native):
+class ImplicitGemm(NativeConv):
     """A product of matrices that reads the patches through tables of offsets."""
 
     name = "implicit_gemm"
@@ -45,32 +45,40 @@ class ImplicitGemm(Native):
         "Chetlur et al.", "cuDNN: Efficient Primitives for Deep Learning", 2014, "arXiv 1410.0759", survey="IV"
     )
 
-    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
+    def choose_blocking(self, problem: ConvProblem, which: ConvPass, pixels: PixelBox) -> ConvBlocking:
         strides = problem.y.stride * problem.x.stride
-        is_backward = which is Pass.INPUT_GRADIENT
-        fitting = STAGED // (Sides.of(problem, which).sources * (1 if is_backward else min(strides, problem.taps)))
-        max_pixels = min(max(fitting, FEWEST), MOST) * (min(strides, 4) if is_backward else 1)
+        is_backward = which is ConvPass.INPUT_GRADIENT
+        fitting = MAX_STAGED_FLOATS // (
+            PassShape.from_problem(problem, which).sources * (1 if is_backward else min(strides, problem.taps))
+        )
+        max_pixels = min(max(fitting, MIN_BOX_PIXELS), MAX_BOX_PIXELS) * (min(strides, 4) if is_backward else 1)
         # A sum over every second pixel uses only every second set of the L1 cache.
-        sparse = which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8
-        return Blocks(pixels.cut(max_pixels), PIECE // lanes() // (2 if sparse else 1))
+        sparse = (
+            which is ConvPass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8
+        )
+        return ConvBlocking(
+            pixels.split_evenly(max_pixels), L1_PANEL_FLOATS // get_panel_width() // (2 if sparse else 1)
+        )
 
-    def traffic(self, problem: Problem, cache: int) -> float:
-        box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
-        boxes = problem.output_pixels.pieces(box)
-        panels = ceil_div(problem.outputs, lanes())
-        window = (box if problem.taps == 1 else problem.window(box)).size * problem.inputs
-        weights = problem.patch * lanes()
-        sums = box.size * lanes()
+    def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
+        box, depth = self.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels)
+        boxes = problem.output_pixels.count_tiles(box)
+        panels = ceil_div(problem.outputs, get_panel_width())
+        window = (box if problem.taps == 1 else problem.input_window(box)).size * problem.inputs
+        weights = problem.patch * get_panel_width()
+        sums = box.size * get_panel_width()
         chunks = ceil_div(problem.patch, depth)
         chunk_floats = (window + weights) / chunks + sums
         panel_floats = window + 2 * (weights + sums)
         box_floats = window + problem.groups * (window + box.size * problem.outputs) + problem.weight_size
         all_panels = boxes * problem.groups * panels, panel_floats
         return (
-            used_inputs(problem)
+            count_used_inputs(problem)
             + problem.output_size
-            + misses(cache, problem.weight_size, (boxes, box_floats))
-            + misses(cache, window, (boxes * problem.groups, window + panel_floats), (panels + 1, panel_floats))
-            + misses(cache, weights, all_panels, (2, weights + chunk_floats))
-            + misses(cache, sums, all_panels, (chunks + 1, chunk_floats))
+            + count_cache_misses(cache, problem.weight_size, (boxes, box_floats))
+            + count_cache_misses(
+                cache, window, (boxes * problem.groups, window + panel_floats), (panels + 1, panel_floats)
+            )
+            + count_cache_misses(cache, weights, all_panels, (2, weights + chunk_floats))
+            + count_cache_misses(cache, sums, all_panels, (chunks + 1, chunk_floats))
         )

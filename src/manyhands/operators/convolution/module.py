@@ -10,26 +10,28 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from manyhands._internal.registry import Reference
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import conv_forward, conv_pad_widths
 from manyhands.errors import BadInput
 from manyhands.operators import convolution
 from manyhands.operators.bindings import kernels
-from manyhands.operators.convolution.algorithm import named
-from manyhands.operators.convolution.function import FORMATS, convolve
-from manyhands.operators.convolution.problem import FLOAT_B, Axis, Pass, Problem
-from manyhands.operators.convolution.rule import likely_fastest
-from manyhands.operators.convolution.traffic import lower_bound
+from manyhands.operators.convolution.algorithm import get_conv_algorithm
+from manyhands.operators.convolution.function import MEMORY_FORMATS, convolve
+from manyhands.operators.convolution.problem import FLOAT_B, ConvAxis, ConvPass, ConvProblem
+from manyhands.operators.convolution.rule import choose_conv_algorithm
+from manyhands.operators.convolution.traffic import compute_traffic_bound
 from manyhands.operators.operator import AUTO, TORCH, Operator
 
 Sizes = tuple[int, ...]
 
 
-class _Call(NamedTuple):
-    problem: Problem
+class _ConvCall(NamedTuple):
+    problem: ConvProblem
     #: What `pad` adds first, since the algorithms pad only with zeros and equally on both sides. Empty if nothing.
-    edges: Sizes
+    explicit_padding: Sizes
 
 
+@keep_old_names(problem="get_problem")
 class Conv2d(Operator, nn.Conv2d):
     """Convolution of images: direct, as a product of matrices, by FFT or by Winograd's algorithm.
 
@@ -44,57 +46,61 @@ class Conv2d(Operator, nn.Conv2d):
     algorithms = convolution.algorithms
 
     def forward(self, input: Tensor) -> Tensor:
-        # This decides as `algorithm_for` does, but reads the parameters and examines the call only once.
+        # This decides as `choose_algorithm` does, but reads the parameters and examines the call only once.
         weight = self.weight
         bias = self.bias
         name = self.algorithm
-        call = None if name == TORCH else self._examine(input, weight, bias)
+        call = None if name == TORCH else self._analyze_call(input, weight, bias)
         if call is not None and name == AUTO:
-            name = likely_fastest(call.problem, input.requires_grad)
-        if call is None or name == TORCH or not named(name).takes(call.problem):
+            name = choose_conv_algorithm(call.problem, input.requires_grad)
+        if call is None or name == TORCH or not get_conv_algorithm(name).supports(call.problem):
             return conv_forward(self, input, weight, bias)
         batch = input if input.dim() == 4 else input.unsqueeze(0)
-        if call.edges:
-            batch = functional.pad(batch, call.edges, "constant" if self.padding_mode == "zeros" else self.padding_mode)
-        output = convolve(named(name), call.problem, batch, weight, bias)
+        if call.explicit_padding:
+            batch = functional.pad(
+                batch, call.explicit_padding, "constant" if self.padding_mode == "zeros" else self.padding_mode
+            )
+        output = convolve(get_conv_algorithm(name), call.problem, batch, weight, bias)
         return output if input.dim() == 4 else output.squeeze(0)
 
-    def problem(self, *inputs: Any) -> Problem | None:
+    def get_problem(self, *inputs: Any) -> ConvProblem | None:
         """Return the sizes of this call; None if only torch can compute it."""
-        call = self._examine(inputs[0], self.weight, self.bias) if len(inputs) == 1 else None
+        call = self._analyze_call(inputs[0], self.weight, self.bias) if len(inputs) == 1 else None
         return None if call is None else call.problem
 
-    def takes(self, algorithm: str, *inputs: Any) -> bool:
-        problem = self.problem(*inputs)
-        return problem is not None and algorithm in self.algorithms and named(algorithm).takes(problem)
+    def supports(self, algorithm: str, *inputs: Any) -> bool:
+        problem = self.get_problem(*inputs)
+        return problem is not None and algorithm in self.algorithms and get_conv_algorithm(algorithm).supports(problem)
 
-    def by_rule(self, *inputs: Any) -> str:
-        problem = self.problem(*inputs)
-        return TORCH if problem is None else likely_fastest(problem, inputs[0].requires_grad)
+    def suggest_algorithm(self, *inputs: Any) -> str:
+        problem = self.get_problem(*inputs)
+        return TORCH if problem is None else choose_conv_algorithm(problem, inputs[0].requires_grad)
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
         """See `Operator.workspace_B`. The outputs' gradient is assumed to have the outputs' layout."""
-        if not self.takes(algorithm, *inputs):
-            supported = ", ".join(name for name in self.algorithms if self.takes(name, *inputs)) or "none"
+        if not self.supports(algorithm, *inputs):
+            supported = ", ".join(name for name in self.algorithms if self.supports(name, *inputs)) or "none"
             raise BadInput(
                 f"The workspace of {algorithm!r} in {self}: it is known only for an algorithm that takes the call. "
                 f"Those that take it: {supported}."
             )
         input = inputs[0]
         weight = self.weight
-        call = self._examine(input, weight, self.bias)
+        call = self._analyze_call(input, weight, self.bias)
         assert call is not None
         problem = call.problem
         is_grad_enabled = torch.is_grad_enabled()
         needed = True, is_grad_enabled and input.requires_grad, is_grad_enabled and weight.requires_grad
         batch = input if input.dim() == 4 else input.unsqueeze(0)
-        copies = int(not batch.is_contiguous(memory_format=FORMATS[problem.channels_last]))
-        if call.edges:  # the padded images, and their gradient or a copy in the other layout
+        copies = int(not batch.is_contiguous(memory_format=MEMORY_FORMATS[problem.channels_last]))
+        if call.explicit_padding:  # the padded images, and their gradient or a copy in the other layout
             reordered = problem.channels_last and self.padding_mode == "circular"
-            copies = 2 if needed[Pass.INPUT_GRADIENT] or copies or reordered else 1
-        weight_copies = int(not weight.is_contiguous(memory_format=FORMATS[problem.weight_channels_last]))
+            copies = 2 if needed[ConvPass.INPUT_GRADIENT] or copies or reordered else 1
+        weight_copies = int(not weight.is_contiguous(memory_format=MEMORY_FORMATS[problem.weight_channels_last]))
         copies_B = FLOAT_B * (copies * problem.input_size + weight_copies * problem.weight_size)
-        return copies_B + max(named(algorithm).workspace_B(problem, which) for which in Pass if needed[which])
+        return copies_B + max(
+            get_conv_algorithm(algorithm).workspace_B(problem, which) for which in ConvPass if needed[which]
+        )
 
     def traffic_B(self, algorithm: str, cache_B: int, *inputs: Any) -> tuple[float, float | None] | None:
         if cache_B < 3 * FLOAT_B:
@@ -102,14 +108,18 @@ class Conv2d(Operator, nn.Conv2d):
                 f"Traffic for a cache of {cache_B} bytes: a cache holds at least the three numbers of one product. "
                 "Give its size in bytes, e.g. 524288."
             )
-        problem = self.problem(*inputs)
+        problem = self.get_problem(*inputs)
         cache = cache_B // FLOAT_B
         if problem is None:
             return None
-        own_B = FLOAT_B * named(algorithm).traffic(problem, cache) if self.takes(algorithm, *inputs) else None
-        return FLOAT_B * lower_bound(problem, cache), own_B
+        own_B = (
+            FLOAT_B * get_conv_algorithm(algorithm).estimate_traffic(problem, cache)
+            if self.supports(algorithm, *inputs)
+            else None
+        )
+        return FLOAT_B * compute_traffic_bound(problem, cache), own_B
 
-    def _examine(self, input: Any, weight: Any, bias: Tensor | None) -> _Call | None:
+    def _analyze_call(self, input: Any, weight: Any, bias: Tensor | None) -> _ConvCall | None:
         if input is None or weight is None or not kernels.can_compute(input, weight, bias):
             return None
         if input.dim() == 3:
@@ -120,13 +130,13 @@ class Conv2d(Operator, nn.Conv2d):
         padding = self.padding if self.padding_mode == "zeros" else tuple(conv_pad_widths(self))
         settings = self.stride, padding, self.dilation, self.groups, self.padding_mode, torch.get_num_threads()
         try:
-            return _call(input.shape, input.stride(), weight.shape, weight.stride(), *settings)
+            return _build_conv_call(input.shape, input.stride(), weight.shape, weight.stride(), *settings)
         except (TypeError, ValueError):  # a setting is no pair of integers; torch accepts some of those
             return None
 
 
 @functools.lru_cache(maxsize=4096)
-def _call(
+def _build_conv_call(
     shape: Sizes,
     strides: Sizes,
     weight_shape: Sizes,
@@ -137,7 +147,7 @@ def _call(
     groups: int,
     mode: str,
     threads: int,
-) -> _Call | None:
+) -> _ConvCall | None:
     """Describe a convolution call from its shapes and settings; None if the sizes do not fit together."""
     outputs, inputs, *kernel = weight_shape
     reaches = [(size - 1) * step for size, step in zip(kernel, dilation, strict=True)]
@@ -157,15 +167,15 @@ def _call(
     pads_first = mode != "zeros" or top != bottom or left != right
     axes = []
     for size, side, reach, k, s, d in zip(shape[2:], sides, reaches, kernel, stride, dilation, strict=True):
-        axis = Axis(size, (size + sum(side) - reach - 1) // s + 1, k, s, side[0], d)
+        axis = ConvAxis(size, (size + sum(side) - reach - 1) // s + 1, k, s, side[0], d)
         axes.append(axis._replace(input=size + sum(side), padding=0) if pads_first else axis)
     y, x = axes
     if min(y.output, x.output) < 1:
         return None
     weight_last = _is_channels_last(weight_shape, weight_strides)
     last = weight_last or (_is_channels_last(shape, strides) and mode != "circular")  # which pads into a new tensor
-    problem = Problem(shape[0], groups, inputs, outputs // groups, y, x, last, weight_last, threads)
-    return _Call(problem, edges if pads_first else ())
+    problem = ConvProblem(shape[0], groups, inputs, outputs // groups, y, x, last, weight_last, threads)
+    return _ConvCall(problem, edges if pads_first else ())
 
 
 def _is_channels_last(shape: Sizes, strides: Sizes) -> bool:

@@ -1,7 +1,7 @@
 """The base of the convolution algorithms in the native library: how a pass is split into blocks and jobs, and called.
 
 A pass reads *sources* and writes *targets*: the inputs and the outputs, or the reverse for the gradient of the inputs.
-The targets' pixels are split into boxes, their channels into panels of `lanes` channels. See ``native/conv2d_job.h``.
+The targets' pixels are split into boxes, their channels into panels of `get_panel_width` channels. See ``native/conv2d_job.h``.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
 from manyhands.operators.bindings import kernels
-from manyhands.operators.convolution.algorithm import Algorithm, Tensors
-from manyhands.operators.convolution.problem import FLOAT_B, Box, Pass, Problem, ceil_div
+from manyhands.operators.convolution.algorithm import ConvAlgorithm, ConvOperands
+from manyhands.operators.convolution.problem import FLOAT_B, ConvPass, ConvProblem, PixelBox, ceil_div
 
 #: A thread is worth waking for this many products, about 10 µs of work.
-PRODUCTS_A_THREAD = 400_000
+MIN_PRODUCTS_PER_THREAD = 400_000
 
 
-class Sides(NamedTuple):
+class PassShape(NamedTuple):
     """A pass's source and target channels in one group, and the targets' pixels."""
 
     sources: int
     targets: int
-    pixels: Box
+    pixels: PixelBox
 
     @classmethod
-    def of(cls, problem: Problem, which: Pass) -> Sides:
+    def from_problem(cls, problem: ConvProblem, which: ConvPass) -> PassShape:
         """Return the sources, targets and pixels of one pass."""
-        if which is Pass.INPUT_GRADIENT:
+        if which is ConvPass.INPUT_GRADIENT:
             return cls(problem.outputs, problem.inputs, problem.input_pixels)
         return cls(problem.inputs, problem.outputs, problem.output_pixels)
 
 
-class Blocks(NamedTuple):
+class ConvBlocking(NamedTuple):
     """The pixels that are computed together, and how many terms of a sum are added in registers."""
 
-    box: Box
+    box: PixelBox
     depth: int
 
 
-class Schedule(NamedTuple):
+class ConvSchedule(NamedTuple):
     """How a pass is divided, as the end of ``Plan`` in ``native/conv2d_job.h``."""
 
-    blocks: Blocks
+    blocks: ConvBlocking
     panel_width: int
     keeps_filters: bool
     parts: int
@@ -54,44 +54,44 @@ class Schedule(NamedTuple):
     scatters: bool = False
 
 
-class Native(Algorithm):
+class NativeConv(ConvAlgorithm):
     """An algorithm whose passes are one function of the native library."""
 
     #: Whether threads may divide the pixels for the weights' gradient, which takes a copy of it for each.
     sums_in_parts: ClassVar[bool] = True
 
     @abstractmethod
-    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
+    def choose_blocking(self, problem: ConvProblem, which: ConvPass, pixels: PixelBox) -> ConvBlocking:
         """Return the blocks in which one thread computes these pixels."""
 
-    def function(self, problem: Problem) -> str:
+    def get_kernel_name(self, problem: ConvProblem) -> str:
         """Return the name of the kernel that the library exports."""
         return f"mh_conv2d_{self.name}"
 
-    def panels(self, problem: Problem, which: Pass) -> int:
+    def count_panels(self, problem: ConvProblem, which: ConvPass) -> int:
         """Count the panels into which the target channels can be divided."""
-        return problem.groups * ceil_div(Sides.of(problem, which).targets, lanes())
+        return problem.groups * ceil_div(PassShape.from_problem(problem, which).targets, get_panel_width())
 
-    def workspace_B(self, problem: Problem, which: Pass) -> int:
-        plan = _plan(self, problem, which)
+    def workspace_B(self, problem: ConvProblem, which: ConvPass) -> int:
+        plan = _build_kernel_plan(self, problem, which)
         return plan.workspace_B + plan.partial_sums * problem.weight_size * FLOAT_B
 
-    def compute_(self, problem: Problem, which: Pass, tensors: Tensors) -> None:
-        plan = _plan(self, problem, which)
+    def compute_(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> None:
+        plan = _build_kernel_plan(self, problem, which)
         input, weight, output, bias = tensors
         workspace = input.new_empty(plan.workspace_B // FLOAT_B)
         partial_sums = input.new_empty(plan.partial_sums, problem.weight_size) if plan.partial_sums else None
-        addresses = input.data_ptr(), weight.data_ptr(), output.data_ptr(), kernels.address(bias)
-        function = kernels.kernel(plan.function, "ppppppp", "l")
-        function(plan.numbers, *addresses, kernels.address(partial_sums), workspace.data_ptr())
+        addresses = input.data_ptr(), weight.data_ptr(), output.data_ptr(), kernels.get_address(bias)
+        function = kernels.load_kernel(plan.function, "ppppppp", "l")
+        function(plan.numbers, *addresses, kernels.get_address(partial_sums), workspace.data_ptr())
 
 
-def lanes() -> int:
+def get_panel_width() -> int:
     """Return the number of channels in a panel: two SIMD vectors of this processor."""
-    return int(kernels.kernel("mh_conv2d_lanes", "", "i")())
+    return int(kernels.load_kernel("mh_conv2d_lanes", "", "i")())
 
 
-def encode_plan(problem: Problem, which: Pass, schedule: Schedule, strides: Sequence[int]) -> list[int]:
+def encode_plan(problem: ConvProblem, which: ConvPass, schedule: ConvSchedule, strides: Sequence[int]) -> list[int]:
     """Return the fields of ``Plan``. ``strides`` are the four of the inputs, then those of the outputs."""
     sizes = problem.batch, problem.groups, problem.inputs, problem.outputs
     layouts = problem.channels_last, problem.weight_channels_last
@@ -99,14 +99,14 @@ def encode_plan(problem: Problem, which: Pass, schedule: Schedule, strides: Sequ
     return [which, *sizes, *layouts, *problem.y, *problem.x, *strides, *box, depth, *division]
 
 
-def _compute_dense_strides(channels: int, pixels: Box, channels_last: bool) -> tuple[int, int, int, int]:
+def _compute_dense_strides(channels: int, pixels: PixelBox, channels_last: bool) -> tuple[int, int, int, int]:
     plane = pixels.height * pixels.width
     if channels_last:
         return channels * plane, 1, pixels.width * channels, channels
     return channels * plane, plane, pixels.width, 1
 
 
-class _Plan(NamedTuple):
+class _KernelPlan(NamedTuple):
     function: str
     numbers: ctypes.Array[ctypes.c_int64]
     workspace_B: int
@@ -114,38 +114,38 @@ class _Plan(NamedTuple):
 
 
 @functools.lru_cache(maxsize=4096)
-def _plan(algorithm: Native, problem: Problem, which: Pass) -> _Plan:
-    pixels = Sides.of(problem, which).pixels
-    parts, slices = _jobs(algorithm, problem, which)
-    blocks = algorithm.blocks(problem, which, pixels.cut(ceil_div(pixels.size, parts)))
-    parts = min(parts, pixels.pieces(blocks.box))
+def _build_kernel_plan(algorithm: NativeConv, problem: ConvProblem, which: ConvPass) -> _KernelPlan:
+    pixels = PassShape.from_problem(problem, which).pixels
+    parts, slices = _choose_job_split(algorithm, problem, which)
+    blocks = algorithm.choose_blocking(problem, which, pixels.split_evenly(ceil_div(pixels.size, parts)))
+    parts = min(parts, pixels.count_tiles(blocks.box))
     strides = (
         *_compute_dense_strides(problem.groups * problem.inputs, problem.input_pixels, problem.channels_last),
         *_compute_dense_strides(problem.groups * problem.outputs, problem.output_pixels, problem.channels_last),
     )
-    fields = encode_plan(problem, which, Schedule(blocks, lanes(), False, parts, slices), strides)
+    fields = encode_plan(problem, which, ConvSchedule(blocks, get_panel_width(), False, parts, slices), strides)
     numbers = (ctypes.c_int64 * len(fields))(*fields)
-    function = algorithm.function(problem)
-    workspace_B = kernels.kernel(function, "ppppppp", "l")(numbers, None, None, None, None, None, None)
-    return _Plan(function, numbers, workspace_B, parts - 1 if which is Pass.WEIGHT_GRADIENT else 0)
+    function = algorithm.get_kernel_name(problem)
+    workspace_B = kernels.load_kernel(function, "ppppppp", "l")(numbers, None, None, None, None, None, None)
+    return _KernelPlan(function, numbers, workspace_B, parts - 1 if which is ConvPass.WEIGHT_GRADIENT else 0)
 
 
-def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:
+def _choose_job_split(algorithm: NativeConv, problem: ConvProblem, which: ConvPass) -> tuple[int, int]:
     """Choose the number of parts of the pixels and of slices of the panels; each pair of them is one job."""
-    sources, _, pixels = Sides.of(problem, which)
+    sources, _, pixels = PassShape.from_problem(problem, which)
     products = problem.output_size * max(problem.patch, 32)  # storing an output takes as long as 32 products
-    threads = max(1, min(problem.threads, products // PRODUCTS_A_THREAD))
-    panels = algorithm.panels(problem, which)
-    if which is Pass.WEIGHT_GRADIENT and not algorithm.sums_in_parts:
+    threads = max(1, min(problem.threads, products // MIN_PRODUCTS_PER_THREAD))
+    panels = algorithm.count_panels(problem, which)
+    if which is ConvPass.WEIGHT_GRADIENT and not algorithm.sums_in_parts:
         return 1, min(threads, panels)
 
     def longest_job(jobs: tuple[int, int]) -> float:
         """Estimate the longest job in products. Each part rereads the weights, each slice its groups' sources."""
         parts, slices = jobs
-        tile = pixels.cut(ceil_div(pixels.size, parts))
-        pixel_fraction = ceil_div(pixels.pieces(tile), parts) * tile.size / pixels.size
+        tile = pixels.split_evenly(ceil_div(pixels.size, parts))
+        pixel_fraction = ceil_div(pixels.count_tiles(tile), parts) * tile.size / pixels.size
         panel_fraction = ceil_div(panels, slices) / panels
-        weights = problem.weight_size * panel_fraction * (3 if which is Pass.WEIGHT_GRADIENT and parts > 1 else 1)
+        weights = problem.weight_size * panel_fraction * (3 if which is ConvPass.WEIGHT_GRADIENT and parts > 1 else 1)
         groups = problem.groups if problem.channels_last else ceil_div(problem.groups, slices)
         moved = weights + pixels.size * pixel_fraction * sources * groups
         return products * pixel_fraction * panel_fraction + 32 * moved

@@ -14,7 +14,7 @@ from typing import NamedTuple
 FLOAT_B = 4
 
 
-class Pass(IntEnum):
+class ConvPass(IntEnum):
     """The pass of a convolution to compute. The values are those of ``native/conv2d_job.h``."""
 
     FORWARD = 0
@@ -22,7 +22,7 @@ class Pass(IntEnum):
     WEIGHT_GRADIENT = 2
 
 
-class Axis(NamedTuple):
+class ConvAxis(NamedTuple):
     """Sizes along the height or the width."""
 
     input: int
@@ -32,12 +32,12 @@ class Axis(NamedTuple):
     padding: int
     dilation: int
 
-    def window(self, outputs: int) -> int:
+    def input_extent(self, outputs: int) -> int:
         """Return the number of padded inputs that this many adjacent outputs read."""
         return (outputs - 1) * self.stride + (self.kernel - 1) * self.dilation + 1
 
 
-class Box(NamedTuple):
+class PixelBox(NamedTuple):
     """The size of a block of pixels."""
 
     images: int
@@ -49,26 +49,26 @@ class Box(NamedTuple):
         """The number of pixels."""
         return self.images * self.height * self.width
 
-    def cut(self, max_pixels: int) -> Box:
+    def split_evenly(self, max_pixels: int) -> PixelBox:
         """Return the size of near-equal tiles of at most ``max_pixels``: whole images if they fit, else rows."""
-        width = _even(self.width, max_pixels)
-        height = _even(self.height, max_pixels // self.width)
-        return Box(_even(self.images, max_pixels // (self.height * self.width)), height, width)
+        width = _compute_even_chunk(self.width, max_pixels)
+        height = _compute_even_chunk(self.height, max_pixels // self.width)
+        return PixelBox(_compute_even_chunk(self.images, max_pixels // (self.height * self.width)), height, width)
 
-    def pieces(self, tile: Box) -> int:
+    def count_tiles(self, tile: PixelBox) -> int:
         """Count the tiles of size ``tile`` that cover this box."""
-        return Box(*map(ceil_div, self, tile)).size
+        return PixelBox(*map(ceil_div, self, tile)).size
 
 
-class Problem(NamedTuple):
+class ConvProblem(NamedTuple):
     """The sizes and layouts of one convolution call. ``inputs`` and ``outputs`` are the channels of one group."""
 
     batch: int
     groups: int
     inputs: int
     outputs: int
-    y: Axis
-    x: Axis
+    y: ConvAxis
+    x: ConvAxis
     channels_last: bool
     weight_channels_last: bool
     threads: int
@@ -84,14 +84,14 @@ class Problem(NamedTuple):
         return self.inputs * self.taps
 
     @property
-    def input_pixels(self) -> Box:
+    def input_pixels(self) -> PixelBox:
         """All pixels of the inputs."""
-        return Box(self.batch, self.y.input, self.x.input)
+        return PixelBox(self.batch, self.y.input, self.x.input)
 
     @property
-    def output_pixels(self) -> Box:
+    def output_pixels(self) -> PixelBox:
         """All pixels of the outputs."""
-        return Box(self.batch, self.y.output, self.x.output)
+        return PixelBox(self.batch, self.y.output, self.x.output)
 
     @property
     def input_size(self) -> int:
@@ -108,9 +108,9 @@ class Problem(NamedTuple):
         """The number of elements in the weights."""
         return self.groups * self.outputs * self.patch
 
-    def window(self, outputs: Box) -> Box:
+    def input_window(self, outputs: PixelBox) -> PixelBox:
         """Return the padded inputs under a box of outputs."""
-        return Box(outputs.images, self.y.window(outputs.height), self.x.window(outputs.width))
+        return PixelBox(outputs.images, self.y.input_extent(outputs.height), self.x.input_extent(outputs.width))
 
 
 def ceil_div(n: int, by: int) -> int:
@@ -118,5 +118,5 @@ def ceil_div(n: int, by: int) -> int:
     return -(-n // by)
 
 
-def _even(n: int, limit: int) -> int:
+def _compute_even_chunk(n: int, limit: int) -> int:
     return ceil_div(n, ceil_div(n, max(1, limit)))

@@ -9,45 +9,53 @@ from __future__ import annotations
 import functools
 
 from manyhands.operators.bindings import library
-from manyhands.operators.convolution.algorithm import named
-from manyhands.operators.convolution.depthwise import in_strips
-from manyhands.operators.convolution.native import lanes
-from manyhands.operators.convolution.problem import Problem, ceil_div
-from manyhands.operators.convolution.winograd import TILES, Winograd2, Winograd4
+from manyhands.operators.convolution.algorithm import get_conv_algorithm
+from manyhands.operators.convolution.depthwise import supports_strip_kernel
+from manyhands.operators.convolution.native import get_panel_width
+from manyhands.operators.convolution.problem import ConvProblem, ceil_div
+from manyhands.operators.convolution.winograd import TILES_PER_BOX, Winograd2, Winograd4
 from manyhands.operators.operator import TORCH
 
 #: With fewer products, torch's lower cost of a call decides.
-FEWEST_PRODUCTS = 4_000_000
+MIN_PRODUCTS = 4_000_000
 
 
 @functools.lru_cache(maxsize=4096)
-def likely_fastest(problem: Problem, input_requires_grad: bool) -> str:
+def choose_conv_algorithm(problem: ConvProblem, input_requires_grad: bool) -> str:
     """Return the name of the algorithm that is likely to be fastest for ``problem``, or `TORCH`."""
-    measured = library.name() == "avx2"
-    if named("depthwise").takes(problem):
-        is_faster = _strips_gain(problem) if in_strips(problem) else measured and _depthwise_panels_gain(problem)
+    measured = library.get_instruction_set() == "avx2"
+    if get_conv_algorithm("depthwise").supports(problem):
+        is_faster = (
+            _is_strip_kernel_faster(problem)
+            if supports_strip_kernel(problem)
+            else measured and _is_depthwise_panel_faster(problem)
+        )
         return "depthwise" if is_faster else TORCH
     products = problem.output_size * problem.patch
-    if products < FEWEST_PRODUCTS:
+    if products < MIN_PRODUCTS:
         return TORCH
-    costs = {w.name: _winograd_cost(problem, w.tile) for w in (Winograd2, Winograd4) if named(w.name).takes(problem)}
-    if costs and min(costs.values()) < (1.1 if measured else 0.7) * products * _inside(problem):
+    costs = {
+        w.name: _estimate_winograd_cost(problem, w.tile)
+        for w in (Winograd2, Winograd4)
+        if get_conv_algorithm(w.name).supports(problem)
+    }
+    if costs and min(costs.values()) < (1.1 if measured else 0.7) * products * _estimate_unpadded_fraction(problem):
         return min(costs, key=costs.__getitem__)
-    return "implicit_gemm" if measured and _implicit_gemm_gains(problem, input_requires_grad) else TORCH
+    return "implicit_gemm" if measured and _is_implicit_gemm_faster(problem, input_requires_grad) else TORCH
 
 
-def _strips_gain(problem: Problem) -> bool:
+def _is_strip_kernel_faster(problem: ConvProblem) -> bool:
     return problem.input_size >= 30_000 and min(problem.y.output, problem.x.output) >= 4
 
 
-def _depthwise_panels_gain(problem: Problem) -> bool:
-    suits = _fills_panels(problem.groups) and _inside(problem) >= 0.6 and problem.taps >= 9
+def _is_depthwise_panel_faster(problem: ConvProblem) -> bool:
+    suits = _fills_panels(problem.groups) and _estimate_unpadded_fraction(problem) >= 0.6 and problem.taps >= 9
     return suits and not problem.channels_last and problem.input_size >= 30_000
 
 
-def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
+def _is_implicit_gemm_faster(problem: ConvProblem, input_requires_grad: bool) -> bool:
     """Predict whether implicit GEMM beats torch: with equal products, it wins where torch mostly reorders data."""
-    if not _fills_panels(problem.outputs) or _inside(problem) < 0.8 or problem.channels_last:
+    if not _fills_panels(problem.outputs) or _estimate_unpadded_fraction(problem) < 0.8 or problem.channels_last:
         return False
     if problem.inputs <= 4:  # a first layer; the gradient of its inputs would leave most lanes empty
         return problem.taps > 1 and problem.groups == 1 and not input_requires_grad
@@ -55,7 +63,7 @@ def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
         return False
     if problem.y.stride * problem.x.stride > 1:
         return problem.output_pixels.size >= 64  # fewer do not pay for reordering the weights
-    if problem.taps > 1 or problem.output_size * problem.patch < 4 * FEWEST_PRODUCTS:
+    if problem.taps > 1 or problem.output_size * problem.patch < 4 * MIN_PRODUCTS:
         return False
     # Below 16 images on one thread, torch multiplies image by image without reordering, which suits large images.
     return (
@@ -64,10 +72,10 @@ def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
 
 
 def _fills_panels(channels: int) -> bool:
-    return channels >= 0.9 * ceil_div(channels, lanes()) * lanes()
+    return channels >= 0.9 * ceil_div(channels, get_panel_width()) * get_panel_width()
 
 
-def _inside(problem: Problem) -> float:
+def _estimate_unpadded_fraction(problem: ConvProblem) -> float:
     """Estimate the fraction of products that do not involve padding. Torch skips the others."""
     y, x = (
         max(0.0, 1 - a.padding * (a.padding / a.dilation + 1) / (a.kernel * a.output * a.stride))
@@ -76,9 +84,9 @@ def _inside(problem: Problem) -> float:
     return y * x
 
 
-def _winograd_cost(problem: Problem, tile: int) -> float:
+def _estimate_winograd_cost(problem: ConvProblem, tile: int) -> float:
     """Estimate Winograd's cost in products; transforming an element of a tile or filter costs about 16."""
     tiles = problem.batch * ceil_div(problem.y.output, tile) * ceil_div(problem.x.output, tile)
-    inputs, outputs = (ceil_div(n, lanes()) * lanes() for n in (problem.inputs, problem.outputs))
-    point_cost = inputs * outputs * (tiles + 16 * ceil_div(tiles, TILES)) + 16 * tiles * (inputs + outputs)
+    inputs, outputs = (ceil_div(n, get_panel_width()) * get_panel_width() for n in (problem.inputs, problem.outputs))
+    point_cost = inputs * outputs * (tiles + 16 * ceil_div(tiles, TILES_PER_BOX)) + 16 * tiles * (inputs + outputs)
     return problem.groups * (tile + problem.y.kernel - 1) ** 2 * point_cost

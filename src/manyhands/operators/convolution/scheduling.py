@@ -10,14 +10,14 @@ import functools
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from manyhands.operators.convolution.native import Blocks, Schedule, Sides, lanes
-from manyhands.operators.convolution.problem import Axis, Box, Pass, Problem, ceil_div
+from manyhands.operators.convolution.native import ConvBlocking, ConvSchedule, PassShape, get_panel_width
+from manyhands.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem, PixelBox, ceil_div
 
 #: Cycles for one vector: of a point in Winograd's transforms, and of weights or pixels that are moved.
 TRANSFORM_CYCLES = 3.0
 MOVE_CYCLES = 4.0
 #: The fraction of the peak that a product reaches, by the vectors in its panel.
-EFFICIENCY = {1: 0.7, 2: 0.9, 3: 0.92, 4: 0.92}
+PANEL_EFFICIENCY = {1: 0.7, 2: 0.9, 3: 0.92, 4: 0.92}
 #: Loading and storing a sum takes as long as so many of its terms.
 SUM_OVERHEAD = 3
 #: Floats in the transformed tiles of a box, and in the filters that a job keeps: they share the L2 cache.
@@ -27,7 +27,7 @@ MAX_KEPT_FLOATS = 700_000
 MIN_TILES = 32
 MAX_TILES = 128
 #: Floats in the part of a panel that stays in the L1 cache.
-PIECE_FLOATS = 4096
+L1_PANEL_FLOATS = 4096
 MAX_DEPTH = 160
 #: For the implicit product: numbers in the sources and targets of a box, and the limits of its pixels.
 BOX_FLOATS = 32_768
@@ -38,22 +38,22 @@ IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
 MAX_FILTER_POINTS = 36
 #: The widths and strides that ``native/conv2d_channelwise.cpp`` is compiled for.
-CHANNELWISE = frozenset({(3, 1), (3, 2), (5, 1), (5, 2), (7, 1)})
+CHANNELWISE_KERNELS = frozenset({(3, 1), (3, 2), (5, 1), (5, 2), (7, 1)})
 
 
-class Choice(NamedTuple):
+class KernelChoice(NamedTuple):
     """An instruction of the native library, and how it divides its work."""
 
     cycles: float
     name: str
-    schedule: Schedule
+    schedule: ConvSchedule
 
 
-class _Share(NamedTuple):
+class _JobShape(NamedTuple):
     """What one of ``parts × slices`` jobs computes."""
 
-    which: Pass
-    all_pixels: Box
+    which: ConvPass
+    all_pixels: PixelBox
     parts: int
     slices: int
     sources: int
@@ -61,8 +61,8 @@ class _Share(NamedTuple):
     panel_width: int
 
     @property
-    def pixels(self) -> Box:
-        return self.all_pixels.cut(ceil_div(self.all_pixels.size, self.parts))
+    def pixels(self) -> PixelBox:
+        return self.all_pixels.split_evenly(ceil_div(self.all_pixels.size, self.parts))
 
     @property
     def vectors(self) -> int:
@@ -70,53 +70,55 @@ class _Share(NamedTuple):
 
     def estimate_products(self, terms: float) -> float:
         """Return the cycles for so many multiply-adds for each pair of channels."""
-        return terms * self.sources * self.vectors / 2 / EFFICIENCY[self.panel_width // _vector_width()]
+        return terms * self.sources * self.vectors / 2 / PANEL_EFFICIENCY[self.panel_width // _vector_width()]
 
-    def estimate_adding(self, problem: Problem) -> float:
+    def estimate_reduction(self, problem: ConvProblem) -> float:
         """Return the cycles for adding up the parts of the weights' gradient, which come from other cores."""
-        copies = self.parts - 1 if self.which is Pass.WEIGHT_GRADIENT else 0
+        copies = self.parts - 1 if self.which is ConvPass.WEIGHT_GRADIENT else 0
         return 2 * MOVE_CYCLES * copies * problem.weight_size / _vector_width()
 
-    def count_boxes(self, box: Box) -> int:
+    def count_boxes(self, box: PixelBox) -> int:
         """Return the boxes of the longest job."""
-        return ceil_div(self.all_pixels.pieces(box), self.parts)
+        return ceil_div(self.all_pixels.count_tiles(box), self.parts)
 
-    def schedule(self, blocks: Blocks, keeps_filters: bool) -> Schedule:
+    def make_schedule(self, blocks: ConvBlocking, keeps_filters: bool) -> ConvSchedule:
         """Return the schedule with these blocks."""
-        parts = min(self.parts, self.all_pixels.pieces(blocks.box))
-        return Schedule(blocks, self.panel_width, keeps_filters, parts, self.slices)
+        parts = min(self.parts, self.all_pixels.count_tiles(blocks.box))
+        return ConvSchedule(blocks, self.panel_width, keeps_filters, parts, self.slices)
 
 
 @functools.lru_cache(maxsize=4096)
-def choose(problem: Problem, which: Pass) -> Choice:
+def choose_kernel(problem: ConvProblem, which: ConvPass) -> KernelChoice:
     """Return the fastest way to compute a pass, by estimate."""
     if problem.groups > 1 and problem.inputs == problem.outputs == 1:
         return _choose_depthwise(problem, which)
     return min(list_choices(problem, which), key=lambda choice: choice.cycles)
 
 
-def list_choices(problem: Problem, which: Pass) -> Iterator[Choice]:
+def list_choices(problem: ConvProblem, which: ConvPass) -> Iterator[KernelChoice]:
     """Yield all ways to compute a pass that is not depthwise."""
-    pixels = Sides.of(problem, which).pixels
+    pixels = PassShape.from_problem(problem, which).pixels
     is_strided = problem.x.stride > 1
     for job in _list_shares(problem, which, pixels):
         yield _plan_implicit(problem, job, by_taps=False)
         # The weights' gradient sums over runs of pixels, which are long only in sequences.
-        if job.sources >= _vector_width() and (which is not Pass.WEIGHT_GRADIENT or pixels.height == 1):
+        if job.sources >= _vector_width() and (which is not ConvPass.WEIGHT_GRADIENT or pixels.height == 1):
             yield _plan_implicit(problem, job, by_taps=True)
-        if which is not Pass.INPUT_GRADIENT or not is_strided:
+        if which is not ConvPass.INPUT_GRADIENT or not is_strided:
             yield from (_plan_winograd(problem, job, tile, scatters=False) for tile in _list_tiles(problem))
-    if which is Pass.INPUT_GRADIENT and problem.y.kernel > 1 and _tiles_cover_inputs(problem):
+    if which is ConvPass.INPUT_GRADIENT and problem.y.kernel > 1 and _tiles_cover_inputs(problem):
         for job in _list_shares(problem, which, problem.output_pixels, max_parts=problem.batch):
             yield from (_plan_winograd(problem, job, tile, scatters=True) for tile in _list_tiles(problem))
 
 
 def _vector_width() -> int:
-    return lanes() // 2
+    return get_panel_width() // 2
 
 
-def _list_shares(problem: Problem, which: Pass, pixels: Box, max_parts: int | None = None) -> Iterator[_Share]:
-    sources, targets, _ = Sides.of(problem, which)
+def _list_shares(
+    problem: ConvProblem, which: ConvPass, pixels: PixelBox, max_parts: int | None = None
+) -> Iterator[_JobShape]:
+    sources, targets, _ = PassShape.from_problem(problem, which)
     width = _vector_width()
     for vectors in range(1, min(4 if width == 16 else 3, ceil_div(targets, width)) + 1):
         panels = problem.groups * ceil_div(targets, vectors * width)
@@ -124,10 +126,10 @@ def _list_shares(problem: Problem, which: Pass, pixels: Box, max_parts: int | No
             parts = problem.threads // slices
             if problem.threads // parts == slices or slices == panels:
                 parts = min(parts, max_parts or parts)
-                yield _Share(which, pixels, parts, slices, sources, ceil_div(panels, slices), vectors * width)
+                yield _JobShape(which, pixels, parts, slices, sources, ceil_div(panels, slices), vectors * width)
 
 
-def _list_tiles(problem: Problem) -> tuple[int, ...]:
+def _list_tiles(problem: ConvProblem) -> tuple[int, ...]:
     y, x = problem.y, problem.x
     if y.kernel == 1:
         return SEQUENCE_TILES.get(x.kernel, ()) if y.stride == x.stride == 1 else ()
@@ -135,11 +137,11 @@ def _list_tiles(problem: Problem) -> tuple[int, ...]:
     return IMAGE_TILES.get((x.kernel, x.stride), ()) if is_square else ()
 
 
-def _tiles_cover_inputs(problem: Problem) -> bool:
-    return all(axis.window(axis.output) - axis.padding >= axis.input for axis in (problem.y, problem.x))
+def _tiles_cover_inputs(problem: ConvProblem) -> bool:
+    return all(axis.input_extent(axis.output) - axis.padding >= axis.input for axis in (problem.y, problem.x))
 
 
-def _count_products(axis: Axis) -> int:
+def _count_products(axis: ConvAxis) -> int:
     """Return the pairs of an output and a tap that is not in the padding."""
     count = 0
     for tap in range(axis.kernel):
@@ -149,18 +151,18 @@ def _count_products(axis: Axis) -> int:
     return count
 
 
-def _plan_implicit(problem: Problem, job: _Share, *, by_taps: bool) -> Choice:
+def _plan_implicit(problem: ConvProblem, job: _JobShape, *, by_taps: bool) -> KernelChoice:
     width = _vector_width()
     strides = problem.y.stride * problem.x.stride
-    is_backward = job.which is Pass.INPUT_GRADIENT
+    is_backward = job.which is ConvPass.INPUT_GRADIENT
     staged = job.sources * (1 / strides if is_backward else min(strides, problem.taps))
     min_pixels = MIN_PIXELS * (min(strides, 4) if is_backward else 1)
-    box = job.pixels.cut(min(max(int(BOX_FLOATS / (staged + job.panel_width)), min_pixels), MAX_PIXELS))
+    box = job.pixels.split_evenly(min(max(int(BOX_FLOATS / (staged + job.panel_width)), min_pixels), MAX_PIXELS))
     boxes = job.count_boxes(box)
     filter_vectors = job.vectors * job.sources * problem.taps
     keeps_filters = boxes > 1 and filter_vectors * width <= MAX_KEPT_FLOATS
     moved = boxes * box.size * (staged / width + job.vectors) + filter_vectors * (1 if keeps_filters else boxes)
-    depth = min(PIECE_FLOATS // job.panel_width, MAX_DEPTH)
+    depth = min(L1_PANEL_FLOATS // job.panel_width, MAX_DEPTH)
     if by_taps:
         inside = problem.batch * _count_products(problem.y) * _count_products(problem.x)
         taps = inside / job.all_pixels.size * (1 + SUM_OVERHEAD / min(depth, job.sources))
@@ -168,14 +170,14 @@ def _plan_implicit(problem: Problem, job: _Share, *, by_taps: bool) -> Choice:
         taps = problem.taps / (strides if is_backward else 1)
         if is_backward and strides > 1:  # the filters are sorted by phase
             moved += 2 * filter_vectors * boxes
-    if job.which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8:
+    if job.which is ConvPass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8:
         depth //= 2  # a sum over every second pixel uses only every second set of the L1 cache
     cycles = job.estimate_products(boxes * box.size * taps) + MOVE_CYCLES * moved
-    schedule = job.schedule(Blocks(box, depth), keeps_filters)._replace(by_taps=by_taps)
-    return Choice(cycles + job.estimate_adding(problem), "conv2d_implicit_gemm", schedule)
+    schedule = job.make_schedule(ConvBlocking(box, depth), keeps_filters)._replace(by_taps=by_taps)
+    return KernelChoice(cycles + job.estimate_reduction(problem), "conv2d_implicit_gemm", schedule)
 
 
-def _plan_winograd(problem: Problem, job: _Share, tile: int, *, scatters: bool) -> Choice:
+def _plan_winograd(problem: ConvProblem, job: _JobShape, tile: int, *, scatters: bool) -> KernelChoice:
     width = _vector_width()
     y = problem.y
     x = problem.x
@@ -187,13 +189,13 @@ def _plan_winograd(problem: Problem, job: _Share, tile: int, *, scatters: bool) 
     source_vectors = ceil_div(job.sources, width)
     # A span of a row holds as many interleaved tiles as the dilation.
     span = tile * x.dilation
-    spans = Box(pixels.images, ceil_div(pixels.height, tile_height), ceil_div(pixels.width, span))
+    spans = PixelBox(pixels.images, ceil_div(pixels.height, tile_height), ceil_div(pixels.width, span))
     max_tiles = TILE_FLOATS // (points * (source_vectors * width + job.panel_width))
     keeps_filters = filter_vectors * width <= MAX_KEPT_FLOATS and spans.size * x.dilation > max(
         max_tiles, 2 * MIN_TILES
     )
-    spans = spans.cut((max(max_tiles, MIN_TILES) if keeps_filters else MAX_TILES) // x.dilation)
-    box = Box(spans.images, spans.height * tile_height, min(spans.width * span, job.all_pixels.width))
+    spans = spans.split_evenly((max(max_tiles, MIN_TILES) if keeps_filters else MAX_TILES) // x.dilation)
+    box = PixelBox(spans.images, spans.height * tile_height, min(spans.width * span, job.all_pixels.width))
     boxes = job.count_boxes(box)
     tiles = spans.images * spans.height * (box.width // span * x.dilation + min(box.width % span, x.dilation))
     groups = ceil_div(problem.groups, job.slices)
@@ -202,18 +204,22 @@ def _plan_winograd(problem: Problem, job: _Share, tile: int, *, scatters: bool) 
     cycles = job.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / job.sources))
     cycles += TRANSFORM_CYCLES * (transformed * (1.1 if scatters else 1) + filter_vectors * repeats)
     cycles += MOVE_CYCLES * job.vectors * job.sources * problem.taps * repeats
-    depth = (PIECE_FLOATS if keeps_filters else PIECE_FLOATS // 2) // job.panel_width
-    schedule = job.schedule(Blocks(box, depth), keeps_filters)._replace(scatters=scatters)
-    return Choice(cycles + job.estimate_adding(problem), f"conv2d_winograd{kind}_{tile}_{x.kernel}", schedule)
+    depth = (L1_PANEL_FLOATS if keeps_filters else L1_PANEL_FLOATS // 2) // job.panel_width
+    schedule = job.make_schedule(ConvBlocking(box, depth), keeps_filters)._replace(scatters=scatters)
+    return KernelChoice(cycles + job.estimate_reduction(problem), f"conv2d_winograd{kind}_{tile}_{x.kernel}", schedule)
 
 
-def _choose_depthwise(problem: Problem, which: Pass) -> Choice:
+def _choose_depthwise(problem: ConvProblem, which: ConvPass) -> KernelChoice:
     x = problem.x
-    pixels = Sides.of(problem, which).pixels
-    box = pixels.cut(min(ceil_div(pixels.size, problem.threads), MAX_PIXELS))
-    parts = min(problem.threads, pixels.pieces(box))
-    slices = min(problem.threads // parts, ceil_div(problem.groups, lanes()))
-    is_usual = (x.kernel, x.stride) in CHANNELWISE and x.padding == x.kernel // 2 and x.dilation == 1
+    pixels = PassShape.from_problem(problem, which).pixels
+    box = pixels.split_evenly(min(ceil_div(pixels.size, problem.threads), MAX_PIXELS))
+    parts = min(problem.threads, pixels.count_tiles(box))
+    slices = min(problem.threads // parts, ceil_div(problem.groups, get_panel_width()))
+    is_usual = (x.kernel, x.stride) in CHANNELWISE_KERNELS and x.padding == x.kernel // 2 and x.dilation == 1
     name = f"conv2d_channelwise_{x.kernel}_{x.stride}" if is_usual and problem.channels_last else "conv2d_depthwise"
     cycles = problem.output_size * problem.taps / _vector_width() / (parts * slices)
-    return Choice(cycles, name, Schedule(Blocks(box, PIECE_FLOATS // lanes()), lanes(), False, parts, slices))
+    return KernelChoice(
+        cycles,
+        name,
+        ConvSchedule(ConvBlocking(box, L1_PANEL_FLOATS // get_panel_width()), get_panel_width(), False, parts, slices),
+    )

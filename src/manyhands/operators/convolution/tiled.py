@@ -9,20 +9,22 @@ megabytes whatever the batch. The halo, R − σ rows that adjacent tiles share,
 from __future__ import annotations
 
 from manyhands._internal.registry import Reference
-from manyhands.operators.convolution.im2col import Unrolled
-from manyhands.operators.convolution.problem import Box, Problem
+from manyhands.operators.convolution.im2col import UnrolledConv
+from manyhands.operators.convolution.problem import ConvProblem, PixelBox
 
 #: Floats in a tile's columns and products: 4 MB, a core's share of a usual last cache.
-NUMBERS = 2**20
+MAX_TILE_FLOATS = 2**20
 #: BLAS reorders the weights for each tile, which must have enough pixels to pay for that.
-FEWEST = 128
+MIN_TILE_PIXELS = 128
 
 
-class Tiled(Unrolled):
+class Tiled(UnrolledConv):
     """The matrix of patches, built for a few megabytes at a time."""
 
     name = "tiled"
     paper = Reference("Coates et al.", "Deep Learning with COTS HPC Systems", 2013, "ICML", survey="IV")
 
-    def box(self, problem: Problem) -> Box:
-        return problem.output_pixels.cut(max(FEWEST, NUMBERS // (problem.groups * (problem.patch + problem.outputs))))
+    def choose_box(self, problem: ConvProblem) -> PixelBox:
+        return problem.output_pixels.split_evenly(
+            max(MIN_TILE_PIXELS, MAX_TILE_FLOATS // (problem.groups * (problem.patch + problem.outputs)))
+        )

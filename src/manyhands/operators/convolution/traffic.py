@@ -24,30 +24,30 @@ from __future__ import annotations
 
 import math
 
-from manyhands.operators.convolution.problem import Axis, Problem, ceil_div
+from manyhands.operators.convolution.problem import ConvAxis, ConvProblem, ceil_div
 
 
-def lower_bound(problem: Problem, cache: int) -> float:
+def compute_traffic_bound(problem: ConvProblem, cache: int) -> float:
     """Compute the lower bound in the module docstring, ignoring products with padding and otherwise unused elements."""
-    rows, columns = _pairs(problem.y), _pairs(problem.x)
+    rows, columns = _list_input_tap_pairs(problem.y), _list_input_tap_pairs(problem.x)
     filters = problem.groups * problem.inputs * problem.outputs
     weights = filters * len({tap for _, tap in rows}) * len({tap for _, tap in columns})
     products = problem.batch * filters * len(rows) * len(columns)
     classes = math.prod(ceil_div(a.kernel, a.stride) if a.dilation == 1 else a.kernel for a in (problem.y, problem.x))
     return max(
-        used_inputs(problem) + weights + problem.output_size,
+        count_used_inputs(problem) + weights + problem.output_size,
         9 * products / (4 * cache) - cache,
         2 * products / math.sqrt(classes * cache) - 2 * cache,
     )
 
 
-def used_inputs(problem: Problem) -> int:
+def count_used_inputs(problem: ConvProblem) -> int:
     """Return the inputs that some output depends on; a stride may skip others."""
-    height, width = (len({place for place, _ in _pairs(axis)}) for axis in (problem.y, problem.x))
+    height, width = (len({place for place, _ in _list_input_tap_pairs(axis)}) for axis in (problem.y, problem.x))
     return problem.batch * problem.groups * problem.inputs * height * width
 
 
-def misses(cache: int, size: float, *loops: tuple[float, float]) -> float:
+def count_cache_misses(cache: int, size: float, *loops: tuple[float, float]) -> float:
     """Count the cache misses of an array that nested loops use repeatedly.
 
     Each loop, the outermost first, is a pair: its rounds, and how many numbers one round touches. The array stays in
@@ -60,7 +60,7 @@ def misses(cache: int, size: float, *loops: tuple[float, float]) -> float:
     return size
 
 
-def product_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
+def count_gemm_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
     """Estimate what a matrix product moves beyond its operands. BLAS hides its blocking; three square blocks are
     assumed.
     """
@@ -70,7 +70,7 @@ def product_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
     return depth * (rows * (ceil_div(columns, side) - 1) + columns * (ceil_div(rows, side) - 1))
 
 
-def _pairs(axis: Axis) -> list[tuple[int, int]]:
+def _list_input_tap_pairs(axis: ConvAxis) -> list[tuple[int, int]]:
     """Return the input and the tap of every product along an axis."""
     starts = range(-axis.padding, axis.output * axis.stride - axis.padding, axis.stride)
     pairs = ((start + tap * axis.dilation, tap) for start in starts for tap in range(axis.kernel))

@@ -21,26 +21,28 @@ from torch import Tensor
 from torch.nn import functional
 
 from manyhands._internal.registry import Reference
-from manyhands.operators.convolution.native import Blocks, Native, lanes
-from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
-from manyhands.operators.convolution.traffic import misses
+from manyhands.operators.convolution.native import ConvBlocking, NativeConv, get_panel_width
+from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
+from manyhands.operators.convolution.traffic import count_cache_misses
 
 #: The finite points of ``native/conv2d_transforms.h``, keyed by the number of points including infinity.
-POINTS = {4: (0, 1, -1), 6: (0, 0.625, -0.625, 1.5, -1.5)}
+INTERPOLATION_POINTS = {4: (0, 1, -1), 6: (0, 0.625, -0.625, 1.5, -1.5)}
 #: Tiles in a box: they share the cost of transforming the filters. 64 were 4 % slower, and 256 no faster.
-TILES = 128
+TILES_PER_BOX = 128
 #: Source channels whose transformed filters exist at a time; with the sums they fit an L2 cache of 512 kB.
-DEPTH = 64
+CHANNELS_PER_CHUNK = 64
 
 
-def reference(problem: Problem, input: Tensor, weight: Tensor, *, tile: int) -> Tensor:
+def reference(problem: ConvProblem, input: Tensor, weight: Tensor, *, tile: int) -> Tensor:
     """Compute the formula in plain torch."""
     y, x = problem.y, problem.x
     groups = (problem.groups, -1)
     n = tile + y.kernel - 1
 
     def evaluation(size: int) -> Tensor:
-        return input.new_tensor([*([p**i for i in range(size)] for p in POINTS[n]), [0] * (size - 1) + [1]])
+        return input.new_tensor(
+            [*([p**i for i in range(size)] for p in INTERPOLATION_POINTS[n]), [0] * (size - 1) + [1]]
+        )
 
     a = evaluation(tile)
     g = evaluation(y.kernel)
@@ -52,7 +54,7 @@ def reference(problem: Problem, input: Tensor, weight: Tensor, *, tile: int) -> 
     return output[..., : y.output, : x.output]
 
 
-class Winograd(Native):
+class Winograd(NativeConv):
     """Base of the Winograd algorithms, which differ in their tile size."""
 
     paper = Reference(
@@ -62,39 +64,45 @@ class Winograd(Native):
     tile: ClassVar[int]
     kernels: ClassVar[tuple[int, ...]]
 
-    def takes(self, problem: Problem) -> bool:
+    def supports(self, problem: ConvProblem) -> bool:
         y, x = problem.y, problem.x
         return y.kernel == x.kernel in self.kernels and y.stride == x.stride == y.dilation == x.dilation == 1
 
-    def function(self, problem: Problem) -> str:
+    def get_kernel_name(self, problem: ConvProblem) -> str:
         return f"mh_conv2d_winograd_{self.tile}_{problem.y.kernel}"
 
-    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
-        tiles = Box(pixels.images, ceil_div(pixels.height, self.tile), ceil_div(pixels.width, self.tile)).cut(TILES)
-        return Blocks(Box(tiles.images, tiles.height * self.tile, tiles.width * self.tile), DEPTH)
+    def choose_blocking(self, problem: ConvProblem, which: ConvPass, pixels: PixelBox) -> ConvBlocking:
+        tiles = PixelBox(
+            pixels.images, ceil_div(pixels.height, self.tile), ceil_div(pixels.width, self.tile)
+        ).split_evenly(TILES_PER_BOX)
+        return ConvBlocking(
+            PixelBox(tiles.images, tiles.height * self.tile, tiles.width * self.tile), CHANNELS_PER_CHUNK
+        )
 
-    def traffic(self, problem: Problem, cache: int) -> float:
-        box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
-        boxes = problem.output_pixels.pieces(box)
-        panels = ceil_div(problem.outputs, lanes())
+    def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
+        box, depth = self.choose_blocking(problem, ConvPass.FORWARD, problem.output_pixels)
+        boxes = problem.output_pixels.count_tiles(box)
+        panels = ceil_div(problem.outputs, get_panel_width())
         points = (self.tile + problem.y.kernel - 1) ** 2
         depth = min(depth, problem.inputs)
         channel_floats = points * box.size // self.tile**2
         chunks = ceil_div(problem.inputs, depth)
         sources = channel_floats * problem.inputs
-        sums = channel_floats * lanes()
-        filters = points * depth * lanes()
+        sums = channel_floats * get_panel_width()
+        filters = points * depth * get_panel_width()
         chunk_floats = channel_floats * depth + sums + filters
-        panel_floats = sources + sums + filters + (problem.patch + box.size) * lanes()
+        panel_floats = sources + sums + filters + (problem.patch + box.size) * get_panel_width()
         box_floats = panel_floats + (problem.input_size + problem.output_size) / boxes + problem.weight_size
         rounds = boxes * problem.groups
         return (
             problem.input_size
             + problem.output_size
-            + misses(cache, problem.weight_size, (boxes, box_floats))
-            + misses(cache, sources, (rounds * (panels + 1), panel_floats))
-            + misses(cache, sums, (rounds * panels * chunks, chunk_floats), (1 + 1 / chunks, chunk_floats / 2))
-            + misses(cache, filters, (rounds * panels * chunks * 2, chunk_floats / 2))
+            + count_cache_misses(cache, problem.weight_size, (boxes, box_floats))
+            + count_cache_misses(cache, sources, (rounds * (panels + 1), panel_floats))
+            + count_cache_misses(
+                cache, sums, (rounds * panels * chunks, chunk_floats), (1 + 1 / chunks, chunk_floats / 2)
+            )
+            + count_cache_misses(cache, filters, (rounds * panels * chunks * 2, chunk_floats / 2))
         )
 
 

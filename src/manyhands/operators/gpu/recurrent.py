@@ -8,7 +8,7 @@ With a = W_ih x + b_ih and b = W_hh h + b_hh, both split into gates, a step is:
 
 One product gives a for all steps, and one each the gradients of x and of the weights (Appleyard, Kočiský and Blunsom
 2016, arXiv:1604.01946). The rest is sequential, and in a small layer launching it costs more than computing it.
-`choose` picks one of three forms:
+`choose_launch` picks one of three forms:
 
     resident   One launch runs all steps, with W_hh in registers (Diamos et al. 2016, "Persistent RNNs"). Unlike in the
                paper a program owns a whole sample, so there is no barrier across the device.
@@ -37,24 +37,24 @@ from torch import Tensor
 from torch.nn.functional import linear
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.operators.bindings.kernels import is_plain, is_watched
+from manyhands.operators.bindings.kernels import is_plain, is_torch_tracing
 
 GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 #: The version that the tests compile with. An older torch brings an older one along, and computes by itself.
-OLDEST_TRITON = (3, 7)
+MIN_TRITON_VERSION = (3, 7)
 
 #: The most weights, with padding, that stay in a multiprocessor's 65,536 registers without spills.
-RESIDENT_WEIGHTS = 3 * 128 * 128
+MAX_RESIDENT_WEIGHTS = 3 * 128 * 128
 #: The most that one program, and all together, may stream in a step. Estimates, not measurements: at 64 B a cycle and
 #: 2 TB/s from the second-level cache these take 12 and 30 µs, and two launches from Python take about 30 µs.
-STREAMED_B, STREAMED_BY_ALL_B = 2**20, 2**26
+MAX_STREAMED_B, MAX_TOTAL_STREAMED_B = 2**20, 2**26
 
 #: The interpreter keeps the running program's number in a global.
-_INTERPRETER = threading.Lock()
+_INTERPRETER_LOCK = threading.Lock()
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchConfig:
     """How a layer is computed: the form, and the kernels' constants and options."""
 
     form: Literal["resident", "streamed", "stepwise"]
@@ -62,7 +62,7 @@ class Launch:
     options: dict[str, int | str]
 
 
-def choose(mode: str, batch: int, hidden: int) -> Launch:
+def choose_launch(mode: str, batch: int, hidden: int) -> LaunchConfig:
     """Choose the kernel form and launch options for these sizes."""
     gates = GATES[mode]
     block = max(16, 1 << (hidden - 1).bit_length())
@@ -70,26 +70,28 @@ def choose(mode: str, batch: int, hidden: int) -> Launch:
     # One stage: Triton must not move a load to an earlier step, in front of the store that it depends on.
     options: dict[str, int | str] = {"MODE": mode, "G": gates, "H": hidden, "BLOCK": block, "num_stages": 1}
     options["maxnreg"] = 255  # all that a thread can have; otherwise ptxas spills some to fit more programs
-    if gates * block**2 <= RESIDENT_WEIGHTS:
-        return Launch("resident", (batch, 1), options | {"CHUNK": 0, "num_warps": min(8, block**2 // 256)})
-    if weights_B <= STREAMED_B and batch * weights_B <= STREAMED_BY_ALL_B:
-        return Launch("streamed", (batch, 1), options | {"CHUNK": 4096 // block, "num_warps": 8})  # 16 numbers a thread
+    if gates * block**2 <= MAX_RESIDENT_WEIGHTS:
+        return LaunchConfig("resident", (batch, 1), options | {"CHUNK": 0, "num_warps": min(8, block**2 // 256)})
+    if weights_B <= MAX_STREAMED_B and batch * weights_B <= MAX_TOTAL_STREAMED_B:
+        return LaunchConfig(
+            "streamed", (batch, 1), options | {"CHUNK": 4096 // block, "num_warps": 8}
+        )  # 16 numbers a thread
     block = min(block, 256)
-    return Launch("stepwise", (batch, -(-hidden // block)), options | {"BLOCK": block, "num_warps": 4})
+    return LaunchConfig("stepwise", (batch, -(-hidden // block)), options | {"BLOCK": block, "num_warps": 4})
 
 
-def takes(*tensors: Tensor | None) -> bool:
+def supports_tensors(*tensors: Tensor | None) -> bool:
     """Return whether these are dense float32 tensors on one device where Triton runs, and torch is not tracing.
 
     The CPU is such a device if TRITON_INTERPRET=1 was set before Triton was imported. That is slow, and for tests.
     """
     present = [x for x in tensors if x is not None]
-    if is_watched() or not present or not all(is_plain(x) and x.device == present[0].device for x in present):
+    if is_torch_tracing() or not present or not all(is_plain(x) and x.device == present[0].device for x in present):
         return False
-    return _runs_on(present[0].device) and not torch.is_autocast_enabled(present[0].device.type)
+    return _can_run_on(present[0].device) and not torch.is_autocast_enabled(present[0].device.type)
 
 
-def layer(
+def run_layer(
     mode: str,
     x: Tensor,
     h0: Tensor,
@@ -101,14 +103,14 @@ def layer(
 ) -> tuple[Tensor, Tensor, Tensor | None]:
     """Run one layer on x [T, B, I]; return the outputs [T, B, H] and the last h and c [B, H]. Only an LSTM has c.
 
-    ``mode`` and the parameters are those of ``nn.RNNBase``. `reference` computes a call that `takes` rejects.
+    ``mode`` and the parameters are those of ``nn.RNNBase``. `reference` computes a call that `supports_tensors` rejects.
     """
-    _check(mode, x, h0, c0, w_ih, w_hh, b_ih, b_hh)
-    if not takes(x, h0, c0, w_ih, w_hh, b_ih, b_hh):
+    _check_shapes(mode, x, h0, c0, w_ih, w_hh, b_ih, b_hh)
+    if not supports_tensors(x, h0, c0, w_ih, w_hh, b_ih, b_hh):
         return reference(mode, x, h0, c0, w_ih, w_hh, b_ih, b_hh)
     inputs = (x, h0, c0, w_ih, w_hh, b_ih, b_hh)
     keep = torch.is_grad_enabled() and any(t is not None and t.requires_grad for t in inputs)
-    y, h, c = _Layer.apply(mode, keep, *inputs)  # type: ignore[no-untyped-call]
+    y, h, c = _TritonLayerFunction.apply(mode, keep, *inputs)  # type: ignore[no-untyped-call]
     return y, h, c
 
 
@@ -122,7 +124,7 @@ def reference(
     b_ih: Tensor | None,
     b_hh: Tensor | None,
 ) -> tuple[Tensor, Tensor, Tensor | None]:
-    """Compute `layer` in plain torch, operation by operation. Unlike cuDNN, this has second derivatives."""
+    """Compute `run_layer` in plain torch, operation by operation. Unlike cuDNN, this has second derivatives."""
     h = h0
     c = c0
     outputs = []
@@ -143,7 +145,7 @@ def reference(
     return torch.stack(outputs), h.clone(), c
 
 
-def _check(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
+def _check_shapes(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
     """Check the mode and the shapes, which the kernels rely on."""
     if mode not in GATES:
         raise UnknownName("mode of a recurrent layer", mode, GATES)
@@ -166,7 +168,7 @@ def _check(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
             )
 
 
-class _Layer(torch.autograd.Function):
+class _TritonLayerFunction(torch.autograd.Function):
     """The autograd function of one recurrent layer on Triton; ``recurrent_kernels.py`` describes its arrays."""
 
     @staticmethod
@@ -174,12 +176,12 @@ class _Layer(torch.autograd.Function):
         x, h0, c0, w_ih, w_hh, b_ih, b_hh = inputs
         steps = len(x)
         batch, hidden = h0.shape
-        hs = _history(h0, steps)
-        cs = None if c0 is None else _history(c0, steps)
+        hs = _allocate_states(h0, steps)
+        cs = None if c0 is None else _allocate_states(c0, steps)
         kept = x.new_empty(steps, batch, 4 * hidden) if keep and GATES[mode] > 1 else None
         ctx.mode = mode
-        ctx.launch = choose(mode, batch, hidden)
-        with _launching_on(x.device):
+        ctx.launch = choose_launch(mode, batch, hidden)
+        with _launch_context(x.device):
             _run_forward(ctx.launch, linear(x.flatten(0, 1), w_ih, b_ih).contiguous(), w_hh, b_hh, hs, cs, kept)
         ctx.save_for_backward(*inputs, hs, cs, kept)
         # Copies, because the caller may change them in place.
@@ -191,10 +193,10 @@ class _Layer(torch.autograd.Function):
         x, _, _, w_ih, w_hh, _, _ = inputs
         needed = ctx.needs_input_grad[2:]
         with torch.autocast(x.device.type, enabled=False):  # as in forward
-            if torch.is_grad_enabled() or not takes(*gradients, w_hh, hs, cs, kept):
+            if torch.is_grad_enabled() or not supports_tensors(*gradients, w_hh, hs, cs, kept):
                 return None, None, *_backward_by_torch(ctx.mode, inputs, needed, gradients)
-            arrays: list[Any] = [None if t is None else _dense(t) for t in (*gradients, w_hh, hs, cs, kept)]
-            with _launching_on(x.device):
+            arrays: list[Any] = [None if t is None else _make_aligned(t) for t in (*gradients, w_hh, hs, cs, kept)]
+            with _launch_context(x.device):
                 d_from_x, d_from_h, dh0, dc0 = _run_backward(ctx.mode, ctx.launch, *arrays)
             dx = (d_from_x @ w_ih).view(x.shape) if needed[0] else None
             dw_ih = d_from_x.T @ x.flatten(0, 1) if needed[3] else None
@@ -205,7 +207,7 @@ class _Layer(torch.autograd.Function):
 
 
 def _run_forward(
-    launch: Launch,
+    launch: LaunchConfig,
     from_x: Tensor,
     w_hh: Tensor,
     b_hh: Tensor | None,
@@ -215,21 +217,21 @@ def _run_forward(
 ) -> None:
     """Fill ``hs`` and ``cs`` after their first entries, and ``kept``."""
     steps, batch, hidden = hs[1:].shape
-    bias = hs.new_zeros(len(w_hh)) if b_hh is None else _dense(b_hh)
+    bias = hs.new_zeros(len(w_hh)) if b_hh is None else _make_aligned(b_hh)
     if launch.form == "stepwise":
-        cell = _kernels().forward_step[launch.grid]
-        weights = _dense(w_hh.T)
+        cell = _load_kernels().forward_step[launch.grid]
+        weights = _make_aligned(w_hh.T)
         from_h = hs.new_empty(batch, len(w_hh))
         for step in range(steps):
             torch.addmm(bias, hs[step], weights, out=from_h)
             cell(from_x, from_h, hs, cs, kept, step, batch, **launch.options)
     else:
-        weights = _dense(w_hh.reshape(-1, hidden, hidden).mT)
-        _kernels().forward_all[launch.grid](from_x, weights, bias, hs, cs, kept, steps, batch, **launch.options)
+        weights = _make_aligned(w_hh.reshape(-1, hidden, hidden).mT)
+        _load_kernels().forward_all[launch.grid](from_x, weights, bias, hs, cs, kept, steps, batch, **launch.options)
 
 
 def _run_backward(
-    mode: str, launch: Launch, dy: Tensor, dh: Tensor, dc: Tensor | None, w_hh: Tensor, *saved: Tensor | None
+    mode: str, launch: LaunchConfig, dy: Tensor, dh: Tensor, dc: Tensor | None, w_hh: Tensor, *saved: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
     """Compute the gradients of a and b as [T·B, G·H], and of h0 and c0. ``saved`` is hs, cs and kept."""
     steps, batch, _ = dy.shape
@@ -239,13 +241,13 @@ def _run_backward(
     # Steps write to these in turn, since a kernel must not write where it reads.
     states = [(torch.empty_like(dh), None if dc is None else torch.empty_like(dc)) for _ in range(2)]
     if launch.form == "stepwise":
-        cell = _kernels().backward_step[launch.grid]
+        cell = _load_kernels().backward_step[launch.grid]
         for step in reversed(range(steps)):
             cell(dy, dh, dc, *states[step % 2], *arrays, step, batch, **launch.options)
             dh, dc = states[step % 2]
             dh.addmm_(d_from_h[step], w_hh)
     else:
-        _kernels().backward_all[launch.grid](dy, dh, dc, *states[0], w_hh, *arrays, steps, batch, **launch.options)
+        _load_kernels().backward_all[launch.grid](dy, dh, dc, *states[0], w_hh, *arrays, steps, batch, **launch.options)
     return d_from_x.flatten(0, 1), d_from_h.flatten(0, 1), *states[0]
 
 
@@ -264,31 +266,31 @@ def _backward_by_torch(
     return [next(results) if need else None for need in needed]
 
 
-def _history(first: Tensor, steps: int) -> Tensor:
+def _allocate_states(first: Tensor, steps: int) -> Tensor:
     states = first.new_empty(steps + 1, *first.shape)
     states[0] = first
     return states
 
 
-def _dense(x: Tensor) -> Tensor:
+def _make_aligned(x: Tensor) -> Tensor:
     """Make ``x`` contiguous and 16-byte aligned. Otherwise Triton would compile another kernel, with narrow loads."""
     return x if x.is_contiguous() and x.data_ptr() % 16 == 0 else x.clone(memory_format=torch.contiguous_format)
 
 
 @contextlib.contextmanager
-def _launching_on(device: torch.device) -> Iterator[None]:
-    if _kernels().INTERPRETED:
-        with _INTERPRETER, np.errstate(all="ignore"):  # it computes by NumPy, which warns of overflow and NaN
+def _launch_context(device: torch.device) -> Iterator[None]:
+    if _load_kernels().INTERPRETED:
+        with _INTERPRETER_LOCK, np.errstate(all="ignore"):  # it computes by NumPy, which warns of overflow and NaN
             yield
     else:
         with torch.cuda.device(device):  # Triton launches on the current device, wherever the tensors lie
             yield
 
 
-def _runs_on(device: torch.device) -> bool:
+def _can_run_on(device: torch.device) -> bool:
     if device.type == "cpu":  # the first condition saves ordinary calls the import of Triton
-        return "TRITON_INTERPRET" in os.environ and _kernels() is not None and _kernels().INTERPRETED
-    return device.type == "cuda" and _is_supported(device) and _kernels() is not None
+        return "TRITON_INTERPRET" in os.environ and _load_kernels() is not None and _load_kernels().INTERPRETED
+    return device.type == "cuda" and _is_supported(device) and _load_kernels() is not None
 
 
 @functools.cache
@@ -298,12 +300,12 @@ def _is_supported(device: torch.device) -> bool:
 
 
 @functools.cache
-def _kernels() -> Any:
+def _load_kernels() -> Any:
     """Return the module of the kernels, or None without a recent Triton."""
     try:
         import triton
     except ImportError:
         return None
-    if tuple(map(int, triton.__version__.split(".")[:2])) < OLDEST_TRITON:
+    if tuple(map(int, triton.__version__.split(".")[:2])) < MIN_TRITON_VERSION:
         return None
     return importlib.import_module("manyhands.operators.gpu.recurrent_kernels")

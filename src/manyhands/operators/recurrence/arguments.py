@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from manyhands._internal.torch_compat import own_parameters, recurrent_weight_names
-from manyhands.operators.recurrence.stack import Stack
+from manyhands.operators.recurrence.stack import StackShape
 
 
-def stack_of(module: nn.RNNBase, sequence: Any) -> Stack | None:
+def infer_stack_shape(module: nn.RNNBase, sequence: Any) -> StackShape | None:
     """Return the sizes of a call; None if the sequence is empty or wrong, or the module has projections."""
     is_packed = isinstance(sequence, PackedSequence)
     offsets = None
@@ -40,30 +40,30 @@ def stack_of(module: nn.RNNBase, sequence: Any) -> Stack | None:
         steps, batch = x.shape[1::-1] if module.batch_first else x.shape[:2]
     dropout = module.dropout if module.training and module.num_layers > 1 else 0.0
     layers = (module.num_layers, 2 if module.bidirectional else 1, module.input_size, module.hidden_size)
-    return Stack(module.mode, *layers, module.bias, dropout, steps, batch, offsets)
+    return StackShape(module.mode, *layers, module.bias, dropout, steps, batch, offsets)
 
 
 @dataclass(frozen=True)
-class Arguments:
+class RecurrentArguments:
     """The arguments of a recurrent module's call, with all shapes checked."""
 
-    stack: Stack
+    stack: StackShape
     sequence: Tensor | PackedSequence
     states: Sequence[Tensor]  # empty if none were given
     weights: Sequence[Tensor]
     batch_first: bool
 
     @classmethod
-    def of(cls, module: nn.RNNBase, sequence: Any, hx: Any = None) -> Arguments | None:
+    def from_call(cls, module: nn.RNNBase, sequence: Any, hx: Any = None) -> RecurrentArguments | None:
         """Collect a call's arguments; None if its sequence is unsupported, or a shape is wrong."""
-        stack = stack_of(module, sequence)
+        stack = infer_stack_shape(module, sequence)
         if stack is None:
             return None
         states = () if hx is None else hx if stack.states == 2 else (hx,)
         if hx is not None and not (isinstance(states, tuple | list) and len(states) == stack.states):
             return None
         batch = (stack.batch,) if stack.packed or sequence.dim() == 3 else ()
-        shapes = [(stack.layers * stack.directions, *batch, stack.hidden)] * len(states) + stack.shapes()
+        shapes = [(stack.layers * stack.directions, *batch, stack.hidden)] * len(states) + stack.list_parameter_shapes()
         parameters = own_parameters(
             module
         )  # ten times as fast as getattr, which finds pruned and parametrized weights too
@@ -80,11 +80,11 @@ class Arguments:
         x = self.sequence.data if isinstance(self.sequence, PackedSequence) else self.sequence
         return [x, *self.states, *self.weights]
 
-    def operands(self) -> tuple[Tensor, Sequence[Tensor], Sequence[Tensor]]:
+    def get_operands(self) -> tuple[Tensor, Sequence[Tensor], Sequence[Tensor]]:
         """Return the sequence with time first, any initial states in the order of its samples, and the weights."""
         x, states = self.sequence, self.states
         if isinstance(x, PackedSequence):
-            states = _permuted(states, x.sorted_indices)
+            states = _permute_states(states, x.sorted_indices)
             x = x.data
         elif x.dim() == 2:
             x = x.unsqueeze(1)
@@ -93,13 +93,13 @@ class Arguments:
             x = x.transpose(0, 1)
         return x, states, self.weights
 
-    def result(self, y: Tensor, *states: Tensor) -> tuple[Any, Any]:
+    def pack_result(self, y: Tensor, *states: Tensor) -> tuple[Any, Any]:
         """Convert the output and the final states to what torch's module returns."""
         x = self.sequence
         output: Tensor | PackedSequence
         if isinstance(x, PackedSequence):
             output = x._replace(data=y)
-            states = _permuted(states, x.unsorted_indices)
+            states = _permute_states(states, x.unsorted_indices)
         elif x.dim() == 2:
             output = y.squeeze(1)
             states = tuple(state.squeeze(1) for state in states)
@@ -108,5 +108,5 @@ class Arguments:
         return output, states if len(states) == 2 else states[0]
 
 
-def _permuted(states: Sequence[Tensor], order: Tensor | None) -> tuple[Tensor, ...]:
+def _permute_states(states: Sequence[Tensor], order: Tensor | None) -> tuple[Tensor, ...]:
     return tuple(state if order is None else torch.index_select(state, 1, order) for state in states)

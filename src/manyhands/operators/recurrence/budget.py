@@ -18,44 +18,44 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from manyhands.cluster.quantity import quantity
+from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.operator import TORCH
-from manyhands.operators.recurrence.fused import Fused
-from manyhands.operators.recurrence.schedule import Schedule, best, least_for_two_passes
-from manyhands.operators.recurrence.stack import Stack, Sweep
-from manyhands.operators.recurrence.stepwise import Stepwise
+from manyhands.operators.recurrence.fused import FusedSweep
+from manyhands.operators.recurrence.schedule import RecomputationSchedule, compute_two_pass_memory, find_best_schedule
+from manyhands.operators.recurrence.stack import StackShape, Sweep
+from manyhands.operators.recurrence.stepwise import StepwiseSweep
 
 
-def to_bytes(memory: str | float) -> int:
+def parse_memory_budget(memory: str | float) -> int:
     """Parse a memory budget: ``"64MB"``, ``"1.5 GiB"`` or a number of bytes."""
-    if (size := round(quantity("memory", memory, "64MB"))) < 1:
+    if (size := round(parse_quantity("memory", memory, "64MB"))) < 1:
         raise BadInput(f"memory={memory!r}: it must be at least one byte, e.g. 64MB.")
     return size
 
 
 @dataclass(frozen=True)
-class Method:
+class SweepMethod:
     """The backend of a sweep: a native algorithm on ``threads`` threads, or torch step by step."""
 
     algorithm: str
     threads: int
 
-    def sweep(self, group: Stack) -> Sweep:
+    def make_sweep(self, group: StackShape) -> Sweep:
         """Create a sweep for a group of layers; it holds no memory yet."""
-        return Stepwise(group) if self.algorithm == TORCH else Fused(group, self.algorithm, self.threads)
+        return StepwiseSweep(group) if self.algorithm == TORCH else FusedSweep(group, self.algorithm, self.threads)
 
-    def and_fewer_threads(self) -> list[Method]:
+    def list_thread_fallbacks(self) -> list[SweepMethod]:
         """Return this method, then the same with half the threads, and so on down to one."""
-        return [Method(self.algorithm, self.threads >> halvings) for halvings in range(self.threads.bit_length())]
+        return [SweepMethod(self.algorithm, self.threads >> halvings) for halvings in range(self.threads.bit_length())]
 
 
 @dataclass(frozen=True)
-class Plan:
+class RecomputationPlan:
     """The memory and recomputation of a call with backward. A *cell* is one step of one layer in one direction."""
 
-    method: Method
-    schedule: Schedule
+    method: SweepMethod
+    schedule: RecomputationSchedule
     recomputed_cells: int
     peak_B: int
     #: The part of the peak that is an upper bound, for tensors that torch allocates on our behalf. The rest is exact.
@@ -77,8 +77,8 @@ class Plan:
 
 
 @dataclass
-class Usage:
-    """What a call has taken so far, counted as it runs. After one backward, cells and peak equal the `Plan`'s."""
+class BudgetUsage:
+    """What a call has taken so far, counted as it runs. After one backward, cells and peak equal the `RecomputationPlan`'s."""
 
     reserved_B: int = 0
     kept_B: int = 0
@@ -91,14 +91,14 @@ class Usage:
         return self.reserved_B + self.kept_B + self.working_B
 
 
-class Footprint:
+class RecurrentFootprint:
     """The bytes of a call as a function of its schedule."""
 
-    def __init__(self, stack: Stack, method: Method, itemsize: int) -> None:
+    def __init__(self, stack: StackShape, method: SweepMethod, itemsize: int) -> None:
         self.stack = stack
         self.method = method
         self._itemsize = itemsize
-        self._sweeps = [method.sweep(group) for group in stack.groups()]
+        self._sweeps = [method.make_sweep(group) for group in stack.split_into_groups()]
         self.state_B = stack.states * stack.layers * stack.directions * stack.batch * self._sweeps[0].width * itemsize
 
     def peak_B(self, tape_steps: int, *, recomputes: bool) -> int:
@@ -108,18 +108,18 @@ class Footprint:
         tapes = directions * sum(sweep.tape_size(rows) for sweep in self._sweeps)
         passes = [(True, False), (recomputes, True)]
         scratch = max(s.scratch_size(rows, forward=f, backward=b) for s in self._sweeps for f, b in passes)
-        return (tapes + scratch + self._masks(rows)) * self._itemsize + self._reserved_B(rows)
+        return (tapes + scratch + self._count_mask_elements(rows)) * self._itemsize + self._reserved_B(rows)
 
     def inference_B(self) -> int:
         """Return the peak of a native call without gradients."""
         rows = self.stack.offsets[-1]
         scratch = max(sweep.scratch_size(rows, forward=True, backward=False) for sweep in self._sweeps)
-        return (scratch + self._masks(rows)) * self._itemsize + self._reserved_B(rows)
+        return (scratch + self._count_mask_elements(rows)) * self._itemsize + self._reserved_B(rows)
 
-    def plan(self, schedule: Schedule) -> Plan:
+    def make_plan(self, schedule: RecomputationSchedule) -> RecomputationPlan:
         """Compute the memory and recomputation of a schedule."""
         stack = self.stack
-        return Plan(
+        return RecomputationPlan(
             self.method,
             schedule,
             recomputed_cells=(schedule.forward_steps - stack.steps) * stack.layers * stack.directions,
@@ -128,7 +128,7 @@ class Footprint:
             keeping_all_B=self.peak_B(stack.steps, recomputes=False),
         )
 
-    def _masks(self, rows: int) -> int:
+    def _count_mask_elements(self, rows: int) -> int:
         group = self._sweeps[0].stack
         return (group.layers - 1) * rows * group.hidden if group.dropout else 0
 
@@ -139,34 +139,36 @@ class Footprint:
         size_B = 6 * self.state_B
         if len(self._sweeps) > 1:
             sequences = (stack.layers - 1) * (2 if stack.dropout else 1) + 2  # inputs and masks, and two gradients
-            size_B += sequences * stack.steps * stack.batch * stack.width(1) * self._itemsize
+            size_B += sequences * stack.steps * stack.batch * stack.input_width(1) * self._itemsize
         elif stack.dropout:
             size_B += 4 * rows * stack.hidden  # torch draws a mask as int32 first
         return size_B
 
 
-def fit(stack: Stack, methods: Sequence[Method], itemsize: int, memory_B: int | None, share: Fraction) -> Plan:
+def fit_to_budget(
+    stack: StackShape, methods: Sequence[SweepMethod], itemsize: int, memory_B: int | None, share: Fraction
+) -> RecomputationPlan:
     """Find the fastest plan that fits into the fraction ``share`` of ``memory_B``.
 
     ``methods`` begin with the fastest. The others need less working memory, and are tried if the budget is tight.
     """
     plans, limits = [], []
     for method in methods:
-        footprint = Footprint(stack, method, itemsize)
-        keeping_all = footprint.plan(Schedule.keeping_all(stack.steps))
+        footprint = RecurrentFootprint(stack, method, itemsize)
+        keeping_all = footprint.make_plan(RecomputationSchedule.without_recomputation(stack.steps))
         if memory_B is None or keeping_all.peak_B <= (own_B := int(memory_B * share)):
             plans.append(keeping_all)
             break
         fixed_B, least_B = (footprint.peak_B(steps, recomputes=True) for steps in (0, 1))
         sizes = {"step_size": least_B - fixed_B, "state_size": footprint.state_B}
         if own_B < least_B:
-            limits.append((keeping_all.peak_B, least_B, fixed_B + least_for_two_passes(stack.steps, **sizes)))
+            limits.append((keeping_all.peak_B, least_B, fixed_B + compute_two_pass_memory(stack.steps, **sizes)))
             continue
-        plans.append(footprint.plan(best(stack.steps, own_B - fixed_B, **sizes)))
+        plans.append(footprint.make_plan(find_best_schedule(stack.steps, own_B - fixed_B, **sizes)))
         if plans[-1].recomputation <= 1:
             break
     if plans:
-        return min(plans, key=_duration)
+        return min(plans, key=_estimate_duration)
     enough, least, good = (math.ceil(min(column) / share) for column in zip(*limits, strict=True))
     raise BadInput(
         f"memory={memory_B} (bytes) is too little for this {stack.mode} with {stack.steps} steps of {stack.batch} "
@@ -176,6 +178,6 @@ def fit(stack: Stack, methods: Sequence[Method], itemsize: int, memory_B: int | 
     )
 
 
-def _duration(plan: Plan) -> float:
+def _estimate_duration(plan: RecomputationPlan) -> float:
     """Estimate the time in native forward passes on one thread; backward counts as two, torch is 3× slower."""
     return (3 + plan.recomputation) * (3 if plan.method.algorithm == TORCH else 1 / plan.method.threads)

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from manyhands.operators.bindings.kernels import address, kernel
-from manyhands.operators.recurrence.stack import GATES, Operands, Stack, Sweep
+from manyhands.operators.bindings.kernels import get_address, load_kernel
+from manyhands.operators.recurrence.stack import GATES, StackShape, Sweep, SweepOperands
 
 #: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the L2 cache. Wide layers
 #: overflow that anyway, and gain up to 9 % from twice as many.
@@ -29,14 +29,14 @@ WIDE_UNITS = 256
 #: Rows in a full tile of the product.
 TILE_ROWS = 4
 #: Multiply-adds that a thread needs between two barriers (about 1 µs), and in the whole call, to be worth having.
-STEP_WORK, CALL_WORK = 2**15, 2**19
+MIN_STEP_WORK, MIN_CALL_WORK = 2**15, 2**19
 #: Hidden units that a thread needs to fill the tiles of the product.
-LEAST_UNITS = 32
+MIN_UNITS_PER_THREAD = 32
 #: With so many hidden units for each of a thread's samples, both ways to share a layer were about equally fast.
-UNITS_A_ROW = 64
+BREAK_EVEN_UNITS_PER_ROW = 64
 
 
-class Division(NamedTuple):
+class ThreadSplit(NamedTuple):
     """How threads share a call. With one part and no wavefront, they share the units."""
 
     threads: int
@@ -46,55 +46,57 @@ class Division(NamedTuple):
 
 
 @functools.lru_cache(maxsize=64)
-def divide(stack: Stack, algorithm: str, threads: int) -> Division:
+def split_among_threads(stack: StackShape, algorithm: str, threads: int) -> ThreadSplit:
     """Choose how at most ``threads`` threads share a call, from sizes alone."""
     sums = GATES[stack.mode] * stack.hidden
     work = stack.offsets[-1] * stack.layers * sums * (stack.inputs + stack.hidden)
-    threads = max(1, min(threads, work // CALL_WORK))
+    threads = max(1, min(threads, work // MIN_CALL_WORK))
     chunk_rows = CHUNK_ROWS if stack.hidden < WIDE_UNITS else 2 * CHUNK_ROWS
     if algorithm == "wavefront" and min(threads, stack.layers) > 1:
         parts = max(1, min(threads // stack.layers, stack.batch // TILE_ROWS))
         rows = -(-stack.batch // parts)
         # Threads idle while the wave builds up and runs out, so a short sequence gets short chunks.
         chunk = min(chunk_rows // rows, max(stack.steps // 8, chunk_rows // 4 // rows))
-        return Division(min(threads, parts * stack.layers), parts, True, max(1, min(chunk, stack.steps)))
+        return ThreadSplit(min(threads, parts * stack.layers), parts, True, max(1, min(chunk, stack.steps)))
     by_samples = min(threads, stack.batch)
-    by_units = min(threads, stack.hidden // LEAST_UNITS, stack.batch * sums * stack.hidden // STEP_WORK)
+    by_units = min(threads, stack.hidden // MIN_UNITS_PER_THREAD, stack.batch * sums * stack.hidden // MIN_STEP_WORK)
     # By units, threads exchange every step's rows; by samples, each reads all weights. The smaller traffic wins.
-    if by_units > by_samples or (by_units == by_samples and stack.batch // by_samples * UNITS_A_ROW < stack.hidden):
+    if by_units > by_samples or (
+        by_units == by_samples and stack.batch // by_samples * BREAK_EVEN_UNITS_PER_ROW < stack.hidden
+    ):
         threads = by_units
         parts = 1
     else:
         threads = parts = by_samples
-    return Division(threads, parts, False, max(1, min(chunk_rows * parts // stack.batch, stack.steps)))
+    return ThreadSplit(threads, parts, False, max(1, min(chunk_rows * parts // stack.batch, stack.steps)))
 
 
-class _Sequence(ctypes.Structure):
+class _SequenceStruct(ctypes.Structure):
     _fields_ = [("data", ctypes.c_void_p), *((name, ctypes.c_int64) for name in ("step", "row", "feature"))]
 
 
-class _Call(ctypes.Structure):
+class _CallStruct(ctypes.Structure):
     """``Call`` of ``native/recurrent_stack.h``."""
 
     _fields_ = [
-        *((name, ctypes.c_int64) for name in ("mode", "layers", "inputs", "hidden", "batch", *Division._fields)),
+        *((name, ctypes.c_int64) for name in ("mode", "layers", "inputs", "hidden", "batch", *ThreadSplit._fields)),
         *((name, ctypes.c_int64) for name in ("runs_forward", "runs_backward", "reverse", "first", "last")),
         *((name, ctypes.c_int64) for name in ("keeps", "tape_rows")),
         *((name, ctypes.POINTER(ctypes.c_int64)) for name in ("offsets", "parameters", "gradients")),
         *((name, ctypes.c_void_p) for name in ("scratch", "tape", "masks", "state", "between")),
-        *((name, _Sequence) for name in ("x", "y", "dx")),
+        *((name, _SequenceStruct) for name in ("x", "y", "dx")),
     ]
 
 
-class Fused(Sweep):
+class FusedSweep(Sweep):
     """A sweep that runs on the native kernels."""
 
-    def __init__(self, stack: Stack, algorithm: str, threads: int) -> None:
-        lanes = kernel("mh_recurrent_lanes", "", "i")()
+    def __init__(self, stack: StackShape, algorithm: str, threads: int) -> None:
+        lanes = load_kernel("mh_recurrent_lanes", "", "i")()
         self.stack = stack
         self.width = -(-stack.hidden // lanes) * lanes
         sizes = (list(GATES).index(stack.mode), stack.layers, stack.inputs, stack.hidden, stack.batch)
-        self._fields = (*sizes, *divide(stack, algorithm, threads))
+        self._fields = (*sizes, *split_among_threads(stack, algorithm, threads))
 
     # The kernels leave the caches cold, and then each operator of torch's takes tens of microseconds.
     def load(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
@@ -116,38 +118,42 @@ class Fused(Sweep):
         return stack.layers * self.width * (stack.batch + rows * {"LSTM": 6, "GRU": 5}.get(stack.mode, 1))
 
     def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
-        size: int = kernel("mh_recurrent_scratch", "p", "l")(ctypes.byref(_Call(*self._fields, forward, backward)))
-        return size + (self._between(rows) if backward else 0)
+        size: int = load_kernel("mh_recurrent_scratch", "p", "l")(
+            ctypes.byref(_CallStruct(*self._fields, forward, backward))
+        )
+        return size + (self._count_interlayer_floats(rows) if backward else 0)
 
-    def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
+    def begin(self, operands: SweepOperands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
         weights = [weight.contiguous() for weight in operands.weights]
         self._alive = operands, scratch
-        call = self._call = _Call(*self._fields, forward, backward, operands.reverse)
+        call = self._call = _CallStruct(*self._fields, forward, backward, operands.reverse)
         call.tape_rows = operands.rows
-        call.x = _sequence(operands.x)
-        call.parameters = self._table(weights)
-        call.scratch = address(scratch)
-        call.tape = address(operands.tape)
-        call.masks = address(operands.masks)
+        call.x = _to_sequence_struct(operands.x)
+        call.parameters = self._make_pointer_table(weights)
+        call.scratch = get_address(scratch)
+        call.tape = get_address(operands.tape)
+        call.masks = get_address(operands.masks)
         if self.stack.packed:
-            call.offsets = _array(self.stack.packed)
+            call.offsets = _to_int64_array(self.stack.packed)
         if backward:
-            call.gradients = self._table(operands.gradients)
-            call.between = call.scratch + scratch.nbytes - scratch.itemsize * self._between(operands.rows)
-        kernel("mh_recurrent_pack", "p")(ctypes.byref(call))
+            call.gradients = self._make_pointer_table(operands.gradients)
+            call.between = (
+                call.scratch + scratch.nbytes - scratch.itemsize * self._count_interlayer_floats(operands.rows)
+            )
+        load_kernel("mh_recurrent_pack", "p")(ctypes.byref(call))
 
     def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
         self._call.keeps = record
         self._run("mh_recurrent_forward", steps, state, y)
 
     def backward(self, steps: range, dstate: Tensor, dy: Tensor | None, dx: Tensor | None) -> None:
-        self._call.dx = _sequence(dx)
+        self._call.dx = _to_sequence_struct(dx)
         self._run("mh_recurrent_backward", steps, dstate, dy)
 
     def finish(self) -> None:
-        kernel("mh_recurrent_unpack", "p")(ctypes.byref(self._call))
+        load_kernel("mh_recurrent_unpack", "p")(ctypes.byref(self._call))
 
-    def _between(self, rows: int) -> int:
+    def _count_interlayer_floats(self, rows: int) -> int:
         """Count the floats at the end of the scratch buffer, where gradients pass from layer to layer."""
         return rows * self.width if self.stack.layers > 1 else 0
 
@@ -155,19 +161,19 @@ class Fused(Sweep):
         call = self._call
         call.first, call.last = steps.start, steps.stop
         call.state = state.data_ptr()
-        call.y = _sequence(y)
-        kernel(name, "p")(ctypes.byref(call))
+        call.y = _to_sequence_struct(y)
+        load_kernel(name, "p")(ctypes.byref(call))
 
-    def _table(self, tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_int64]:
+    def _make_pointer_table(self, tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_int64]:
         """Build the C++ ``Parameters`` struct of each layer, as an array of pointers."""
         if not self.stack.bias:
             tensors = [x for i in range(0, len(tensors), 2) for x in (*tensors[i : i + 2], None, None)]
-        return _array([0 if x is None else x.data_ptr() for x in tensors])
+        return _to_int64_array([0 if x is None else x.data_ptr() for x in tensors])
 
 
-def _array(numbers: Sequence[int]) -> ctypes.Array[ctypes.c_int64]:
+def _to_int64_array(numbers: Sequence[int]) -> ctypes.Array[ctypes.c_int64]:
     return (ctypes.c_int64 * len(numbers))(*numbers)
 
 
-def _sequence(x: Tensor | None) -> _Sequence:
-    return _Sequence() if x is None else _Sequence(x.data_ptr(), *(0, *x.stride())[-3:])
+def _to_sequence_struct(x: Tensor | None) -> _SequenceStruct:
+    return _SequenceStruct() if x is None else _SequenceStruct(x.data_ptr(), *(0, *x.stride())[-3:])

@@ -25,14 +25,21 @@ from torch import Tensor, nn
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import is_any_autocast_enabled, is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands.errors import BadInput
-from manyhands.operators.bindings.kernels import can_compute, is_watched
+from manyhands.operators.bindings.kernels import can_compute, is_torch_tracing
 from manyhands.operators.gpu import recurrent as gpu
 from manyhands.operators.operator import AUTO, TORCH, Operator
-from manyhands.operators.recurrence.arguments import Arguments, stack_of
-from manyhands.operators.recurrence.budget import Footprint, Method, Plan, Usage, fit, to_bytes
-from manyhands.operators.recurrence.rule import fastest_native, gains
-from manyhands.operators.recurrence.stack import GATES, Stack
-from manyhands.operators.recurrence.through_time import needs_gradients, through_time, uncompiled
+from manyhands.operators.recurrence.arguments import RecurrentArguments, infer_stack_shape
+from manyhands.operators.recurrence.budget import (
+    BudgetUsage,
+    RecomputationPlan,
+    RecurrentFootprint,
+    SweepMethod,
+    fit_to_budget,
+    parse_memory_budget,
+)
+from manyhands.operators.recurrence.rule import choose_native_algorithm, is_native_faster
+from manyhands.operators.recurrence.stack import GATES, StackShape
+from manyhands.operators.recurrence.through_time import hide_from_compiler, needs_gradients, run_through_time
 
 Model = TypeVar("Model", bound=nn.Module)
 
@@ -53,7 +60,7 @@ class Recurrent(Operator, nn.RNNBase):
     memory_B: int | None = None
     memory_share = Fraction(1)
     #: What the latest call under a budget has taken.
-    usage: Usage | None = None
+    usage: BudgetUsage | None = None
 
     def __init__(self, *args: Any, memory: str | float | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -63,15 +70,15 @@ class Recurrent(Operator, nn.RNNBase):
     def forward(self, input: Any, hx: Any = None) -> Any:
         """Run the layers, with the same arguments and results as torch's module."""
         if self.memory_B is not None:
-            return self._within_budget(input, hx)
-        return super().forward(input, hx) if torch.compiler.is_compiling() else self._keeping_all(input, hx)
+            return self._forward_budgeted(input, hx)
+        return super().forward(input, hx) if torch.compiler.is_compiling() else self._forward_unbudgeted(input, hx)
 
-    def plan(self, *inputs: Any) -> Plan:
+    def plan(self, *inputs: Any) -> RecomputationPlan:
         """Return the recomputation and peak memory that this call and its backward will have. Nothing is computed.
 
         Without a budget, the values are for keeping everything; torch's own kernels may then take more.
         """
-        arguments = self._for_budget(*inputs)
+        arguments = self._get_sweep_arguments(*inputs)
         if arguments is None:
             raise BadInput(
                 f"The memory of this call of {self} cannot be planned. That needs a dense floating-point sequence "
@@ -79,94 +86,100 @@ class Recurrent(Operator, nn.RNNBase):
                 "parameters' dtype and device, and no proj_size."
             )
         with torch.enable_grad():
-            algorithm = self.algorithm_for(*inputs)
-        method = Method(TORCH, 1) if algorithm in (TORCH, "triton") else Method(algorithm, torch.get_num_threads())
-        methods = method.and_fewer_threads()
+            algorithm = self.choose_algorithm(*inputs)
+        method = (
+            SweepMethod(TORCH, 1) if algorithm in (TORCH, "triton") else SweepMethod(algorithm, torch.get_num_threads())
+        )
+        methods = method.list_thread_fallbacks()
         if self.algorithm == AUTO and algorithm != TORCH:  # the kernels hold copies of the weights, torch none
-            methods.append(Method(TORCH, 1))
-        return fit(arguments.stack, methods, arguments.weights[0].itemsize, self.memory_B, self.memory_share)
+            methods.append(SweepMethod(TORCH, 1))
+        return fit_to_budget(arguments.stack, methods, arguments.weights[0].itemsize, self.memory_B, self.memory_share)
 
-    def takes(self, algorithm: str, *inputs: Any) -> bool:
-        arguments = None if is_watched() else Arguments.of(self, *inputs)
-        return arguments is not None and self._takes(algorithm, arguments)
+    def supports(self, algorithm: str, *inputs: Any) -> bool:
+        arguments = None if is_torch_tracing() else RecurrentArguments.from_call(self, *inputs)
+        return arguments is not None and self._supports(algorithm, arguments)
 
-    def _takes(self, algorithm: str, arguments: Arguments) -> bool:
+    def _supports(self, algorithm: str, arguments: RecurrentArguments) -> bool:
         if algorithm == "triton":
-            return self.memory_B is None and not arguments.stack.packed and gpu.takes(*arguments.tensors)
+            return self.memory_B is None and not arguments.stack.packed and gpu.supports_tensors(*arguments.tensors)
         if algorithm == "wavefront" and (self.bidirectional or self.num_layers == 1):
             return False
         # The kernels would copy scattered weights, which a plan does not count.
         return can_compute(*arguments.tensors) and all(weight.is_contiguous() for weight in arguments.weights)
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
-        stack = stack_of(self, inputs[0])
+        stack = infer_stack_shape(self, inputs[0])
         assert stack is not None
         if algorithm == "triton":
-            return _triton_B(stack)
-        method = Method(algorithm, torch.get_num_threads())
+            return _estimate_triton_B(stack)
+        method = SweepMethod(algorithm, torch.get_num_threads())
         if not torch.is_grad_enabled():
-            return Footprint(stack, method, 4).inference_B()
+            return RecurrentFootprint(stack, method, 4).inference_B()
         try:
-            return fit(stack, method.and_fewer_threads(), 4, self.memory_B, self.memory_share).peak_B
+            return fit_to_budget(stack, method.list_thread_fallbacks(), 4, self.memory_B, self.memory_share).peak_B
         except BadInput:  # another algorithm may fit the budget; this is what this one would need
-            return Footprint(stack, method, 4).peak_B(1, recomputes=True)
+            return RecurrentFootprint(stack, method, 4).peak_B(1, recomputes=True)
 
-    def by_rule(self, *inputs: Any) -> str:
-        stack, threads = (None, 1) if is_watched() else (stack_of(self, inputs[0]), torch.get_num_threads())
+    def suggest_algorithm(self, *inputs: Any) -> str:
+        stack, threads = (
+            (None, 1) if is_torch_tracing() else (infer_stack_shape(self, inputs[0]), torch.get_num_threads())
+        )
         if stack is None:
             return TORCH
         # Under a budget the alternative is torch step by step, not its fused kernels.
         is_budgeted = self.memory_B is not None and torch.is_grad_enabled()
-        if is_budgeted or gains(stack, backward=torch.is_grad_enabled()):
-            return fastest_native(stack, threads)
+        if is_budgeted or is_native_faster(stack, backward=torch.is_grad_enabled()):
+            return choose_native_algorithm(stack, threads)
         return TORCH
 
     def extra_repr(self) -> str:
         budget = "" if self.memory_B is None else f", memory={int(self.memory_B * self.memory_share)}"
         return super().extra_repr() + budget
 
-    @uncompiled
-    def _keeping_all(self, sequence: Any, hx: Any) -> Any:
-        # As `algorithm_for`, but reading the arguments once.
-        algorithm = self.by_rule(sequence, hx) if self.algorithm == AUTO else self.algorithm
-        arguments = None if algorithm == TORCH or is_watched() else Arguments.of(self, sequence, hx)
-        if arguments is None or not self._takes(algorithm, arguments):
+    @hide_from_compiler
+    def _forward_unbudgeted(self, sequence: Any, hx: Any) -> Any:
+        # As `choose_algorithm`, but reading the arguments once.
+        algorithm = self.suggest_algorithm(sequence, hx) if self.algorithm == AUTO else self.algorithm
+        arguments = (
+            None if algorithm == TORCH or is_torch_tracing() else RecurrentArguments.from_call(self, sequence, hx)
+        )
+        if arguments is None or not self._supports(algorithm, arguments):
             return super().forward(sequence, hx)
         if algorithm == "triton":
-            return arguments.result(*_by_triton(arguments.stack, *arguments.operands()))
-        method = Method(algorithm, torch.get_num_threads())
-        return arguments.result(*through_time(arguments.stack, *arguments.operands(), method=method))
+            return arguments.pack_result(*_run_triton(arguments.stack, *arguments.get_operands()))
+        method = SweepMethod(algorithm, torch.get_num_threads())
+        return arguments.pack_result(*run_through_time(arguments.stack, *arguments.get_operands(), method=method))
 
-    @uncompiled
-    def _within_budget(self, sequence: Any, hx: Any) -> Any:
+    @hide_from_compiler
+    def _forward_budgeted(self, sequence: Any, hx: Any) -> Any:
         # Reentrant checkpointing runs without gradients first, and dropout must draw the same masks both times.
         drops = self.training and self.dropout > 0
         if not (torch.is_grad_enabled() or drops):
-            return self._keeping_all(sequence, hx)
+            return self._forward_unbudgeted(sequence, hx)
         is_traced = is_jit_tracing() or torch.compiler.is_exporting()
         if is_traced or is_in_transform() or is_in_forward_ad():
             raise BadInput(
                 f"{self} was called under torch.func, forward-mode AD, torch.export or torch.jit.trace, where its "
                 "memory budget cannot hold. Lift it with recurrent(model, memory=None)."
             )
-        arguments = self._for_budget(sequence, hx)
+        arguments = self._get_sweep_arguments(sequence, hx)
         if arguments is None:
             result = super().forward(sequence, hx)  # torch reports wrong arguments; `plan` rejects the others
             if result[0].data.numel() == 0:
                 return result
         elif not (needs_gradients(arguments.tensors) or drops):
-            return self._keeping_all(sequence, hx)
+            return self._forward_unbudgeted(sequence, hx)
         plan = self.plan(sequence, hx)
         assert arguments is not None
-        usage = self.usage = Usage(plan.reserved_B)
-        operands = arguments.operands()
-        return arguments.result(
-            *through_time(arguments.stack, *operands, method=plan.method, schedule=plan.schedule, usage=usage)
+        usage = self.usage = BudgetUsage(plan.reserved_B)
+        operands = arguments.get_operands()
+        return arguments.pack_result(
+            *run_through_time(arguments.stack, *operands, method=plan.method, schedule=plan.schedule, usage=usage)
         )
 
-    def _for_budget(self, *inputs: Any) -> Arguments | None:
+    def _get_sweep_arguments(self, *inputs: Any) -> RecurrentArguments | None:
         """Return the arguments if a sweep can take them. Under autocast, it computes in the dtype of the parameters."""
-        arguments = Arguments.of(self, *inputs)
+        arguments = RecurrentArguments.from_call(self, *inputs)
         if arguments is None:
             return None
         tensors = arguments.tensors
@@ -198,7 +211,7 @@ def recurrent(model: Model, memory: str | float | None) -> Model:
 
     They share the budget in proportion to their gates. For another division, call this on each of them.
     """
-    memory_B = None if memory is None else to_bytes(memory)
+    memory_B = None if memory is None else parse_memory_budget(memory)
     if not isinstance(model, nn.Module):
         raise BadInput(f"recurrent() got a {type(model).__name__}. It takes a module: recurrent(model, memory='64MB').")
     operators: dict[type, type] = {kind.replaces: kind for kind in (LSTM, GRU, RNN)}
@@ -228,8 +241,8 @@ vars(recurrent)["paper"] = Reference(
 )
 
 
-def _by_triton(stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
-    initial, finals = initial or stack.zeros(x), []
+def _run_triton(stack: StackShape, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
+    initial, finals = initial or stack.make_zero_states(x), []
     for layer in range(stack.layers):
         if layer and stack.dropout:
             x = torch.dropout(x, stack.dropout, True)
@@ -239,15 +252,15 @@ def _by_triton(stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequ
             w_ih, w_hh, *biases = weights[index * stack.per_layer : (index + 1) * stack.per_layer]
             b_ih, b_hh = biases or (None, None)
             h, c = initial[0][index], initial[1][index] if stack.states == 2 else None
-            y, h, c = gpu.layer(stack.mode, x.flip(0) if reverse else x, h, c, w_ih, w_hh, b_ih, b_hh)
+            y, h, c = gpu.run_layer(stack.mode, x.flip(0) if reverse else x, h, c, w_ih, w_hh, b_ih, b_hh)
             halves.append(y.flip(0) if reverse else y)
             finals.append([h] if c is None else [h, c])
         x = halves[0] if stack.directions == 1 else torch.cat(halves, 2)
     return [x, *map(torch.stack, zip(*finals, strict=True))]
 
 
-def _triton_B(stack: Stack) -> int:
+def _estimate_triton_B(stack: StackShape) -> int:
     """Bound the workspace: each layer's gates, states, output, mask and input, and two more such sets in use."""
-    row = (GATES[stack.mode] + 5) * stack.hidden + max(stack.inputs, stack.width(1))
+    row = (GATES[stack.mode] + 5) * stack.hidden + max(stack.inputs, stack.input_width(1))
     sets = 2 + (stack.layers * stack.directions if torch.is_grad_enabled() else 0)
     return 4 * (sets * (stack.steps + 1) * stack.batch * row + GATES[stack.mode] * stack.hidden**2)

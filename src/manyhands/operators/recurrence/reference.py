@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 from torch.nn.functional import linear
 
-from manyhands.operators.recurrence.stack import Stack
+from manyhands.operators.recurrence.stack import StackShape
 
 
-def cell(mode: str, a: Tensor, u: Tensor, state: Sequence[Tensor]) -> list[Tensor]:
+def step_cell(mode: str, a: Tensor, u: Tensor, state: Sequence[Tensor]) -> list[Tensor]:
     """Compute the next state of one cell from its input and hidden projections."""
     if mode == "LSTM":
         i, f, g, o = (a + u).chunk(4, 1)
@@ -33,11 +33,11 @@ def cell(mode: str, a: Tensor, u: Tensor, state: Sequence[Tensor]) -> list[Tenso
 
 
 def reference(
-    stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor], masks: Tensor | None = None
+    stack: StackShape, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor], masks: Tensor | None = None
 ) -> list[Tensor]:
     """Compute the output and the final states. ``masks`` multiply the rows between layers."""
     sizes = [stop - start for start, stop in pairwise(stack.offsets)]
-    initial = initial or stack.zeros(x)
+    initial = initial or stack.make_zero_states(x)
     rows = x.flatten(0, -2)
     finals = []
     for layer in range(stack.layers):
@@ -51,7 +51,7 @@ def reference(
             outputs = []
             for a in torch.split(linear(rows, w_ih, *biases[:1]), sizes)[::order]:
                 active = [part[: len(a)] for part in state]
-                active = cell(stack.mode, a, linear(active[0], w_hh, *biases[1:]), active)
+                active = step_cell(stack.mode, a, linear(active[0], w_hh, *biases[1:]), active)
                 state = [torch.cat([new, old[len(a) :]]) for new, old in zip(active, state, strict=True)]
                 outputs.append(active[0])
             halves.append(torch.cat(outputs[::order]))

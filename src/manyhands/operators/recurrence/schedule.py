@@ -11,7 +11,7 @@ only its corners: k·N(m, r) steps can be done with none computed more than r ti
 
     N(m, r) = N(m − 1, r) + N(m, r − 1),   N(−1, r) = 1,   N(m, 0) = 0,   C(t, m) = Σ_r max(0, t − k·N(m, r)).
 
-`best` tries every division between k and m, in about O(t) time. It is optimal among schedules with one fixed division,
+`find_best_schedule` tries every division between k and m, in about O(t) time. It is optimal among schedules with one fixed division,
 which need no allocation during the run. The paper's mixed strategy divides anew at each split, in O(t² m) time.
 
 Gruslys, Munos, Danihelka, Lanctot and Graves 2016, "Memory-efficient backpropagation through time", arXiv:1606.03401.
@@ -27,7 +27,7 @@ from enum import Enum, auto
 from itertools import accumulate, dropwhile, islice, takewhile
 
 
-class Action(Enum):
+class TapeAction(Enum):
     """What a schedule does with a slot or a block of steps."""
 
     LOAD = auto()  # the state from a slot; slot −1 is the initial state
@@ -38,7 +38,7 @@ class Action(Enum):
 
 
 @dataclass(frozen=True)
-class Schedule:
+class RecomputationSchedule:
     """A sequence of ``steps``, split into blocks that fit the tape. ``forward_steps`` includes the first pass."""
 
     steps: int
@@ -48,7 +48,7 @@ class Schedule:
 
     @classmethod
     @functools.lru_cache(maxsize=64)
-    def keeping_all(cls, steps: int) -> Schedule:
+    def without_recomputation(cls, steps: int) -> RecomputationSchedule:
         """Return the schedule of ordinary backpropagation through time, which recomputes nothing."""
         return cls(steps, steps, 0, steps)
 
@@ -57,68 +57,68 @@ class Schedule:
         """The number of blocks."""
         return -(-self.steps // self.tape_steps)
 
-    def block(self, number: int) -> range:
+    def get_block_steps(self, number: int) -> range:
         """Return the steps of a block. The first block is the short one, because it is computed most often."""
         stop = self.steps - (self.blocks - 1 - number) * self.tape_steps
         return range(max(0, stop - self.tape_steps), stop)
 
-    def first_pass(self) -> Iterable[tuple[Action, int]]:
+    def forward_actions(self) -> Iterable[tuple[TapeAction, int]]:
         """Return the actions of forward, which visit every block once."""
         if self.blocks == 1:
-            return (Action.LOAD, -1), (Action.RECORD, 0)
-        return takewhile(lambda pair: pair[0] is not Action.REVERSE, self.actions())
+            return (TapeAction.LOAD, -1), (TapeAction.RECORD, 0)
+        return takewhile(lambda pair: pair[0] is not TapeAction.REVERSE, self.actions())
 
-    def remainder(self) -> Iterable[tuple[Action, int]]:
+    def backward_actions(self) -> Iterable[tuple[TapeAction, int]]:
         """Return the actions of backward."""
         if self.blocks == 1:
-            return ((Action.REVERSE, 0),)
-        return dropwhile(lambda pair: pair[0] is not Action.REVERSE, self.actions())
+            return ((TapeAction.REVERSE, 0),)
+        return dropwhile(lambda pair: pair[0] is not TapeAction.REVERSE, self.actions())
 
-    def actions(self) -> Iterator[tuple[Action, int]]:
+    def actions(self) -> Iterator[tuple[TapeAction, int]]:
         """Yield each action with its slot or block number."""
-        reach = list(islice(_reaches(self.blocks), self.slots + 1))
+        reach = list(islice(_iter_reach_rows(self.blocks), self.slots + 1))
         stored = [0]  # the blocks whose starting states are at hand
         for end in range(self.blocks, 0, -1):
             if stored[-1] == end:
                 stored.pop()
             at = stored[-1]
-            yield Action.LOAD, len(stored) - 2
+            yield TapeAction.LOAD, len(stored) - 2
             while end - at > 1:
-                ahead = _split(end - at, self.slots + 1 - len(stored), reach)
-                yield from ((Action.ADVANCE, block) for block in range(at, at + ahead))
+                ahead = _find_split(end - at, self.slots + 1 - len(stored), reach)
+                yield from ((TapeAction.ADVANCE, block) for block in range(at, at + ahead))
                 at += ahead
                 if end - at > 1:
                     stored.append(at)
-                    yield Action.STORE, len(stored) - 2
-            yield Action.RECORD, at
-            yield Action.REVERSE, at
+                    yield TapeAction.STORE, len(stored) - 2
+            yield TapeAction.RECORD, at
+            yield TapeAction.REVERSE, at
 
 
 @functools.lru_cache(maxsize=1024)
-def best(steps: int, memory: int, *, step_size: int, state_size: int) -> Schedule:
+def find_best_schedule(steps: int, memory: int, *, step_size: int, state_size: int) -> RecomputationSchedule:
     """Return the schedule with the fewest forward steps whose tape and slots fit. One step has to fit."""
     assert memory >= step_size
     if steps * step_size <= memory:
-        return Schedule.keeping_all(steps)
+        return RecomputationSchedule.without_recomputation(steps)
     candidates = []
-    for slots, reach in enumerate(_reaches(steps)):
+    for slots, reach in enumerate(_iter_reach_rows(steps)):
         tape = (memory - slots * state_size) // step_size
         if tape < 1:
             break
         repeats = bisect_left(reach, -(-steps // tape))
-        candidates.append(Schedule(steps, tape, slots, repeats * steps - tape * sum(reach[:repeats])))
+        candidates.append(RecomputationSchedule(steps, tape, slots, repeats * steps - tape * sum(reach[:repeats])))
         if repeats <= 2:  # further slots would only shorten the tape
             break
     return min(candidates, key=lambda schedule: schedule.forward_steps)
 
 
 @functools.lru_cache(maxsize=1024)
-def least_for_two_passes(steps: int, *, step_size: int, state_size: int) -> int:
+def compute_two_pass_memory(steps: int, *, step_size: int, state_size: int) -> int:
     """Return the least memory with which no step is computed more than twice."""
     return min(tape * step_size + max(0, -(-steps // tape) - 2) * state_size for tape in range(1, steps + 1))
 
 
-def _reaches(blocks: int) -> Iterator[list[int]]:
+def _iter_reach_rows(blocks: int) -> Iterator[list[int]]:
     """Return the rows N(0, ·), N(1, ·), …, each up to its first entry that covers ``blocks``."""
     row = list(range(blocks + 1))
     while True:
@@ -127,7 +127,7 @@ def _reaches(blocks: int) -> Iterator[list[int]]:
         del row[bisect_left(row, blocks) + 1 :]
 
 
-def _split(blocks: int, slots: int, reach: list[list[int]]) -> int:
+def _find_split(blocks: int, slots: int, reach: list[list[int]]) -> int:
     """Return the number of blocks to advance before storing a state: the largest y that minimizes C."""
     if slots == 0:
         return blocks - 1

@@ -15,7 +15,7 @@ from torch import Tensor
 GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 
 
-class Stack(NamedTuple):
+class StackShape(NamedTuple):
     """The sizes of stacked recurrent layers and of the sequence that passes through them."""
 
     mode: str
@@ -44,31 +44,31 @@ class Stack(NamedTuple):
         """The number of parameter tensors of one layer in one direction."""
         return 4 if self.bias else 2
 
-    def width(self, layer: int) -> int:
+    def input_width(self, layer: int) -> int:
         """Return the features of a layer's input."""
         return self.directions * self.hidden if layer else self.inputs
 
-    def shapes(self) -> list[tuple[int, ...]]:
+    def list_parameter_shapes(self) -> list[tuple[int, ...]]:
         """Return the shapes of all parameters, in torch's order."""
         sums = GATES[self.mode] * self.hidden
         rest = [(sums, self.hidden), (sums,), (sums,)][: self.per_layer - 1]
-        return [shape for i in range(self.layers) for shape in [(sums, self.width(i)), *rest] * self.directions]
+        return [shape for i in range(self.layers) for shape in [(sums, self.input_width(i)), *rest] * self.directions]
 
-    def zeros(self, like: Tensor) -> list[Tensor]:
+    def make_zero_states(self, like: Tensor) -> list[Tensor]:
         """Return the initial states where none are given."""
         return [like.new_zeros(self.layers * self.directions, self.batch, self.hidden)] * self.states
 
-    def groups(self) -> list[Stack]:
+    def split_into_groups(self) -> list[StackShape]:
         """Return the layers that can pass through time together. A bidirectional layer needs all steps of the one
         below.
         """
         if self.directions == 1:
             return [self]
-        return [self._replace(layers=1, inputs=self.width(layer), dropout=0.0) for layer in range(self.layers)]
+        return [self._replace(layers=1, inputs=self.input_width(layer), dropout=0.0) for layer in range(self.layers)]
 
 
-class Operands(NamedTuple):
-    """The tensors of one direction of one of `Stack.groups`."""
+class SweepOperands(NamedTuple):
+    """The tensors of one direction of one of `StackShape.split_into_groups`."""
 
     reverse: bool
     rows: int  # the most in a block
@@ -86,7 +86,7 @@ class Sweep(ABC):
     A state, and its gradient, is a tensor [h and c, layers, batch, `width`] that is updated in place.
     """
 
-    stack: Stack
+    stack: StackShape
     #: The hidden size with padding.
     width: int
     #: Whether forward works on the tape even if no backward follows.
@@ -114,7 +114,7 @@ class Sweep(ABC):
         """Return the working memory for these passes."""
 
     @abstractmethod
-    def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
+    def begin(self, operands: SweepOperands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
         """Prepare for these passes."""
 
     @abstractmethod
@@ -127,4 +127,4 @@ class Sweep(ABC):
 
     @abstractmethod
     def finish(self) -> None:
-        """Complete `Operands.gradients` after the last block."""
+        """Complete `SweepOperands.gradients` after the last block."""

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands.operators.recurrence.stack import Operands, Stack, Sweep
+from manyhands.operators.recurrence.stack import StackShape, Sweep, SweepOperands
 
 
-class Stepwise(Sweep):
+class StepwiseSweep(Sweep):
     """A sweep on torch's elementary operators.
 
     A row of the tape holds a layer's gates (a GRU's are r, z, n and u_n), its output, and the previous state.
@@ -23,7 +23,7 @@ class Stepwise(Sweep):
 
     needs_tape = True
 
-    def __init__(self, stack: Stack) -> None:
+    def __init__(self, stack: StackShape) -> None:
         self.stack = stack
         self.width = stack.hidden
         hidden = stack.hidden
@@ -41,27 +41,29 @@ class Stepwise(Sweep):
     def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
         return rows * sum(self._scratch_row) + self._sums
 
-    def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
+    def begin(self, operands: SweepOperands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
         assert operands.tape is not None
         self._operands = operands
-        self._tape = [_matrices(part, operands.rows, self._tape_row) for part in operands.tape.chunk(self.stack.layers)]
-        self._scratch = _matrices(scratch[: -self._sums], operands.rows, self._scratch_row)
+        self._tape = [
+            _split_into_matrices(part, operands.rows, self._tape_row) for part in operands.tape.chunk(self.stack.layers)
+        ]
+        self._scratch = _split_into_matrices(scratch[: -self._sums], operands.rows, self._scratch_row)
         self._bias = scratch[-self._sums :]
         for gradient in operands.gradients:
             if gradient is not None:
                 gradient.zero_()
 
     def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
-        rows, spans = self._spans(steps)
+        rows, spans = self._get_row_spans(steps)
         for layer in range(self.stack.layers):
-            w_ih, w_hh, *biases = self._operands.weights[self._parameters(layer)]
+            w_ih, w_hh, *biases = self._operands.weights[self._get_parameter_slice(layer)]
             sums, output, *before = (part[:rows] for part in self._tape[layer])
             self._bias.zero_()
             if biases:
                 self._bias[: len(w_ih)].add_(biases[0])
                 for units, columns in self._recurrent:
                     self._bias[columns].add_(biases[1][units])
-            _add_product_(sums.copy_(self._bias)[:, : len(w_ih)], self._input(layer, steps, rows), w_ih.T)
+            _add_product_(sums.copy_(self._bias)[:, : len(w_ih)], self._get_layer_input(layer, steps, rows), w_ih.T)
             products = [(sums[:, columns], w_hh[units].T) for units, columns in self._recurrent]
             for span in spans:
                 active = state[:, layer, : span.stop - span.start].unbind()
@@ -70,46 +72,46 @@ class Stepwise(Sweep):
                         kept[span] = part
                 for target, weight in products:
                     _add_product_(target[span], active[0], weight)
-                _advance(self.stack.mode, sums[span], active)
+                _forward_cell(self.stack.mode, sums[span], active)
                 output[span] = active[0]
         if y is not None:
-            block = self._block(y, steps)
+            block = self._slice_steps(y, steps)
             block.copy_(output.view(block.shape))
 
     def backward(self, steps: range, dstate: Tensor, dy: Tensor | None, dx: Tensor | None) -> None:
         operands = self._operands
-        rows, spans = self._spans(steps)
+        rows, spans = self._get_row_spans(steps)
         _, dsums, doutput = (part[:rows] for part in self._scratch)
         if dy is None:
             doutput.zero_()
         else:
-            block = self._block(dy, steps)
+            block = self._slice_steps(dy, steps)
             doutput.view(block.shape).copy_(block)
         for layer in reversed(range(self.stack.layers)):
-            w_ih, w_hh, *_ = operands.weights[self._parameters(layer)]
+            w_ih, w_hh, *_ = operands.weights[self._get_parameter_slice(layer)]
             gates, _, *before = self._tape[layer]
             products = [(dsums[:, columns], w_hh[units]) for units, columns in self._recurrent]
             for span in reversed(spans):
                 active = dstate[:, layer, : span.stop - span.start].unbind()
                 active[0].add_(doutput[span])
-                _retreat(self.stack.mode, gates[span], before[-1][span], dsums[span], active)
+                _backward_cell(self.stack.mode, gates[span], before[-1][span], dsums[span], active)
                 for source, weight in products:
                     _add_product_(active[0], source[span], weight)
-            self._add_gradients(layer, dsums, self._input(layer, steps, rows), before[0][:rows])
+            self._add_gradients(layer, dsums, self._get_layer_input(layer, steps, rows), before[0][:rows])
             if layer:
                 torch.mm(dsums[:, : len(w_ih)], w_ih, out=doutput)
                 if operands.masks is not None:
                     doutput.mul_(operands.masks[layer - 1, :rows])
             elif dx is not None:
                 _add_product_(
-                    self._block(dx, steps).view(rows, -1), dsums[:, : len(w_ih)], w_ih, beta=int(operands.reverse)
+                    self._slice_steps(dx, steps).view(rows, -1), dsums[:, : len(w_ih)], w_ih, beta=int(operands.reverse)
                 )
 
     def finish(self) -> None:
         """Do nothing: every block has already added to the gradients."""
 
     def _add_gradients(self, layer: int, dsums: Tensor, x: Tensor, h: Tensor) -> None:
-        dw_ih, dw_hh, *dbiases = self._operands.gradients[self._parameters(layer)]
+        dw_ih, dw_hh, *dbiases = self._operands.gradients[self._get_parameter_slice(layer)]
         db_ih, db_hh = dbiases or (None, None)
         torch.sum(dsums, 0, out=self._bias)
         if dw_ih is not None:
@@ -122,27 +124,27 @@ class Stepwise(Sweep):
             if db_hh is not None:
                 db_hh[units].add_(self._bias[columns])
 
-    def _parameters(self, layer: int) -> slice:
+    def _get_parameter_slice(self, layer: int) -> slice:
         return slice(layer * self.stack.per_layer, (layer + 1) * self.stack.per_layer)
 
-    def _spans(self, steps: range) -> tuple[int, list[slice]]:
+    def _get_row_spans(self, steps: range) -> tuple[int, list[slice]]:
         """Return the number of rows in a block, and the rows of each step in the order of forward."""
         offsets = self.stack.offsets
         first = offsets[steps.start]
         spans = [slice(offsets[t] - first, offsets[t + 1] - first) for t in steps]
         return spans[-1].stop, spans[::-1] if self._operands.reverse else spans
 
-    def _block(self, sequence: Tensor, steps: range) -> Tensor:
+    def _slice_steps(self, sequence: Tensor, steps: range) -> Tensor:
         packed = self.stack.packed
         return sequence[packed[steps.start] : packed[steps.stop]] if packed else sequence[steps.start : steps.stop]
 
-    def _input(self, layer: int, steps: range, rows: int) -> Tensor:
-        copy = self._scratch[0][:rows, : self.stack.width(layer)]
+    def _get_layer_input(self, layer: int, steps: range, rows: int) -> Tensor:
+        copy = self._scratch[0][:rows, : self.stack.input_width(layer)]
         masks = self._operands.masks
         if layer:
             below = self._tape[layer - 1][1][:rows]
             return below if masks is None else torch.mul(below, masks[layer - 1, :rows], out=copy)
-        block = self._block(self._operands.x, steps)
+        block = self._slice_steps(self._operands.x, steps)
         copy.view(block.shape).copy_(block)
         return copy
 
@@ -151,11 +153,11 @@ def _add_product_(target: Tensor, a: Tensor, b: Tensor, beta: int = 1) -> None:
     torch.addmm(target, a, b, beta=beta, out=target)  # torch's counter of operations would miss addmm_
 
 
-def _matrices(memory: Tensor, rows: int, widths: Sequence[int]) -> list[Tensor]:
+def _split_into_matrices(memory: Tensor, rows: int, widths: Sequence[int]) -> list[Tensor]:
     return [part.view(rows, -1) for part in torch.split(memory, [rows * width for width in widths])]
 
 
-def _advance(mode: str, sums: Tensor, state: Sequence[Tensor]) -> None:
+def _forward_cell(mode: str, sums: Tensor, state: Sequence[Tensor]) -> None:
     """Turn sums into gates, and the state into the next one."""
     h = state[0]
     if mode == "LSTM":
@@ -168,7 +170,7 @@ def _advance(mode: str, sums: Tensor, state: Sequence[Tensor]) -> None:
         h.copy_(sums.tanh_() if mode == "RNN_TANH" else sums.relu_())
 
 
-def _retreat(mode: str, gates: Tensor, before: Tensor, dsums: Tensor, dstate: Sequence[Tensor]) -> None:
+def _backward_cell(mode: str, gates: Tensor, before: Tensor, dsums: Tensor, dstate: Sequence[Tensor]) -> None:
     """Write ``dsums``, and take ``dstate`` a step back but for the part through U. ``before`` is c if there is one."""
     sigmoid = torch.ops.aten.sigmoid_backward.grad_input
     tanh = torch.ops.aten.tanh_backward.grad_input

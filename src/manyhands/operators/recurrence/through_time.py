@@ -1,4 +1,4 @@
-"""Backpropagation through time as an autograd function, which executes a `Schedule` with a `Sweep`.
+"""Backpropagation through time as an autograd function, which executes a `RecomputationSchedule` with a `Sweep`.
 
 Without a budget the schedule has a single block. All that backward needs is saved through autograd, so it is freed
 with the graph, and activation checkpointing and offloading see it.
@@ -21,24 +21,24 @@ from manyhands._internal.torch_compat import disable_compiler_lazily, has_storag
 from manyhands.errors import BadInput
 from manyhands.operators.bindings.kernels import is_plain
 from manyhands.operators.operator import TORCH
-from manyhands.operators.recurrence.budget import Method, Usage
+from manyhands.operators.recurrence.budget import BudgetUsage, SweepMethod
 from manyhands.operators.recurrence.reference import reference
-from manyhands.operators.recurrence.schedule import Action, Schedule
-from manyhands.operators.recurrence.stack import Operands, Stack
+from manyhands.operators.recurrence.schedule import RecomputationSchedule, TapeAction
+from manyhands.operators.recurrence.stack import StackShape, SweepOperands
 
 
-def through_time(
-    stack: Stack,
+def run_through_time(
+    stack: StackShape,
     x: Tensor,
     initial: Sequence[Tensor],
     weights: Sequence[Tensor],
     *,
-    method: Method,
-    schedule: Schedule | None = None,
-    usage: Usage | None = None,
+    method: SweepMethod,
+    schedule: RecomputationSchedule | None = None,
+    usage: BudgetUsage | None = None,
 ) -> Sequence[Tensor]:
     """Run the layers over a sequence and return the output and the final states; a budget supplies ``schedule``."""
-    groups = stack.groups()
+    groups = stack.split_into_groups()
     finals = []
     count = len(weights) // len(groups)
     for index, group in enumerate(groups):
@@ -46,9 +46,9 @@ def through_time(
             x = torch.dropout(x, stack.dropout, True)
         states = initial if len(groups) == 1 else [part[2 * index : 2 * index + 2] for part in initial]
         inputs = (x, *states, *weights[index * count : (index + 1) * count])
-        run = _Run(group, method, schedule, usage or Usage())
+        run = _LayerGroupCall(group, method, schedule, usage or BudgetUsage())
         if needs_gradients(inputs):
-            x, *final = _ThroughTime.apply(run, *inputs)  # type: ignore[no-untyped-call]
+            x, *final = _ThroughTimeFunction.apply(run, *inputs)  # type: ignore[no-untyped-call]
         else:
             x, *final = run.forward(inputs, keep=False)[0]
         finals.append(final)
@@ -60,7 +60,7 @@ def needs_gradients(tensors: Iterable[Tensor]) -> bool:
     return torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
 
 
-def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
+def hide_from_compiler(function: Callable[..., Any]) -> Callable[..., Any]:
     """Hide a function from torch.compile, which skips a recurrent module's methods but would trace what they call."""
     hidden = disable_compiler_lazily(function)  # its first call imports the compiler, which takes seconds
 
@@ -71,7 +71,7 @@ def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-class _Kept(NamedTuple):
+class _SavedTensors(NamedTuple):
     """What forward leaves for backward."""
 
     tapes: Tensor | None  # by direction
@@ -79,18 +79,20 @@ class _Kept(NamedTuple):
     masks: Tensor | None
 
 
-class _Run:
+class _LayerGroupCall:
     """One group of layers in one call. It holds no tensors.
 
     ``inputs`` are x, the initial states if given, and the weights; ``outputs`` are y and the final states.
     """
 
-    def __init__(self, stack: Stack, method: Method, schedule: Schedule | None, usage: Usage) -> None:
+    def __init__(
+        self, stack: StackShape, method: SweepMethod, schedule: RecomputationSchedule | None, usage: BudgetUsage
+    ) -> None:
         self.stack = stack
         self.method = method
         self.usage = usage
         self.has_budget = schedule is not None
-        self.schedule = schedule or Schedule.keeping_all(stack.steps)
+        self.schedule = schedule or RecomputationSchedule.without_recomputation(stack.steps)
         self.rows = schedule.tape_steps * stack.batch if schedule else stack.offsets[-1]
         self.recomputes = self.schedule.blocks > 1
         self.seed = int(torch.randint(2**62, (), device="cpu")) if stack.dropout and self.recomputes else None
@@ -98,26 +100,26 @@ class _Run:
         self.is_spent = False
         self.lock = threading.Lock()
 
-    def forward(self, inputs: Sequence[Tensor], *, keep: bool) -> tuple[list[Tensor], _Kept]:
+    def forward(self, inputs: Sequence[Tensor], *, keep: bool) -> tuple[list[Tensor], _SavedTensors]:
         """Compute the outputs, and with ``keep`` what backward needs."""
         stack = self.stack
         new = inputs[-1].new_empty
-        sweep = self.method.sweep(stack)
+        sweep = self.method.make_sweep(stack)
         state = (stack.states, stack.layers, stack.batch, sweep.width)
-        kept = _Kept(
+        kept = _SavedTensors(
             new(stack.directions * sweep.tape_size(self.rows)) if keep or sweep.needs_tape else None,
             new(stack.directions, self.schedule.slots, *state) if self.schedule.slots else None,
             new(stack.layers - 1, self.rows, stack.hidden) if stack.dropout else None,
         )
         self.usage.kept_B += sum(x.nbytes for x in kept if x is not None)
         final = (stack.layers * stack.directions, stack.batch, stack.hidden)
-        outputs = [new(*inputs[0].shape[:-1], stack.width(1)), *(new(final) for _ in range(stack.states))]
+        outputs = [new(*inputs[0].shape[:-1], stack.input_width(1)), *(new(final) for _ in range(stack.states))]
         for direction in range(stack.directions):
-            _Direction(self, direction, inputs, kept).forward(outputs)
+            _DirectionPass(self, direction, inputs, kept).forward(outputs)
         return outputs, kept
 
     def backward(
-        self, inputs: Sequence[Tensor], kept: _Kept, doutputs: Sequence[Tensor | None], wanted: Sequence[bool]
+        self, inputs: Sequence[Tensor], kept: _SavedTensors, doutputs: Sequence[Tensor | None], wanted: Sequence[bool]
     ) -> list[Tensor | None]:
         """Compute the gradients of the inputs."""
         new = inputs[-1].new_empty
@@ -125,71 +127,76 @@ class _Run:
         with self.lock:
             from_start, self.is_spent = self.is_spent, self.recomputes
             for direction in range(self.stack.directions):
-                actions = self.schedule.actions() if from_start else self.schedule.remainder()
-                _Direction(self, direction, inputs, kept, gradients).backward(actions, doutputs)
+                actions = self.schedule.actions() if from_start else self.schedule.backward_actions()
+                _DirectionPass(self, direction, inputs, kept, gradients).backward(actions, doutputs)
         return gradients
 
 
-class _Direction:
+class _DirectionPass:
     """The working memory of one direction in forward, or in backward if there are ``gradients`` to fill."""
 
     def __init__(
-        self, run: _Run, direction: int, inputs: Sequence[Tensor], kept: _Kept, gradients: Sequence[Tensor | None] = ()
+        self,
+        run: _LayerGroupCall,
+        direction: int,
+        inputs: Sequence[Tensor],
+        kept: _SavedTensors,
+        gradients: Sequence[Tensor | None] = (),
     ) -> None:
         stack = self.stack = run.stack
         self.run = run
         self.direction = direction
         self.kept = kept
         self.gradients = gradients
-        self.initial = inputs[1 : _first_weight(stack, inputs)]
-        self.sweep = run.method.sweep(stack)
+        self.initial = inputs[1 : _find_first_weight(stack, inputs)]
+        self.sweep = run.method.make_sweep(stack)
         self.state = inputs[-1].new_empty(stack.states, stack.layers, stack.batch, self.sweep.width)
         passes = {"forward": not gradients or run.recomputes, "backward": bool(gradients)}
         scratch = self.state.new_empty(self.sweep.scratch_size(run.rows, **passes))
         run.usage.working_B = max(run.usage.working_B, scratch.nbytes)
         first = 1 + len(self.initial) + direction * stack.per_layer
         own = slice(first, first + stack.layers * stack.per_layer)
-        tape = None if kept.tapes is None else self._half(kept.tapes, 0)
-        operands = Operands(bool(direction), run.rows, inputs[own], inputs[0], tape, kept.masks, gradients[own])
+        tape = None if kept.tapes is None else self._select_direction(kept.tapes, 0)
+        operands = SweepOperands(bool(direction), run.rows, inputs[own], inputs[0], tape, kept.masks, gradients[own])
         self.sweep.begin(operands, scratch, **passes)
 
     def forward(self, outputs: Sequence[Tensor]) -> None:
         """Fill this direction's half of the outputs."""
-        y = self._half(outputs[0], -1)
-        for action, number in self.run.schedule.first_pass():
-            self._do(action, number, y)
-        self.sweep.store(self.state, self._halves(outputs[1:]))
+        y = self._select_direction(outputs[0], -1)
+        for action, number in self.run.schedule.forward_actions():
+            self._execute(action, number, y)
+        self.sweep.store(self.state, self._select_direction_states(outputs[1:]))
 
-    def backward(self, actions: Iterable[tuple[Action, int]], doutputs: Sequence[Tensor | None]) -> None:
+    def backward(self, actions: Iterable[tuple[TapeAction, int]], doutputs: Sequence[Tensor | None]) -> None:
         """Fill this direction's part of the gradients."""
-        dy = None if doutputs[0] is None else self._half(doutputs[0], -1)
+        dy = None if doutputs[0] is None else self._select_direction(doutputs[0], -1)
         dstate = torch.empty_like(self.state) if self.run.recomputes else self.state
-        self.sweep.load(dstate, self._halves(doutputs[1:]))
+        self.sweep.load(dstate, self._select_direction_states(doutputs[1:]))
         for action, number in actions:
-            if action is Action.REVERSE:
-                self.sweep.backward(self._steps(number), dstate, dy, self.gradients[0])
+            if action is TapeAction.REVERSE:
+                self.sweep.backward(self._get_steps(number), dstate, dy, self.gradients[0])
             else:
-                self._do(action, number, None)
+                self._execute(action, number, None)
         self.sweep.finish()
-        self.sweep.store(dstate, self._halves(self.gradients[1 : 1 + len(self.initial)]))
+        self.sweep.store(dstate, self._select_direction_states(self.gradients[1 : 1 + len(self.initial)]))
 
-    def _do(self, action: Action, number: int, y: Tensor | None) -> None:
-        if action in (Action.ADVANCE, Action.RECORD):
-            steps = self._steps(number)
+    def _execute(self, action: TapeAction, number: int, y: Tensor | None) -> None:
+        if action in (TapeAction.ADVANCE, TapeAction.RECORD):
+            steps = self._get_steps(number)
             if self.kept.masks is not None:
-                self._draw(self.kept.masks, steps)
-            self.sweep.forward(steps, self.state, y, record=action is Action.RECORD and self.kept.tapes is not None)
+                self._draw_masks(self.kept.masks, steps)
+            self.sweep.forward(steps, self.state, y, record=action is TapeAction.RECORD and self.kept.tapes is not None)
             if self.gradients:
                 self.run.usage.recomputed_cells += len(steps) * self.stack.layers
         elif number < 0:
-            self.sweep.load(self.state, self._halves(self.initial))
+            self.sweep.load(self.state, self._select_direction_states(self.initial))
         else:
             assert self.kept.slots is not None
             slot = self.kept.slots[self.direction, number]
-            target, source = (slot, self.state) if action is Action.STORE else (self.state, slot)
+            target, source = (slot, self.state) if action is TapeAction.STORE else (self.state, slot)
             target.copy_(source)
 
-    def _draw(self, masks: Tensor, steps: range) -> None:
+    def _draw_masks(self, masks: Tensor, steps: range) -> None:
         survival = 1 - self.stack.dropout
         offsets = self.stack.offsets
         seed = self.run.seed
@@ -200,24 +207,26 @@ class _Direction:
         for mask in masks[:, : offsets[steps.stop] - offsets[steps.start]]:
             mask.bernoulli_(survival, generator=generator).div_(survival)
 
-    def _steps(self, number: int) -> range:
-        block = self.run.schedule.block(number)
+    def _get_steps(self, number: int) -> range:
+        block = self.run.schedule.get_block_steps(number)
         return range(self.stack.steps - block.stop, self.stack.steps - block.start) if self.direction else block
 
-    def _half(self, x: Tensor, dim: int) -> Tensor:
+    def _select_direction(self, x: Tensor, dim: int) -> Tensor:
         return x if self.stack.directions == 1 else x.chunk(2, dim)[self.direction]
 
-    def _halves(self, states: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
-        return states if self.stack.directions == 1 else [x if x is None else self._half(x, 0) for x in states]
+    def _select_direction_states(self, states: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
+        return (
+            states if self.stack.directions == 1 else [x if x is None else self._select_direction(x, 0) for x in states]
+        )
 
 
-def _first_weight(stack: Stack, inputs: Sequence[Tensor]) -> int:
+def _find_first_weight(stack: StackShape, inputs: Sequence[Tensor]) -> int:
     return len(inputs) - stack.layers * stack.directions * stack.per_layer
 
 
-class _ThroughTime(torch.autograd.Function):
+class _ThroughTimeFunction(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, run: _Run, *inputs: Tensor) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, run: _LayerGroupCall, *inputs: Tensor) -> tuple[Tensor, ...]:
         outputs, kept = run.forward(inputs, keep=True)
         ctx.run = run
         ctx.set_materialize_grads(False)
@@ -225,15 +234,15 @@ class _ThroughTime(torch.autograd.Function):
         return tuple(outputs)
 
     @staticmethod
-    @uncompiled
+    @hide_from_compiler
     def backward(ctx: Any, *doutputs: Tensor | None) -> tuple[Tensor | None, ...]:
         run = ctx.run
         saved = ctx.saved_tensors
         wanted = ctx.needs_input_grad[1:]
         inputs = saved[:-3]
-        kept = _Kept(*(x if x is None else x.contiguous() for x in saved[-3:]))
+        kept = _SavedTensors(*(x if x is None else x.contiguous() for x in saved[-3:]))
         if run.recomputes:  # through .data, or autograd would take that for a user's change of a saved tensor
-            kept = _Kept(*(x if x is None else x.data for x in kept))
+            kept = _SavedTensors(*(x if x is None else x.data for x in kept))
         doutputs = tuple(x if x is None or is_plain(x) else x.to_dense().resolve_neg() for x in doutputs)
         is_readable = has_storage if run.method.algorithm == TORCH else is_plain
         if not torch.is_grad_enabled() and all(x is None or is_readable(x) for x in doutputs):
@@ -243,11 +252,11 @@ class _ThroughTime(torch.autograd.Function):
                 "create_graph=True or batched gradients were asked of a recurrent layer with a memory budget. They "
                 "keep every step, so the budget cannot hold. Lift it with recurrent(model, memory=None)."
             )
-        return None, *_by_reference(run.stack, inputs, kept.masks, doutputs, wanted)
+        return None, *_backward_by_reference(run.stack, inputs, kept.masks, doutputs, wanted)
 
 
-def _by_reference(
-    stack: Stack,
+def _backward_by_reference(
+    stack: StackShape,
     inputs: Sequence[Tensor],
     masks: Tensor | None,
     doutputs: Sequence[Tensor | None],
@@ -257,7 +266,7 @@ def _by_reference(
     with torch.enable_grad():
         # Views keep inputs apart that are the same tensor, or were computed from each other.
         inputs = [x.view_as(x) for x in inputs]
-        first = _first_weight(stack, inputs)
+        first = _find_first_weight(stack, inputs)
         outputs = reference(stack, inputs[0], inputs[1:first], inputs[first:], masks)
     gradients = iter(
         torch.autograd.grad(

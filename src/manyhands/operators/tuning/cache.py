@@ -16,51 +16,53 @@ from typing import Any
 import torch
 
 from manyhands._internal.cache import Cache
-from manyhands._internal.host.processor import cache_B, processor
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.host.processor import get_l2_cache_B, get_processor_name
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.operators.bindings import library
 from manyhands.operators.operator import TORCH
-from manyhands.operators.tuning.knapsack import Cost
+from manyhands.operators.tuning.knapsack import AlgorithmCost
 from manyhands.version import VERSION
 
-#: The costs of a call's algorithms, by `versions`.
-History = dict[str, dict[str, Cost]]
+#: The costs of a call's algorithms, by `format_versions`.
+CostHistory = dict[str, dict[str, AlgorithmCost]]
 
 
 @functools.cache
-def versions() -> str:
+def format_versions() -> str:
     """Return the versions of torch and manyhands, and a hash of the native library."""
     native = library.load()
     build = "no native library"
     if native is not None:
-        build = f"{library.name()} {hashlib.sha256(Path(native._name).read_bytes()).hexdigest()[:8]}"
+        build = f"{library.get_instruction_set()} {hashlib.sha256(Path(native._name).read_bytes()).hexdigest()[:8]}"
     return f"torch {torch.__version__}, manyhands {VERSION} ({build})"
 
 
-def load(key: str) -> History:
+def load(key: str) -> CostHistory:
     """Return the costs of a call under all versions that have measured it here, the newest last."""
     return _CACHE.load(_add_machine(key)) or {}
 
 
-def store(key: str, costs: Mapping[str, Cost]) -> None:
+def store(key: str, costs: Mapping[str, AlgorithmCost]) -> None:
     """Store the costs of a call under the current versions."""
-    others = {version: earlier for version, earlier in load(key).items() if version != versions()}
-    _CACHE.store(_add_machine(key), {**others, versions(): dict(costs)})
+    others = {version: earlier for version, earlier in load(key).items() if version != format_versions()}
+    _CACHE.store(_add_machine(key), {**others, format_versions(): dict(costs)})
 
 
 def _add_machine(key: str) -> str:
     # Virtual machines give one name to several generations of a processor.
-    machine = processor(), cache_B(), torch.backends.cpu.get_cpu_capability()
+    machine = get_processor_name(), get_l2_cache_B(), torch.backends.cpu.get_cpu_capability()
     return repr((machine, key))
 
 
-def _decode(table: Any) -> History:
-    history = {version: {name: Cost(*cost) for name, cost in costs.items()} for version, costs in table.items()}
+def _decode(table: Any) -> CostHistory:
+    history = {
+        version: {name: AlgorithmCost(*cost) for name, cost in costs.items()} for version, costs in table.items()
+    }
     return {version: costs for version, costs in history.items() if _is_valid(costs)}
 
 
-def _is_valid(costs: Mapping[str, Cost]) -> bool:
-    return TORCH in costs and all(is_positive(c.seconds) and is_whole(c.workspace_B, 0) for c in costs.values())
+def _is_valid(costs: Mapping[str, AlgorithmCost]) -> bool:
+    return TORCH in costs and all(is_positive(c.seconds) and is_int_at_least(c.workspace_B, 0) for c in costs.values())
 
 
-_CACHE = Cache[History]("operators", encode=dict, decode=_decode)
+_CACHE = Cache[CostHistory]("operators", encode=dict, decode=_decode)

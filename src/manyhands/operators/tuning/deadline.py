@@ -28,28 +28,33 @@ from manyhands._internal.number_checks import is_positive
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
-from manyhands.cluster.quantity import quantity
+from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.common.class_swap import check_model, restore, set_algorithms
-from manyhands.operators.common.layer_calls import working_copy
-from manyhands.operators.tuning.selection import Measurements, TooLittleWorkspace, Tuning, limit_of
+from manyhands.operators.common.layer_calls import copy_live_model
+from manyhands.operators.tuning.selection import (
+    LayerMeasurements,
+    TooLittleWorkspace,
+    TuningResult,
+    parse_workspace_limit,
+)
 
 #: The fraction of all batches that must be in time.
-IN_TIME = 0.95
-#: A model is timed `RUNS` times, but only `FEWEST_RUNS` times if it is always twice too slow.
-RUNS = 40
-FEWEST_RUNS = 5
+ON_TIME_FRACTION = 0.95
+#: A model is timed `NUM_RUNS` times, but only `MIN_RUNS` times if it is always twice too slow.
+NUM_RUNS = 40
+MIN_RUNS = 5
 #: The best setting is timed again, this often or this long: a shared host changes its speed within seconds.
-CONFIRMING_RUNS = 1000
-CONFIRMING_S = 5.0
+MAX_CONFIRMATION_RUNS = 1000
+MAX_CONFIRMATION_S = 5.0
 
 
 @dataclass(frozen=True)
-class Setting(JsonRecord):
+class InferenceSetting(JsonRecord):
     """A batch size with its algorithms, and what was measured with them."""
 
     batch_size: int
-    tuning: Tuning
+    tuning: TuningResult
     median_s: float
     p95_s: float
     #: From 0 to 1; None if it was not asked for.
@@ -66,12 +71,12 @@ class Setting(JsonRecord):
 
 
 @dataclass(frozen=True)
-class Inference(JsonRecord):
+class DeadlineResult(JsonRecord):
     """The best setting within a deadline. If none is, ``best`` is the nearest, and ``missing`` says what it lacks."""
 
     deadline_s: float
-    best: Setting
-    tried: Sequence[Setting]
+    best: InferenceSetting
+    tried: Sequence[InferenceSetting]
     #: The accuracy of the model in its own precision.
     full_accuracy: float | None
     missing: str
@@ -96,7 +101,7 @@ def meet_deadline(
     workspace: str | int | None = None,
     fresh: bool = False,
     progress: Callable[[str], None] | None = None,
-) -> Inference:
+) -> DeadlineResult:
     """Choose precision, algorithms and batch size for the most samples a second within a deadline.
 
     - ``inputs``: the largest batch to consider, with its samples along the first dim.
@@ -109,18 +114,18 @@ def meet_deadline(
     """
     check_model(model)
     deadline_s = check_request(deadline, accuracy_loss)
-    max_size = _samples(inputs)
+    max_size = _count_samples(inputs)
     if (accuracy_loss, accuracy) != (None, None) and not callable(accuracy):
         raise BadInput(f"accuracy={accuracy!r}: a loss of accuracy must be measured. Give a function of the model.")
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        trials = _Trials(model, inputs, limit_of(workspace), accuracy, fresh)
-        tried: list[Setting] = []
+        trials = _SettingEvaluator(model, inputs, parse_workspace_limit(workspace), accuracy, fresh)
+        tried: list[InferenceSetting] = []
 
         def is_in_time(batch_size: int) -> bool:
             if progress is not None:
                 progress(f"measuring batch size {batch_size}")
             try:
-                tried.append(trials.setting(batch_size, accuracy_loss, deadline_s))
+                tried.append(trials.evaluate(batch_size, accuracy_loss, deadline_s))
             except TooLittleWorkspace:
                 if not tried:
                     raise
@@ -131,13 +136,17 @@ def meet_deadline(
         search_sizes(is_in_time, max_size)
         for i in sorted(range(len(tried)), key=lambda i: -tried[i].samples_per_s):
             if tried[i].p95_s <= deadline_s:
-                best = tried[i] = trials.timed(tried[i].batch_size, tried[i].tuning, deadline_s, CONFIRMING_RUNS)
+                best = tried[i] = trials.time_setting(
+                    tried[i].batch_size, tried[i].tuning, deadline_s, MAX_CONFIRMATION_RUNS
+                )
                 if best.p95_s <= deadline_s:
                     break
         else:
             best = tried[0]
-        missing = "" if best.p95_s <= deadline_s else _missing(trials, best, deadline_s)
-        return Inference(deadline_s, best, sorted(tried, key=lambda s: s.batch_size), trials.accuracy({}), missing)
+        missing = "" if best.p95_s <= deadline_s else _explain_missed_deadline(trials, best, deadline_s)
+        return DeadlineResult(
+            deadline_s, best, sorted(tried, key=lambda s: s.batch_size), trials.get_accuracy({}), missing
+        )
 
 
 vars(meet_deadline)["paper"] = Reference(
@@ -153,7 +162,7 @@ def check_request(deadline: str | float, accuracy_loss: float | None) -> float:
     """Return the deadline in seconds; raise `BadInput` if it or the accuracy loss is out of range."""
     if accuracy_loss not in (None, 0) and not (is_positive(accuracy_loss) and accuracy_loss <= 100):
         raise BadInput(f"an accuracy loss of {accuracy_loss!r}: it is in percentage points, from 0 to 100, e.g. 0.5.")
-    if not (deadline_s := quantity("deadline", deadline, "5ms")):
+    if not (deadline_s := parse_quantity("deadline", deadline, "5ms")):
         raise BadInput(f"deadline={deadline!r}: it must be above 0, e.g. 5ms.")
     return deadline_s
 
@@ -171,14 +180,14 @@ def search_sizes(is_in_time: Callable[[int], bool], max_size: int) -> None:
         good, size = (middle, size) if is_in_time(middle) else (good, middle)
 
 
-def _samples(inputs: Sequence[Any]) -> int:
+def _count_samples(inputs: Sequence[Any]) -> int:
     sizes = {len(x) if x.dim() else 0 for x in tree_leaves(inputs) if isinstance(x, Tensor)}
     if len(sizes) != 1 or 0 in sizes:
         raise BadInput("the inputs must be tensors with the same number of samples along their first dim, at least 1.")
     return sizes.pop()
 
 
-class _Trials:
+class _SettingEvaluator:
     """Tries settings on copies of the model."""
 
     def __init__(
@@ -196,58 +205,64 @@ class _Trials:
         self._fresh = fresh
         self._accuracies: dict[frozenset[tuple[str, str]], float] = {}
 
-    def setting(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> Setting:
-        measurements = Measurements(self._with({}), self._batch(batch_size), fresh=self._fresh)
+    def evaluate(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> InferenceSetting:
+        measurements = LayerMeasurements(self._copy_model({}), self._slice_batch(batch_size), fresh=self._fresh)
         if batch_size == 1:
             _check_one_sample(measurements)
         tuning = (
-            measurements.choose(self._limit_B) if allowed_loss is None else self._within(measurements, allowed_loss)
+            measurements.choose(self._limit_B)
+            if allowed_loss is None
+            else self._tune_within_loss(measurements, allowed_loss)
         )
-        return self.timed(batch_size, tuning, deadline_s, RUNS)
+        return self.time_setting(batch_size, tuning, deadline_s, NUM_RUNS)
 
-    def timed(self, batch_size: int, tuning: Tuning, deadline_s: float, runs: int) -> Setting:
-        model = self._with(tuning.algorithms)
-        inputs = self._batch(batch_size)
+    def time_setting(self, batch_size: int, tuning: TuningResult, deadline_s: float, runs: int) -> InferenceSetting:
+        model = self._copy_model(tuning.algorithms)
+        inputs = self._slice_batch(batch_size)
         model(*inputs)  # the first call rounds the weights
         times: list[float] = []
         for run in range(1, runs + 1):
             times.append(timing.time_call(lambda: model(*inputs)))
-            if (run == FEWEST_RUNS and min(times) > 2 * deadline_s) or (run >= RUNS and sum(times) > CONFIRMING_S):
+            if (run == MIN_RUNS and min(times) > 2 * deadline_s) or (
+                run >= NUM_RUNS and sum(times) > MAX_CONFIRMATION_S
+            ):
                 break
-        p95_s = sorted(times)[math.ceil(IN_TIME * len(times)) - 1]
-        return Setting(batch_size, tuning, statistics.median(times), p95_s, self.accuracy(_approximations(tuning)))
+        p95_s = sorted(times)[math.ceil(ON_TIME_FRACTION * len(times)) - 1]
+        return InferenceSetting(
+            batch_size, tuning, statistics.median(times), p95_s, self.get_accuracy(_get_approximate_layers(tuning))
+        )
 
-    def _batch(self, size: int) -> Any:
+    def _slice_batch(self, size: int) -> Any:
         return tree_map_only(Tensor, lambda x: x[:size].clone(), self._inputs)
 
-    def _within(self, measurements: Measurements, allowed_loss: float) -> Tuning:
+    def _tune_within_loss(self, measurements: LayerMeasurements, allowed_loss: float) -> TuningResult:
         allowed = set(measurements.calls)
         while True:
             tuning = measurements.choose(self._limit_B, allowed)
-            used = _approximations(tuning)
-            if self.loss(used) <= allowed_loss:
+            used = _get_approximate_layers(tuning)
+            if self.compute_accuracy_loss(used) <= allowed_loss:
                 return tuning
-            allowed.remove(max(used, key=lambda name: self.loss({name: used[name]})))
+            allowed.remove(max(used, key=lambda name: self.compute_accuracy_loss({name: used[name]})))
 
-    def loss(self, algorithms: Mapping[str, str]) -> float:
+    def compute_accuracy_loss(self, algorithms: Mapping[str, str]) -> float:
         """Return the percentage points of accuracy that these algorithms cost; 0 if accuracy is not measured."""
-        return round(100 * ((self.accuracy({}) or 0.0) - (self.accuracy(algorithms) or 0.0)), 4)
+        return round(100 * ((self.get_accuracy({}) or 0.0) - (self.get_accuracy(algorithms) or 0.0)), 4)
 
-    def accuracy(self, algorithms: Mapping[str, str]) -> float | None:
+    def get_accuracy(self, algorithms: Mapping[str, str]) -> float | None:
         key = frozenset(algorithms.items())
         if self._measure_accuracy is not None and key not in self._accuracies:
-            accuracy = self._accuracies[key] = float(self._measure_accuracy(self._with(algorithms)))
+            accuracy = self._accuracies[key] = float(self._measure_accuracy(self._copy_model(algorithms)))
             if not 0 <= accuracy <= 1:
                 raise BadInput(f"the function accuracy returned {accuracy}; it must return a number from 0 to 1.")
         return self._accuracies.get(key)
 
-    def _with(self, algorithms: Mapping[str, str]) -> nn.Module:
+    def _copy_model(self, algorithms: Mapping[str, str]) -> nn.Module:
         """Return a new copy of the model with these algorithms; a model may keep state of the last batch's size."""
-        set_algorithms(model := restore(working_copy(self._model)).eval(), algorithms)
+        set_algorithms(model := restore(copy_live_model(self._model)).eval(), algorithms)
         return model
 
 
-def _check_one_sample(measurements: Measurements) -> None:
+def _check_one_sample(measurements: LayerMeasurements) -> None:
     """Reject inputs whose first dim is time: one row of them is one step of several samples."""
     for name, (call, *later) in measurements.calls.items():
         x = call.inputs[0]
@@ -260,18 +275,22 @@ def _check_one_sample(measurements: Measurements) -> None:
             )
 
 
-def _approximations(tuning: Tuning) -> dict[str, str]:
+def _get_approximate_layers(tuning: TuningResult) -> dict[str, str]:
     return {layer.name: layer.algorithm for layer in tuning.layers if layer.is_approximate}
 
 
-def _missing(trials: _Trials, nearest: Setting, deadline_s: float) -> str:
+def _explain_missed_deadline(trials: _SettingEvaluator, nearest: InferenceSetting, deadline_s: float) -> str:
     """Explain by how much a single sample misses the deadline, and what would help."""
     text = f"One sample takes {1e3 * nearest.p95_s:.3g} ms, {nearest.p95_s / deadline_s:.3g} times the deadline."
-    coarsest = trials.setting(1, math.inf, deadline_s)
-    used = _approximations(coarsest.tuning)
-    if used != _approximations(nearest.tuning):
+    coarsest = trials.evaluate(1, math.inf, deadline_s)
+    used = _get_approximate_layers(coarsest.tuning)
+    if used != _get_approximate_layers(nearest.tuning):
         text += f" With 8 bits wherever they are faster it takes {1e3 * coarsest.p95_s:.3g} ms"
-        text += "." if coarsest.accuracy is None else f" and loses {max(trials.loss(used), 0):g} points of accuracy."
+        text += (
+            "."
+            if coarsest.accuracy is None
+            else f" and loses {max(trials.compute_accuracy_loss(used), 0):g} points of accuracy."
+        )
         if coarsest.p95_s <= deadline_s:
             return f"{text} Allow that with accuracy_loss (--accuracy-loss)."
     seconds = {layer.name: layer.costs[layer.algorithm].seconds for layer in coarsest.tuning.layers}

@@ -15,20 +15,20 @@ from typing import NamedTuple
 import numpy as np
 
 
-class Cost(NamedTuple):
+class AlgorithmCost(NamedTuple):
     """The time and workspace of an algorithm."""
 
     seconds: float
     workspace_B: int
 
 
-def least_workspace_B(layers: Sequence[Mapping[str, Cost]]) -> int:
+def compute_min_workspace_B(layers: Sequence[Mapping[str, AlgorithmCost]]) -> int:
     """Return the smallest limit that some choice fits."""
     return sum(min(cost.workspace_B for cost in layer.values()) for layer in layers)
 
 
-def choose(layers: Sequence[Mapping[str, Cost]], limit_B: float = math.inf) -> list[str]:
-    """Choose an algorithm for each layer. ``limit_B`` must be at least `least_workspace_B`."""
+def solve(layers: Sequence[Mapping[str, AlgorithmCost]], limit_B: float = math.inf) -> list[str]:
+    """Choose an algorithm for each layer. ``limit_B`` must be at least `compute_min_workspace_B`."""
     fastest = [min(layer, key=layer.__getitem__) for layer in layers]
     if sum(layer[name].workspace_B for layer, name in zip(layers, fastest, strict=True)) <= limit_B:
         return fastest

@@ -16,25 +16,25 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.host.processor import cache_B
+from manyhands._internal.host.processor import get_l2_cache_B
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import is_compiled_wrapper, is_profiling, tree_leaves
-from manyhands.cluster.quantity import quantity
+from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.operators.common.class_swap import check_model
-from manyhands.operators.common.layer_calls import LayerCall, record
+from manyhands.operators.common.layer_calls import LayerCall, record_layer_calls
 from manyhands.operators.operator import TORCH
 from manyhands.operators.tuning import benchmark, cache, knapsack
-from manyhands.operators.tuning.knapsack import Cost
+from manyhands.operators.tuning.knapsack import AlgorithmCost
 
 log = logging.getLogger(__name__)
 
 #: By how much an algorithm must be faster than torch's; less may be noise.
-WORTH = 0.03
+MIN_SPEEDUP = 0.03
 #: A choice that takes this many times as long as under an earlier version is reported. Shared hosts vary by a tenth.
-WORSE = 1.2
+REGRESSION_FACTOR = 1.2
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class TunedLayer:
     kind: str
     #: The shape of the input in its first call.
     shape: tuple[int, ...]
-    costs: Mapping[str, Cost]
+    costs: Mapping[str, AlgorithmCost]
     algorithm: str
     is_approximate: bool
     #: Bytes between the second-level cache and memory in forward: the lower bound, and the chosen algorithm's.
@@ -54,7 +54,7 @@ class TunedLayer:
 
 
 @dataclass(frozen=True)
-class Tuning(JsonRecord):
+class TuningResult(JsonRecord):
     """The algorithms chosen for a model's layers. Its times cover these layers only."""
 
     layers: Sequence[TunedLayer]
@@ -72,14 +72,14 @@ class Tuning(JsonRecord):
         return {layer.name: layer.algorithm for layer in self.layers}
 
     @property
-    def chosen(self) -> Cost:
+    def chosen(self) -> AlgorithmCost:
         """The cost of all layers with the chosen algorithms."""
-        return _total([layer.costs[layer.algorithm] for layer in self.layers])
+        return _sum_costs([layer.costs[layer.algorithm] for layer in self.layers])
 
     @property
-    def by_torch(self) -> Cost:
+    def by_torch(self) -> AlgorithmCost:
         """The cost of all layers with torch's algorithms."""
-        return _total([layer.costs[TORCH] for layer in self.layers])
+        return _sum_costs([layer.costs[TORCH] for layer in self.layers])
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields as JSON-compatible values."""
@@ -100,14 +100,14 @@ def tune(
     workspace: str | int | None = None,
     fresh: bool = False,
     progress: Callable[[str], None] | None = None,
-) -> Tuning:
+) -> TuningResult:
     """Measure each layer's algorithms and choose the fastest within a workspace; compare with the bound on traffic.
 
     A copy of ``model`` is called once with ``inputs``. In training mode, backward is measured too. Costs are
     kept for this machine and these versions; ``fresh`` measures again.
     """
-    limit_B = limit_of(workspace)
-    tuning = Measurements(model, inputs, fresh=fresh, progress=progress).choose(limit_B)
+    limit_B = parse_workspace_limit(workspace)
+    tuning = LayerMeasurements(model, inputs, fresh=fresh, progress=progress).choose(limit_B)
     for note in tuning.notes:
         log.warning("%s", note)
     return tuning
@@ -118,77 +118,81 @@ vars(tune)["paper"] = Reference(
 )
 
 
-def limit_of(workspace: str | int | None) -> int | None:
+def parse_workspace_limit(workspace: str | int | None) -> int | None:
     """Parse a workspace limit to bytes; None means no limit."""
-    return None if workspace is None else round(quantity("workspace", workspace, "64MB"))
+    return None if workspace is None else round(parse_quantity("workspace", workspace, "64MB"))
 
 
-class Measurements:
+class LayerMeasurements:
     """The costs of all algorithms in one pass of ``model`` over ``inputs``."""
 
     def __init__(
         self, model: nn.Module, inputs: Sequence[Any], *, fresh: bool, progress: Callable[[str], None] | None = None
     ) -> None:
-        _check(model, inputs)
-        self.calls = record(model, inputs)
+        _check_tunable(model, inputs)
+        self.calls = record_layer_calls(model, inputs)
         self._from_cache = False
         self._notes: list[str] = []
-        self._history: dict[str, dict[str, dict[str, Cost]]] = {}  # by call, version and algorithm
+        self._history: dict[str, dict[str, dict[str, AlgorithmCost]]] = {}  # by call, version and algorithm
         distinct = {call.key: call for calls in self.calls.values() for call in calls}
         for number, (key, call) in enumerate(distinct.items(), 1):
             history = self._history[key] = cache.load(key)
-            cached = history.get(cache.versions())
+            cached = history.get(cache.format_versions())
             if cached and not fresh and set(cached) <= {TORCH, *call.operator.algorithms}:
                 self._from_cache = True
                 continue
             if progress is not None:
                 progress(f"measuring layer {number} of {len(distinct)}")
             try:
-                history[cache.versions()] = benchmark.measure(call)
-                cache.store(key, history[cache.versions()])
+                history[cache.format_versions()] = benchmark.measure(call)
+                cache.store(key, history[cache.format_versions()])
             except BadInput as e:  # such as a memory budget that only some algorithms can keep
                 self._notes.append(f"{call.operator} is left as it is, since not all algorithms can compute it ({e})")
                 self.calls = {name: calls for name, calls in self.calls.items() if call not in calls}
                 del self._history[key]
 
-    def choose(self, limit_B: int | None, approximate: Collection[str] = ()) -> Tuning:
+    def choose(self, limit_B: int | None, approximate: Collection[str] = ()) -> TuningResult:
         """Return the fastest choice within the limit; only the layers in ``approximate`` may lose precision."""
-        costs = self._costs(cache.versions(), approximate)
+        costs = self._collect_costs(cache.format_versions(), approximate)
         layers = [
-            _tuned(name, self.calls[name], layer_costs, algorithm)
-            for name, layer_costs, algorithm in zip(self.calls, costs, _fastest(costs, limit_B), strict=True)
+            _make_tuned_layer(name, self.calls[name], layer_costs, algorithm)
+            for name, layer_costs, algorithm in zip(self.calls, costs, _choose_fastest(costs, limit_B), strict=True)
         ]
-        notes = self._notes + self._regression(layers, limit_B, approximate)
-        if library.missing():
-            notes.append(f"most algorithms are missing, since there is no native library: {library.missing()}")
+        notes = self._notes + self._find_regression(layers, limit_B, approximate)
+        if library.explain_missing():
+            notes.append(f"most algorithms are missing, since there is no native library: {library.explain_missing()}")
         backward = any(call.backward for calls in self.calls.values() for call in calls)
-        return Tuning(layers, backward, torch.get_num_threads(), limit_B, cache.versions(), self._from_cache, notes)
+        return TuningResult(
+            layers, backward, torch.get_num_threads(), limit_B, cache.format_versions(), self._from_cache, notes
+        )
 
-    def _costs(self, version: str, approximate: Collection[str]) -> list[dict[str, Cost]]:
+    def _collect_costs(self, version: str, approximate: Collection[str]) -> list[dict[str, AlgorithmCost]]:
         """Return, for each layer, the total cost of every algorithm that it may use in all its calls."""
         layers = []
         for name, calls in self.calls.items():
             tables = [self._history[call.key][version] for call in calls]
             forbidden = () if name in approximate else calls[0].operator.approximate
             usable = [a for a in tables[0] if a not in forbidden and all(a in table for table in tables)]
-            layers.append({a: _total([table[a] for table in tables]) for a in usable})
+            layers.append({a: _sum_costs([table[a] for table in tables]) for a in usable})
         return layers
 
-    def _regression(self, layers: Sequence[TunedLayer], limit_B: int | None, approximate: Collection[str]) -> list[str]:
+    def _find_regression(
+        self, layers: Sequence[TunedLayer], limit_B: int | None, approximate: Collection[str]
+    ) -> list[str]:
         """Return a note if the choice is slower than that of the last other version that measured all these layers."""
         histories = list(self._history.values())
         others = [v for first in histories[:1] for v in first if all(v in history for history in histories)]
-        others = [version for version in others if version != cache.versions()]
+        others = [version for version in others if version != cache.format_versions()]
         if not others:
             return []
-        costs = self._costs(others[-1], approximate)
+        costs = self._collect_costs(others[-1], approximate)
         try:
-            algorithms = _fastest(costs, limit_B)
+            algorithms = _choose_fastest(costs, limit_B)
         except TooLittleWorkspace:
             return []
         before_s = [layer_costs[name].seconds for layer_costs, name in zip(costs, algorithms, strict=True)]
         now_s = [layer.costs[layer.algorithm].seconds for layer in layers]
-        if sum(now_s) < WORSE * sum(before_s):
+        if sum(now_s) < REGRESSION_FACTOR * sum(before_s):
             return []
         worst = max(range(len(layers)), key=lambda i: now_s[i] - before_s[i])
         return [
@@ -199,7 +203,7 @@ class Measurements:
         ]
 
 
-def _check(model: nn.Module, inputs: Sequence[Any]) -> None:
+def _check_tunable(model: nn.Module, inputs: Sequence[Any]) -> None:
     check_model(model)
     if not any(isinstance(x, Tensor) for x in tree_leaves(inputs)):
         raise BadInput(
@@ -219,25 +223,29 @@ def _check(model: nn.Module, inputs: Sequence[Any]) -> None:
         raise BadInput("algorithms cannot be measured under autocast, where torch computes all layers. Leave it first.")
 
 
-def _fastest(layers: Sequence[Mapping[str, Cost]], limit_B: int | None) -> list[str]:
-    least_B = knapsack.least_workspace_B(layers)
+def _choose_fastest(layers: Sequence[Mapping[str, AlgorithmCost]], limit_B: int | None) -> list[str]:
+    least_B = knapsack.compute_min_workspace_B(layers)
     if limit_B is not None and limit_B < least_B:
         raise TooLittleWorkspace(
             f"a workspace of {limit_B / 1e6:g} MB is too small: it must hold the workspaces of all layers. Give at "
             f"least {math.ceil(least_B / 1e3)}kB, or take a smaller batch."
         )
-    favored = [{**costs, TORCH: costs[TORCH]._replace(seconds=costs[TORCH].seconds / (1 + WORTH))} for costs in layers]
-    return knapsack.choose(favored, math.inf if limit_B is None else limit_B)
+    favored = [
+        {**costs, TORCH: costs[TORCH]._replace(seconds=costs[TORCH].seconds / (1 + MIN_SPEEDUP))} for costs in layers
+    ]
+    return knapsack.solve(favored, math.inf if limit_B is None else limit_B)
 
 
-def _total(costs: Sequence[Cost]) -> Cost:
-    return Cost(sum(cost.seconds for cost in costs), sum(cost.workspace_B for cost in costs))
+def _sum_costs(costs: Sequence[AlgorithmCost]) -> AlgorithmCost:
+    return AlgorithmCost(sum(cost.seconds for cost in costs), sum(cost.workspace_B for cost in costs))
 
 
-def _tuned(name: str, calls: Sequence[LayerCall], costs: Mapping[str, Cost], algorithm: str) -> TunedLayer:
+def _make_tuned_layer(
+    name: str, calls: Sequence[LayerCall], costs: Mapping[str, AlgorithmCost], algorithm: str
+) -> TunedLayer:
     operator = calls[0].operator
     shape = next(tuple(x.shape) for x in tree_leaves(calls[0].inputs) if isinstance(x, Tensor))
-    traffic = [call.operator.traffic_B(algorithm, cache_B(), *call.inputs) or (None, None) for call in calls]
+    traffic = [call.operator.traffic_B(algorithm, get_l2_cache_B(), *call.inputs) or (None, None) for call in calls]
     least_B, moved_B = (None if None in column else sum(column) for column in zip(*traffic, strict=True))
     return TunedLayer(
         name, type(operator).__name__, shape, costs, algorithm, algorithm in operator.approximate, least_B, moved_B

@@ -10,20 +10,20 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import BatchNormBase, tree_leaves
 
 #: The packages that define the modules which a partition puts into a model.
-PARTITIONED_LAYERS = ("manyhands.parallelism.", "manyhands.replica.", "manyhands.literature.")
+PARTITIONED_LAYER_PACKAGES = ("manyhands.parallelism.", "manyhands.replica.", "manyhands.literature.")
 
 
-def tensors_in(tree: Any) -> list[Tensor]:
+def collect_tensors(tree: Any) -> list[Tensor]:
     """Return the tensors among the leaves of a pytree."""
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
-def batch_norms(model: nn.Module) -> nn.ModuleList:
+def find_batch_norms(model: nn.Module) -> nn.ModuleList:
     """Return the model's BatchNorm modules, which cannot train on a single sample because it has no variance."""
     return nn.ModuleList(m for m in model.modules() if isinstance(m, BatchNormBase))
 
 
-def parameter_names(model: nn.Module) -> dict[int, list[str]]:
+def get_parameter_names(model: nn.Module) -> dict[int, list[str]]:
     """Map each parameter's id to its names; a parameter that modules share has several."""
     names: dict[int, list[str]] = {}
     for name, p in model.named_parameters(remove_duplicate=False):
@@ -31,6 +31,6 @@ def parameter_names(model: nn.Module) -> dict[int, list[str]]:
     return names
 
 
-def parents_and_self(path: str) -> list[str]:
+def get_path_prefixes(path: str) -> list[str]:
     """Return ``a``, ``a.b`` and ``a.b.c`` for the path ``a.b.c``."""
     return list(itertools.accumulate(path.split("."), lambda parent, name: f"{parent}.{name}"))

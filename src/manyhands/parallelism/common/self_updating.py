@@ -11,10 +11,10 @@ from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Replica, Strategy, Traffic, Worker
 
 
-class SelfUpdating(Strategy):
+class SelfUpdatingStrategy(Strategy):
     """A strategy that leaves the parameter updates to its partition (`cut`)."""
 
-    bears_cuts: ClassVar[bool] = True
+    supports_model_parallel: ClassVar[bool] = True
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Return no traffic, because the partition counts what it sends."""
@@ -30,11 +30,11 @@ class SelfUpdatingReplica(Replica, Protocol):
     #: Histogram of this rank's updates by the staleness of their oldest gradient.
     staleness: Mapping[int, int]
 
-    def update_state(self) -> dict[str, Any]:
+    def get_update_state(self) -> dict[str, Any]:
         """Return the state that updates keep between steps, apart from the optimizer's."""
 
     def load_update_state(self, state: Mapping[str, Any]) -> None:
-        """Restore an `update_state` of the same rank."""
+        """Restore an `get_update_state` of the same rank."""
 
 
 class SelfUpdatingWorker(Worker):
@@ -50,7 +50,7 @@ class SelfUpdatingWorker(Worker):
         return self.replica.staleness
 
     def state_dict(self) -> dict[str, Any]:
-        return self.replica.update_state()
+        return self.replica.get_update_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.replica.load_update_state(state)

@@ -10,24 +10,24 @@ from manyhands.communication.communicator import DONE, Communicator, Received, W
 from manyhands.communication.topology import Mesh
 
 
-class LoneRank(Communicator):
+class DryRunCommunicator(Communicator):
     """A rank without peers: every operation returns at once, without the others' contributions."""
 
     @classmethod
-    def on(cls, mesh: Mesh, rank: int) -> LoneRank:
+    def from_mesh(cls, mesh: Mesh, rank: int) -> DryRunCommunicator:
         """Create the communicator of one ``rank`` of a ``mesh``."""
         comm = cls(rank, mesh.size)
         comm.mesh = mesh
         return comm
 
-    def over(self, axes: frozenset[str]) -> Communicator:
+    def get_axis_group(self, axes: frozenset[str]) -> Communicator:
         """Return the subgroup along ``axes``, which shares this communicator's traffic counters."""
         submesh = Mesh((axis, self.mesh[axis]) for axis in self.mesh if axis in axes)
         index = 0
         for axis, position in self.mesh.coordinates(self.rank).items():
             if axis in axes:
                 index = index * self.mesh[axis] + position
-        group = LoneRank(index, submesh.size)
+        group = DryRunCommunicator(index, submesh.size)
         group.context = self.context
         group.mesh = submesh
         return group
@@ -57,7 +57,7 @@ class LoneRank(Communicator):
         return Received(self.rank if frm is None else frm, like)
 
     def _split(self, color: int) -> Communicator:
-        return LoneRank(self.rank, self.size)
+        return DryRunCommunicator(self.rank, self.size)
 
     def _alone(self) -> Communicator:
-        return LoneRank(0, 1)
+        return DryRunCommunicator(0, 1)

@@ -5,9 +5,9 @@ runs any schedule. `asynchronous` is PipeDream. A new schedule is a pure functio
 returns a `Schedule`, in a file of its own, and one line in `schedules`.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-schedules = Catalogue(
+schedules = Registry(
     "pipeline schedule",
     {
         "gpipe": "manyhands.parallelism.pipeline.scheduling.gpipe:gpipe",
@@ -15,6 +15,6 @@ schedules = Catalogue(
         "interleaved": "manyhands.parallelism.pipeline.scheduling.interleaved:interleaved",
         "zero_bubble": "manyhands.parallelism.pipeline.scheduling.zero_bubble:zero_bubble",
         "pipedream": "manyhands.parallelism.pipeline.scheduling.pipedream:pipedream",
-        "written": "manyhands.parallelism.pipeline.scheduling.custom_schedule:written",
+        "written": "manyhands.parallelism.pipeline.scheduling.custom_schedule:custom_schedule",
     },
 )

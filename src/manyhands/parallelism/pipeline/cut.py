@@ -13,38 +13,46 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.chain.pipeline_stage import NativeStage
 from manyhands.errors import BadInput, Problem
-from manyhands.interfaces import Setting
-from manyhands.parallelism.common.inspection import batch_norms
-from manyhands.parallelism.cut import Division, MakesReplica, Workload
-from manyhands.parallelism.pipeline.dry_run import rehearse
-from manyhands.parallelism.pipeline.options import MICRO_BATCHES, Pipelining, parse
+from manyhands.interfaces import PlanContext
+from manyhands.parallelism.common.inspection import find_batch_norms
+from manyhands.parallelism.cut import LocalPartition, ReplicaFactory, Workload
+from manyhands.parallelism.pipeline.dry_run import verify_stages
+from manyhands.parallelism.pipeline.options import (
+    DEFAULT_MICRO_BATCHES_PER_RANK,
+    PipelineOptions,
+    parse_pipeline_options,
+)
 from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
-from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages, cut_points
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
 from manyhands.parallelism.pipeline.state_guard import undo_changes
-from manyhands.parallelism.tensor.cut import LayerCut
+from manyhands.parallelism.tensor.cut import TensorParallelCut
 
-_TRACING = threading.Lock()  # tracing changes how the whole process calls modules, and workers may be threads
+_TRACING_LOCK = threading.Lock()  # tracing changes how the whole process calls modules, and workers may be threads
 
 
+@keep_old_names(makes_replica="replica_factory", pipelining="pipeline_options")
 @dataclass(frozen=True)
-class PipelineCut(LayerCut):
+class PipelineCut(TensorParallelCut):
     """Stages that follow a schedule; their layers may also be partitioned along the tensor axis."""
 
-    needs_the_loop: ClassVar[str] = "a pipeline interleaves the forward and backward passes of several micro-batches."
+    user_loop_unsupported_reason: ClassVar[str] = (
+        "a pipeline interleaves the forward and backward passes of several micro-batches."
+    )
     paper: ClassVar[Reference | None] = None  # each schedule has its own
 
     @property
-    def pipelining(self) -> Pipelining:
+    def pipeline_options(self) -> PipelineOptions:
         """The schedule's name and options, and where stages begin."""
-        return parse(self.asked.pipeline)
+        return parse_pipeline_options(self.asked.pipeline)
 
     @property
-    def in_step(self) -> bool:
+    def runs_in_lockstep(self) -> bool:
         return False
 
     @property
@@ -62,16 +70,16 @@ class PipelineCut(LayerCut):
         ranks = self.asked.mesh["pipeline"]
         if self.asked.micro_batches is not None or ranks == 1:
             return super().micro_batches
-        return self.pipelining.micro_batches or MICRO_BATCHES * ranks
+        return self.pipeline_options.micro_batches or DEFAULT_MICRO_BATCHES_PER_RANK * ranks
 
     @functools.cached_property
-    def schedule(self) -> Schedule:
-        return self.pipelining.schedule_for(self.asked.mesh["pipeline"], self.micro_batches)
+    def schedule(self) -> PipelineSchedule:
+        return self.pipeline_options.build_schedule(self.asked.mesh["pipeline"], self.micro_batches)
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def find_problems(self, setting: PlanContext) -> list[Problem]:
         """Return the problems with the options; raise `BadInput` for a schedule that cannot run."""
         self.schedule.validate()
-        return super().problems(setting)
+        return super().find_problems(setting)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
         """Choose stage boundaries by timing, unless the plan names them, and dry-run the stages."""
@@ -85,36 +93,36 @@ class PipelineCut(LayerCut):
         resolved = super().fit(model, workload, notes)
         if ranks == 1:
             return resolved
-        notes += self._of_micro_batches(model, workload)
-        options = self.pipelining
+        notes += self._check_micro_batch_size(model, workload)
+        options = self.pipeline_options
         schedule = self.schedule
         train = workload.train
         if micro_batches < ranks:
             notes.append(
                 f"micro_batches={micro_batches} on {ranks} workers never keeps all of them busy; the default is "
-                f"{MICRO_BATCHES * ranks} (--micro-batches)"
+                f"{DEFAULT_MICRO_BATCHES_PER_RANK * ranks} (--micro-batches)"
             )
         if options.cut is None:
             rows = min(len(train), -(-workload.batch_size // (self.asked.mesh["data"] * micro_batches)))
-            names = cut_points(model, schedule.stages, workload.inputs(rows), fused=self._is_native)
-            options = options.at(names)
-        stages = cut_into_stages(model, options.cut or ())
+            names = find_split_points(model, schedule.stages, workload.inputs(rows), fused=self._is_native)
+            options = options.with_split_points(names)
+        stages = split_into_stages(model, options.cut or ())
         if len(stages.stages) != schedule.stages:
             raise BadInput(
                 f"pipeline={options}: {schedule.stages} stages on {ranks} ranks need {schedule.stages - 1} modules "
                 f"to cut before, and cut= names {len(stages.stages) - 1}."
             )
-        rehearse(model, stages, schedule, _sample_inputs(workload))
+        verify_stages(model, stages, schedule, _get_sample_inputs(workload))
         notes.append(f"cut into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
         return {**resolved, "pipeline": str(options)}
 
-    def _of_micro_batches(self, model: nn.Module, workload: Workload) -> list[str]:
+    def _check_micro_batch_size(self, model: nn.Module, workload: Workload) -> list[str]:
         """Return notes about small micro-batches; raise `BadInput` if they are too small for BatchNorm."""
         replicas = self.asked.mesh["data"]
         micro_batches = self.micro_batches
         share = min(workload.batch_size, len(workload.train)) // replicas
         min_samples = share // micro_batches
-        if batch_norms(model):
+        if find_batch_norms(model):
             if min_samples < 2:
                 raise BadInput(
                     f"a batch of {workload.batch_size} as {micro_batches} micro-batches on each of {replicas} "
@@ -127,45 +135,45 @@ class PipelineCut(LayerCut):
         return []
 
     @property
-    def makes_replica(self) -> MakesReplica:
+    def replica_factory(self) -> ReplicaFactory:
         """The class whose instance runs a rank's stages."""
         return PipelineReplica
 
-    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
-        blocks = self.cut_layers(model, workload, comm)
-        stages = self._own_stages(model, workload, comm)
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
+        blocks = self.partition_layers(model, workload, comm)
+        stages = self._keep_local_stages(model, workload, comm)
         replica = functools.partial(
-            self.makes_replica,
+            self.replica_factory,
             stages=stages,
             schedule=self.schedule,
             recompute=self.asked.recompute,
             blocks=blocks,
         )
-        return Division(replica, blocks, tuple(stages))
+        return LocalPartition(replica, blocks, tuple(stages))
 
-    def _own_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> dict[int, nn.Module]:
+    def _keep_local_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> dict[int, nn.Module]:
         """Return this rank's stages, and remove the tensors of all other stages from ``model``."""
-        group = comm.over(frozenset({"pipeline"}))
+        group = comm.get_axis_group(frozenset({"pipeline"}))
         if group.size == 1:
             return {0: model}
-        names = self.pipelining.cut
+        names = self.pipeline_options.cut
         assert names is not None, "fit() has chosen the stage boundaries"
-        with comm.counting("control"):
+        with comm.count_as("control"):
             comm.barrier()
-        with _TRACING:
-            all_stages = cut_into_stages(model, names).stages
+        with _TRACING_LOCK:
+            all_stages = split_into_stages(model, names).stages
             if self._is_native:
                 all_stages = self._make_native(model, all_stages, workload)
-        with comm.counting("control"):
+        with comm.count_as("control"):
             comm.barrier()
-        local_stages = {s: all_stages[s] for s in self.schedule.stages_of(group.rank)}
+        local_stages = {s: all_stages[s] for s in self.schedule.get_rank_stages(group.rank)}
         keep_stages(model, local_stages, all_stages)
         return local_stages
 
     def _make_native(self, model: nn.Module, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
         """Wrap all ``stages`` of ``model`` for the native engine, each with an example of its inputs."""
         with undo_changes(model), torch.no_grad():
-            examples = [_sample_inputs(workload)]
+            examples = [_get_sample_inputs(workload)]
             for stage in stages[:-1]:
                 examples.append(stage(tree_map_only(Tensor, Tensor.clone, examples[-1])))
         return tuple(
@@ -173,15 +181,15 @@ class PipelineCut(LayerCut):
             for stage, example in zip(stages, examples, strict=True)
         )
 
-    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+    def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the stages of all ranks."""
         copied = copy.deepcopy(model)
-        self.cut_layers(copied, workload, comm)
+        self.partition_layers(copied, workload, comm)
         if self.asked.mesh["pipeline"] == 1:
             return [copied]
-        return cut_into_stages(copied, self.pipelining.cut or ()).stages
+        return split_into_stages(copied, self.pipeline_options.cut or ()).stages
 
 
-def _sample_inputs(workload: Workload) -> Any:
+def _get_sample_inputs(workload: Workload) -> Any:
     """Return the inputs of the few samples on which stages are tried."""
     return workload.inputs(min(len(workload.train), workload.batch_size, 4))

@@ -23,33 +23,35 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.errors import BadInput
-from manyhands.parallelism.common.inspection import tensors_in
-from manyhands.parallelism.pipeline.replica import refuse_untrainable
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
-from manyhands.parallelism.pipeline.splitting.stages import Stages
-from manyhands.parallelism.pipeline.stage_p2p import tensors_of
+from manyhands.parallelism.common.inspection import collect_tensors
+from manyhands.parallelism.pipeline.replica import raise_untrainable_stages
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
+from manyhands.parallelism.pipeline.stage_p2p import validate_stage_outputs
 from manyhands.parallelism.pipeline.state_guard import undo_changes
 
-_PASSES = 2
-_NUMBERS = 4096  # compared in each gradient
+_NUM_PASSES = 2
+_MAX_COMPARED_ELEMENTS = 4096  # compared in each gradient
 
 
-def rehearse(model: nn.Module, split: Stages, schedule: Schedule, sample: Any) -> None:
+def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSchedule, sample: Any) -> None:
     """Raise `BadInput` unless every rank has something to train and the stages compute what ``model`` does.
 
     ``sample``: inputs of a micro-batch. Takes four forwards and backwards on it.
     """
     for rank in range(schedule.ranks):
-        own_stages = schedule.stages_of(rank)
+        own_stages = schedule.get_rank_stages(rank)
         if not any(p.requires_grad for s in own_stages for p in split.stages[s].parameters()):
-            refuse_untrainable(own_stages)
-    whole = _observe(model, [model], sample)
-    staged = _observe(model, split.stages, sample, split.at)
-    _refuse_shared(model, split, whole)
-    differing = _difference(whole, staged)
-    if differing and not _difference(whole, _observe(model, [model], sample)):  # else the model differs from itself
+            raise_untrainable_stages(own_stages)
+    whole = _record_passes(model, [model], sample)
+    staged = _record_passes(model, split.stages, sample, split.first_modules)
+    _reject_shared_buffers(model, split, whole)
+    differing = _describe_differences(whole, staged)
+    if differing and not _describe_differences(
+        whole, _record_passes(model, [model], sample)
+    ):  # else the model differs from itself
         raise BadInput(
-            f"{type(model).__name__} cut before {', '.join(split.at[1:])} would not train like the whole model. On a "
+            f"{type(model).__name__} cut before {', '.join(split.first_modules[1:])} would not train like the whole model. On a "
             f"sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
             "To cut inside a forward, torch.fx records its tensor operations and loses everything else: "
             "torch.no_grad(), autocast, a buffer or attribute that counts, an in-place change seen through another "
@@ -58,51 +60,53 @@ def rehearse(model: nn.Module, split: Stages, schedule: Schedule, sample: Any) -
 
 
 @dataclass(frozen=True)
-class _Observed:
+class _PassResults:
     """The results of some passes through a model."""
 
     outputs: list[Tensor]
-    gradients: dict[str, Tensor | None]  # some of them, see `_excerpt`
+    gradients: dict[str, Tensor | None]  # some of them, see `_sample_gradient`
     buffers: dict[str, Tensor]
     changed: list[str]  # names of the buffers that the passes changed
     random_states: tuple[Tensor, Any]
 
 
-def _observe(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str] = ("",)) -> _Observed:
+def _record_passes(
+    model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str] = ("",)
+) -> _PassResults:
     with undo_changes(model):
         for module in (model, *modules):
             module.train()
         before = {name: b.clone() for name, b in model.named_buffers()}
         for p in model.parameters():
             p.grad = None
-        outputs = [x for _ in range(_PASSES) for x in _pass(model, modules, sample, names)]
+        outputs = [x for _ in range(_NUM_PASSES) for x in _run_pass(model, modules, sample, names)]
         buffers = {name: b.detach().clone() for name, b in model.named_buffers()}
-        changed = [name for name, b in buffers.items() if not _nearly_equal(b, before.get(name))]
-        gradients = {name: None if p.grad is None else _excerpt(p.grad) for name, p in model.named_parameters()}
-        return _Observed(outputs, gradients, buffers, changed, (torch.get_rng_state(), random.getstate()))
+        changed = [name for name, b in buffers.items() if not _is_close(b, before.get(name))]
+        gradients = {name: None if p.grad is None else _sample_gradient(p.grad) for name, p in model.named_parameters()}
+        return _PassResults(outputs, gradients, buffers, changed, (torch.get_rng_state(), random.getstate()))
 
 
-def _pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
+def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
     """Run forward and backward through ``modules`` and return the last outputs. Gradients accumulate."""
     records: list[tuple[str, list[Tensor], list[Tensor]]] = []
     inputs = tree_map_only(Tensor, Tensor.clone, sample)
     leaves: list[Tensor] = []
     for index, (module, name) in enumerate(zip(modules, names, strict=True)):
         label = type(model).__name__ + (f", stage {index} from {name}," if len(modules) > 1 else "")
-        with _named_in_errors(label):
+        with _label_errors(label):
             outputs = module(inputs)
         if index < len(modules) - 1:
-            tensors_of(outputs, index, module)
-        records.append((label, leaves, tensors_in(outputs)))
+            validate_stage_outputs(outputs, index, module)
+        records.append((label, leaves, collect_tensors(outputs)))
         copied = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
         inputs = tree_map_only(Tensor, Tensor.clone, copied)
-        leaves = tensors_in(copied)
+        leaves = collect_tensors(copied)
     results = records[-1][2]
     generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalised outputs has no gradient
     gradients = [torch.randn(x.shape, generator=generator).to(x) for x in results if x.requires_grad]
     for label, leaves, outputs in reversed(records):
         roots = [x for x in outputs if x.requires_grad]
-        with _named_in_errors(label):
+        with _label_errors(label):
             if roots:
                 torch.autograd.backward(roots, gradients)
         gradients = [torch.zeros_like(x) if x.grad is None else x.grad for x in leaves if x.requires_grad]
@@ -110,35 +114,35 @@ def _pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Se
 
 
 @contextlib.contextmanager
-def _named_in_errors(label: str) -> Iterator[None]:
+def _label_errors(label: str) -> Iterator[None]:
     try:
         yield
     except Exception as e:
         raise BadInput(f"{label} on a sample failed: {type(e).__name__}: {e}") from e
 
 
-def _excerpt(gradient: Tensor) -> Tensor:
+def _sample_gradient(gradient: Tensor) -> Tensor:
     """Return the gradient's norm and a few thousand of its elements; a full copy would double the memory."""
     flat = gradient.flatten()
-    return torch.cat([flat.norm()[None].to(flat), flat[:: -(-max(flat.numel(), 1) // _NUMBERS)]])
+    return torch.cat([flat.norm()[None].to(flat), flat[:: -(-max(flat.numel(), 1) // _MAX_COMPARED_ELEMENTS)]])
 
 
-def _difference(whole: _Observed, staged: _Observed) -> list[str]:
+def _describe_differences(whole: _PassResults, staged: _PassResults) -> list[str]:
     """Describe each difference between the results of the whole model and of its stages."""
     differences = []
-    if len(whole.outputs) != len(staged.outputs) or not all(map(_nearly_equal, whole.outputs, staged.outputs)):
+    if len(whole.outputs) != len(staged.outputs) or not all(map(_is_close, whole.outputs, staged.outputs)):
         differences.append("its outputs differ")
     for name, gradient in whole.gradients.items():
         # A missing gradient equals zero here, because the runtime sends zeros in its place.
         a, b = (g if g is not None and g.count_nonzero() else None for g in (gradient, staged.gradients[name]))
         if (a is None) != (b is None):
             differences.append(f"{name} would {'not ' if b is None else ''}be trained")
-        elif not _nearly_equal(a, b):
+        elif not _is_close(a, b):
             differences.append(f"the gradient of {name} differs")
     differences += [
         f"buffer {name} differs afterwards"
         for name, b in whole.buffers.items()
-        if not _nearly_equal(b, staged.buffers.get(name))
+        if not _is_close(b, staged.buffers.get(name))
     ]
     if (
         not torch.equal(whole.random_states[0], staged.random_states[0])
@@ -148,20 +152,20 @@ def _difference(whole: _Observed, staged: _Observed) -> list[str]:
     return differences
 
 
-def _refuse_shared(model: nn.Module, split: Stages, results: _Observed) -> None:
+def _reject_shared_buffers(model: nn.Module, split: PipelineStages, results: _PassResults) -> None:
     """Raise `BadInput` if several stages use a buffer that the forward changes: each would have its own copy."""
     for name in results.changed:
         buffer = model.get_buffer(name)
         users = [k for k, stage in enumerate(split.stages) if any(b is buffer for b in stage.buffers())]
         if len(users) > 1:
             raise BadInput(
-                f"{type(model).__name__} cannot be cut before {', '.join(split.at[1:])}: the forward changes buffer "
+                f"{type(model).__name__} cannot be cut before {', '.join(split.first_modules[1:])}: the forward changes buffer "
                 f"{name}, which stages {' and '.join(map(str, users))} use on different workers. Keep all modules "
                 "that use it in one stage."
             )
 
 
-def _nearly_equal(a: Tensor | None, b: Tensor | None) -> bool:
+def _is_close(a: Tensor | None, b: Tensor | None) -> bool:
     """Return whether two tensors are equal up to rounding; `traceable_transformers` use other kernels with masks."""
     if a is None or b is None:
         return a is b

@@ -14,15 +14,15 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
-from manyhands.parallelism.pipeline.stage_p2p import DTYPES, device_of_stages, tensors_of
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.stage_p2p import DTYPES, get_stages_device, validate_stage_outputs
 
 #: Greatest number of dims of a tensor. A description begins with the dtype and the number of dims.
-_DIMS = 14
+_MAX_DIMS = 14
 _TAG = 7101
 
 
-class Answering(nn.Module):
+class PipelineEvalModule(nn.Module):
     """Replaces a pipelined ``model`` in evaluation; all ranks call it with the same inputs.
 
     ``run_stages`` computes the outputs with this rank's ``stages``, which hold the model's modules.
@@ -31,52 +31,56 @@ class Answering(nn.Module):
     def __init__(self, model: nn.Module, stages: Iterable[nn.Module], run_stages: Callable[[Any], Any]) -> None:
         super().__init__()
         self.model = model
-        self._parts, self._answer = list(stages), run_stages
+        self._stages, self._run_stages = list(stages), run_stages
 
-    def train(self, mode: bool = True) -> Answering:
+    def train(self, mode: bool = True) -> PipelineEvalModule:
         """Set the training mode of the model and of this rank's stages."""
         super().train(mode)
-        for stage in self._parts:
+        for stage in self._stages:
             stage.train(mode)
         return self
 
     def forward(self, inputs: Any) -> Any:
-        return self._answer(inputs)
+        return self._run_stages(inputs)
 
 
-def pass_through(stages: Mapping[int, nn.Module], schedule: Schedule, group: Communicator, value: Any) -> Any:
+def forward_through_stages(
+    stages: Mapping[int, nn.Module], schedule: PipelineSchedule, group: Communicator, value: Any
+) -> Any:
     """Return the output of the last stage for the inputs ``value``, on every rank. Collective."""
     last = schedule.stages - 1
-    device = device_of_stages(stages)
+    device = get_stages_device(stages)
     previous_rank, next_rank, root = (schedule.stage_rank(s) for s in (group.rank - 1, group.rank + 1, last))
-    for s in schedule.stages_of(group.rank):
+    for s in schedule.get_rank_stages(group.rank):
         if s > 0 and group.size > 1:
-            value = _receive(lambda x: group.recv(x, previous_rank, _TAG), device)
+            value = _receive_outputs(lambda x: group.recv(x, previous_rank, _TAG), device)
         value = stages[s](value)
         if s < last and group.size > 1:
-            _send(value, s, stages[s], lambda x: group.send(x, next_rank, _TAG).wait())
+            _send_outputs(value, s, stages[s], lambda x: group.send(x, next_rank, _TAG).wait())
     if group.rank == root:
-        return _send(value, last, stages[last], lambda x: group.broadcast(x, root).wait())
-    return _receive(lambda x: group.broadcast(x, root).wait(), device)
+        return _send_outputs(value, last, stages[last], lambda x: group.broadcast(x, root).wait())
+    return _receive_outputs(lambda x: group.broadcast(x, root).wait(), device)
 
 
-def _send(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], object]) -> Any:
+def _send_outputs(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], object]) -> Any:
     """Send the tensor count (−1 for a bare tensor), then each tensor's shape and bytes; return what was sent."""
-    tensors = [x.detach().contiguous() for x in tensors_of(outputs, stage, module)]
+    tensors = [x.detach().contiguous() for x in validate_stage_outputs(outputs, stage, module)]
     is_single_tensor = isinstance(outputs, Tensor)
     send(torch.tensor([-1 if is_single_tensor else len(tensors)]))
     for x in tensors:
-        if x.dim() > _DIMS:
-            raise BadInput(f"A stage returned {x.dtype} with {x.dim()} dims: stages can pass on at most {_DIMS} dims.")
-        send(torch.tensor([DTYPES.index(x.dtype), x.dim(), *x.shape] + [0] * (_DIMS - x.dim())))
+        if x.dim() > _MAX_DIMS:
+            raise BadInput(
+                f"A stage returned {x.dtype} with {x.dim()} dims: stages can pass on at most {_MAX_DIMS} dims."
+            )
+        send(torch.tensor([DTYPES.index(x.dtype), x.dim(), *x.shape] + [0] * (_MAX_DIMS - x.dim())))
         send(x.view(-1).view(torch.uint8))
     return tensors[0] if is_single_tensor else tuple(tensors)
 
 
-def _receive(fill: Callable[[Tensor], object], device: torch.device | None) -> Any:
-    """Receive what `_send` sent; ``fill`` receives the next message into a tensor."""
+def _receive_outputs(fill: Callable[[Tensor], object], device: torch.device | None) -> Any:
+    """Receive what `_send_outputs` sent; ``fill`` receives the next message into a tensor."""
     count = torch.zeros(1, dtype=torch.int64)
-    description = torch.zeros(_DIMS + 2, dtype=torch.int64)
+    description = torch.zeros(_MAX_DIMS + 2, dtype=torch.int64)
     fill(count)
     tensors = []
     for _ in range(abs(int(count))):

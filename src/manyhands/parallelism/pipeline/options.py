@@ -16,25 +16,25 @@ import inspect
 from dataclasses import dataclass, replace
 from typing import Any
 
-from manyhands._internal.factories import call
+from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import format_call, parse_call
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallelism.pipeline import schedules
 from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
-from manyhands.parallelism.pipeline.scheduling.custom_schedule import text_of
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
-from manyhands.parallelism.pipeline.scheduling.schedule import parse as parse_schedule
+from manyhands.parallelism.pipeline.scheduling.custom_schedule import read_schedule_text
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.scheduling.schedule import parse_schedule_text as parse_schedule
 
-DEFAULT = "one_f_one_b"
+DEFAULT_SCHEDULE = "one_f_one_b"
 #: Micro-batches for each stage, unless the plan gives their number; the bubble is then at most a fifth.
-MICRO_BATCHES = 4
+DEFAULT_MICRO_BATCHES_PER_RANK = 4
 
 
 @dataclass(frozen=True)
-class Pipelining:
+class PipelineOptions:
     """A schedule's name and options, and the modules with which stages after the first begin (None: undecided)."""
 
-    schedule: str = DEFAULT
+    schedule: str = DEFAULT_SCHEDULE
     options: tuple[tuple[str, Any], ...] = ()
     cut: tuple[str, ...] | None = None
 
@@ -49,15 +49,15 @@ class Pipelining:
             return None
         return parse_schedule(str(dict(self.options)["rows"]).replace("/", "\n")).micro_batches
 
-    def schedule_for(self, ranks: int, micro_batches: int) -> Schedule:
+    def build_schedule(self, ranks: int, micro_batches: int) -> PipelineSchedule:
         """Build and validate the schedule."""
         builder = schedules.load(self.schedule)
         known = [*list(inspect.signature(builder).parameters)[2:], "cut"]
         for name, _ in self.options:
             if name not in known:
                 raise UnknownName(f"option of pipeline schedule {self.schedule}", name, known)
-        schedule = call("pipeline schedule", self.schedule, builder, (ranks, micro_batches), dict(self.options))
-        if not isinstance(schedule, Schedule):
+        schedule = call_factory("pipeline schedule", self.schedule, builder, (ranks, micro_batches), dict(self.options))
+        if not isinstance(schedule, PipelineSchedule):
             raise BadInput(
                 f"pipeline={self.schedule} returned a {type(schedule).__name__}: it must be a function of ranks and "
                 "micro_batches that returns a manyhands.parallelism.pipeline.scheduling.schedule.Schedule."
@@ -69,18 +69,18 @@ class Pipelining:
             )
         return schedule.validate()
 
-    def at(self, names: list[str]) -> Pipelining:
+    def with_split_points(self, names: list[str]) -> PipelineOptions:
         """Return a copy in which new stages begin at the modules ``names``."""
         return replace(self, cut=tuple(names))
 
 
-def parse(text: str | None, strategy: PipeDream | None = None) -> Pipelining:
+def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) -> PipelineOptions:
     """Parse a plan's ``pipeline``; None selects the default. Raises `BadInput`.
 
     ``strategy``: the plan's strategy, if it has a schedule of its own.
     """
     if text is None:
-        text = DEFAULT if strategy is None else strategy.name
+        text = DEFAULT_SCHEDULE if strategy is None else strategy.name
     spec = parse_call(text, kind="pipeline")
     schedules.load(spec.name)
     if strategy is None and spec.name == PipeDream.name:
@@ -110,8 +110,8 @@ def parse(text: str | None, strategy: PipeDream | None = None) -> Pipelining:
             )
         options = {} if strategy.in_flight is None else {"in_flight": strategy.in_flight}
     if spec.name == "written":  # kept as text: the file may change, and is not on every host
-        text = text_of(options.pop("rows", None), options.pop("file", None))
+        text = read_schedule_text(options.pop("rows", None), options.pop("file", None))
         rows = [" ".join(row.split()) for row in text.replace("/", "\n").splitlines() if row.strip()]
         options = {"rows": " / ".join(rows), **options}
     names = None if cut is None else tuple(n for n in (name.strip() for name in cut.split(",")) if n)
-    return Pipelining(spec.name, tuple(options.items()), names)
+    return PipelineOptions(spec.name, tuple(options.items()), names)

@@ -22,12 +22,12 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import own_buffers, own_parameters
 from manyhands.engines.chain.pipeline_stage import NativeStage
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, Ready
-from manyhands.parallelism.pipeline.evaluation import Answering, pass_through
+from manyhands.interfaces import Batch, GradientReadyHook
+from manyhands.parallelism.pipeline.evaluation import PipelineEvalModule, forward_through_stages
 from manyhands.parallelism.pipeline.runtime import Pipeline
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.replica.data_replica import DataReplica
-from manyhands.replica.passes import LastPass
+from manyhands.replica.passes import LastPassHook
 
 
 def keep_stages(model: nn.Module, stages: dict[int, nn.Module], every: Sequence[nn.Module] = ()) -> None:
@@ -36,19 +36,19 @@ def keep_stages(model: nn.Module, stages: dict[int, nn.Module], every: Sequence[
     The stages hold the model's own modules. ``every``: all stages of the model. What none of them uses stays with the
     first, so that checkpoints contain it. Raises `BadInput` if nothing is left to train.
     """
-    used = _tensors_of(stages.values())
+    used = _collect_tensor_ids(stages.values())
     if 0 in stages and every:
-        used |= _tensors_of([model]) - _tensors_of(every)
+        used |= _collect_tensor_ids([model]) - _collect_tensor_ids(every)
     for module in model.modules():
         for tensors in (own_parameters(module), own_buffers(module)):
             for name, tensor in tensors.items():
                 if tensor is not None and id(tensor) not in used:
                     tensors[name] = None
     if not any(p.requires_grad for p in model.parameters()):
-        refuse_untrainable(stages)
+        raise_untrainable_stages(stages)
 
 
-def refuse_untrainable(stages: Iterable[int]) -> NoReturn:
+def raise_untrainable_stages(stages: Iterable[int]) -> NoReturn:
     """Raise `BadInput` for a worker whose ``stages`` have no trainable parameters."""
     raise BadInput(
         f"pipeline: stage {', '.join(map(str, stages))} has no trainable parameters, so its worker would have "
@@ -56,7 +56,7 @@ def refuse_untrainable(stages: Iterable[int]) -> NoReturn:
     )
 
 
-def _tensors_of(modules: Iterable[nn.Module]) -> set[int]:
+def _collect_tensor_ids(modules: Iterable[nn.Module]) -> set[int]:
     return {id(x) for module in modules for x in (*module.parameters(), *module.buffers())}
 
 
@@ -67,10 +67,15 @@ class PipelineReplica(DataReplica):
     pipeline: Pipeline
 
     def __init__(
-        self, *arguments: Any, stages: dict[int, nn.Module], schedule: Schedule, recompute: bool = False, **options: Any
+        self,
+        *arguments: Any,
+        stages: dict[int, nn.Module],
+        schedule: PipelineSchedule,
+        recompute: bool = False,
+        **options: Any,
     ) -> None:
         super().__init__(*arguments, divided=frozenset({"pipeline"}), **options)
-        self._group = self._comm.over(frozenset({"pipeline"}))
+        self._group = self._comm.get_axis_group(frozenset({"pipeline"}))
         last = schedule.stages - 1
         self.pipeline = Pipeline(
             stages,
@@ -82,30 +87,30 @@ class PipelineReplica(DataReplica):
             autocast=self._autocast,
         )
         self._source = schedule.stage_rank(last)
-        answer = functools.partial(pass_through, stages, schedule, self._group)
-        self.answering = Answering(self.model, stages.values(), answer)
+        answer = functools.partial(forward_through_stages, stages, schedule, self._group)
+        self.inference_model = PipelineEvalModule(self.model, stages.values(), answer)
         self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         while self._unprepared:  # before the first pass puts hooks on the parameters
             self._unprepared.pop().prepare()
         return super().gradients(batch, ready)
 
-    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        loss, count, divisor = self._through(batch)
+    def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
+        loss, count, divisor = self._run_pipeline(batch)
         if divisor != 1:
             for piece in self.pieces:
                 piece.grad.div_(divisor)
         return torch.tensor(loss), count
 
-    def _through(self, batch: Batch, others: Collection[int] = ()) -> tuple[float, float, float]:
+    def _run_pipeline(self, batch: Batch, others: Collection[int] = ()) -> tuple[float, float, float]:
         """Pass a batch through all stages; returns loss, count and divisor on every rank. Collective."""
         t0 = time.perf_counter()
-        with self._group.counting("cut"):
+        with self._group.count_as("cut"):
             outcome = self.pipeline.run(batch.inputs, batch.target, batch.count, others)
         numbers = [0.0] * 3 if outcome is None else [float(outcome.loss), outcome.count, outcome.divisor]
         shared_result = torch.tensor(numbers, dtype=torch.float64)
-        with self._group.counting("control"):
+        with self._group.count_as("control"):
             self._group.broadcast(shared_result, self._source).wait()
         # Only forwards and backwards of its own stages count as this rank's compute time.
         self.compute_s -= time.perf_counter() - t0 - self.pipeline.times.compute_s

@@ -26,21 +26,26 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import tensor_version, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
-from manyhands.interfaces import rows_of
-from manyhands.models.loss_counts import counter, weight_of
-from manyhands.parallelism.common.inspection import tensors_in
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule
-from manyhands.parallelism.pipeline.split_backward import Later, inputs_first
-from manyhands.parallelism.pipeline.stage_p2p import Form, Handover, device_of_stages, tensors_of
-from manyhands.parallelism.pipeline.state_guard import generator_state, set_generator_state
+from manyhands.interfaces import slice_samples
+from manyhands.models.loss_counts import compute_loss_weight, make_loss_weight_fn
+from manyhands.parallelism.common.inspection import collect_tensors
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
+from manyhands.parallelism.pipeline.split_backward import DeferredWeightGrads, backward_inputs_first
+from manyhands.parallelism.pipeline.stage_p2p import (
+    StageChannel,
+    StageOutputSpec,
+    get_stages_device,
+    validate_stage_outputs,
+)
+from manyhands.parallelism.pipeline.state_guard import get_generator_state, set_generator_state
 from manyhands.replica.backward import backward, backward_from
 
-_DOING = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
-_NOTHING = contextlib.nullcontext()
+_ACTION_NAMES = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
+_NULL_CONTEXT = contextlib.nullcontext()
 
 
 @dataclass(frozen=True)
-class Outcome:
+class PipelineBatchResult:
     """The result of a batch, which the last stage knows.
 
     - ``loss``: the batch's mean (or sum), 0-dim.
@@ -55,7 +60,7 @@ class Outcome:
 
 
 @dataclass
-class Times:
+class PipelineTimes:
     """Where the time of this rank's last batch went. The rest of ``batch_s`` is sending and receiving."""
 
     batch_s: float = 0.0
@@ -63,37 +68,37 @@ class Times:
     wait_s: float = 0.0  # for other stages
 
 
-class Apart(Protocol):
+class MicroBatchHooks(Protocol):
     """Hooks for treating each micro-batch as a batch with its own mean and update, as PipeDream does."""
 
-    def begin(self, order: Schedule) -> None:
+    def begin(self, order: PipelineSchedule) -> None:
         """Start a batch that follows the schedule ``order``."""
 
-    def around(self, action: Action) -> AbstractContextManager[None]:
+    def wrap_action(self, action: PipelineAction) -> AbstractContextManager[None]:
         """Return a context that is entered before an action of this rank and left after its results are sent."""
 
-    def objective(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
+    def scale_loss(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
         """Return the value to differentiate, given a micro-batch's mean loss and its weight (samples, or the loss's
         count).
         """
 
 
-def measured_bubble(times: Sequence[Times]) -> float:
-    """Return the fraction of all ranks' time not spent computing; compare it with `schedule.bubble`."""
+def compute_measured_bubble(times: Sequence[PipelineTimes]) -> float:
+    """Return the fraction of all ranks' time not spent computing; compare it with `schedule.compute_bubble_fraction`."""
     total_s = len(times) * max(t.batch_s for t in times)
     return 1 - sum(t.compute_s for t in times) / total_s if total_s else 0.0
 
 
 @dataclass
-class _Held:
+class _SavedForward:
     """What a stage keeps of a micro-batch between forward and backward."""
 
-    given: Any  # the module's argument, for repeating the forward
+    argument: Any  # the module's argument, for repeating the forward
     inputs: list[Tensor]  # its tensors, in the order of the form
-    form: Form | None  # of the inputs; None at the first stage
+    form: StageOutputSpec | None  # of the inputs; None at the first stage
     outputs: list[Tensor] = field(default_factory=list)  # those that get a gradient; empty before a repetition
     rng: Tensor | None = None
-    later: Later | None = None
+    deferred_grads: DeferredWeightGrads | None = None
 
 
 class Pipeline:
@@ -111,7 +116,7 @@ class Pipeline:
     def __init__(
         self,
         stages: Mapping[int, nn.Module],
-        schedule: Schedule,
+        schedule: PipelineSchedule,
         comm: Communicator,
         loss: Callable[[Any, Any], Any] | None = None,
         *,
@@ -119,16 +124,16 @@ class Pipeline:
         shares: int = 1,
         autocast: Callable[[], AbstractContextManager[Any]] = contextlib.nullcontext,
     ) -> None:
-        _check(stages, schedule, comm, loss)
+        _validate_arguments(stages, schedule, comm, loss)
         self.stages = dict(stages)
         self.schedule = schedule.validate()
         self.loss = loss
-        self._counter = None if loss is None else counter(loss, nn.Module())
+        self._counter = None if loss is None else make_loss_weight_fn(loss, nn.Module())
         #: Set if micro-batches are batches of their own. None: their gradients add up to that of the batch.
-        self.apart: Apart | None = None
-        self.times = Times()
+        self.hooks: MicroBatchHooks | None = None
+        self.times = PipelineTimes()
         #: Called after every action, with the times at which its computation began and ended.
-        self.observe: Callable[[Action, float, float], None] | None = None
+        self.on_action: Callable[[PipelineAction, float, float], None] | None = None
         #: The most (stage, micro-batch) pairs that were held at once so far.
         self.peak_in_flight = 0
         self._comm = comm
@@ -136,16 +141,16 @@ class Pipeline:
         self._shares = shares
         self._autocast = autocast
         #: Passes outputs and gradients between stages; may be replaced before the first batch.
-        self.handover = Handover(comm, schedule, keeps=schedule.splits_backward, device=device_of_stages(stages))
+        self.channel = StageChannel(comm, schedule, keeps=schedule.splits_backward, device=get_stages_device(stages))
         self._last = schedule.stages - 1
-        self._held: dict[tuple[int, int], _Held] = {}
-        self._orders: dict[frozenset[int], Schedule] = {}  # by the micro-batches that have no samples
-        self._backward_follows = _followed_at_once(schedule.rows[comm.rank])
+        self._held: dict[tuple[int, int], _SavedForward] = {}
+        self._orders: dict[frozenset[int], PipelineSchedule] = {}  # by the micro-batches that have no samples
+        self._backward_follows = _find_immediate_backwards(schedule.rows[comm.rank])
         #: Whether a stage overwrites its inputs, which are leaves or needed again; found out in its first forward.
-        self._overwrites: dict[int, bool] = {}
-        self._batch = _Batch(inputs=None, target=None, bounds=[], count=0)
+        self._overwrites_inputs: dict[int, bool] = {}
+        self._batch = _PipelineBatch(inputs=None, target=None, bounds=[], count=0)
 
-    def run(self, inputs: Any, target: Any, count: int, others: Collection[int] = ()) -> Outcome | None:
+    def run(self, inputs: Any, target: Any, count: int, others: Collection[int] = ()) -> PipelineBatchResult | None:
         """Run forward and backward over one batch; return the result on the last stage's rank, None elsewhere.
 
         - ``inputs``, ``target``: pytrees of tensors whose leading dim is the sample. Only the first stage reads the
@@ -158,40 +163,42 @@ class Pipeline:
         """
         t0 = time.perf_counter()
         waited = self._comm.counters.wait_s
-        self.times = Times()
-        self._batch = _Batch(inputs, target, bounds=_divide(count, self.schedule.micro_batches), count=count)
-        handlers = {"F": self._forward, "B": self._backward, "I": self._input_gradients, "W": self._weight_gradients}
-        order = self._order_for({count, *others})
-        self.handover.begin(order)
-        if self.apart is not None:
-            self.apart.begin(order)
-        action: Action | None = None
+        self.times = PipelineTimes()
+        self._batch = _PipelineBatch(
+            inputs, target, bounds=_split_batch(count, self.schedule.micro_batches), count=count
+        )
+        handlers = {"F": self._forward, "B": self._backward, "I": self._backward_inputs, "W": self._backward_weights}
+        order = self._drop_empty_micro_batches({count, *others})
+        self.channel.begin(order)
+        if self.hooks is not None:
+            self.hooks.begin(order)
+        action: PipelineAction | None = None
         try:
             for done, action in enumerate(order.rows[self._comm.rank], 1):
-                with _NOTHING if self.apart is None else self.apart.around(action):
+                with _NULL_CONTEXT if self.hooks is None else self.hooks.wrap_action(action):
                     handlers[action.kind](action.stage, action.micro_batch)
-                    self.handover.did(done)
+                    self.channel.post_progress(done)
             action = None
-            self.handover.finish(count)
+            self.channel.finish(count)
         except CommunicationError as e:  # names the stage and the micro-batch
-            e.args = (f"{e} (pipeline: {_where(action)})",)
+            e.args = (f"{e} (pipeline: {_describe_action(action)})",)
             raise
         except Exception as e:
-            e.add_note(f"pipeline: {_where(action)}")
+            e.add_note(f"pipeline: {_describe_action(action)}")
             raise
         assert not self._held, "a validated schedule holds nothing at its end"
         self.times.wait_s = self._comm.counters.wait_s - waited
         self.times.batch_s = time.perf_counter() - t0
-        return self._batch.outcome() if self._last in self.stages else None
+        return self._batch.to_result() if self._last in self.stages else None
 
-    def _order_for(self, counts: set[int]) -> Schedule:
+    def _drop_empty_micro_batches(self, counts: set[int]) -> PipelineSchedule:
         """Return the schedule without the micro-batches that are empty for each of these ``counts`` of samples."""
         m = self.schedule.micro_batches
         if max(counts) >= m:
             return self.schedule
         empty = frozenset(i for i in range(m) if all(i * n // m == (i + 1) * n // m for n in counts))
         if empty not in self._orders:
-            self._orders[empty] = self.schedule.of([i for i in range(m) if i not in empty])
+            self._orders[empty] = self.schedule.select_micro_batches([i for i in range(m) if i not in empty])
         return self._orders[empty]
 
     # -- actions -------------------------------------------------------------------------------------------------------
@@ -201,70 +208,72 @@ class Pipeline:
         if lo == hi:  # only another replica has samples
             return
         if stage == 0:
-            saved = _Held(rows_of(self._batch.inputs, lo, hi), [], None)
+            saved = _SavedForward(slice_samples(self._batch.inputs, lo, hi), [], None)
         else:
-            received, form = self.handover.receive(stage, i, hi - lo)
-            saved = _Held(received[0] if form.alone else tuple(received), received, form)
+            received, form = self.channel.receive(stage, i, hi - lo)
+            saved = _SavedForward(received[0] if form.is_single_tensor else tuple(received), received, form)
         self._held[stage, i] = saved
         self.peak_in_flight = max(self.peak_in_flight, len(self._held))
         recomputes = self._recompute and (stage, i) not in self._backward_follows
         t0 = time.perf_counter()
         if recomputes:
-            saved.rng = generator_state(saved.given)
-        with torch.no_grad() if recomputes else _NOTHING:
-            outputs, is_single_tensor = self._compute(stage, i, saved)
-        self._record_time(Action("F", stage, i), t0)
+            saved.rng = get_generator_state(saved.argument)
+        with torch.no_grad() if recomputes else _NULL_CONTEXT:
+            outputs, is_single_tensor = self._run_stage(stage, i, saved)
+        self._record_time(PipelineAction("F", stage, i), t0)
         if not recomputes:
             saved.outputs = [x for x in outputs if x.requires_grad]
         if stage != self._last:
             needs = [self._needs_gradient(stage, saved, x) if recomputes else x.requires_grad for x in outputs]
-            self.handover.send(stage, i, hi - lo, outputs, Form.of(outputs, needs, alone=is_single_tensor))
+            self.channel.send(
+                stage, i, hi - lo, outputs, StageOutputSpec.from_tensors(outputs, needs, alone=is_single_tensor)
+            )
 
-    def _record_time(self, action: Action, t0: float) -> None:
+    def _record_time(self, action: PipelineAction, t0: float) -> None:
         now = time.perf_counter()
         self.times.compute_s += now - t0
-        if self.observe is not None:
-            self.observe(action, t0, now)
+        if self.on_action is not None:
+            self.on_action(action, t0, now)
 
-    def _compute(self, stage: int, i: int, saved: _Held) -> tuple[list[Tensor], bool]:
+    def _run_stage(self, stage: int, i: int, saved: _SavedForward) -> tuple[list[Tensor], bool]:
         """Run a stage; return its outputs (for the last stage, the objective) and whether they are a single tensor."""
-        argument = saved.given
+        argument = saved.argument
         copies = []
-        if self._overwrites.get(stage, True):
+        if self._overwrites_inputs.get(stage, True):
             argument = tree_map_only(Tensor, Tensor.clone, argument)
-            copies = [(t, tensor_version(t)) for t in tensors_in(argument)]
+            copies = [(t, tensor_version(t)) for t in collect_tensors(argument)]
         with self._autocast():
             outputs = self.stages[stage](argument)
-            if stage not in self._overwrites:
-                self._overwrites[stage] = any(tensor_version(t) != version for t, version in copies)
+            if stage not in self._overwrites_inputs:
+                self._overwrites_inputs[stage] = any(tensor_version(t) != version for t, version in copies)
             if stage == self._last:
-                return [self._objective(i, outputs)], True
-        return tensors_of(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
+                return [self._compute_objective(i, outputs)], True
+        return validate_stage_outputs(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
 
-    def _needs_gradient(self, stage: int, saved: _Held, x: Tensor) -> bool:
+    def _needs_gradient(self, stage: int, saved: _SavedForward, x: Tensor) -> bool:
         """Return whether an output that was computed without a graph will need a gradient."""
         is_trainable = any(p.requires_grad for p in self.stages[stage].parameters())
         return (x.is_floating_point() or x.is_complex()) and (
             is_trainable or any(t.requires_grad for t in saved.inputs)
         )
 
-    def _objective(self, i: int, outputs: Any) -> Tensor:
+    def _compute_objective(self, i: int, outputs: Any) -> Tensor:
         """Return this micro-batch's share of the objective. Its first forward also accumulates loss and count."""
         batch = self._batch
         lo, hi = batch.bounds[i]
         assert self.loss is not None
-        result = self.loss(outputs, rows_of(batch.target, lo, hi))
+        result = self.loss(outputs, slice_samples(batch.target, lo, hi))
         first_pass = i not in batch.counted
         batch.counted.add(i)
         if isinstance(result, Tensor):
-            weight = weight_of(self._counter, None, rows_of(batch.target, lo, hi), hi - lo)
+            weight = compute_loss_weight(self._counter, None, slice_samples(batch.target, lo, hi), hi - lo)
             if weight == 0:  # the mean over nothing is NaN
                 result = result.nan_to_num(0.0)
-            objective = result * (weight / (weight_of(self._counter, None, batch.target, batch.count) or 1.0))
+            objective = result * (weight / (compute_loss_weight(self._counter, None, batch.target, batch.count) or 1.0))
             if first_pass:
                 batch.loss = batch.loss + objective.detach()
                 batch.weight = batch.weight + weight
-            return objective if self.apart is None else self.apart.objective(i, result, weight)
+            return objective if self.hooks is None else self.hooks.scale_loss(i, result, weight)
         total: Tensor = result[0]
         if result[1] is None:
             if getattr(self.loss, "reduction", "mean") != "sum":
@@ -276,18 +285,18 @@ class Pipeline:
             if first_pass:
                 batch.loss = batch.loss + objective.detach()
                 batch.weight = 1.0
-            return objective if self.apart is None else self.apart.objective(i, objective, 1.0)
+            return objective if self.hooks is None else self.hooks.scale_loss(i, objective, 1.0)
         counted = float(result[1])
         if first_pass:
-            batch.counts_itself = True
+            batch.loss_returns_count = True
             batch.loss = batch.loss + total.detach()
             batch.weight = batch.weight + counted
-        return total if self.apart is None else self.apart.objective(i, total / (counted or 1.0), counted)
+        return total if self.hooks is None else self.hooks.scale_loss(i, total / (counted or 1.0), counted)
 
     def _backward(self, stage: int, i: int) -> None:
         if (stage, i) not in self._held:
             return
-        saved, gradients = self._before_backward(stage, i)
+        saved, gradients = self._prepare_backward(stage, i)
         t0 = time.perf_counter()
         if saved.outputs:
             if stage == self._last:
@@ -295,55 +304,59 @@ class Pipeline:
             else:
                 backward_from(tuple(saved.outputs), tuple(gradients))
         saved.outputs = []  # releases the graph
-        self._record_time(Action("B", stage, i), t0)
+        self._record_time(PipelineAction("B", stage, i), t0)
         del self._held[stage, i]
-        self._after_backward(stage, i, saved, [x.grad for x in saved.inputs])
+        self._send_input_gradients(stage, i, saved, [x.grad for x in saved.inputs])
 
-    def _input_gradients(self, stage: int, i: int) -> None:
-        saved, gradients = self._before_backward(stage, i)
+    def _backward_inputs(self, stage: int, i: int) -> None:
+        saved, gradients = self._prepare_backward(stage, i)
         t0 = time.perf_counter()
         leaves = [x for x in saved.inputs if x.requires_grad]
-        input_grads, saved.later = inputs_first(saved.outputs, gradients or [None] * len(saved.outputs), leaves)
+        input_grads, saved.deferred_grads = backward_inputs_first(
+            saved.outputs, gradients or [None] * len(saved.outputs), leaves
+        )
         by_input = dict(zip(map(id, leaves), input_grads, strict=True))
         saved.outputs = []
-        saved.given = None
-        self._record_time(Action("I", stage, i), t0)
-        self._after_backward(stage, i, saved, [by_input.get(id(x)) for x in saved.inputs])
+        saved.argument = None
+        self._record_time(PipelineAction("I", stage, i), t0)
+        self._send_input_gradients(stage, i, saved, [by_input.get(id(x)) for x in saved.inputs])
         saved.inputs = []
 
-    def _weight_gradients(self, stage: int, i: int) -> None:
+    def _backward_weights(self, stage: int, i: int) -> None:
         t0 = time.perf_counter()
-        deferred = self._held.pop((stage, i)).later
+        deferred = self._held.pop((stage, i)).deferred_grads
         assert deferred is not None
         deferred.accumulate()
-        self._record_time(Action("W", stage, i), t0)
+        self._record_time(PipelineAction("W", stage, i), t0)
 
-    def _before_backward(self, stage: int, i: int) -> tuple[_Held, list[Tensor]]:
+    def _prepare_backward(self, stage: int, i: int) -> tuple[_SavedForward, list[Tensor]]:
         """Return the micro-batch's saved forward, recomputed if necessary, and the gradients of its outputs."""
         saved = self._held[stage, i]
         if saved.rng is not None:
             t0 = time.perf_counter()
-            outputs = self._repeat_forward(stage, i, saved)
+            outputs = self._recompute_forward(stage, i, saved)
             saved.outputs = [x for x in outputs if x.requires_grad]
-            self._record_time(Action("F", stage, i), t0)
+            self._record_time(PipelineAction("F", stage, i), t0)
         lo, hi = self._batch.bounds[i]
-        return saved, [] if stage == self._last else self.handover.receive_gradients(stage, i, hi - lo)
+        return saved, [] if stage == self._last else self.channel.receive_gradients(stage, i, hi - lo)
 
-    def _after_backward(self, stage: int, i: int, saved: _Held, gradients: Sequence[Tensor | None]) -> None:
+    def _send_input_gradients(
+        self, stage: int, i: int, saved: _SavedForward, gradients: Sequence[Tensor | None]
+    ) -> None:
         if saved.form is not None:
             lo, hi = self._batch.bounds[i]
-            self.handover.send_gradients(stage, i, hi - lo, gradients, saved.form)
+            self.channel.send_gradients(stage, i, hi - lo, gradients, saved.form)
 
-    def _repeat_forward(self, stage: int, i: int, saved: _Held) -> list[Tensor]:
+    def _recompute_forward(self, stage: int, i: int, saved: _SavedForward) -> list[Tensor]:
         """Repeat the forward to get its graph; random numbers and buffers are left as if it had not run."""
-        present_state = generator_state(saved.given)
+        present_state = get_generator_state(saved.argument)
         buffers = [(b, b.clone()) for b in self.stages[stage].buffers()]
         assert saved.rng is not None
-        set_generator_state(saved.rng, saved.given)
+        set_generator_state(saved.rng, saved.argument)
         try:
-            outputs, _ = self._compute(stage, i, saved)
+            outputs, _ = self._run_stage(stage, i, saved)
         finally:
-            set_generator_state(present_state, saved.given)
+            set_generator_state(present_state, saved.argument)
         for buffer, before in buffers:
             buffer.data.copy_(before)  # .data, so that a graph that holds the buffer sees no change
         saved.rng = None
@@ -351,7 +364,7 @@ class Pipeline:
 
 
 @dataclass
-class _Batch:
+class _PipelineBatch:
     """The batch that is being processed."""
 
     inputs: Any
@@ -360,25 +373,28 @@ class _Batch:
     count: int
     loss: Tensor = field(default_factory=lambda: torch.zeros(()))
     weight: float = 0.0
-    counts_itself: bool = False
+    loss_returns_count: bool = False
     counted: set[int] = field(default_factory=set)
 
-    def outcome(self) -> Outcome:
-        if self.counts_itself:
+    def to_result(self) -> PipelineBatchResult:
+        if self.loss_returns_count:
             divisor = self.weight or 1.0
-            return Outcome(self.loss / divisor, self.weight, divisor)
-        return Outcome(self.loss, float(self.weight), 1.0)
+            return PipelineBatchResult(self.loss / divisor, self.weight, divisor)
+        return PipelineBatchResult(self.loss, float(self.weight), 1.0)
 
 
-def _check(
-    stages: Mapping[int, nn.Module], schedule: Schedule, comm: Communicator, loss: Callable[[Any, Any], Any] | None
+def _validate_arguments(
+    stages: Mapping[int, nn.Module],
+    schedule: PipelineSchedule,
+    comm: Communicator,
+    loss: Callable[[Any, Any], Any] | None,
 ) -> None:
     if schedule.ranks != comm.size:
         raise BadInput(
             f"This pipeline schedule is for {schedule.ranks} ranks, and there are {comm.size}: it needs one row for "
             "each rank."
         )
-    expected = list(schedule.stages_of(comm.rank))
+    expected = list(schedule.get_rank_stages(comm.rank))
     if sorted(stages) != expected:
         raise BadInput(
             f"Rank {comm.rank} of the pipeline was given stages {sorted(stages)}: of {schedule.stages} stages on "
@@ -391,17 +407,17 @@ def _check(
         )
 
 
-def _where(action: Action | None) -> str:
+def _describe_action(action: PipelineAction | None) -> str:
     if action is None:
         return "at the end of a batch"
-    return f"in the {_DOING[action.kind]} of stage {action.stage}, micro-batch {action.micro_batch}"
+    return f"in the {_ACTION_NAMES[action.kind]} of stage {action.stage}, micro-batch {action.micro_batch}"
 
 
-def _divide(count: int, micro_batches: int) -> list[tuple[int, int]]:
+def _split_batch(count: int, micro_batches: int) -> list[tuple[int, int]]:
     """Split ``count`` samples into contiguous ranges that differ by at most one sample; some may be empty."""
     return [(k * count // micro_batches, (k + 1) * count // micro_batches) for k in range(micro_batches)]
 
 
-def _followed_at_once(row: Sequence[Action]) -> set[tuple[int, int]]:
+def _find_immediate_backwards(row: Sequence[PipelineAction]) -> set[tuple[int, int]]:
     """Return the (stage, micro-batch) pairs whose backward comes right after the forward."""
     return {a[1:] for a, b in itertools.pairwise(row) if a.kind == "F" and b.kind in "BI" and a[1:] == b[1:]}

@@ -22,10 +22,10 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, Node, get_gradient_edge
 
 
-class Later:
+class DeferredWeightGrads:
     """Weight gradients still to be computed; holds what they need until `accumulate`, which may be called once."""
 
-    def __init__(self, forks: Sequence[_Fork]) -> None:
+    def __init__(self, forks: Sequence[_WeightFork]) -> None:
         self._forks = list(forks)
 
     def accumulate(self) -> None:
@@ -39,7 +39,7 @@ class Later:
                 )
 
 
-class _Fork:
+class _WeightFork:
     """An autograd node on the path to the inputs that also leads to weights, and the gradients that flow into it."""
 
     def __init__(self, node: Node, weights: dict[int, Tensor]) -> None:
@@ -47,20 +47,20 @@ class _Fork:
         self.weights = weights
         self.gradients: list[Tensor | None] = []
 
-    def keep(self, gradients: tuple[Tensor | None, ...]) -> None:
+    def save_gradients(self, gradients: tuple[Tensor | None, ...]) -> None:
         """Save the incoming gradients; this is a pre-hook of the backward pass for the inputs."""
         self.gradients = list(gradients)
 
 
-def inputs_first(
+def backward_inputs_first(
     outputs: Sequence[Tensor], gradients: Sequence[Tensor | None], inputs: Sequence[Tensor]
-) -> tuple[list[Tensor | None], Later]:
+) -> tuple[list[Tensor | None], DeferredWeightGrads]:
     """Compute the gradients of ``inputs`` (leaves), and return them with the deferred work for all other leaves.
 
     ``gradients``: those of the outputs; None for a 0-dim loss. Without inputs, and where weights are tied, everything
     is computed now and added to ``.grad``.
     """
-    forks = _forks(outputs, gradients, inputs) if inputs else None
+    forks = _find_forks(outputs, gradients, inputs) if inputs else None
     if forks is None:
         earlier = [x.grad for x in inputs]
         for x in inputs:
@@ -69,27 +69,27 @@ def inputs_first(
         gradients = [x.grad for x in inputs]
         for x, before in zip(inputs, earlier, strict=True):
             x.grad = before
-        return gradients, Later([])
-    hooks = [fork.node.register_prehook(fork.keep) for fork in forks if not fork.gradients]
+        return gradients, DeferredWeightGrads([])
+    hooks = [fork.node.register_prehook(fork.save_gradients) for fork in forks if not fork.gradients]
     try:
         result = torch.autograd.grad(list(outputs), list(inputs), list(gradients), retain_graph=True, allow_unused=True)
     finally:
         for hook in hooks:
             hook.remove()
-    return list(result), Later(forks)
+    return list(result), DeferredWeightGrads(forks)
 
 
-def _forks(
+def _find_forks(
     outputs: Sequence[Tensor], gradients: Sequence[Tensor | None], inputs: Sequence[Tensor]
-) -> list[_Fork] | None:
+) -> list[_WeightFork] | None:
     """Return all forks below ``outputs``; None if two of them lead to one weight."""
     input_nodes = [get_gradient_edge(x).node for x in inputs]  # kept alive, because nodes are identified by id
     targets = {id(node) for node in input_nodes}
     roots = [o.grad_fn for o in outputs if o.grad_fn is not None]
-    order = _children_first(roots)
+    order = _sort_children_first(roots)
     on_path: dict[int, bool] = {}
     weights: dict[int, dict[int, Tensor]] = {}  # by node that lies off the path: the leaves it leads to
-    forks: list[_Fork] = []
+    forks: list[_WeightFork] = []
     for node in order:
         children = [child for child, _ in node.next_functions if child is not None]
         on_path[id(node)] = id(node) in targets or any(on_path[id(c)] for c in children)
@@ -99,21 +99,21 @@ def _forks(
                 leaves_below |= weights[id(child)]
         if on_path[id(node)]:
             if leaves_below:
-                forks.append(_Fork(node, leaves_below))
+                forks.append(_WeightFork(node, leaves_below))
         else:
             leaf: Any = getattr(node, "variable", None)
             weights[id(node)] = leaves_below if leaf is None else {id(leaf): leaf}
     for output, gradient in zip(outputs, gradients, strict=True):
         root = output.grad_fn
         if root is not None and not on_path[id(root)]:  # this output does not depend on the inputs
-            fork = _Fork(root, weights[id(root)])
+            fork = _WeightFork(root, weights[id(root)])
             fork.gradients = [None] * output.output_nr + [torch.ones_like(output) if gradient is None else gradient]
             forks.append(fork)
     count = sum(len(f.weights) for f in forks)
     return forks if count == len({w for f in forks for w in f.weights}) else None
 
 
-def _children_first(roots: Sequence[Node]) -> list[Node]:
+def _sort_children_first(roots: Sequence[Node]) -> list[Node]:
     """Return the graph's nodes in topological order, each after all nodes that it leads to."""
     order: list[Node] = []
     seen: set[int] = set()

@@ -29,22 +29,26 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Board, Communicator, Work
 from manyhands.errors import BadInput
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule, in_flight_of_stage
+from manyhands.parallelism.pipeline.scheduling.schedule import (
+    PipelineAction,
+    PipelineSchedule,
+    count_stage_peak_in_flight,
+)
 
 #: The dtypes that outputs may have; messages contain the index.
 DTYPES = (
     *(torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64, torch.complex128),
     *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
 )
-_LINE_B = 64  # tensors in a slot begin on cache lines of their own
+_CACHE_LINE_B = 64  # tensors in a slot begin on cache lines of their own
 
 
-def device_of_stages(stages: Mapping[int, nn.Module]) -> torch.device | None:
+def get_stages_device(stages: Mapping[int, nn.Module]) -> torch.device | None:
     """Return the device on which a rank's stages need what they receive; None if they have no parameters."""
     return next((p.device for stage in stages.values() for p in stage.parameters()), None)
 
 
-def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
+def validate_stage_outputs(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
     """Return a stage's outputs as a list of tensors; raise `BadInput` if they cannot be sent to the next stage."""
     tensors = [outputs] if isinstance(outputs, Tensor) else outputs
     if not isinstance(tensors, tuple | list) or not all(isinstance(x, Tensor) for x in tensors):
@@ -62,7 +66,7 @@ def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
 
 
 @dataclass(frozen=True)
-class Described:
+class StageTensorSpec:
     """The dtype and shape of one tensor that a stage sends, and whether it needs a gradient."""
 
     dtype: torch.dtype
@@ -72,20 +76,22 @@ class Described:
     @property
     def size_B(self) -> int:
         """Its bytes, rounded up to a cache line."""
-        return -(-math.prod(self.shape) * self.dtype.itemsize // _LINE_B) * _LINE_B
+        return -(-math.prod(self.shape) * self.dtype.itemsize // _CACHE_LINE_B) * _CACHE_LINE_B
 
 
 @dataclass(frozen=True)
-class Form:
+class StageOutputSpec:
     """Describes the outputs of a stage for one micro-batch: a single tensor or a tuple of tensors."""
 
-    alone: bool
-    tensors: tuple[Described, ...]
+    is_single_tensor: bool
+    tensors: tuple[StageTensorSpec, ...]
 
     @classmethod
-    def of(cls, tensors: Sequence[Tensor], needs: Sequence[bool], *, alone: bool) -> Form:
+    def from_tensors(cls, tensors: Sequence[Tensor], needs: Sequence[bool], *, alone: bool) -> StageOutputSpec:
         """Describe a stage's output ``tensors``; ``needs`` marks those that need a gradient."""
-        return cls(alone, tuple(Described(t.dtype, tuple(t.shape), n) for t, n in zip(tensors, needs, strict=True)))
+        return cls(
+            alone, tuple(StageTensorSpec(t.dtype, tuple(t.shape), n) for t, n in zip(tensors, needs, strict=True))
+        )
 
     @property
     def size_B(self) -> int:
@@ -93,25 +99,25 @@ class Form:
         return sum(t.size_B for t in self.tensors)
 
     @property
-    def returns(self) -> bool:
+    def has_gradient(self) -> bool:
         """Whether any of the tensors needs a gradient."""
         return any(t.needs_gradient for t in self.tensors)
 
-    def numbers(self) -> list[int]:
+    def encode(self) -> list[int]:
         """Encode the description as integers, for a message."""
-        numbers = [int(self.alone)]
+        numbers = [int(self.is_single_tensor)]
         for t in self.tensors:
             numbers += [DTYPES.index(t.dtype), int(t.needs_gradient), len(t.shape), *t.shape]
         return numbers
 
     @classmethod
-    def read(cls, numbers: Sequence[int]) -> Form:
+    def decode(cls, numbers: Sequence[int]) -> StageOutputSpec:
         """Decode the result of `numbers`."""
         tensors = []
         at = 1
         while at < len(numbers):
             dtype, needs, dims = numbers[at : at + 3]
-            tensors.append(Described(DTYPES[dtype], tuple(numbers[at + 3 : at + 3 + dims]), bool(needs)))
+            tensors.append(StageTensorSpec(DTYPES[dtype], tuple(numbers[at + 3 : at + 3 + dims]), bool(needs)))
             at += 3 + dims
         return cls(bool(numbers[0]), tuple(tensors))
 
@@ -120,10 +126,10 @@ class Form:
             f"{str(t.dtype).removeprefix('torch.')}{list(t.shape)}{'' if t.needs_gradient else ' without a gradient'}"
             for t in self.tensors
         ]
-        return texts[0] if self.alone else f"({', '.join(texts)})"
+        return texts[0] if self.is_single_tensor else f"({', '.join(texts)})"
 
 
-class _Slots:
+class _BoundarySlots:
     """The shared memory of one stage boundary, divided into slots."""
 
     def __init__(self, memory: Tensor, count: int) -> None:
@@ -131,7 +137,7 @@ class _Slots:
         self._memory = memory
         self._views: dict[tuple[int, int], list[Tensor]] = {}
 
-    def views(self, slot: int, samples: int, form: Form) -> list[Tensor]:
+    def get_views(self, slot: int, samples: int, form: StageOutputSpec) -> list[Tensor]:
         """Return the tensors of ``form`` in a slot.
 
         They are made from ``.data``, because ranks that are threads must not share version counters.
@@ -148,10 +154,10 @@ class _Slots:
         return views
 
 
-class _Order:
+class _SlotPlan:
     """Each action's position in its rank's list, and each micro-batch's slot, derived from a schedule."""
 
-    def __init__(self, schedule: Schedule) -> None:
+    def __init__(self, schedule: PipelineSchedule) -> None:
         self.schedule = schedule  # kept alive, because orders are looked up by its id
         self.lengths = [len(row) for row in schedule.rows]
         #: For each action, how many its rank has done when it is over.
@@ -165,44 +171,44 @@ class _Order:
             elif kind != "W":
                 free[stage].append(self.slots[stage, i])
 
-    def backward(self, stage: int, i: int) -> int:
+    def get_backward_position(self, stage: int, i: int) -> int:
         """Return the position of the action that computes the gradient of the inputs of ``stage``."""
-        action = self.position.get(Action("B", stage, i))
-        return self.position[Action("I", stage, i)] if action is None else action
+        action = self.position.get(PipelineAction("B", stage, i))
+        return self.position[PipelineAction("I", stage, i)] if action is None else action
 
 
-class Handover:
+class StageChannel:
     """Sends and receives one rank's activations and gradients; boundary s lies between stages s and s + 1.
 
     ``keeps``: inputs are still needed when their slot is free again (split backward), so they are copied.
     """
 
     def __init__(
-        self, comm: Communicator, schedule: Schedule, *, keeps: bool, device: torch.device | None = None
+        self, comm: Communicator, schedule: PipelineSchedule, *, keeps: bool, device: torch.device | None = None
     ) -> None:
         self._device = device  # of this rank's stages
         self._comm = comm
         self._schedule = schedule
-        self._keeps = keeps
-        self._forms: dict[tuple[int, int], Form] = {}  # by boundary and number of samples
-        self._slots: dict[int, _Slots] = {}
+        self._copies_inputs = keeps
+        self._specs: dict[tuple[int, int], StageOutputSpec] = {}  # by boundary and number of samples
+        self._slots: dict[int, _BoundarySlots] = {}
         self._board: Board | None = None  # how many actions each rank has done since there are slots
         self._done = [0] * comm.size  # the same, before this batch
-        self._orders: dict[int, _Order] = {}  # by the schedule's identity
-        self._order = _Order(schedule)
+        self._orders: dict[int, _SlotPlan] = {}  # by the schedule's identity
+        self._order = _SlotPlan(schedule)
         self._local: dict[tuple[int, int], list[Tensor]] = {}  # tensors between two stages of this rank
         self._works: list[tuple[Work, Tensor]] = []
         self._prepared = False
 
     # -- a batch -------------------------------------------------------------------------------------------------------
 
-    def begin(self, schedule: Schedule) -> None:
+    def begin(self, schedule: PipelineSchedule) -> None:
         """Begin a batch in this order: the schedule, without micro-batches that have no samples."""
         if id(schedule) not in self._orders:
-            self._orders[id(schedule)] = _Order(schedule)
+            self._orders[id(schedule)] = _SlotPlan(schedule)
         self._order = self._orders[id(schedule)]
 
-    def did(self, actions: int) -> None:
+    def post_progress(self, actions: int) -> None:
         """Post to the other ranks how many actions of this batch are done here, with their outputs sent."""
         if self._board is not None:
             self._board.post(self._done[self._comm.rank] + actions)
@@ -217,17 +223,17 @@ class Handover:
         elif samples and not self._prepared:
             self._prepared = True
             if self._comm.shares_memory and self._comm.size > 1:
-                with self._comm.counting("control"):
+                with self._comm.count_as("control"):
                     self._make_slots()
 
     # -- forward -------------------------------------------------------------------------------------------------------
 
-    def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
+    def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: StageOutputSpec) -> None:
         """Send the outputs of ``stage`` for micro-batch ``i`` to the next stage."""
         peer = self._schedule.stage_rank(stage + 1)
-        tag = self._tag(stage, i)
-        is_new = (stage, samples) not in self._forms
-        expected = self._forms.setdefault((stage, samples), form)
+        tag = self._get_data_tag(stage, i)
+        is_new = (stage, samples) not in self._specs
+        expected = self._specs.setdefault((stage, samples), form)
         if expected != form:
             raise BadInput(
                 f"Stage {stage} returned {form} for {samples} samples, but {expected} before: a stage's outputs must "
@@ -238,47 +244,51 @@ class Handover:
             self._local[tag, 0] = [t.detach() for t in tensors]
             return
         if is_new:
-            numbers = torch.tensor(form.numbers())
-            with self._comm.counting("control"):
-                self._post(torch.tensor([numbers.numel()]), peer, self._tag_of_form(stage, samples))
-                self._post(numbers, peer, self._tag_of_form(stage, samples))
-        slots = self._slots_for(stage, form)
+            numbers = torch.tensor(form.encode())
+            with self._comm.count_as("control"):
+                self._start_send(torch.tensor([numbers.numel()]), peer, self._get_spec_tag(stage, samples))
+                self._start_send(numbers, peer, self._get_spec_tag(stage, samples))
+        slots = self._find_slots(stage, form)
         if slots is None:
             for t in tensors:
-                self._post(t.detach().contiguous(), peer, tag)
+                self._start_send(t.detach().contiguous(), peer, tag)
         else:
-            self._put(slots.views(self._order.slots[stage, i], samples, form), tensors)
+            self._write_to_slot(slots.get_views(self._order.slots[stage, i], samples, form), tensors)
 
-    def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
+    def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], StageOutputSpec]:
         """Receive the inputs of ``stage`` for micro-batch ``i``, as leaves that may require a gradient."""
         boundary = stage - 1
         peer = self._schedule.stage_rank(boundary)
-        tag = self._tag(boundary, i)
-        if (boundary, samples) not in self._forms:
-            form_tag = self._tag_of_form(boundary, samples)
-            length = self._take(torch.empty(1, dtype=torch.int64), peer, form_tag)
-            numbers = self._take(torch.empty(int(length), dtype=torch.int64), peer, form_tag)
-            self._forms[boundary, samples] = Form.read(numbers.tolist())
-        form = self._forms[boundary, samples]
+        tag = self._get_data_tag(boundary, i)
+        if (boundary, samples) not in self._specs:
+            form_tag = self._get_spec_tag(boundary, samples)
+            length = self._recv(torch.empty(1, dtype=torch.int64), peer, form_tag)
+            numbers = self._recv(torch.empty(int(length), dtype=torch.int64), peer, form_tag)
+            self._specs[boundary, samples] = StageOutputSpec.decode(numbers.tolist())
+        form = self._specs[boundary, samples]
         if peer == self._comm.rank:
-            return _leaves(self._local.pop((tag, 0)), form), form
-        slots = self._slots_for(boundary, form)
+            return _mark_requires_grad(self._local.pop((tag, 0)), form), form
+        slots = self._find_slots(boundary, form)
         if slots is None:
             buffers = [torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in form.tensors]
-            return _leaves([self._take(x, peer, tag) for x in buffers], form), form
-        self._wait(peer, self._order.position[Action("F", boundary, i)], f"receiving the outputs of stage {boundary}")
-        views = slots.views(self._order.slots[boundary, i], samples, form)
-        return _leaves([v.clone() if self._keeps else v.data for v in views], form), form
+            return _mark_requires_grad([self._recv(x, peer, tag) for x in buffers], form), form
+        self._wait(
+            peer, self._order.position[PipelineAction("F", boundary, i)], f"receiving the outputs of stage {boundary}"
+        )
+        views = slots.get_views(self._order.slots[boundary, i], samples, form)
+        return _mark_requires_grad([v.clone() if self._copies_inputs else v.data for v in views], form), form
 
     # -- backward ------------------------------------------------------------------------------------------------------
 
-    def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Tensor | None], form: Form) -> None:
+    def send_gradients(
+        self, stage: int, i: int, samples: int, gradients: Sequence[Tensor | None], form: StageOutputSpec
+    ) -> None:
         """Send back the gradients of the inputs of ``stage``, where they are needed; None is zero."""
-        if not form.returns:
+        if not form.has_gradient:
             return
         boundary = stage - 1
         peer = self._schedule.stage_rank(boundary)
-        tag = self._tag(boundary, i)
+        tag = self._get_data_tag(boundary, i)
         needed = [
             torch.zeros(t.shape, dtype=t.dtype, device=self._device) if g is None else g
             for g, t in zip(gradients, form.tensors, strict=True)
@@ -287,71 +297,73 @@ class Handover:
         if peer == self._comm.rank:
             self._local[tag, 1] = needed
             return
-        slots = self._slots_for(boundary, form)
+        slots = self._find_slots(boundary, form)
         if slots is None:
             for g in needed:
-                self._post(g.contiguous(), peer, tag + 1)
+                self._start_send(g.contiguous(), peer, tag + 1)
         else:
-            self._put(_needed(slots.views(self._order.slots[boundary, i], samples, form), form), needed)
+            self._write_to_slot(
+                _select_needing_gradient(slots.get_views(self._order.slots[boundary, i], samples, form), form), needed
+            )
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
         """Receive the gradients of the outputs of ``stage`` that need one; valid until the current action ends."""
-        form = self._forms[stage, samples]
+        form = self._specs[stage, samples]
         peer = self._schedule.stage_rank(stage + 1)
-        tag = self._tag(stage, i)
-        if not form.returns:
+        tag = self._get_data_tag(stage, i)
+        if not form.has_gradient:
             return []
         if peer == self._comm.rank:
             return self._local.pop((tag, 1))
-        slots = self._slots_for(stage, form)
+        slots = self._find_slots(stage, form)
         if slots is None:
             needed = [t for t in form.tensors if t.needs_gradient]
-            return [self._take(torch.empty(t.shape, dtype=t.dtype, device=self._device), peer, tag + 1) for t in needed]
-        self._wait(peer, self._order.backward(stage + 1, i), f"receiving gradients from stage {stage + 1}")
-        views = _needed(slots.views(self._order.slots[stage, i], samples, form), form)
-        return [v.clone() for v in views] if self._keeps else views
+            return [self._recv(torch.empty(t.shape, dtype=t.dtype, device=self._device), peer, tag + 1) for t in needed]
+        self._wait(peer, self._order.get_backward_position(stage + 1, i), f"receiving gradients from stage {stage + 1}")
+        views = _select_needing_gradient(slots.get_views(self._order.slots[stage, i], samples, form), form)
+        return [v.clone() for v in views] if self._copies_inputs else views
 
     # -- memory and messages -------------------------------------------------------------------------------------------
 
     def _make_slots(self) -> None:
         """Allocate slots for every boundary, large enough for all transfers so far. Collective."""
         sizes = torch.zeros(self._schedule.stages - 1, dtype=torch.int64)
-        for (boundary, _), form in self._forms.items():
-            if self._schedule.stage_rank(boundary) == self._comm.rank and form.returns:
+        for (boundary, _), form in self._specs.items():
+            if self._schedule.stage_rank(boundary) == self._comm.rank and form.has_gradient:
                 sizes[boundary] = max(int(sizes[boundary]), form.size_B)
         self._comm.all_reduce(sizes).wait()
-        counts = [in_flight_of_stage(self._schedule, s) for s in range(len(sizes))]
+        counts = [count_stage_peak_in_flight(self._schedule, s) for s in range(len(sizes))]
         totals_B = [size_B * count for size_B, count in zip(sizes.tolist(), counts, strict=True)]
         memory = self._comm.allocate(sum(totals_B), torch.uint8, common=True).split_with_sizes(totals_B)
-        self._slots = {s: _Slots(part, counts[s]) for s, part in enumerate(memory) if len(part)}
+        self._slots = {s: _BoundarySlots(part, counts[s]) for s, part in enumerate(memory) if len(part)}
         self._board = self._comm.board()
 
-    def _slots_for(self, boundary: int, form: Form) -> _Slots | None:
+    def _find_slots(self, boundary: int, form: StageOutputSpec) -> _BoundarySlots | None:
         """Return the slots of a boundary if the outputs fit, else None. Sender and receiver reach the same decision."""
         slots = self._slots.get(boundary)
-        return slots if slots is not None and form.returns and form.size_B <= slots.size_B else None
+        return slots if slots is not None and form.has_gradient and form.size_B <= slots.size_B else None
 
-    def _put(self, places: Sequence[Tensor], tensors: Sequence[Tensor]) -> None:
+    def _write_to_slot(self, places: Sequence[Tensor], tensors: Sequence[Tensor]) -> None:
         with torch.no_grad():
             for place, t in zip(places, tensors, strict=True):
-                self._comm.access("push", t)
+                self._comm.record_access("push", t)
                 place.copy_(t)
 
     def _wait(self, peer: int, position: int, doing: str) -> None:
         assert self._board is not None
         self._board.wait(self._done[peer] + position, doing, rank=peer)
 
-    def _post(self, x: Tensor, peer: int, tag: int) -> None:
+    def _start_send(self, x: Tensor, peer: int, tag: int) -> None:
         self._works.append((self._comm.send(x, peer, tag), x))
 
-    def _take(self, like: Tensor, peer: int, tag: int) -> Tensor:
+    def _recv(self, like: Tensor, peer: int, tag: int) -> Tensor:
         return self._comm.recv(like, peer, tag).tensor
 
-    def _tag(self, boundary: int, i: int) -> int:
+    def _get_data_tag(self, boundary: int, i: int) -> int:
         """Return the tag of activations over a boundary; the next number is the tag of their gradients."""
         return 2 * (boundary * self._schedule.micro_batches + i)
 
-    def _tag_of_form(self, boundary: int, samples: int) -> int:
+    def _get_spec_tag(self, boundary: int, samples: int) -> int:
         """Return the tag of the message that describes a stage's outputs.
 
         It differs from the tags of micro-batches, which the next stage may receive in another order than they are sent.
@@ -359,9 +371,9 @@ class Handover:
         return 2 * self._schedule.stages * self._schedule.micro_batches + samples * self._schedule.stages + boundary
 
 
-def _needed(tensors: Sequence[Tensor], form: Form) -> list[Tensor]:
+def _select_needing_gradient(tensors: Sequence[Tensor], form: StageOutputSpec) -> list[Tensor]:
     return [x for x, t in zip(tensors, form.tensors, strict=True) if t.needs_gradient]
 
 
-def _leaves(tensors: list[Tensor], form: Form) -> list[Tensor]:
+def _mark_requires_grad(tensors: list[Tensor], form: StageOutputSpec) -> list[Tensor]:
     return [x.requires_grad_(t.needs_gradient) for x, t in zip(tensors, form.tensors, strict=True)]

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, own_buffers
-from manyhands.parallelism.common.inspection import tensors_in
+from manyhands.parallelism.common.inspection import collect_tensors
 
 
 @contextlib.contextmanager
@@ -25,7 +25,7 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
     attributes = [(m, dict(vars(m)), dict(own_buffers(m))) for m in model.modules()]
     random_state = random.getstate()
     try:
-        with torch.random.fork_rng(devices=cuda_devices([*model.parameters()])):
+        with torch.random.fork_rng(devices=find_cuda_devices([*model.parameters()])):
             yield
     finally:
         random.setstate(random_state)
@@ -42,20 +42,20 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
                 buffer.copy_(value)
 
 
-def cuda_devices(tree: Any) -> list[int]:
+def find_cuda_devices(tree: Any) -> list[int]:
     """Return the CUDA devices on which tensors of ``tree`` lie."""
-    return sorted({x.get_device() for x in tensors_in(tree) if x.device.type == "cuda"})
+    return sorted({x.get_device() for x in collect_tensors(tree) if x.device.type == "cuda"})
 
 
-def generator_state(inputs: Any) -> Tensor:
+def get_generator_state(inputs: Any) -> Tensor:
     """Return the state of the random generator of the device that holds the tensors in ``inputs``."""
-    devices = cuda_devices(inputs)
+    devices = find_cuda_devices(inputs)
     return torch.cuda.get_rng_state(devices[0]) if devices else torch.get_rng_state()
 
 
 def set_generator_state(state: Tensor, inputs: Any) -> None:
-    """Restore a `generator_state`."""
-    devices = cuda_devices(inputs)
+    """Restore a `get_generator_state`."""
+    devices = find_cuda_devices(inputs)
     if devices:
         torch.cuda.set_rng_state(state, devices[0])
     else:

@@ -15,7 +15,7 @@ S. Rajbhandari, J. Rasley, O. Ruwase & Y. He (2020), "ZeRO: Memory optimizations
 models", SC20, arXiv:1910.02054, §5 and §7.
 
 Payload per rank and step for n elements: 2(P−1)/P · n in stage 2, as in data parallelism, and 3(P−1)/P · n in stage 3;
-see `units.exchanged_B`. It is counted as ``cut``; the loss and its count are sent as ``control``.
+see `units.compute_step_traffic_B`. It is counted as ``cut``; the loss and its count are sent as ``control``.
 Guarantee: loss and gradients are those of one worker on the joined batch, up to the order of summation, for shares of
 any sizes. BatchNorm normalises within a share, as in data parallelism.
 Limit: the bfloat16 copies that autocast makes of parameters belong to autograd and stay until backward.

@@ -11,34 +11,34 @@ from typing import ClassVar
 
 from torch import nn
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
-from manyhands.interfaces import Setting
+from manyhands.interfaces import PlanContext
 from manyhands.models import losses
 from manyhands.optim import optimizers
-from manyhands.parallelism.common.single_rank import LoneRank
-from manyhands.parallelism.cut import Cut, Division, Held, Workload
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.cut import Cut, LocalPartition, RankOutline, Workload
 from manyhands.parallelism.sharded.replica import ShardedReplica
-from manyhands.parallelism.sharded.units import units_of
-from manyhands.replica.passes import arguments
+from manyhands.parallelism.sharded.units import find_shard_units
+from manyhands.replica.passes import get_model_arguments
 
-#: Results of `ShardCut.units_B` by model, since finding its units takes a forward pass.
-_UNITS_B: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, int]]] = weakref.WeakKeyDictionary()
+#: Results of `ShardCut.estimate_gathered_B` by model, since finding its units takes a forward pass.
+_GATHERED_B_CACHE: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, int]]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
 class ShardCut(Cut):
     """The partition that a plan selects with ``shard=2`` or ``shard=3``."""
 
-    needs_the_loop: ClassVar[str] = ""
+    user_loop_unsupported_reason: ClassVar[str] = ""
 
     def __str__(self) -> str:
         return f"shard={self.asked.shard}"
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def find_problems(self, setting: PlanContext) -> list[Problem]:
         mesh = self.asked.mesh
-        problems = super().problems(setting)
+        problems = super().find_problems(setting)
         if any(mesh[axis] > 1 for axis in mesh if axis != "data"):
             problems.append(
                 Problem(
@@ -47,7 +47,7 @@ class ShardCut(Cut):
                     "Use a mesh with a data axis only for shard=2 or 3, or shard=1, which works with every mesh.",
                 )
             )
-        if transport_named(setting.transport).virtual:
+        if get_transport(setting.transport).virtual:
             problems.append(
                 Problem(
                     f"{self} in virtual time",
@@ -58,40 +58,40 @@ class ShardCut(Cut):
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        notes.append(f"{self}: {units_of(model, arguments(*workload.sample, workload.loss))}")
+        notes.append(f"{self}: {find_shard_units(model, get_model_arguments(*workload.sample, workload.loss))}")
         return {}
 
-    def units_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
-        cache = _UNITS_B.setdefault(model, {})
+    def estimate_gathered_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
+        cache = _GATHERED_B_CACHE.setdefault(model, {})
         model_returns_loss = workload.loss is None
         sizes = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
         key = model_returns_loss, tuple(sizes.items())  # a live model may have changed
         if key not in cache:
-            inputs = arguments(*workload.sample, losses.build(workload.loss))
-            units = units_of(model, inputs, evaluated=not model_returns_loss)
+            inputs = get_model_arguments(*workload.sample, losses.build(workload.loss))
+            units = find_shard_units(model, inputs, evaluated=not model_returns_loss)
             largest = max((sum(sizes[name] for name in unit.parameters) for unit in units.units), default=0)
             cache[key] = largest, sum(sizes[name] for name in units.kept)
         return cache[key]
 
-    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         """Leave the model whole: the replica shards the parameters, after the optimizer has been built on them."""
-        return Division(
+        return LocalPartition(
             functools.partial(
                 ShardedReplica, stage=self.asked.shard, sample=workload.sample, micro_batches=self.micro_batches
             )
         )
 
-    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+    def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         return [model]
 
-    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+    def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         for rank in ranks:
-            comm = LoneRank.on(self.asked.mesh, rank)
+            comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)
             part = copy.deepcopy(model)
             optimizer = optimizers.build(workload.optimizer, part)
             loss = losses.build(workload.loss)
             division = self.divide(part, workload, comm)
             replica = division.replica(part, optimizer, loss, comm, common=True)
             assert isinstance(replica, ShardedReplica)
-            sharded = Division(division.replica, replica.blocks)
-            yield Held(rank, part, sharded, replica.sent_B(), keeps_parameters=self.asked.shard == 2)
+            sharded = LocalPartition(division.replica, replica.blocks)
+            yield RankOutline(rank, part, sharded, replica.sent_B(), keeps_parameters=self.asked.shard == 2)

@@ -5,7 +5,7 @@ sample; in backward, the reverse. A rank that skips units still exchanges them, 
 or a share without samples, never leaves other ranks waiting.
 
 In backward a unit is needed when the first gradient reaches one of its parameters, or when autograd unpacks a parameter
-that it has saved in forward; a `_View` is saved in its place. Autograd runs through a graph in the reverse order of its
+that it has saved in forward; a `_SavedParameterView` is saved in its place. Autograd runs through a graph in the reverse order of its
 creation, so all later units are finished by then.
 """
 
@@ -20,24 +20,24 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands.communication.autograd_collectives import from_every_rank
+from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.interfaces import BUCKET_B, Batch, Piece, rows_of
-from manyhands.parallelism.common.inspection import parameter_names
-from manyhands.parallelism.sharded.units import exchanged_B, units_of
-from manyhands.parallelism.sharded.vector import Vector
+from manyhands.interfaces import BUCKET_B, Batch, Piece, slice_samples
+from manyhands.parallelism.common.inspection import get_parameter_names
+from manyhands.parallelism.sharded.units import compute_step_traffic_B, find_shard_units
+from manyhands.parallelism.sharded.vector import FlatParameter
 from manyhands.replica.backward import backward
 from manyhands.replica.data_replica import DataReplica
-from manyhands.replica.passes import LastPass, arguments
-from manyhands.replica.updates.slice_update import Span
+from manyhands.replica.passes import LastPassHook, get_model_arguments
+from manyhands.replica.updates.slice_update import ParameterSpan
 
 
 @dataclass(frozen=True)
-class _View:
+class _SavedParameterView:
     """What autograd saves in place of a tensor: its position in a unit's parameters."""
 
-    vector: Vector
+    vector: FlatParameter
     shape: torch.Size
     strides: tuple[int, ...]
     offset: int
@@ -54,7 +54,7 @@ class ShardedReplica(DataReplica):
     data. Every worker returns the loss of all. Parameters that are not trained stay whole.
     """
 
-    parameters_stay = False
+    has_fixed_storage = False
     supports_collected_gradients = False
 
     def __init__(
@@ -70,29 +70,37 @@ class ShardedReplica(DataReplica):
         **options: Any,
     ) -> None:
         self._stage = stage
-        self._group = comm.over(frozenset({"data"}))
-        self.units = units_of(model, arguments(*sample, loss), evaluated=loss is not None, unit_B=unit_B)
-        self._packs = stage == 3 and not self._group.shares_memory
-        self._vectors: list[list[Vector]] = [[] for _ in range(len(self.units.units) + 1)]  # by unit; last: always kept
+        self._group = comm.get_axis_group(frozenset({"data"}))
+        self.units = find_shard_units(
+            model, get_model_arguments(*sample, loss), evaluated=loss is not None, unit_B=unit_B
+        )
+        self._packs_saved_tensors = stage == 3 and not self._group.shares_memory
+        self._vectors: list[list[FlatParameter]] = [
+            [] for _ in range(len(self.units.units) + 1)
+        ]  # by unit; last: always kept
         self._phase = ""  # "forward", "backward", "evaluation", or empty between passes
         self._current = 0  # the unit that is gathered now
-        self._live: dict[int, Vector] = {}  # the vectors gathered for a while, by address of their memory
+        self._gathered_by_address: dict[
+            int, FlatParameter
+        ] = {}  # the vectors gathered for a while, by address of their memory
         super().__init__(model, optimizer, loss, comm, **options)
-        self._memory = [self._memory_for(self._vectors[:-1]) for _ in range(2)]  # for gradients, double-buffered
-        self._kept_memory = self._memory_for(self._vectors[-1:])
-        self._turn = 0
+        self._memory = [
+            self._allocate_gradient_memory(self._vectors[:-1]) for _ in range(2)
+        ]  # for gradients, double-buffered
+        self._kept_memory = self._allocate_gradient_memory(self._vectors[-1:])
+        self._memory_index = 0
         model.register_forward_pre_hook(lambda *_: self._begin_evaluation() if not self._phase else None)
-        model.register_forward_hook(lambda *_: self._end() if self._phase == "evaluation" else None)
+        model.register_forward_hook(lambda *_: self._restore_shards() if self._phase == "evaluation" else None)
         modules = dict(model.named_modules())
         for k, unit in enumerate(self.units.units):
             for path in unit.modules:
-                modules[path].register_forward_pre_hook(lambda *_, k=k: self._enter(k))
+                modules[path].register_forward_pre_hook(lambda *_, k=k: self._enter_unit(k))
             for vector in self._vectors[k]:
                 for m in vector.members:
                     m.parameter.register_hook(functools.partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
 
-    def _lay_out(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
-        names = parameter_names(self.model)
+    def _build_flat_buffers(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
+        names = get_parameter_names(self.model)
         unit_of = {name: k for k, unit in enumerate(self.units.units) for name in unit.parameters}
         last = len(self.units.units)
         axes = frozenset(self._comm.mesh) - {"data"}
@@ -107,30 +115,32 @@ class ShardedReplica(DataReplica):
             home = None
             if self._stage == 2 or self._group.shares_memory:
                 home = self._allocate(self._group, numel, dtype, device, common=True)
-            whole_state = [self._initial_state(p) for p in parameters]
-            vector = Vector(unit, parameters, self._group, home=home, held=self._stage == 2 or unit == last)
+            whole_state = [self._get_initial_state(p) for p in parameters]
+            vector = FlatParameter(unit, parameters, self._group, home=home, held=self._stage == 2 or unit == last)
             self._vectors[unit].append(vector)
-            spans: list[Span] = []
+            spans: list[ParameterSpan] = []
             for m, state in zip(vector.members, whole_state, strict=True):
                 for key, value in state.items():
                     self.optimizer.state[m.parameter][key] = m.block.take(value)
-                own = m.part.numel()
+                own = m.shard.numel()
                 start = spans[-1].stop if spans else 0
                 own_names = names.get(id(m.parameter), [f"group{g}.{len(spans)}"])
-                spans.append(Span(own_names[0], m.parameter, start, start + own))
+                spans.append(ParameterSpan(own_names[0], m.parameter, start, start + own))
                 self.blocks |= dict.fromkeys(own_names, m.block)
-            self._index[id(vector.part)] = len(self.pieces)
+            self._index[id(vector.shard)] = len(self.pieces)
             piece_name = f"unit{unit}.group{g}.{str(dtype).removeprefix('torch.')}"
             bounds = [(s.start, s.stop) for s in spans]
-            self.pieces.append(Piece(vector.part, vector.grad, axes, name=piece_name, group=g, spans=bounds))
+            self.pieces.append(Piece(vector.shard, vector.grad, axes, name=piece_name, group=g, spans=bounds))
             self.spans.append(spans)
 
-    def _initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
+    def _get_initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
         """Return the state that the optimizer has for a parameter's elements before the first step (Adagrad does)."""
         state = self.optimizer.state.get(p, {})
         return {k: v for k, v in state.items() if isinstance(v, Tensor) and v.shape == p.shape and v.dim()}
 
-    def _memory_for(self, units: list[list[Vector]]) -> dict[tuple[torch.dtype, torch.device], Tensor]:
+    def _allocate_gradient_memory(
+        self, units: list[list[FlatParameter]]
+    ) -> dict[tuple[torch.dtype, torch.device], Tensor]:
         """Allocate memory for collectives that is large enough for the gradients of any one of ``units``."""
         largest: dict[tuple[torch.dtype, torch.device], int] = {}
         for vectors in units:
@@ -145,31 +155,31 @@ class ShardedReplica(DataReplica):
         }
 
     def sent_B(self) -> int:
-        """Return the bytes that this rank sends in a step; see `units.exchanged_B`."""
+        """Return the bytes that this rank sends in a step; see `units.compute_step_traffic_B`."""
         *units, kept = ([v.nbytes for v in vectors] for vectors in self._vectors)
         flat = [n for unit in units for n in unit]
-        return exchanged_B(self._stage, flat, kept, self._group.size, self._micro_batches)
+        return compute_step_traffic_B(self._stage, flat, kept, self._group.size, self._micro_batches)
 
     # -- a step ----------------------------------------------------------------------------------------------------
 
-    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
+    def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
         sums = torch.zeros(2, dtype=torch.float64)
         m = self._micro_batches
-        self._begin()
+        self._begin_passes()
         try:
-            with self._receiving_kept():
+            with self._accumulate_kept_gradients():
                 for k in range(m):  # as many on every rank
-                    sums += self._pass(batch, k * batch.count // m, (k + 1) * batch.count // m)
+                    sums += self._run_micro_batch(batch, k * batch.count // m, (k + 1) * batch.count // m)
         finally:
-            self._end()
-        total, counted = from_every_rank(sums.tolist(), self._group).sum(0).tolist()
-        if self._sums():  # the strategy takes the mean over workers, which has to become the sum
+            self._restore_shards()
+        total, counted = all_gather_values(sums.tolist(), self._group).sum(0).tolist()
+        if self._is_loss_summed():  # the strategy takes the mean over workers, which has to become the sum
             return torch.tensor(total / self._group.size, dtype=torch.float64), 1.0
         for piece in self.pieces:
             piece.grad.div_(counted or 1.0)
         return torch.tensor(total / (counted or 1.0), dtype=torch.float64), float(sums[1])
 
-    def _pass(self, batch: Batch, lo: int, hi: int) -> Tensor:
+    def _run_micro_batch(self, batch: Batch, lo: int, hi: int) -> Tensor:
         """Run forward and backward on samples ``[lo, hi)``, possibly none; return their total loss and its count."""
         self._phase = "forward"
         self._current = -1
@@ -177,25 +187,25 @@ class ShardedReplica(DataReplica):
         objective = None
         if lo < hi:
             with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
-                inputs, target = rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi)
-                objective, counted = self._total(self._forward(inputs, target), inputs, target, hi - lo)
+                inputs, target = slice_samples(batch.inputs, lo, hi), slice_samples(batch.target, lo, hi)
+                objective, counted = self._compute_total_loss(self._forward(inputs, target), inputs, target, hi - lo)
             sums = torch.tensor([float(objective.detach()), counted], dtype=torch.float64)
-        self._through_forward()
+        self._finish_forward()
         self._phase = "backward"
         if objective is not None:
             backward(objective)
             del objective  # frees what autograd has saved
-        self._return_to(-1)
+        self._rewind_to(-1)
         return sums
 
     # -- passes that a user's loop runs; all are collective ----------------------------------------------------------
 
     def forward_pass(self, forward: Callable[[], Any]) -> Any:
         """Call the model through ``forward``; parameters are unavailable until `backward_pass` or `end_passes`."""
-        self._begin()
+        self._begin_passes()
         with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
             outputs = forward()
-        self._through_forward()
+        self._finish_forward()
         self._phase = "backward"
         return outputs
 
@@ -207,38 +217,38 @@ class ShardedReplica(DataReplica):
                 "for one call, model(…), and its one backward pass. Use shard=1 for such a loop."
             )
         try:
-            with self._receiving_kept():
+            with self._accumulate_kept_gradients():
                 run()
-                self._return_to(-1)
+                self._rewind_to(-1)
         finally:
-            self._end()
+            self._restore_shards()
 
     def end_passes(self) -> None:
         """Abandon a `forward_pass` that no backward pass has followed."""
         if self._phase:
-            self._end()
+            self._restore_shards()
 
     @contextlib.contextmanager
-    def _receiving_kept(self) -> Iterator[None]:
+    def _accumulate_kept_gradients(self) -> Iterator[None]:
         """Accumulate the gradients of the parameters that stay gathered, and reduce-scatter them on exit."""
-        placed = self._placed(self._vectors[-1], self._kept_memory)
+        placed = self._assign_gradient_memory(self._vectors[-1], self._kept_memory)
         for v, memory in placed:
-            v.receive(memory)
+            v.accumulate_gradients_in(memory)
         yield
         for v, memory in placed:
-            v.scatter(memory)
+            v.reduce_scatter_gradients(memory)
 
     def reached(self) -> dict[int, Tensor]:
         """Return `Replica.reached` summed over workers, since several update each parameter. Collective."""
         counts = super().reached()
-        with self._group.counting("control"):
+        with self._group.count_as("control"):
             for workers in counts.values():
                 self._group.all_reduce(workers).wait()
         return counts
 
     # -- gathering and freeing units -------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _begin_passes(self) -> None:
         """Discard what was gathered before, and gather what is needed throughout. Collective."""
         for vectors in self._vectors:
             for v in vectors:
@@ -250,22 +260,22 @@ class ShardedReplica(DataReplica):
 
     def _begin_evaluation(self) -> None:
         """Start an evaluation: the model is called outside of a step. Collective."""
-        self._begin()
+        self._begin_passes()
         self._phase = "evaluation"
 
-    def _end(self) -> None:
+    def _restore_shards(self) -> None:
         if self._phase == "evaluation":
-            self._through_forward()
+            self._finish_forward()
         self._phase = ""
-        self._live.clear()
+        self._gathered_by_address.clear()
         for vectors in self._vectors:
             for v in vectors:
                 v.end()
 
-    def _enter(self, k: int) -> None:
+    def _enter_unit(self, k: int) -> None:
         """Gather unit ``k`` when a forward pass enters it, including a recomputation during backward."""
         if self._phase == "backward":
-            self._return_to(k)
+            self._rewind_to(k)
         elif self._phase:
             if k < self._current:
                 raise BadInput(
@@ -284,32 +294,36 @@ class ShardedReplica(DataReplica):
             if self._current < len(self.units.units):
                 self._gather(self._current)
 
-    def _through_forward(self) -> None:
+    def _finish_forward(self) -> None:
         """Gather and release the units that the forward pass has not reached, so that none stays gathered."""
         self._advance_to(len(self.units.units))
 
-    def _return_to(self, k: int) -> None:
+    def _rewind_to(self, k: int) -> None:
         """Finish the units after k, and gather k with memory for its gradients; -1: finish all."""
         while self._current > k:
             if self._current < len(self.units.units):
-                for v, memory in self._placed(self._vectors[self._current], self._memory[self._turn]):
-                    v.scatter(memory)
+                for v, memory in self._assign_gradient_memory(
+                    self._vectors[self._current], self._memory[self._memory_index]
+                ):
+                    v.reduce_scatter_gradients(memory)
                 self._release(self._current)
-                self._turn ^= 1  # other ranks may read this memory until they have reached the next unit
+                self._memory_index ^= 1  # other ranks may read this memory until they have reached the next unit
             self._current -= 1
             if self._current >= 0:
                 self._gather(self._current)
-                for v, memory in self._placed(self._vectors[self._current], self._memory[self._turn]):
-                    v.receive(memory)
+                for v, memory in self._assign_gradient_memory(
+                    self._vectors[self._current], self._memory[self._memory_index]
+                ):
+                    v.accumulate_gradients_in(memory)
 
     def _on_gradient(self, k: int, _: Tensor) -> None:
         """Move the backward pass to unit ``k`` before a gradient is added to one of its parameters."""
         if self._phase == "backward":
             if k > self._current:
-                self._refuse_late(k)
-            self._return_to(k)
+                self._raise_out_of_order(k)
+            self._rewind_to(k)
 
-    def _refuse_late(self, k: int) -> NoReturn:
+    def _raise_out_of_order(self, k: int) -> NoReturn:
         raise BadInput(
             f"shard={self._stage}: backward returns to {self.units.units[k].modules[0]} after modules before it "
             "already have their gradients. Gradients are summed in a fixed order. Use shard=1 for such a model."
@@ -318,18 +332,18 @@ class ShardedReplica(DataReplica):
     def _gather(self, k: int) -> None:
         for v in self._vectors[k]:
             v.gather()
-            if self._packs and v.whole is not None:
-                self._live[v.whole.untyped_storage().data_ptr()] = v
+            if self._packs_saved_tensors and v.gathered is not None:
+                self._gathered_by_address[v.gathered.untyped_storage().data_ptr()] = v
 
     def _release(self, k: int) -> None:
         for v in self._vectors[k]:
-            v.let_go()
-        self._live.clear()
+            v.release()
+        self._gathered_by_address.clear()
 
     @staticmethod
-    def _placed(
-        vectors: list[Vector], memory: Mapping[tuple[torch.dtype, torch.device], Tensor]
-    ) -> list[tuple[Vector, Tensor]]:
+    def _assign_gradient_memory(
+        vectors: list[FlatParameter], memory: Mapping[tuple[torch.dtype, torch.device], Tensor]
+    ) -> list[tuple[FlatParameter, Tensor]]:
         """Pair each flat parameter with its slice of the gradient ``memory``."""
         result = []
         used = dict.fromkeys(memory, 0)
@@ -339,20 +353,20 @@ class ShardedReplica(DataReplica):
             result.append((v, memory[v.dtype, v.device][start : start + v.numel]))
         return result
 
-    def _pack(self, x: Tensor) -> Tensor | _View:
-        if not self._live or x.layout is not torch.strided:
+    def _pack(self, x: Tensor) -> Tensor | _SavedParameterView:
+        if not self._gathered_by_address or x.layout is not torch.strided:
             return x
-        vector = self._live.get(x.untyped_storage().data_ptr())
+        vector = self._gathered_by_address.get(x.untyped_storage().data_ptr())
         if vector is None or x.dtype != vector.dtype:
             return x
-        return _View(vector, x.shape, x.stride(), int(x.storage_offset()))
+        return _SavedParameterView(vector, x.shape, x.stride(), int(x.storage_offset()))
 
-    def _unpack(self, saved: Tensor | _View) -> Tensor:
-        if not isinstance(saved, _View):
+    def _unpack(self, saved: Tensor | _SavedParameterView) -> Tensor:
+        if not isinstance(saved, _SavedParameterView):
             return saved
         v = saved.vector
         if self._phase == "backward":
-            self._return_to(v.unit)
-        if v.whole is None:
-            self._refuse_late(v.unit)
-        return v.whole.as_strided(saved.shape, saved.strides, saved.offset)
+            self._rewind_to(v.unit)
+        if v.gathered is None:
+            self._raise_out_of_order(v.unit)
+        return v.gathered.as_strided(saved.shape, saved.strides, saved.offset)

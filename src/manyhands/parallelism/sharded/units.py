@@ -25,19 +25,19 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.torch_compat import tree_leaves, tree_map
-from manyhands.communication.counting import reference_B
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.interfaces import BUCKET_B
-from manyhands.parallelism.common.inspection import batch_norms
+from manyhands.parallelism.common.inspection import find_batch_norms
 
 #: A unit is at most the model's size divided by this, so that little is gathered beside the shards; but it may
 #: always have the size of a bucket, because smaller exchanges take as long.
-PARTS = 16
+UNIT_SIZE_DIVISOR = 16
 
-_WATCHING = threading.Lock()  # workers may be threads, and recording restores the random state that they share
+_RECORDING_LOCK = threading.Lock()  # workers may be threads, and recording restores the random state that they share
 
 
 @dataclass(frozen=True)
-class Unit:
+class ShardUnit:
     """Modules, by path, and the parameters, by name, that are needed as soon as one of them is entered."""
 
     modules: tuple[str, ...]
@@ -45,10 +45,10 @@ class Unit:
 
 
 @dataclass(frozen=True)
-class Units:
+class ShardUnits:
     """All units in the order of the forward pass, and the parameters that are kept throughout."""
 
-    units: tuple[Unit, ...]
+    units: tuple[ShardUnit, ...]
     kept: tuple[str, ...]
 
     def __str__(self) -> str:
@@ -57,7 +57,9 @@ class Units:
         return f"{count} unit{'' if count == 1 else 's'} gathered in turn{throughout}"
 
 
-def exchanged_B(stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1) -> int:
+def compute_step_traffic_B(
+    stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1
+) -> int:
     """Return the bytes that a rank sends in a step of ``passes`` micro-batches, given the sizes of what is gathered at
     once.
 
@@ -65,21 +67,26 @@ def exchanged_B(stage: int, units_B: Sequence[int], kept_B: Sequence[int], size:
     True
     """
     gathers = 1 if stage == 2 else 2 * passes
-    gathered = [reference_B("all_gather", n, size) for n in units_B]
-    scattered = [reference_B("reduce_scatter", n, size) for n in units_B]
-    kept = sum(reference_B("all_gather", n, size) + reference_B("reduce_scatter", n, size) for n in kept_B)
+    gathered = [compute_reference_bytes("all_gather", n, size) for n in units_B]
+    scattered = [compute_reference_bytes("reduce_scatter", n, size) for n in units_B]
+    kept = sum(
+        compute_reference_bytes("all_gather", n, size) + compute_reference_bytes("reduce_scatter", n, size)
+        for n in kept_B
+    )
     return gathers * sum(gathered) + passes * sum(scattered) + kept
 
 
-def units_of(model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B) -> Units:
+def find_shard_units(
+    model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B
+) -> ShardUnits:
     """Find the units of ``model`` by calling it with ``args``, a batch of one sample; the model is not changed.
 
     - ``evaluated``: evaluation makes the same call, in which modules may run in another order
     - ``unit_B``: a size that a unit may always have
     """
     size = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
-    with _WATCHING:
-        records = [_observed(model, args, training) for training in (True, *([False] if evaluated else []))]
+    with _RECORDING_LOCK:
+        records = [_record_forward(model, args, training) for training in (True, *([False] if evaluated else []))]
     called_once = {
         path for path in dict(model.named_modules()) if all(len(s.entered.get(path, ())) == 1 for s in records)
     }
@@ -88,27 +95,28 @@ def units_of(model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, u
         for name in size
         if any(name in s.within for s in records)
     }
-    limit = max(unit_B, sum(size.values()) // PARTS)
+    limit = max(unit_B, sum(size.values()) // UNIT_SIZE_DIVISOR)
     largest = sorted(
-        _largest(model, "", list(within), within, called_once, size, limit), key=lambda u: records[0].begins(u[0])
+        _find_largest_modules(model, "", list(within), within, called_once, size, limit),
+        key=lambda u: records[0].get_entry_time(u[0]),
     )
     joined: list[tuple[list[str], list[str]]] = []
     ends = [0] * len(records)
     for path, names in largest:
-        if any(s.begins(path) < end for s, end in zip(records, ends, strict=True)):
+        if any(s.get_entry_time(path) < end for s, end in zip(records, ends, strict=True)):
             continue  # it lies inside another unit, or comes in another order in evaluation
-        ends = [s.ends(path) for s in records]
+        ends = [s.get_exit_time(path) for s in records]
         if joined and sum(size[n] for n in [*joined[-1][1], *names]) <= limit:
             joined[-1][0].append(path)
             joined[-1][1].extend(names)
         else:
             joined.append(([path], list(names)))
     placed = {name for _, names in joined for name in names}
-    units = tuple(Unit(tuple(paths), tuple(names)) for paths, names in joined)
-    return Units(units, tuple(name for name in size if name not in placed))
+    units = tuple(ShardUnit(tuple(paths), tuple(names)) for paths, names in joined)
+    return ShardUnits(units, tuple(name for name in size if name not in placed))
 
 
-def _largest(
+def _find_largest_modules(
     model: nn.Module,
     path: str,
     names: list[str],
@@ -122,44 +130,46 @@ def _largest(
 
     A module that cannot be divided further is returned whatever its size.
     """
-    inner = {below: [n for n in names if below in within[n]] for below in _entered_below(model, path, called_once)}
+    inner = {
+        below: [n for n in names if below in within[n]] for below in _iter_called_children(model, path, called_once)
+    }
     inner = {below: inner_names for below, inner_names in inner.items() if inner_names}
     if path in called_once and (not inner or sum(size[n] for n in names) <= limit):
         yield path, names
         return
     for below, inner_names in inner.items():
-        yield from _largest(model, below, inner_names, within, called_once, size, limit)
+        yield from _find_largest_modules(model, below, inner_names, within, called_once, size, limit)
 
 
-def _entered_below(model: nn.Module, path: str, called_once: set[str]) -> Iterator[str]:
+def _iter_called_children(model: nn.Module, path: str, called_once: set[str]) -> Iterator[str]:
     """Yield the nearest modules below ``path`` that are called; a list of modules is not, but its items are."""
     for name, _ in model.get_submodule(path).named_children():
         below = f"{path}.{name}".lstrip(".")
         if below in called_once:
             yield below
         else:
-            yield from _entered_below(model, below, called_once)
+            yield from _iter_called_children(model, below, called_once)
 
 
 # -- recording ---------------------------------------------------------------------------------------------------------
 
 
 @dataclass
-class _Observed:
+class _ForwardRecord:
     """When each module was entered and left, and for each parameter the modules that contain all of its uses."""
 
     entered: dict[str, list[int]] = field(default_factory=dict)
     left: dict[str, int] = field(default_factory=dict)
     within: dict[str, frozenset[str]] = field(default_factory=dict)
 
-    def begins(self, path: str) -> int:
+    def get_entry_time(self, path: str) -> int:
         return self.entered[path][0]
 
-    def ends(self, path: str) -> int:
+    def get_exit_time(self, path: str) -> int:
         return self.left[path]
 
 
-class _Uses(TorchFunctionMode):
+class _ParameterUseMode(TorchFunctionMode):
     """Calls ``used`` with each argument of functions that return a tensor; others, such as ``size``, need no values."""
 
     def __init__(self, record_use: Callable[[Any], None]) -> None:
@@ -174,11 +184,11 @@ class _Uses(TorchFunctionMode):
         return result
 
 
-def _observed(model: nn.Module, args: Sequence[Any], training: bool) -> _Observed:
+def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _ForwardRecord:
     parameters = {id(p): p for p in model.parameters()}
     names = {id(p): name for name, p in model.named_parameters()}
     copied = copy.deepcopy(model, dict(parameters))  # copies buffers, shares parameters
-    record = _Observed()
+    record = _ForwardRecord()
     inside: list[str] = []
     time = 0
 
@@ -200,11 +210,11 @@ def _observed(model: nn.Module, args: Sequence[Any], training: bool) -> _Observe
             record.within[name] = record.within.get(name, frozenset(inside)) & frozenset(inside)
 
     copied.train(training)
-    batch_norms(copied).eval()
+    find_batch_norms(copied).eval()
     for path, module in copied.named_modules():
         module.register_forward_pre_hook(lambda *_, path=path: enter(path))
         module.register_forward_hook(lambda *_, path=path: leave(path))
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), _Uses(record_use):
+    with torch.no_grad(), torch.random.fork_rng(devices=[]), _ParameterUseMode(record_use):
         torch.default_generator.manual_seed(0)
         device = next((p.device for p in parameters.values()), None)
         copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args)))

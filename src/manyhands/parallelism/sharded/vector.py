@@ -16,14 +16,14 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Block
-from manyhands.replica.updates.slice_update import strides_of
+from manyhands.replica.updates.slice_update import get_dense_strides
 
 
 @dataclass(eq=False)
-class Member:
-    """One parameter of a `Vector`: when gathered, it is elements ``[start, stop)`` in memory order."""
+class ShardedParameter:
+    """One parameter of a `FlatParameter`: when gathered, it is elements ``[start, stop)`` in memory order."""
 
     parameter: nn.Parameter
     shape: torch.Size
@@ -31,27 +31,27 @@ class Member:
     start: int
     stop: int
     block: Block  # what is kept here
-    part: Tensor
+    shard: Tensor
     grad: Tensor
 
     def view(self, vector: Tensor) -> Tensor:
         """Return this parameter's view into the gathered flat buffer."""
         return vector.as_strided(self.shape, self.strides, vector.storage_offset() + self.start)
 
-    def away(self) -> None:
+    def free(self) -> None:
         """Free its memory; reading it without a gather gives NaN."""
         p = self.parameter
         p.grad = None
         p.data = torch.full((), torch.nan, dtype=p.dtype, device=p.device).expand(self.shape)
 
-    def apart(self) -> None:
+    def use_shard(self) -> None:
         """Point the parameter and its gradient to this rank's shard, for the optimizer, checkpoints and strategies."""
         self.parameter.grad = None  # has another shape
-        self.parameter.data = self.part
+        self.parameter.data = self.shard
         self.parameter.grad = self.grad
 
 
-class Vector:
+class FlatParameter:
     """The parameters of one unit and parameter group as one sharded flat buffer; see the module docstring.
 
     - ``unit``: position in the order of the forward pass; parameters that are always kept come after all units
@@ -67,31 +67,31 @@ class Vector:
         self.home = home
         self.group = group
         self.numel = sum(p.numel() for p in parameters)
-        self.lo, self.hi = slices(self.numel, group.size)[group.rank]
+        self.lo, self.hi = compute_slice_bounds(self.numel, group.size)[group.rank]
         first = parameters[0]
         self.dtype, self.device = first.dtype, first.device
-        self.whole: Tensor | None = None
-        self.part = self._empty(self.hi - self.lo) if home is None else home[self.lo : self.hi]
-        self.grad = torch.zeros_like(self.part)
-        self.members: list[Member] = []
+        self.gathered: Tensor | None = None
+        self.shard = self._empty(self.hi - self.lo) if home is None else home[self.lo : self.hi]
+        self.grad = torch.zeros_like(self.shard)
+        self.members: list[ShardedParameter] = []
         for p in parameters:
-            self.members.append(self._keep(p, self.members[-1].stop if self.members else 0))
+            self.members.append(self._shard_parameter(p, self.members[-1].stop if self.members else 0))
 
     def _empty(self, numel: int) -> Tensor:
         return torch.empty(numel, dtype=self.dtype, device=self.device)
 
-    def _keep(self, p: nn.Parameter, offset: int) -> Member:
+    def _shard_parameter(self, p: nn.Parameter, offset: int) -> ShardedParameter:
         """Keep this rank's part of a whole parameter, and free the rest."""
         n = p.numel()
-        strides = strides_of(p)
+        strides = get_dense_strides(p)
         lo, hi = (min(max(bound - offset, 0), n) for bound in (self.lo, self.hi))
-        block = Block.run(p, lo, hi, axis="data")
+        block = Block.from_flat_range(p, lo, hi, axis="data")
         start = offset + lo - self.lo if lo < hi else 0
         part = block.take(p.data)
-        part_and_grad = (flat[start : start + hi - lo].view(part.shape) for flat in (self.part, self.grad))
-        member = Member(p, p.shape, strides, offset, offset + n, block, *part_and_grad)
-        member.part.copy_(part)
-        member.apart()
+        part_and_grad = (flat[start : start + hi - lo].view(part.shape) for flat in (self.shard, self.grad))
+        member = ShardedParameter(p, p.shape, strides, offset, offset + n, block, *part_and_grad)
+        member.shard.copy_(part)
+        member.use_shard()
         return member
 
     @property
@@ -101,35 +101,35 @@ class Vector:
 
     def gather(self) -> None:
         """All-gather the parameters. Collective; sends nothing if they are held and already gathered."""
-        if self.whole is None:
+        if self.gathered is None:
             whole = self.home
             if whole is None:
                 whole = self._empty(self.numel)
-                whole[self.lo : self.hi].copy_(self.part)
-            with self.group.counting("cut"):
+                whole[self.lo : self.hi].copy_(self.shard)
+            with self.group.count_as("cut"):
                 self.group.all_gather(whole).wait()
-            self.whole = whole
+            self.gathered = whole
         for m in self.members:
-            m.parameter.data = m.view(self.whole)
+            m.parameter.data = m.view(self.gathered)
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Free the parameters, unless they are held or lie in memory that stays (``home``)."""
         if self.held:
             return
-        self.whole = None
+        self.gathered = None
         if self.home is None:
             for m in self.members:
-                m.away()
+                m.free()
 
-    def receive(self, memory: Tensor) -> None:
+    def accumulate_gradients_in(self, memory: Tensor) -> None:
         """Let backward accumulate the gradients of all elements in ``memory``."""
         memory.zero_()
         for m in self.members:
             m.parameter.grad = m.view(memory)
 
-    def scatter(self, memory: Tensor) -> None:
+    def reduce_scatter_gradients(self, memory: Tensor) -> None:
         """Add the sum of all ranks' gradients of this rank's elements to its own gradient. Collective."""
-        with self.group.counting("cut"):
+        with self.group.count_as("cut"):
             lo, hi = self.group.reduce_scatter(memory)
         self.grad.add_(memory[lo:hi])
         for m in self.members:
@@ -137,12 +137,12 @@ class Vector:
 
     def begin(self) -> None:
         """Start a step or an evaluation; what was gathered before is out of date."""
-        self.whole = None
+        self.gathered = None
         for m in self.members:
-            m.away()
+            m.free()
 
     def end(self) -> None:
         """Keep nothing but this rank's elements between steps."""
-        self.whole = None
+        self.gathered = None
         for m in self.members:
-            m.apart()
+            m.use_shard()

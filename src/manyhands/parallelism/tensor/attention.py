@@ -20,12 +20,12 @@ from manyhands.communication.autograd_collectives import (
     copy_to_ranks,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput
-from manyhands.parallelism.tensor.layers import RowLinear, cut_weights
+from manyhands.parallelism.tensor.layers import RowLinear, shard_weights
 
 
-class CutAttention(nn.Module):
+class ParallelAttention(nn.Module):
     """An `nn.MultiheadAttention` with only this rank's heads. Raises `ValueError` if they cannot be split."""
 
     #: Keeps torch's encoder layer from its fused path, which reads the whole weights.
@@ -40,18 +40,18 @@ class CutAttention(nn.Module):
             raise ValueError("its keys or values have another width than its queries (kdim, vdim)")
         if whole.bias_k is not None or whole.add_zero_attn:
             raise ValueError("it adds a key and a value of its own (add_bias_kv, add_zero_attn)")
-        lo, hi = shares(heads, group.size)[group.rank]
+        lo, hi = split_evenly(heads, group.size)[group.rank]
         ranges = [(k * heads * width + lo * width, k * heads * width + hi * width) for k in range(3)]
         self._group = group
         self._first_is_batch = whole.batch_first
-        self._p = whole.dropout
+        self._dropout = whole.dropout
         self.num_heads = hi - lo
         self.head_dim = width
-        weight, bias, blocks = cut_weights(whole.in_proj_weight, whole.in_proj_bias, 0, ranges)
+        weight, bias, blocks = shard_weights(whole.in_proj_weight, whole.in_proj_bias, 0, ranges)
         self.in_proj_weight = nn.Parameter(weight)
         self.in_proj_bias = None if bias is None else nn.Parameter(bias)
         self.blocks = {f"in_proj_{name}": block for name, block in blocks.items()}
-        weight, bias, blocks = cut_weights(whole.out_proj.weight, whole.out_proj.bias, 1, [(lo * width, hi * width)])
+        weight, bias, blocks = shard_weights(whole.out_proj.weight, whole.out_proj.bias, 1, [(lo * width, hi * width)])
         self.out_proj = RowLinear(weight, bias, group)
         self.blocks["out_proj.weight"] = blocks["weight"]
 
@@ -75,34 +75,36 @@ class CutAttention(nn.Module):
         value = key if value_is_key else copy_to_ranks(value, self._group)
         weights = self.in_proj_weight.chunk(3)
         biases: Any = (None, None, None) if self.in_proj_bias is None else self.in_proj_bias.chunk(3)
-        q, k, v = (self._heads(F.linear(x, w, b)) for x, w, b in zip((query, key, value), weights, biases, strict=True))
-        mask = self._mask(attn_mask, key_padding_mask, q)
+        q, k, v = (
+            self._split_heads(F.linear(x, w, b)) for x, w, b in zip((query, key, value), weights, biases, strict=True)
+        )
+        mask = self._merge_masks(attn_mask, key_padding_mask, q)
         y = F.scaled_dot_product_attention(
-            q, k, v, mask, self._p if self.training else 0.0, is_causal=is_causal and mask is None
+            q, k, v, mask, self._dropout if self.training else 0.0, is_causal=is_causal and mask is None
         )
         y = y.transpose(1, 2) if self._first_is_batch else y.permute(2, 0, 1, 3)
         return self.out_proj(y.flatten(-2)), None
 
-    def _heads(self, x: Tensor) -> Tensor:
+    def _split_heads(self, x: Tensor) -> Tensor:
         """Reshape a projection to ``(batch, local heads, length, head_dim)``."""
         x = x.reshape(*x.shape[:-1], self.num_heads, self.head_dim)
         return x.transpose(1, 2) if self._first_is_batch else x.permute(1, 2, 0, 3)
 
-    def _mask(self, attn_mask: Tensor | None, padding: Tensor | None, q: Tensor) -> Tensor | None:
+    def _merge_masks(self, attn_mask: Tensor | None, padding: Tensor | None, q: Tensor) -> Tensor | None:
         """Merge both masks into one additive mask; of a per-head mask, (batch · heads, …), keep this rank's heads."""
         mask: Tensor | None = None
         if attn_mask is not None:
-            mask = _additive_mask(attn_mask, q.dtype)
+            mask = _to_additive_mask(attn_mask, q.dtype)
             if mask.dim() == 3:
-                lo = shares(len(mask) // len(q), self._group.size)[self._group.rank][0]
+                lo = split_evenly(len(mask) // len(q), self._group.size)[self._group.rank][0]
                 mask = mask.reshape(len(q), -1, *mask.shape[1:])[:, lo : lo + self.num_heads]
         if padding is not None:
-            padding_mask = _additive_mask(padding, q.dtype)[:, None, None, :]
+            padding_mask = _to_additive_mask(padding, q.dtype)[:, None, None, :]
             mask = padding_mask if mask is None else mask + padding_mask
         return mask
 
 
-def _additive_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
+def _to_additive_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
     """Convert a boolean mask (True: hidden) to one that is added to the scores."""
     if mask.dtype != torch.bool:
         return mask.to(dtype)

@@ -11,15 +11,15 @@ from torch import nn
 from manyhands._internal.registry import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem, UnknownName
-from manyhands.interfaces import Block, Setting
+from manyhands.interfaces import Block, PlanContext
 from manyhands.parallelism.cut import Workload
-from manyhands.parallelism.data_parallel import Undivided
-from manyhands.parallelism.tensor import check_known, scheme_of
-from manyhands.parallelism.tensor.dry_run import rehearsed
+from manyhands.parallelism.data_parallel import DataParallelCut
+from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme
+from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
 
 
 @dataclass(frozen=True)
-class LayerCut(Undivided):
+class TensorParallelCut(DataParallelCut):
     """Partitions layers by rules, which a plan's ``tensor`` gives or ``auto`` finds, or by a whole-network scheme."""
 
     paper: ClassVar[Reference | None] = Reference(
@@ -30,13 +30,13 @@ class LayerCut(Undivided):
         survey="V-B",
     )
 
-    def problems(self, setting: Setting) -> list[Problem]:
-        problems = super().problems(setting)
+    def find_problems(self, setting: PlanContext) -> list[Problem]:
+        problems = super().find_problems(setting)
         tensor = self.asked.tensor
         mesh = self.asked.mesh
-        scheme = scheme_of(tensor)
+        scheme = parse_scheme(tensor)
         try:
-            check_known(scheme)
+            check_scheme_exists(scheme)
         except UnknownName as e:
             problems.append(Problem(f"tensor={tensor!r}", str(e), "E.g. tensor=auto."))
         if scheme is not None and mesh["pipeline"] > 1:
@@ -54,12 +54,14 @@ class LayerCut(Undivided):
         size = self.asked.mesh["tensor"]
         if size == 1:
             return {}
-        partition = rehearsed(model, self.asked.tensor, size, workload.sample[0], checked=True)
+        partition = plan_tensor_partition(model, self.asked.tensor, size, workload.sample[0], check_outputs=True)
         notes.append(f"cut among {size} workers: {partition}")
-        return {"tensor": partition.text} if partition.left else {}
+        return {"tensor": partition.text} if partition.left_whole else {}
 
-    def cut_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
-        group = comm.over(frozenset({"tensor"}))
+    def partition_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
+        group = comm.get_axis_group(frozenset({"tensor"}))
         if group.size == 1:
             return {}
-        return rehearsed(model, self.asked.tensor, group.size, workload.sample[0]).cut(model, group).blocks
+        return (
+            plan_tensor_partition(model, self.asked.tensor, group.size, workload.sample[0]).apply(model, group).blocks
+        )

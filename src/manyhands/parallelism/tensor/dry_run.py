@@ -18,82 +18,92 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.factories import call
-from manyhands._internal.grammar import Call
+from manyhands._internal.factories import call_factory
+from manyhands._internal.grammar import ParsedCall
 from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput
-from manyhands.parallelism.common.inspection import batch_norms, parents_and_self, tensors_in
-from manyhands.parallelism.common.single_rank import LoneRank
-from manyhands.parallelism.tensor import check_known, scheme_of, schemes
-from manyhands.parallelism.tensor.attention import CutAttention
-from manyhands.parallelism.tensor.modules import CutModules, cut_modules, own_randomness
-from manyhands.parallelism.tensor.rules import Rule, auto_rules, match_patterns, parse, without
+from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms, get_path_prefixes
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme, schemes
+from manyhands.parallelism.tensor.attention import ParallelAttention
+from manyhands.parallelism.tensor.modules import PartitionedModules, partition_modules, use_rank_local_rng
+from manyhands.parallelism.tensor.rules import (
+    TensorRule,
+    drop_module_rules,
+    match_patterns,
+    parse_rules,
+    resolve_auto_rules,
+)
 
 #: Modules that draw random numbers and work element by element, so that a rank's part can have its own random stream.
-DRAWS = (nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.FeatureAlphaDropout)
+DROPOUT_MODULES = (nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.FeatureAlphaDropout)
 
 #: A function that partitions a model in place, for one rank of a group.
-Way = Callable[[nn.Module, Communicator], CutModules]
+PartitionFunction = Callable[[nn.Module, Communicator], PartitionedModules]
 
 
 @dataclass(frozen=True)
-class Rehearsed:
+class TensorPartition:
     """A way to partition a model along the tensor axis that has passed a dry run."""
 
-    rules: dict[str, Rule]  # empty if a scheme partitions the network
-    parts: list[str]  # the dropouts that work on a shard
-    done: dict[str, str]  # by module, its change on the first rank
-    way: Way
-    left: dict[str, str] = field(default_factory=dict)  # modules that auto has found but leaves whole, and why
+    rules: dict[str, TensorRule]  # empty if a scheme partitions the network
+    sharded_dropouts: list[str]  # the dropouts that work on a shard
+    changes: dict[str, str]  # by module, its change on the first rank
+    partition_fn: PartitionFunction
+    left_whole: dict[str, str] = field(default_factory=dict)  # modules that auto has found but leaves whole, and why
 
     @property
     def text(self) -> str:
         """A value for a plan's ``tensor`` that makes every rank partition identically, without checking again."""
-        return ", ".join(["auto", *(f"{path}=whole" for path in self.left)])
+        return ", ".join(["auto", *(f"{path}=whole" for path in self.left_whole)])
 
-    def cut(self, model: nn.Module, group: Communicator) -> CutModules:
+    def apply(self, model: nn.Module, group: Communicator) -> PartitionedModules:
         """Partition ``model`` in place; dropouts on a shard get this rank's own random stream. Collective."""
-        result = self.way(model, group)
-        for path in self.parts:
-            own_randomness(model.get_submodule(path), group.rank)
+        result = self.partition_fn(model, group)
+        for path in self.sharded_dropouts:
+            use_rank_local_rng(model.get_submodule(path), group.rank)
         return result
 
     def __str__(self) -> str:
         """List the changes, with one entry for modules whose paths differ only in numbers."""
         paths_by_change: dict[tuple[str, str], list[str]] = {}
-        for path, change in self.done.items():
+        for path, change in self.changes.items():
             paths_by_change.setdefault((re.sub(r"\d+", "*", path), change), []).append(path or "the model")
         changes = [
             f"{paths[0]} {change}" if len(paths) == 1 else f"{path} {change} ({len(paths)} of them)"
             for (path, change), paths in paths_by_change.items()
         ]
-        return "; ".join([*changes, *(f"left whole: {path}, as {why}" for path, why in self.left.items())])
+        return "; ".join([*changes, *(f"left whole: {path}, as {why}" for path, why in self.left_whole.items())])
 
 
-def rehearsed(model: nn.Module, tensor: str | None, size: int, inputs: Any, *, checked: bool = False) -> Rehearsed:
+def plan_tensor_partition(
+    model: nn.Module, tensor: str | None, size: int, inputs: Any, *, check_outputs: bool = False
+) -> TensorPartition:
     """Decide how to partition ``model`` among ``size`` ranks; the model is not changed.
 
     - ``tensor``: the plan's option (None: auto)
     - ``inputs``: a batch of one sample
-    - ``checked``: also run all ranks' parts together and compare their output with the whole model's, which takes the
+    - ``check_outputs``: also run all ranks' parts together and compare their output with the whole model's, which takes the
       memory of ``size`` models in float64 and two forward passes
 
     A layer that does not fit is left whole if ``auto`` has found it, and raises `BadInput` if the user has named it.
     """
-    scheme = scheme_of(tensor)
-    check_known(scheme)
+    scheme = parse_scheme(tensor)
+    check_scheme_exists(scheme)
     if scheme is not None:
-        return rehearse_scheme(model, functools.partial(_by_scheme, scheme, inputs), size, inputs, text=str(scheme))
+        return dry_run_scheme(
+            model, functools.partial(_partition_by_scheme, scheme, inputs), size, inputs, text=str(scheme)
+        )
     text = (tensor or "auto").strip()
     automatic = text == "auto" or text.startswith("auto,")
     if not text or (tensor is not None and not tensor.strip()):
         raise BadInput("tensor='' is empty: use auto, rules such as 'up=column, down=row', or a scheme.")
     rules = (
-        auto_rules(model, size, text.removeprefix("auto").lstrip(", "))
+        resolve_auto_rules(model, size, text.removeprefix("auto").lstrip(", "))
         if automatic
-        else match_patterns(model, parse(text))
+        else match_patterns(model, parse_rules(text))
     )
     left_whole: dict[str, str] = {}
     while True:
@@ -104,9 +114,11 @@ def rehearsed(model: nn.Module, tensor: str | None, size: int, inputs: Any, *, c
                 "pipeline axis instead."
             )
         try:
-            partition_fn: Way = functools.partial(_by_rules, rules)
-            result = Rehearsed(rules, *_try_cut(model, partition_fn, rules, size, inputs), partition_fn, left_whole)
-            wrong = [] if not checked else _wrong_modules(model, rules, size, inputs)
+            partition_fn: PartitionFunction = functools.partial(_partition_by_rules, rules)
+            result = TensorPartition(
+                rules, *_try_partition(model, partition_fn, rules, size, inputs), partition_fn, left_whole
+            )
+            wrong = [] if not check_outputs else _find_mismatching_modules(model, rules, size, inputs)
             if not wrong:
                 return result
             if not automatic or "" in wrong:
@@ -118,34 +130,36 @@ def rehearsed(model: nn.Module, tensor: str | None, size: int, inputs: Any, *, c
                 )
             for path in wrong:
                 left_whole[path] = "its forward does more than elementwise work between its layers"
-                rules = without(rules, path)
-        except _DoesNotFit as e:
-            within = next((p for p in reversed(parents_and_self(e.path)) if without(rules, p) != rules), None)
+                rules = drop_module_rules(rules, path)
+        except _DryRunError as e:
+            within = next(
+                (p for p in reversed(get_path_prefixes(e.path)) if drop_module_rules(rules, p) != rules), None
+            )
             if not automatic or within is None:
                 raise BadInput(
                     f"tensor={tensor or 'auto'}: the split model does not run: {e.path or type(model).__name__} raised "
-                    f"{e.error}. {_advice(model, rules, e.path)}"
+                    f"{e.error}. {_suggest_fix(model, rules, e.path)}"
                 ) from None
             left_whole[within] = f"its code relies on the full size of a layer ({e.error.partition(chr(10))[0]})"
-            rules = without(rules, within)
+            rules = drop_module_rules(rules, within)
 
 
-def _wrong_modules(model: nn.Module, rules: Mapping[str, Rule], size: int, inputs: Any) -> list[str]:
+def _find_mismatching_modules(model: nn.Module, rules: Mapping[str, TensorRule], size: int, inputs: Any) -> list[str]:
     """Return the modules whose partitioning changes the model's output; [""] if no single one is the cause."""
-    if _computes_the_same(model, rules, size, inputs):
+    if _matches_whole_model(model, rules, size, inputs):
         return []
     parents = dict.fromkeys(path.rpartition(".")[0] for path in rules)
     blamed = [
         parent
         for parent in parents
-        if not _computes_the_same(
+        if not _matches_whole_model(
             model, {p: r for p, r in rules.items() if p == parent or p.rpartition(".")[0] == parent}, size, inputs
         )
     ]
     return blamed or [""]
 
 
-def _computes_the_same(model: nn.Module, rules: Mapping[str, Rule], size: int, inputs: Any) -> bool:
+def _matches_whole_model(model: nn.Module, rules: Mapping[str, TensorRule], size: int, inputs: Any) -> bool:
     """Return whether all ranks' parts together give the whole model's output, without dropout."""
     whole = copy.deepcopy(model).eval()
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
@@ -167,16 +181,16 @@ def _computes_the_same(model: nn.Module, rules: Mapping[str, Rule], size: int, i
 
         def run(comm: Communicator) -> Any:
             part = copy.deepcopy(whole)
-            cut_modules(part, rules, comm)
+            partition_modules(part, rules, comm)
             with torch.no_grad():
                 return part.eval()(args)
 
         outputs = SimulatedWorld(size).run(run)
-    return all(_nearly_equal(expected, output, tolerance) for output in outputs)
+    return all(_is_close(expected, output, tolerance) for output in outputs)
 
 
-def _nearly_equal(expected: Any, actual: Any, tolerance: float) -> bool:
-    for a, b in zip(tensors_in(expected), tensors_in(actual), strict=True):
+def _is_close(expected: Any, actual: Any, tolerance: float) -> bool:
+    for a, b in zip(collect_tensors(expected), collect_tensors(actual), strict=True):
         if a.is_floating_point() and a.numel():
             scale = float(a.abs().max()) or 1.0
             if not float((a - b).abs().max()) <= tolerance * scale:
@@ -184,36 +198,38 @@ def _nearly_equal(expected: Any, actual: Any, tolerance: float) -> bool:
     return True
 
 
-def _by_rules(rules: Mapping[str, Rule], model: nn.Module, group: Communicator) -> CutModules:
-    return cut_modules(model, rules, group)
+def _partition_by_rules(rules: Mapping[str, TensorRule], model: nn.Module, group: Communicator) -> PartitionedModules:
+    return partition_modules(model, rules, group)
 
 
-def _by_scheme(scheme: Call, inputs: Any, model: nn.Module, group: Communicator) -> CutModules:
+def _partition_by_scheme(scheme: ParsedCall, inputs: Any, model: nn.Module, group: Communicator) -> PartitionedModules:
     function = schemes.load(scheme.name)
     arguments = (model, group, inputs, *scheme.args)
-    result = call("tensor scheme", scheme.name, function, arguments, scheme.kwargs)
-    assert isinstance(result, CutModules)
+    result = call_factory("tensor scheme", scheme.name, function, arguments, scheme.kwargs)
+    assert isinstance(result, PartitionedModules)
     return result
 
 
-def rehearse_scheme(
-    model: nn.Module, partition_fn: Way, size: int, inputs: Any, *, text: str, alike: bool = True
-) -> Rehearsed:
+def dry_run_scheme(
+    model: nn.Module, partition_fn: PartitionFunction, size: int, inputs: Any, *, text: str, same_rng: bool = True
+) -> TensorPartition:
     """Dry-run ``partition_fn``, which partitions a whole network; a plan's ``tensor`` names it as ``text``.
 
     ``partition_fn`` itself rejects what it cannot partition. If the result fails, `BadInput` names the module.
-    ``alike``: all ranks draw the same random numbers.
+    ``same_rng``: all ranks draw the same random numbers.
     """
     try:
-        return Rehearsed({}, *_try_cut(model, partition_fn, {}, size, inputs, alike=alike), partition_fn)
-    except _DoesNotFit as e:
+        return TensorPartition(
+            {}, *_try_partition(model, partition_fn, {}, size, inputs, same_rng=same_rng), partition_fn
+        )
+    except _DryRunError as e:
         raise BadInput(
             f"tensor={text}: the split model does not run: {e.path or type(model).__name__} raised {e.error}. Split it "
             "by rules, e.g. tensor='first=column, second=row', or by auto."
         ) from None
 
 
-def _advice(model: nn.Module, rules: Mapping[str, Rule], path: str) -> str:
+def _suggest_fix(model: nn.Module, rules: Mapping[str, TensorRule], path: str) -> str:
     """Suggest a fix for a partitioned model that failed in the module ``path``."""
     stopped = model.get_submodule(path)
     if isinstance(stopped, BatchNormBase):
@@ -230,40 +246,46 @@ def _advice(model: nn.Module, rules: Mapping[str, Rule], path: str) -> str:
     )
 
 
-class _DoesNotFit(Exception):
+class _DryRunError(Exception):
     def __init__(self, path: str, error: Exception) -> None:
         super().__init__(path)
         self.path = path
         self.error = f"{type(error).__name__}: {error}"
 
 
-def _try_cut(
-    model: nn.Module, partition_fn: Way, rules: Mapping[str, Rule], size: int, inputs: Any, *, alike: bool = True
+def _try_partition(
+    model: nn.Module,
+    partition_fn: PartitionFunction,
+    rules: Mapping[str, TensorRule],
+    size: int,
+    inputs: Any,
+    *,
+    same_rng: bool = True,
 ) -> tuple[list[str], dict[str, str]]:
-    """Return the dropouts that work on a shard and each module's change; raise `_DoesNotFit` if the model fails.
+    """Return the dropouts that work on a shard and each module's change; raise `_DryRunError` if the model fails.
 
-    Unless ``alike`` requires the same random numbers on all ranks, no dropout needs a stream of its own.
+    Unless ``same_rng`` requires the same random numbers on all ranks, no dropout needs a stream of its own.
     """
     shapes, _, output = _run_forward(_copy_sharing_memory(model), inputs)
     states: list[Tensor] = []
     first_rank_changes: dict[str, str] = {}
     for rank in (0, size - 1):
         part = _copy_sharing_memory(model)
-        changes = partition_fn(part, LoneRank(rank, size)).done
+        changes = partition_fn(part, DryRunCommunicator(rank, size)).done
         first_rank_changes = changes if rank == 0 else first_rank_changes
         local_shapes, _, local_output = _run_forward(part, inputs)
         if local_output != output:
-            raise _DoesNotFit("", ValueError(f"its output has shape {local_output}, and {output} when it is whole"))
-        sharded_dropouts = [path for path, shape in shapes.items() if alike and local_shapes.get(path) != shape]
+            raise _DryRunError("", ValueError(f"its output has shape {local_output}, and {output} when it is whole"))
+        sharded_dropouts = [path for path, shape in shapes.items() if same_rng and local_shapes.get(path) != shape]
         sharded_dropouts += [
             path
             for path, rule in rules.items()
             if rule.kind == "heads" and _draws_random_numbers(part, path, sharded_dropouts, inputs)
         ]
         for path in sharded_dropouts:
-            own_randomness(part.get_submodule(path), rank)
+            use_rank_local_rng(part.get_submodule(path), rank)
         states.append(_run_forward(part, inputs)[1])
-    if alike and not torch.equal(*states):
+    if same_rng and not torch.equal(*states):
         raise BadInput(
             f"The first and the last of {size} ranks would draw different amounts of random numbers in a forward pass "
             "(dropout on parts of different size), so all later random numbers would differ. Use nn.Dropout modules, "
@@ -285,9 +307,10 @@ def _draws_random_numbers(model: nn.Module, path: str, sharded_dropouts: Sequenc
     """
     module = model.get_submodule(path)
     mixed = any(
-        isinstance(m, DRAWS) and m.p > 0 and f"{path}.{n}" not in sharded_dropouts for n, m in module.named_modules()
+        isinstance(m, DROPOUT_MODULES) and m.p > 0 and f"{path}.{n}" not in sharded_dropouts
+        for n, m in module.named_modules()
     )
-    if isinstance(module, CutAttention) or mixed:
+    if isinstance(module, ParallelAttention) or mixed:
         return False
     states: list[Tensor] = []
     record_state: Any = lambda *_: states.append(torch.get_rng_state())  # noqa: E731
@@ -299,13 +322,13 @@ def _draws_random_numbers(model: nn.Module, path: str, sharded_dropouts: Sequenc
 def _run_forward(model: nn.Module, inputs: Any) -> tuple[dict[str, tuple[int, ...]], Tensor, Any]:
     """Run a forward pass: the shapes of the dropouts' inputs, the random state afterwards, and the output's shape."""
     model.train()
-    batch_norms(model).eval()
+    find_batch_norms(model).eval()
     shapes: dict[str, tuple[int, ...]] = {}
     calls: list[str] = []  # the modules whose forward is running
 
     def enter(path: str, module: nn.Module, args: tuple[Any, ...]) -> None:
         calls.append(path)
-        if isinstance(module, DRAWS) and module.p > 0:
+        if isinstance(module, DROPOUT_MODULES) and module.p > 0:
             shapes[path] = tuple(args[0].shape)
 
     def leave(*_: Any) -> None:
@@ -318,5 +341,5 @@ def _run_forward(model: nn.Module, inputs: Any) -> tuple[dict[str, tuple[int, ..
         try:
             outputs = model(inputs)
         except Exception as e:
-            raise _DoesNotFit(calls[-1] if calls else "", e) from e
+            raise _DryRunError(calls[-1] if calls else "", e) from e
         return shapes, torch.get_rng_state(), tree_map_only(Tensor, lambda x: tuple(x.shape), outputs)

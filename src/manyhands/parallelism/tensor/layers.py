@@ -31,30 +31,30 @@ from manyhands.communication.autograd_collectives import (
 )
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
-from manyhands.operators.common.class_swap import torch_class
+from manyhands.operators.common.class_swap import get_torch_class
 
 #: The tensors of a layer that are partitioned, by name.
 Blocks = dict[str, Block]
 
 CONVOLUTIONS = {nn.Conv1d: F.conv1d, nn.Conv2d: F.conv2d, nn.Conv3d: F.conv3d}
-NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 
 
-def cut_weights(
+def shard_weights(
     weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]]
 ) -> tuple[Tensor, Tensor | None, Blocks]:
     """Return the weight and bias for these ``ranges`` of outputs (``dim`` 0) or inputs (1, whole bias), and their
     blocks.
     """
-    blocks = {"weight": Block.of(weight, dim, ranges)}
+    blocks = {"weight": Block.from_ranges(weight, dim, ranges)}
     part = blocks["weight"].take(weight.detach())
     if bias is None or dim == 1:
         return part, None if bias is None else bias.detach().clone(), blocks
-    blocks["bias"] = Block.of(bias, 0, ranges)
+    blocks["bias"] = Block.from_ranges(bias, 0, ranges)
     return part, blocks["bias"].take(bias.detach()), blocks
 
 
-class _ColumnLinear(torch.autograd.Function):
+class _ColumnLinearFunction(torch.autograd.Function):
     """``x Wᵀ + b``; ∂x is summed over the group while ∂W is computed."""
 
     @staticmethod
@@ -78,12 +78,12 @@ class _ColumnLinear(torch.autograd.Function):
         if wants_bias:
             grad_bias = rows.sum(0)
         if work is not None:
-            with ctx.group.counting("cut"):
+            with ctx.group.count_as("cut"):
                 work.wait()
         return grad_x, grad_weight, grad_bias, None
 
 
-def as_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
+def cast_for_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
     """Cast tensors to autocast's dtype for products, since autocast does not cast inside custom autograd functions."""
     kind = next(t.device.type for t in tensors if t is not None)
     if not torch.is_autocast_enabled(kind):
@@ -92,7 +92,7 @@ def as_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
     return [t if t is None or not t.is_floating_point() else t.to(dtype) for t in tensors]
 
 
-class CutLayer(nn.Module):
+class ParallelLayer(nn.Module):
     """A layer that holds this rank's shard of a weight and a bias.
 
     ``lengths``: every rank's number of outputs, if the layer returns those of all ranks; None: it returns its own.
@@ -107,12 +107,12 @@ class CutLayer(nn.Module):
         self._group = group
         self._lengths = lengths
 
-    def _join_outputs(self, y: Tensor, dim: int = -1) -> Tensor:
+    def _gather_outputs(self, y: Tensor, dim: int = -1) -> Tensor:
         return y if self._lengths is None else join_parts(y, self._group, dim, self._lengths)
 
 
-class CutLinear(CutLayer):
-    """A `CutLayer` with the attributes of `nn.Linear`, from which a model's own code may read the sizes here."""
+class ParallelLinear(ParallelLayer):
+    """A `ParallelLayer` with the attributes of `nn.Linear`, from which a model's own code may read the sizes here."""
 
     def __init__(
         self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
@@ -124,16 +124,16 @@ class CutLinear(CutLayer):
         return f"in_features={self.in_features}, out_features={self.out_features}, gathered={bool(self._lengths)}"
 
 
-class ColumnLinear(CutLinear):
+class ColumnLinear(ParallelLinear):
     """A linear layer of which this rank computes some outputs."""
 
     def forward(self, x: Tensor) -> Tensor:
         """Map ``(…, in) → (…, own outputs)``, or ``(…, out)``."""
-        cast = as_autocast(x, self.weight, self.bias)
-        return self._join_outputs(_ColumnLinear.apply(*cast, self._group))  # type: ignore[no-untyped-call]
+        cast = cast_for_autocast(x, self.weight, self.bias)
+        return self._gather_outputs(_ColumnLinearFunction.apply(*cast, self._group))  # type: ignore[no-untyped-call]
 
 
-class RowLinear(CutLinear):
+class RowLinear(ParallelLinear):
     """A linear layer of which this rank has some inputs."""
 
     def forward(self, x: Tensor) -> Tensor:
@@ -142,12 +142,12 @@ class RowLinear(CutLinear):
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
 
-class CutConvolution(CutLayer):
+class ParallelConv(ParallelLayer):
     """A convolution like ``conv`` of which this rank has some output channels (``column``), or some input channels."""
 
     def __init__(self, *arguments: Any, conv: nn.Module, column: bool) -> None:
         super().__init__(*arguments)
-        self._apply_to: Callable[..., Tensor] = CONVOLUTIONS[torch_class(conv)]  # type: ignore[index]
+        self._conv_fn: Callable[..., Tensor] = CONVOLUTIONS[get_torch_class(conv)]  # type: ignore[index]
         self._options = {"stride": conv.stride, "padding": conv.padding, "dilation": conv.dilation}
         self._column = column
         self.out_channels, self.in_channels = self.weight.shape[:2]
@@ -155,13 +155,13 @@ class CutConvolution(CutLayer):
     def forward(self, x: Tensor) -> Tensor:
         """Map ``(n, in, …) → (n, out, …)``, with only this rank's shard of the partitioned channels."""
         if not self._column:
-            y = sum_over_ranks(self._apply_to(x, self.weight, None, **self._options), self._group)
+            y = sum_over_ranks(self._conv_fn(x, self.weight, None, **self._options), self._group)
             return y if self.bias is None else y + self.bias.to(y.dtype).view(-1, *[1] * (y.dim() - 2))
-        y = self._apply_to(copy_to_ranks(x, self._group), self.weight, self.bias, **self._options)
-        return self._join_outputs(y, 1)
+        y = self._conv_fn(copy_to_ranks(x, self._group), self.weight, self.bias, **self._options)
+        return self._gather_outputs(y, 1)
 
 
-class CutEmbedding(CutLayer):
+class ParallelEmbedding(ParallelLayer):
     """An embedding of which this rank has some columns (gathered after the lookup) or some rows (summed)."""
 
     def __init__(
@@ -174,7 +174,7 @@ class CutEmbedding(CutLayer):
     def forward(self, indices: Tensor) -> Tensor:
         """Map ``(…) → (…, width)``, the same on all ranks."""
         if self._lengths is not None:
-            return self._join_outputs(F.embedding(indices, self.weight, self._padding))
+            return self._gather_outputs(F.embedding(indices, self.weight, self._padding))
         local_indices = indices - self._first
         elsewhere = (local_indices < 0) | (local_indices >= len(self.weight))
         padding = None if self._padding is None else self._padding - self._first

@@ -7,20 +7,20 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import own_children
 from manyhands.errors import BadInput
 from manyhands.interfaces import Block
-from manyhands.operators.common.class_swap import computes_as
-from manyhands.parallelism.tensor.modules import tied_parameters
-from manyhands.parallelism.tensor.rules import ELEMENTWISE
+from manyhands.operators.common.class_swap import has_torch_class
+from manyhands.parallelism.tensor.modules import find_tied_names
+from manyhands.parallelism.tensor.rules import ELEMENTWISE_MODULES
 
 #: Dropouts of whole channels, which do not work element by element.
-BY_CHANNEL = (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
+CHANNEL_DROPOUTS = (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
 
 
-def elementwise(module: nn.Module) -> bool:
+def is_elementwise(module: nn.Module) -> bool:
     """Return whether ``module`` computes each element from that element alone."""
-    return isinstance(module, ELEMENTWISE) and not isinstance(module, BY_CHANNEL)
+    return isinstance(module, ELEMENTWISE_MODULES) and not isinstance(module, CHANNEL_DROPOUTS)
 
 
-def sequence(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
+def flatten_sequential(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
     """Return paths and modules in the order of the forward pass, including those of inner sequences."""
     if type(model) is not nn.Sequential:
         raise BadInput(
@@ -30,17 +30,19 @@ def sequence(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
     modules: list[tuple[str, nn.Module]] = []
     for name, module in zip(own_children(model), model, strict=True):  # named_children() leaves out repeated modules
         if type(module) is nn.Sequential:
-            modules += [(f"{name}.{path}", inner) for path, inner in sequence(module, scheme)]
+            modules += [(f"{name}.{path}", inner) for path, inner in flatten_sequential(module, scheme)]
         else:
             modules.append((name, module))
     return modules
 
 
-def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) -> list[tuple[str, nn.Linear]]:
+def get_perceptron_layers(
+    model: nn.Module, scheme: str, min_outputs: int, *, allow_dropout: bool = True
+) -> list[tuple[str, nn.Linear]]:
     """Return the Linear layers of a perceptron: a sequence of Flatten, Linear and functions of single elements.
 
-    Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``most`` outputs (one of
-    ``most`` parts would be empty) and, unless ``draws``, for a dropout between two layers.
+    Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``min_outputs`` outputs (one of
+    ``min_outputs`` parts would be empty) and, unless ``allow_dropout``, for a dropout between two layers.
     """
 
     def reject(reason: str) -> None:
@@ -48,21 +50,21 @@ def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) 
 
     layers: list[tuple[str, nn.Linear]] = []
     dropouts: list[str] = []
-    tied = tied_parameters(model)
-    for path, module in sequence(model, scheme):
-        if computes_as(module, nn.Linear):
-            if module.out_features < most:
-                reject(f"{path} has {module.out_features} outputs, too few for {most} parts. Use fewer ranks.")
+    tied = find_tied_names(model)
+    for path, module in flatten_sequential(model, scheme):
+        if has_torch_class(module, nn.Linear):
+            if module.out_features < min_outputs:
+                reject(f"{path} has {module.out_features} outputs, too few for {min_outputs} parts. Use fewer ranks.")
             shared = next((name for name in tied if name.rpartition(".")[0] == path), None)
             if shared is not None:
                 reject(f"{path} shares a parameter with {tied[shared]}. Split other layers by rules, or none.")
-            if dropouts and not draws:
+            if dropouts and not allow_dropout:
                 reject(
                     f"{dropouts[0]} draws random numbers, which would differ between the two ranks that compute each "
                     "neuron. Remove it."
                 )
             layers.append((path, module))
-        elif elementwise(module):
+        elif is_elementwise(module):
             if layers and isinstance(module, nn.Dropout | nn.AlphaDropout) and module.p > 0:
                 dropouts.append(path)
         elif not (isinstance(module, nn.Flatten) and not layers):
@@ -76,7 +78,7 @@ def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) 
     return layers
 
 
-def parts(linear: nn.Linear, weight: Block, bias: Block) -> tuple[Tensor, Tensor | None, dict[str, Block]]:
+def shard_linear(linear: nn.Linear, weight: Block, bias: Block) -> tuple[Tensor, Tensor | None, dict[str, Block]]:
     """Return this rank's shards of a layer's weight and bias, and the blocks that describe them."""
     shard = weight.take(linear.weight.detach())
     if "bias" not in dict(linear.named_parameters()):

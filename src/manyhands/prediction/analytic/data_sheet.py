@@ -22,37 +22,39 @@ import torch
 from manyhands._internal.torch_compat import NATIVE_BATCH_NORM_PREFIX
 from manyhands.cluster import Device
 from manyhands.prediction.analytic import roofline, winograd
-from manyhands.prediction.analytic.operations import Operation, Operations, Shape
-from manyhands.prediction.analytic.winograd import Convolution
+from manyhands.prediction.analytic.operations import Shape, StepTrace, TracedOperator
+from manyhands.prediction.analytic.winograd import ConvolutionShape
 
-_WINOGRAD = 4  # F(4×4, r×r): the largest tile that is accurate enough in float32 (Lavin & Gray 2016, section 4.3)
+_WINOGRAD_TILE = 4  # F(4×4, r×r): the largest tile that is accurate enough in float32 (Lavin & Gray 2016, section 4.3)
 _GPU_TILE = 64
 
 
-def step_s(operations: Operations, device: Device) -> float:
+def estimate_step_s(operations: StepTrace, device: Device) -> float:
     """Estimate the seconds that one device takes to run all ``operations`` in sequence."""
-    return math.fsum(operator_s(operation, device) for operation in operations)
+    return math.fsum(estimate_operator_s(operation, device) for operation in operations)
 
 
-def operator_s(operation: Operation, device: Device) -> float:
+def estimate_operator_s(operation: TracedOperator, device: Device) -> float:
     """Estimate the minimum time of ``operation`` from the specification of ``device``."""
     if operation.name in ("convolution", "convolution_backward") and len(operation.operands[1]) in (3, 4, 5):
-        least_s = _convolution_s(operation, device)
+        least_s = _estimate_convolution_s(operation, device)
     else:
-        least_s = _roof_s(_tiled_flops(operation, device), _streamed_B(operation), operation.dtype, device)
+        least_s = _estimate_roofline_s(
+            _count_tiled_flops(operation, device), _count_streamed_B(operation), operation.dtype, device
+        )
     return max(device.dispatch.si if device.dispatch is not None else 0.0, least_s)
 
 
-def _roof_s(flops: float, moved_B: float, dtype: str, device: Device) -> float:
-    peak = device.peak_of(dtype) if dtype in device.peak else max(f.si for f in device.peak.values())
+def _estimate_roofline_s(flops: float, moved_B: float, dtype: str, device: Device) -> float:
+    peak = device.get_peak_flops(dtype) if dtype in device.peak else max(f.si for f in device.peak.values())
     efficiency = 1.0 if device.efficiency is None else device.efficiency.si
     streamed = 1.0 if device.memory_efficiency is None else device.memory_efficiency.si
-    return roofline.seconds(
+    return roofline.compute_min_time_s(
         flops, moved_B, peak_flops_per_s=peak * efficiency, memory_Bps=device.memory_bandwidth.si * streamed
     )
 
 
-def _streamed_B(operation: Operation) -> float:
+def _count_streamed_B(operation: TracedOperator) -> float:
     reads_twice = operation.name.startswith(("native_batch_norm", NATIVE_BATCH_NORM_PREFIX, "cudnn_batch_norm"))
     if not reads_twice:
         return operation.moved_B
@@ -64,15 +66,15 @@ def _streamed_B(operation: Operation) -> float:
 # -- products in tiles -------------------------------------------------------------------------------------------------
 
 
-def _tiled_flops(operation: Operation, device: Device) -> float:
+def _count_tiled_flops(operation: TracedOperator, device: Device) -> float:
     """Count an operator's FLOPs; for a matrix product, include the padding of partial tiles."""
     if operation.name not in ("mm", "addmm", "bmm", "baddbmm") or not operation.results[0]:
         return operation.flops
     *_, rows, columns = operation.results[0]
-    return operation.flops * _filled(rows, device) * _filled(columns, device)
+    return operation.flops * _compute_padding_factor(rows, device) * _compute_padding_factor(columns, device)
 
 
-def _filled(n: int, device: Device) -> float:
+def _compute_padding_factor(n: int, device: Device) -> float:
     tile = _GPU_TILE if device.kind == "cuda" else 1
     return math.ceil(n / tile) * tile / n
 
@@ -80,17 +82,19 @@ def _filled(n: int, device: Device) -> float:
 # -- convolutions ------------------------------------------------------------------------------------------------------
 
 
-def _convolution_s(operation: Operation, device: Device) -> float:
+def _estimate_convolution_s(operation: TracedOperator, device: Device) -> float:
     """Estimate a convolution's time. Backward is one convolution for the weights and, if needed, one for the inputs."""
     if operation.name == "convolution":
         x, w, y = operation.operands[0], operation.operands[1], operation.results[0]
-        return _part_s(operation, x, w, y, "output", device)
+        return _estimate_convolution_part_s(operation, x, w, y, "output", device)
     y, x, w = operation.operands[:3]
     wanted = ["weights"] + ["inputs"] * (sum(len(shape) == len(w) for shape in operation.results) == 2)
-    return math.fsum(_part_s(operation, x, w, y, part, device) for part in wanted)
+    return math.fsum(_estimate_convolution_part_s(operation, x, w, y, part, device) for part in wanted)
 
 
-def _part_s(operation: Operation, x: Shape, w: Shape, y: Shape, part: str, device: Device) -> float:
+def _estimate_convolution_part_s(
+    operation: TracedOperator, x: Shape, w: Shape, y: Shape, part: str, device: Device
+) -> float:
     """Estimate the time to compute the ``output``, or the gradient of the ``weights`` or of the ``inputs``."""
     dtype = operation.dtype
     flops = 2 * math.prod(y) * math.prod(w[1:])
@@ -98,28 +102,37 @@ def _part_s(operation: Operation, x: Shape, w: Shape, y: Shape, part: str, devic
     pixels = y[0] * math.prod(y[2:])
     rows, columns = {"output": (pixels, w[0]), "weights": (taps, w[0]), "inputs": (pixels, x[1])}[part]
     size_B = getattr(torch, dtype).itemsize * (math.prod(x) + math.prod(w) + math.prod(y))
-    direct_s = _roof_s(flops * _filled(rows, device) * _filled(columns, device), size_B, dtype, device)
-    conv = _unit_stride(operation, x, w, y)
-    return direct_s if conv is None else min(direct_s, _winograd_s(conv, part, size_B, dtype, device))
+    direct_s = _estimate_roofline_s(
+        flops * _compute_padding_factor(rows, device) * _compute_padding_factor(columns, device), size_B, dtype, device
+    )
+    conv = _match_winograd_convolution(operation, x, w, y)
+    return direct_s if conv is None else min(direct_s, _estimate_winograd_s(conv, part, size_B, dtype, device))
 
 
-def _winograd_s(conv: Convolution, part: str, size_B: float, dtype: str, device: Device) -> float:
+def _estimate_winograd_s(conv: ConvolutionShape, part: str, size_B: float, dtype: str, device: Device) -> float:
     """Estimate the time of Winograd's algorithm: transform both operands, multiply tile by tile, and transform back."""
-    elements = winograd.transformed(conv, _WINOGRAD)
+    elements = winograd.count_transformed_elements(conv, _WINOGRAD_TILE)
     transformed_B = getattr(torch, dtype).itemsize * sum(elements)
-    tiles = elements[0] // (conv.c_in * (_WINOGRAD + conv.kernel - 1) ** 2)
+    tiles = elements[0] // (conv.c_in * (_WINOGRAD_TILE + conv.kernel - 1) ** 2)
     rows, columns = {
         "output": (tiles, conv.c_out), "weights": (conv.c_in, conv.c_out), "inputs": (tiles, conv.c_in)
     }[part]  # fmt: skip
-    products = 2 * winograd.multiplications(conv, _WINOGRAD) * _filled(rows, device) * _filled(columns, device)
-    return _roof_s(0, size_B + transformed_B, dtype, device) + _roof_s(products, transformed_B, dtype, device)
+    products = (
+        2
+        * winograd.count_multiplications(conv, _WINOGRAD_TILE)
+        * _compute_padding_factor(rows, device)
+        * _compute_padding_factor(columns, device)
+    )
+    return _estimate_roofline_s(0, size_B + transformed_B, dtype, device) + _estimate_roofline_s(
+        products, transformed_B, dtype, device
+    )
 
 
-def _unit_stride(operation: Operation, x: Shape, w: Shape, y: Shape) -> Convolution | None:
+def _match_winograd_convolution(operation: TracedOperator, x: Shape, w: Shape, y: Shape) -> ConvolutionShape | None:
     """Return the convolution's shape if Winograd's algorithm can compute it, else None."""
     options = operation.options[-6:] if operation.name == "convolution" else operation.options[-7:-1]
     stride, _, dilation, transposed, _, groups = options
     plain = set(stride) == set(dilation) == {1} and groups == 1 and not transposed
     if len(w) != 4 or w[2] != w[3] or w[2] not in (3, 5) or not plain:
         return None
-    return Convolution(x[0], x[1], w[0], y[2], y[3], w[2])
+    return ConvolutionShape(x[0], x[1], w[0], y[2], y[3], w[2])

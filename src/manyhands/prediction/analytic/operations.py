@@ -9,10 +9,10 @@ any machine here can be traced. Each operator that torch would run is recorded w
                  element of the largest operand; copies, views and lookups: none
     bytes        each operand once, each result once: the least that must move. A view moves nothing.
 
-Only what leads to a gradient is counted: the first layer's input has none. The optimizer's part is `update`.
+Only what leads to a gradient is counted: the first layer's input has none. The optimizer's part is `make_update_operator`.
 
 A model whose control flow depends on values (``if x.sum() > 0``, ``.item()``) cannot be traced. It is then run once on
-its batch with hooks on its layers, and `Operations.untraced` says at which operator tracing ended. In that case only
+its batch with hooks on its layers, and `StepTrace.untraced` says at which operator tracing ended. In that case only
 layers known by name are counted, with backward as twice their forward.
 """
 
@@ -39,25 +39,25 @@ from manyhands._internal.torch_compat import (
     tree_map_only,
 )
 from manyhands.errors import BadInput
-from manyhands.interfaces import Kept, buffers_of
-from manyhands.models.loss_terms import own_loss
+from manyhands.interfaces import BufferSnapshot, find_buffer_refs
+from manyhands.models.loss_terms import get_model_loss
 from manyhands.prediction.analytic.operator_work import (
-    FILLS,
-    bytes_of,
-    flops_of,
-    layout_of,
-    moves_nothing,
-    storage,
-    tensors_in,
+    FILL_OPERATORS,
+    count_flops,
+    count_stored_bytes,
+    format_layout,
+    get_storage_key,
+    is_view_or_allocation,
+    list_tensor_leaves,
 )
-from manyhands.replica.passes import arguments
+from manyhands.replica.passes import get_model_arguments
 
 Phase = Literal["forward", "backward", "update"]
 Shape = tuple[int, ...]
 
 
 @dataclass(frozen=True)
-class Operation:
+class TracedOperator:
     """One torch operator call of a traced step, with its shapes, FLOPs and memory traffic."""
 
     name: str  # torch's name: addmm, convolution_backward …
@@ -84,10 +84,10 @@ class Operation:
 
 
 @dataclass(frozen=True)
-class Operations:
+class StepTrace:
     """All operators of a step, in the order in which torch runs them."""
 
-    operators: tuple[Operation, ...]
+    operators: tuple[TracedOperator, ...]
     #: Bytes of each parameter by name.
     parameter_B: Mapping[str, int] = field(default_factory=dict)
     #: Where tracing ended and what was done instead; empty if everything was traced.
@@ -96,7 +96,7 @@ class Operations:
     views: int = 0
     calls: int = 0
 
-    def __iter__(self) -> Iterator[Operation]:
+    def __iter__(self) -> Iterator[TracedOperator]:
         return iter(self.operators)
 
     def __len__(self) -> int:
@@ -107,7 +107,7 @@ class Operations:
         return sum(x.flops for x in self.operators if phase in (None, x.phase))
 
 
-def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None = None) -> Operations:
+def trace_step(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None = None) -> StepTrace:
     """Trace forward, loss and backward for one batch, and return their operators.
 
     ``inputs`` and ``target`` are a batch as data sets return it: any pytrees of tensors, on any device, including
@@ -116,21 +116,21 @@ def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] |
     """
     if any(map(is_lazy, [*model.parameters(), *model.buffers()])):
         raise BadInput("the model has lazy modules, which have no shapes yet: pass a batch through it, then count.")
-    recorder = Recorder()
+    recorder = OperatorRecorder()
     parameter_B = {name: p.numel() * p.element_size() for name, p in model.named_parameters()}
     try:
         _trace(model, inputs, target, loss, recorder)
     except Exception as e:
-        why = _why_untraced(e, recorder)
+        why = _describe_trace_failure(e, recorder)
         note = (
             f"{why}, so only layers were counted, by hooks: their forward, and twice as much for their backward; "
             "functional operators and the loss are missing"
         )
-        return Operations(_count_by_hooks(model, arguments(inputs, target, loss), why), parameter_B, note)
-    return Operations(tuple(recorder.operations), parameter_B, views=recorder.views, calls=recorder.calls)
+        return StepTrace(_count_by_hooks(model, get_model_arguments(inputs, target, loss), why), parameter_B, note)
+    return StepTrace(tuple(recorder.operations), parameter_B, views=recorder.views, calls=recorder.calls)
 
 
-def update(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "float32") -> Operation:
+def make_update_operator(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "float32") -> TracedOperator:
     """Describe an optimizer's update as a single operator.
 
     It reads parameters and gradients, writes parameters, and reads and writes ``state`` tensors: 0 for plain SGD, 1 for
@@ -140,28 +140,34 @@ def update(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "floa
     itemsize = getattr(torch, dtype).itemsize
     shape = (size_B // itemsize,)
     read_B, written_B = (2 + state) * size_B, (1 + state) * size_B
-    return Operation("update", "update", "", (shape,), (shape,), dtype, (2 + 3 * state) * shape[0], read_B, written_B)
+    return TracedOperator(
+        "update", "update", "", (shape,), (shape,), dtype, (2 + 3 * state) * shape[0], read_B, written_B
+    )
 
 
 # -- tracing -----------------------------------------------------------------------------------------------------------
 
 
-def _trace(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None, recorder: Recorder) -> None:
+def _trace(
+    model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None, recorder: OperatorRecorder
+) -> None:
     with FakeTensorMode(allow_non_fake_inputs=True) as fake:  # a model may keep tensors besides parameters and buffers
         state = copy_state(model, fake.from_tensor)
         batch, labels = tree_map_only(Tensor, fake.from_tensor, (inputs, target))
-        recorder.parameters = {storage(state[name]): name for name, _ in model.named_parameters()}
-        with torch.enable_grad(), recorder, naming(model, recorder):
-            total = total_loss(torch.func.functional_call(model, state, arguments(batch, labels, loss)), labels, loss)
+        recorder.parameters = {get_storage_key(state[name]): name for name, _ in model.named_parameters()}
+        with torch.enable_grad(), recorder, track_modules(model, recorder):
+            total = compute_total_loss(
+                torch.func.functional_call(model, state, get_model_arguments(batch, labels, loss)), labels, loss
+            )
             recorder.phase = "backward"
             if total.requires_grad:
                 total.backward()
 
 
-def _why_untraced(error: Exception, recorder: Recorder) -> str:
+def _describe_trace_failure(error: Exception, recorder: OperatorRecorder) -> str:
     culprit = getattr(error, "func", None)  # an operator that depends on values is named by the error
     operator = f"at {culprit}" if culprit is not None else f"after {recorder.last}"
-    module = f" in module {recorder.at!r}" if recorder.at else ""
+    module = f" in module {recorder.current_module!r}" if recorder.current_module else ""
     first_line = str(error).strip().partition("\n")[0]
     return f"tracing ended {operator}{module} ({type(error).__name__}: {first_line})"
 
@@ -173,19 +179,19 @@ def copy_state(model: nn.Module, copy: Callable[[Tensor], Tensor]) -> dict[str, 
     return {name: copies[id(x)] for name, x in named}
 
 
-def total_loss(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Any:
-    """Compute the loss tensor at which backward starts; ``loss`` is as in `count`."""
-    returned = own_loss(outputs) if loss is None else loss(outputs, target)
+def compute_total_loss(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Any:
+    """Compute the loss tensor at which backward starts; ``loss`` is as in `trace_step`."""
+    returned = get_model_loss(outputs) if loss is None else loss(outputs, target)
     return returned[0] if isinstance(returned, tuple) else returned
 
 
-class Recorder(TorchDispatchMode):
+class OperatorRecorder(TorchDispatchMode):
     """Records every operator below autograd, in forward and backward, on fake or real tensors."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.phase: Phase = "forward"
-        self.operations: list[Operation] = []
+        self.operations: list[TracedOperator] = []
         self.parameters: dict[int, str] = {}
         self.last = "the first operator"
         self.modules = [""]
@@ -193,7 +199,7 @@ class Recorder(TorchDispatchMode):
         self._forward: dict[int, tuple[str, tuple[str, ...]]] = {}  # by autograd's sequence number of the operator
 
     @property
-    def at(self) -> str:
+    def current_module(self) -> str:
         """The name of the running module."""
         return self.modules[-1]
 
@@ -202,7 +208,7 @@ class Recorder(TorchDispatchMode):
         if func.namespace != "prim":
             self.last = f"{func.namespace}.{name}"
         out = func(*args, **(kwargs or {}))
-        if func.namespace == "prim" or moves_nothing(func, name):
+        if func.namespace == "prim" or is_view_or_allocation(func, name):
             self.views += func.namespace != "prim"
             return out
         self.record(func, name, args, kwargs or {}, out)
@@ -210,45 +216,47 @@ class Recorder(TorchDispatchMode):
 
     def record(self, func: Any, name: str, args: Any, kwargs: Any, out: Any) -> None:
         """Record an operator that has run."""
-        operands = tensors_in((args, kwargs))
-        results = tensors_in(out)
+        operands = list_tensor_leaves((args, kwargs))
+        results = list_tensor_leaves(out)
         if not results:
             return
-        read = [] if name in FILLS else [x for x in operands if not (name == "copy_" and x is operands[0])]
-        module, parameters = self._owner(operands)
-        options = tuple(x for x in args if not tensors_in(x))
+        read = [] if name in FILL_OPERATORS else [x for x in operands if not (name == "copy_" and x is operands[0])]
+        module, parameters = self._find_owner(operands)
+        options = tuple(x for x in args if not list_tensor_leaves(x))
         self.operations.append(
-            Operation(
+            TracedOperator(
                 name.rstrip("_"),
                 self.phase,
                 module,
                 tuple(tuple(x.shape) for x in operands),
                 tuple(tuple(x.shape) for x in results),
                 str(results[0].dtype).removeprefix("torch."),
-                flops_of(operator_packet(func), name, args, kwargs, out, operands, results),
-                sum(map(bytes_of, read)),
-                sum(map(bytes_of, results)),
+                count_flops(operator_packet(func), name, args, kwargs, out, operands, results),
+                sum(map(count_stored_bytes, read)),
+                sum(map(count_stored_bytes, results)),
                 options,
                 parameters,
-                layout_of(operands, results),
+                format_layout(operands, results),
             )
         )
 
-    def _owner(self, operands: list[Tensor]) -> tuple[str, tuple[str, ...]]:
+    def _find_owner(self, operands: list[Tensor]) -> tuple[str, tuple[str, ...]]:
         """Return the module and parameters of the current operator; in backward, those of its forward operator."""
-        number = _autograd_number(self.phase)
+        number = _get_autograd_number(self.phase)
         if self.phase == "backward":
             return self._forward.get(number, ("", ()))
-        read = tuple(dict.fromkeys(self.parameters[s] for x in operands if (s := storage(x)) in self.parameters))
+        read = tuple(
+            dict.fromkeys(self.parameters[s] for x in operands if (s := get_storage_key(x)) in self.parameters)
+        )
         # Autograd does not number some operators (batch norm's count of batches): they see the previous operator's
         # number.
         if read or number not in self._forward:
-            self._forward[number] = self.at, read
-        return self.at, read
+            self._forward[number] = self.current_module, read
+        return self.current_module, read
 
 
 @contextmanager
-def naming(model: nn.Module, recorder: Recorder) -> Iterator[None]:
+def track_modules(model: nn.Module, recorder: OperatorRecorder) -> Iterator[None]:
     """Install hooks that keep ``recorder`` informed of the name of the running module."""
 
     def enter(name: str, *_: Any) -> None:
@@ -265,7 +273,7 @@ def naming(model: nn.Module, recorder: Recorder) -> Iterator[None]:
         yield
 
 
-def _autograd_number(phase: Phase) -> int:
+def _get_autograd_number(phase: Phase) -> int:
     """Return autograd's sequence number for the current operator: in forward it is the newest node's.
 
     Where torch does not report them, the two defaults differ, so that operators of backward belong to no module.
@@ -276,18 +284,18 @@ def _autograd_number(phase: Phase) -> int:
 # -- hooks, where tracing ends -----------------------------------------------------------------------------------------
 
 
-def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: str) -> tuple[Operation, ...]:
+def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: str) -> tuple[TracedOperator, ...]:
     """Run one real forward pass without gradients, and estimate each layer's work from its type."""
-    forward: list[Operation] = []
+    forward: list[TracedOperator] = []
 
     def count_layer(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> None:
-        forward.append(_layer(name, module, args, out))
+        forward.append(_make_layer_operator(name, module, args, out))
 
     containers = nn.Sequential | nn.ModuleList | nn.ModuleDict | nn.Identity | nn.Flatten
-    buffers = Kept()
-    buffers.take(buffers_of(model))
+    buffers = BufferSnapshot()
+    buffers.capture(find_buffer_refs(model))
     with ExitStack() as restore, torch.no_grad(), torch.random.fork_rng(devices=[]):
-        restore.callback(buffers.put_back)
+        restore.callback(buffers.restore)
         for name, module in model.named_modules():
             if not list(module.children()) and not isinstance(module, containers):
                 restore.enter_context(module.register_forward_hook(partial(count_layer, name)))
@@ -298,31 +306,31 @@ def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: 
                 f"the model's operations cannot be counted: {why_untraced}, and when the model runs on the batch, it "
                 f"raises {type(e).__name__}: {e}. Give a batch that the model accepts."
             ) from e
-    return (*forward, *map(_backward, reversed(forward)))
+    return (*forward, *map(_make_backward_operator, reversed(forward)))
 
 
-def _layer(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> Operation:
-    operands = tensors_in(args)
-    results = tensors_in(out)
+def _make_layer_operator(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> TracedOperator:
+    operands = list_tensor_leaves(args)
+    results = list_tensor_leaves(out)
     parameters = list(module.named_parameters(recurse=False))
     weights = [p for _, p in parameters]
     first = results[0] if results else operands[0]
-    return Operation(
+    return TracedOperator(
         type(module).__name__.lower(),
         "forward",
         name,
         tuple(tuple(x.shape) for x in (*operands, *weights)),
         tuple(tuple(x.shape) for x in results),
         str(first.dtype).removeprefix("torch."),
-        _layer_flops(module, operands, first),
-        sum(map(bytes_of, (*operands, *weights))),
-        sum(map(bytes_of, results)),
+        _count_layer_flops(module, operands, first),
+        sum(map(count_stored_bytes, (*operands, *weights))),
+        sum(map(count_stored_bytes, results)),
         (),
         tuple(f"{name}.{k}" if name else k for k, _ in parameters),
     )
 
 
-def _layer_flops(module: nn.Module, operands: list[Tensor], out: Tensor) -> int:
+def _count_layer_flops(module: nn.Module, operands: list[Tensor], out: Tensor) -> int:
     if isinstance(module, nn.Linear):
         return 2 * out.numel() * module.in_features
     if isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d):
@@ -335,8 +343,8 @@ def _layer_flops(module: nn.Module, operands: list[Tensor], out: Tensor) -> int:
     return max([x.numel() for x in operands] + [out.numel()])
 
 
-def _backward(x: Operation) -> Operation:
-    return Operation(
+def _make_backward_operator(x: TracedOperator) -> TracedOperator:
+    return TracedOperator(
         f"{x.name}_backward", "backward", x.module, (*x.results, *x.operands), x.operands, x.dtype, 2 * x.flops,
         x.read_B + x.written_B, x.read_B, (), x.parameters,
     )  # fmt: skip

@@ -18,7 +18,7 @@ from manyhands._internal.torch_compat import (
 )
 
 #: Operators that only allocate, or view memory differently.
-_COMPUTE_NOTHING = {
+_NO_WORK_OPERATORS = {
     "empty",
     "empty_like",
     "empty_strided",
@@ -29,27 +29,27 @@ _COMPUTE_NOTHING = {
     "lift_fresh",
 }
 #: Operators that write their result without reading anything.
-FILLS = {"zeros", "ones", "full", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full", "fill_",
+FILL_OPERATORS = {"zeros", "ones", "full", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full", "fill_",
           "zero_", "arange", "scalar_tensor"}  # fmt: skip
 #: Operators that move data but compute nothing.
-_MOVES = {"copy_", "clone", TO_COPY, "cat", "stack", "embedding", "index", "index_select", "gather", "contiguous",
+_COPY_OPERATORS = {"copy_", "clone", TO_COPY, "cat", "stack", "embedding", "index", "index_select", "gather", "contiguous",
           "constant_pad_nd", "repeat", "roll", "flip", "tril", "triu", "slice_backward", "select_backward"}  # fmt: skip
 
 #: Attention operators that are missing in torch's own table.
 _ATTENTION, _ATTENTION_BACKWARD = CPU_FLASH_ATTENTION, f"{CPU_FLASH_ATTENTION}_backward"
 
 
-def tensors_in(tree: Any) -> list[Tensor]:
+def list_tensor_leaves(tree: Any) -> list[Tensor]:
     """Return the tensors among the leaves of ``tree``."""
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
-def moves_nothing(func: Any, name: str) -> bool:
+def is_view_or_allocation(func: Any, name: str) -> bool:
     """Return whether an operator only allocates memory or returns a view, so that it moves no data."""
-    return name in _COMPUTE_NOTHING or returns_views(func)
+    return name in _NO_WORK_OPERATORS or returns_views(func)
 
 
-def flops_of(
+def count_flops(
     packet: Any, name: str, args: Any, kwargs: Any, out: Any, operands: list[Tensor], results: list[Tensor]
 ) -> int:
     """Count an operator's FLOPs; a multiply-add counts as two."""
@@ -63,28 +63,28 @@ def flops_of(
         steps, batch_size = operands[0].shape[:2]
         products = 2 * steps * batch_size * (operands[1].numel() + operands[2].numel())
         return products if name == "mkldnn_rnn_layer" else 2 * products
-    if name in FILLS or name in _MOVES:
+    if name in FILL_OPERATORS or name in _COPY_OPERATORS:
         return 0
     return max(x.numel() for x in (*operands, *results))
 
 
-def bytes_of(x: Tensor) -> int:
+def count_stored_bytes(x: Tensor) -> int:
     """Return the bytes that ``x`` occupies; an expanded tensor counts as the one it was expanded from."""
     return min(x.numel() * x.element_size(), x.untyped_storage().nbytes()) if x.layout == torch.strided else 0
 
 
-def layout_of(operands: list[Tensor], results: list[Tensor]) -> str:
+def format_layout(operands: list[Tensor], results: list[Tensor]) -> str:
     """Encode the memory order of each tensor's dims as text, see `Operation.layout`."""
-    layout = ">".join(",".join(map(_order, tensors)) for tensors in (operands, results))
+    layout = ">".join(",".join(map(_format_dim_order, tensors)) for tensors in (operands, results))
     return layout if layout.strip(",>") else ""
 
 
-def _order(x: Tensor) -> str:
+def _format_dim_order(x: Tensor) -> str:
     if x.layout != torch.strided or x.is_contiguous():
         return ""
     return "".join(map(str, sorted(range(x.dim()), key=lambda d: -x.stride()[d])))
 
 
-def storage(x: Tensor) -> int:
+def get_storage_key(x: Tensor) -> int:
     """Return a key that is equal for tensors that share a storage."""
     return storage_id(x) if x.layout == torch.strided else 0

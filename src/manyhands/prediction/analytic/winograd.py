@@ -17,7 +17,7 @@ from manyhands._internal.registry import Reference
 
 
 @dataclass(frozen=True)
-class Convolution:
+class ConvolutionShape:
     """The shape of a convolution with a square kernel and unit stride; its output is (n, c_out, height, width)."""
 
     n: int
@@ -33,31 +33,31 @@ class Convolution:
         return self.n * self.height * self.width
 
 
-def direct_multiplications(conv: Convolution) -> int:
+def count_direct_multiplications(conv: ConvolutionShape) -> int:
     """Count the multiplications of a direct convolution: n·c_in·c_out·h·w·r²."""
     return conv.pixels * conv.c_in * conv.c_out * conv.kernel**2
 
 
-def multiplications(conv: Convolution, tile: int = 4) -> int:
+def count_multiplications(conv: ConvolutionShape, tile: int = 4) -> int:
     """Count Winograd's multiplications, n·c_in·c_out·⌈h/m⌉⌈w/m⌉·(m+r−1)², without the transforms.
 
     Partial tiles count as whole ones.
     """
-    return _tiles(conv, tile) * conv.c_in * conv.c_out * (tile + conv.kernel - 1) ** 2
+    return _count_tiles(conv, tile) * conv.c_in * conv.c_out * (tile + conv.kernel - 1) ** 2
 
 
-def transformed(conv: Convolution, tile: int = 4) -> tuple[int, int, int]:
+def count_transformed_elements(conv: ConvolutionShape, tile: int = 4) -> tuple[int, int, int]:
     """Count the elements of the transformed input, output and weights."""
     points = (tile + conv.kernel - 1) ** 2
-    tiles = _tiles(conv, tile)
+    tiles = _count_tiles(conv, tile)
     return tiles * points * conv.c_in, tiles * points * conv.c_out, points * conv.c_in * conv.c_out
 
 
-def _tiles(conv: Convolution, tile: int) -> int:
+def _count_tiles(conv: ConvolutionShape, tile: int) -> int:
     return conv.n * math.ceil(conv.height / tile) * math.ceil(conv.width / tile)
 
 
-vars(multiplications)["paper"] = Reference(
+vars(count_multiplications)["paper"] = Reference(
     "A. Lavin, S. Gray",
     "Fast Algorithms for Convolutional Neural Networks",
     2016,

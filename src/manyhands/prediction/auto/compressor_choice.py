@@ -13,8 +13,8 @@ send nothing, for a quarter of a second over all candidates. link comes from a c
 workers that time the strategy's own messages or the collectives of a mean (`exchange_timing`).
 
 Candidates are schemes that need neither a threshold nor their own learning rate, with default options. An approximation
-must be worth it: a scheme that saves less than `WORTH` of the exchange is not taken. With an optimizer that scales
-steps by past gradients, schemes with feedback that postpone most of a gradient are left out (`spiky`).
+must be worth it: a scheme that saves less than `MIN_TIME_SAVING` of the exchange is not taken. With an optimizer that scales
+steps by past gradients, schemes with feedback that postpone most of a gradient are left out (`delays_most_of_gradient`).
 
 Approximations: everything is exchanged after backward, although gloo's buckets overlap with it, which makes a dense
 exchange look a little slower than it is; and nobody waits for others at a server.
@@ -32,48 +32,48 @@ from dataclasses import dataclass, field
 from torch import nn
 
 from manyhands.cluster import Cluster, load
-from manyhands.cluster.measured import Curve
+from manyhands.cluster.measured import OperationCurve
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout, Shape
-from manyhands.communication.compression.compressor import Compressor, compressor_from
-from manyhands.communication.counting import ASIDE
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.compression.common.layout import Shape, VectorLayout
+from manyhands.communication.compression.compressor import Compressor, parse_compressor
+from manyhands.communication.counting import UNMEASURED_PURPOSES
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.optim import optimizers
-from manyhands.plan import Resolved
+from manyhands.plan import PlanResolution
 from manyhands.prediction.profiles import exchange_timing
-from manyhands.simulation.costs.compression import Coding, exchange_s, payload_s
-from manyhands.simulation.costs.compute import StepCost
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.replica import Sizes
-from manyhands.simulation.result import Outcome
+from manyhands.simulation.costs.compression import CodecCost, measure_exchange_s, measure_payload_s
+from manyhands.simulation.costs.compute import ComputeCost
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.replica import FlatBufferSpec
+from manyhands.simulation.result import SimulationOutcome
 from manyhands.simulation.sized import run
 from manyhands.task import Task
 
 CANDIDATES = ("bfloat16", "int8", "one_bit", "qsgd", "top_k", "powersgd")
 #: Fraction of a dense exchange's time that a compressed one must save.
-WORTH = 0.25
+MIN_TIME_SAVING = 0.25
 #: Seconds of measuring, over all candidates.
 BUDGET_S = 0.25
-#: Collectives are measured at sizes from the first to the second, each `STEP` times the one before, up to the model's
+#: Collectives are measured at sizes from the first to the second, each `SIZE_FACTOR` times the one before, up to the model's
 #: own; larger ones are extrapolated by a straight line.
-SMALLEST_B, LARGEST_B, STEP = 1 << 10, 1 << 22, 8
+MIN_MEASURED_B, MAX_MEASURED_B, SIZE_FACTOR = 1 << 10, 1 << 22, 8
 #: Steps and maximum number of workers to simulate if payloads go to neighbors or servers. With more workers, each
 #: still has the same number of neighbors or servers.
-STEPS, WORKERS = 12, 64
+SIMULATED_STEPS, MAX_SIMULATED_WORKERS = 12, 64
 #: A compressor with a smaller contraction factor postpones more than it sends.
-MOST_LEFT = 0.5
+MIN_CONTRACTION = 0.5
 #: The collectives that any compressed mean consists of.
 COLLECTIVES = ("all_reduce", "all_gather", "all_to_all")
 
 #: Returns the seconds that a communication operation takes.
-Price = Callable[[Operation], float]
+OperationCostFn = Callable[[CommOperation], float]
 
 
 @dataclass(frozen=True)
-class Option:
+class CompressorCost:
     """The cost of one exchange with one compressor; ``route`` describes how its payloads travel."""
 
     compress: str
@@ -89,139 +89,162 @@ class Option:
 
 
 @dataclass(frozen=True)
-class Choice:
+class CompressorChoice:
     """The chosen compressor and a note that explains the choice; ``options`` are sorted, fastest first."""
 
     compress: str
     note: str
-    dense: Option
-    options: tuple[Option, ...]
+    dense: CompressorCost
+    options: tuple[CompressorCost, ...]
 
 
-def choose(
+def choose_compressor(
     shapes: Sequence[Shape],
     size: int,
-    price: Price,
+    price: OperationCostFn,
     where: str,
     among: Sequence[str] = CANDIDATES,
     *,
     strategy: Strategy | None = None,
     adaptive: str = "",
-) -> Choice:
+) -> CompressorChoice:
     """Choose a compressor for a model with tensors of ``shapes`` on ``size`` workers.
 
     ``where`` names the link in the note. ``strategy``: whose exchange it is; None means a plain mean. ``adaptive``: the
     name of the optimizer that gets the compressed gradients, if it scales steps by past gradients.
     """
-    layout = Layout(shapes)
-    option: Callable[[Compressor, float], Option]
+    layout = VectorLayout(shapes)
+    option: Callable[[Compressor, float], CompressorCost]
     if strategy is not None and strategy.recipient and size > 1:
-        option = functools.partial(_payload_option, strategy, layout, size, price)
+        option = functools.partial(_estimate_payload_cost, strategy, layout, size, price)
     else:
-        option = functools.partial(_mean_option, layout, size, price)
-    dense = option(compressor_from("none"), 0.0)
+        option = functools.partial(_estimate_mean_cost, layout, size, price)
+    dense = option(parse_compressor("none"), 0.0)
     if size == 1:
-        return Choice("none", "compress=auto takes none: a single worker sends nothing", dense, ())
-    compressors = [compressor_from(text) for text in among]
-    left_out = [scheme for scheme in compressors if adaptive and spiky(scheme, layout.numel)]
+        return CompressorChoice("none", "compress=auto takes none: a single worker sends nothing", dense, ())
+    compressors = [parse_compressor(text) for text in among]
+    left_out = [scheme for scheme in compressors if adaptive and delays_most_of_gradient(scheme, layout.numel)]
     compressors = [scheme for scheme in compressors if scheme not in left_out]
-    exclusion_note = _why_left_out(left_out, adaptive) if left_out else ""
+    exclusion_note = _explain_exclusion(left_out, adaptive) if left_out else ""
     if not compressors:
-        return Choice(
+        return CompressorChoice(
             "none", f"compress=auto takes none: no compressor works with this plan{exclusion_note}", dense, ()
         )
     options = sorted(
         (option(scheme, BUDGET_S / len(compressors)) for scheme in compressors), key=lambda option: option.seconds
     )
     best = options[0]
-    if best.seconds > (1 - WORTH) * dense.seconds:
-        return Choice("none", _why_none(best, dense, where) + exclusion_note, dense, tuple(options))
-    return Choice(
-        best.compress, _why_compressed(best, dense, options[1:2], where) + exclusion_note, dense, tuple(options)
+    if best.seconds > (1 - MIN_TIME_SAVING) * dense.seconds:
+        return CompressorChoice(
+            "none", _explain_no_compression(best, dense, where) + exclusion_note, dense, tuple(options)
+        )
+    return CompressorChoice(
+        best.compress, _explain_compression(best, dense, options[1:2], where) + exclusion_note, dense, tuple(options)
     )
 
 
-def spiky(compressor: Compressor, numel: int) -> bool:
+def delays_most_of_gradient(compressor: Compressor, numel: int) -> bool:
     """Return whether error feedback may deliver most of a gradient several steps late and all at once.
 
     The mean square of such values differs from that of gradients, so Adam's steps get the wrong size: 3 to 16 % more
     loss in docs/compression.md. There int8, whose feedback holds only rounding errors, costs nothing.
     """
-    return compressor.feedback and compressor.contraction(numel) < MOST_LEFT
+    return compressor.feedback and compressor.contraction(numel) < MIN_CONTRACTION
 
 
-def _mean_option(layout: Layout, size: int, cost_fn: Price, compressor: Compressor, budget_s: float) -> Option:
+def _estimate_mean_cost(
+    layout: VectorLayout, size: int, cost_fn: OperationCostFn, compressor: Compressor, budget_s: float
+) -> CompressorCost:
     """Estimate the cost of averaging compressed gradients over all workers with collectives."""
     all_ranks = tuple(range(size))
     rounds = compressor.rounds(layout, size, compressor.payload_B(layout))
-    link_s = sum(cost_fn(Operation(name, size_B, size, all_ranks)) for name, size_B in rounds)
+    link_s = sum(cost_fn(CommOperation(name, size_B, size, all_ranks)) for name, size_B in rounds)
     cost = compressor.cost(layout, size)
-    coding_s = exchange_s(compressor, layout, size, budget_s) if budget_s else 0.0
-    return Option(str(compressor), coding_s, link_s, cost.sent_B, cost.route)
+    coding_s = measure_exchange_s(compressor, layout, size, budget_s) if budget_s else 0.0
+    return CompressorCost(str(compressor), coding_s, link_s, cost.sent_B, cost.route)
 
 
-def _payload_option(
-    strategy: Strategy, layout: Layout, size: int, cost_fn: Price, compressor: Compressor, budget_s: float
-) -> Option:
+def _estimate_payload_cost(
+    strategy: Strategy,
+    layout: VectorLayout,
+    size: int,
+    cost_fn: OperationCostFn,
+    compressor: Compressor,
+    budget_s: float,
+) -> CompressorCost:
     """Estimate the mean cost per step for a strategy whose workers send payloads to each other or to a server."""
-    coding = _SummedCoding(*(payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
-    workers = min(size, WORKERS)
+    coding = _SummedCoding(*(measure_payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
+    workers = min(size, MAX_SIMULATED_WORKERS)
     outcome = _simulate(strategy, layout, workers, cost_fn, compressor, coding)
     clocks = outcome.clocks
     steps = outcome.steps
     coding_s = sum(coding.passed_s) / (workers * steps)
     recipient = strategy.recipient.removeprefix("a ")
-    return Option(str(compressor), coding_s, clocks.communicate_s / steps, clocks.sent_B // steps, recipient)
+    return CompressorCost(str(compressor), coding_s, clocks.communicate_s / steps, clocks.sent_B // steps, recipient)
 
 
 def _simulate(
-    strategy: Strategy, layout: Layout, workers: int, cost_fn: Price, compressor: Compressor, coding: Coding
-) -> Outcome:
+    strategy: Strategy,
+    layout: VectorLayout,
+    workers: int,
+    cost_fn: OperationCostFn,
+    compressor: Compressor,
+    coding: CodecCost,
+) -> SimulationOutcome:
     spans = tuple(itertools.pairwise(itertools.accumulate(map(math.prod, layout.shapes), initial=0)))
-    sizes = Sizes("all", 0, layout.numel, layout.dtype, spans, layout.shapes)
+    sizes = FlatBufferSpec("all", 0, layout.numel, layout.dtype, spans, layout.shapes)
     compressed = dataclasses.replace(strategy, **{"compress": str(compressor)})
-    cost = StepCost(0.0, 0.0, 1.0, max(layout.numel, 1), coding=coding)
-    sized_run = run.few_steps(compressed, workers, sizes, STEPS, cost)
-    return run.run(sized_run, lambda: _PricesWithoutWaiting(cost_fn))
+    cost = ComputeCost(0.0, 0.0, 1.0, max(layout.numel, 1), coding=coding)
+    sized_run = run.build_probe_run(compressed, workers, sizes, SIMULATED_STEPS, cost)
+    return run.run(sized_run, lambda: _CostsWithoutWaiting(cost_fn))
 
 
-def operations(strategy: Strategy | None, shapes: Sequence[Shape], size: int, among: Sequence[str]) -> list[Operation]:
+def list_operations_to_measure(
+    strategy: Strategy | None, shapes: Sequence[Shape], size: int, among: Sequence[str]
+) -> list[CommOperation]:
     """List the operations to time on a transport, for a dense exchange and for each compressor.
 
     For a strategy that sends payloads to neighbors or servers, these are its messages; otherwise they are the
     collectives of a mean, at a few sizes.
     """
     if strategy is None or not strategy.recipient:
-        sizes_B = [SMALLEST_B]
-        model_B = 4 * Layout(shapes).numel
+        sizes_B = [MIN_MEASURED_B]
+        model_B = 4 * VectorLayout(shapes).numel
         all_ranks = tuple(range(size))
-        while sizes_B[-1] < min(model_B, LARGEST_B):
-            sizes_B.append(STEP * sizes_B[-1])
-        return [Operation(name, size_B, size, all_ranks) for name in COLLECTIVES for size_B in sizes_B]
-    requested: dict[Operation, None] = {}
+        while sizes_B[-1] < min(model_B, MAX_MEASURED_B):
+            sizes_B.append(SIZE_FACTOR * sizes_B[-1])
+        return [CommOperation(name, size_B, size, all_ranks) for name in COLLECTIVES for size_B in sizes_B]
+    requested: dict[CommOperation, None] = {}
 
-    def record(operation: Operation) -> float:
+    def record(operation: CommOperation) -> float:
         requested[operation] = None
         return 0.0
 
     for text in ("none", *among):
-        _simulate(strategy, Layout(shapes), min(size, WORKERS), record, compressor_from(text), Coding(0.0, 0.0))
+        _simulate(
+            strategy,
+            VectorLayout(shapes),
+            min(size, MAX_SIMULATED_WORKERS),
+            record,
+            parse_compressor(text),
+            CodecCost(0.0, 0.0),
+        )
     return list(requested)
 
 
-class _PricesWithoutWaiting(Prices):
+class _CostsWithoutWaiting(ExchangeCosts):
     """The costs of a worker's own exchanges, without the time spent waiting for others."""
 
-    def __init__(self, price: Price) -> None:
+    def __init__(self, price: OperationCostFn) -> None:
         super().__init__(None, 1)
         self._price_of = price
 
-    def __call__(self, operation: Operation) -> float:
-        return self._price_of(operation) if self._begun and operation.purpose not in ASIDE else 0.0
+    def __call__(self, operation: CommOperation) -> float:
+        return self._price_of(operation) if self._begun and operation.purpose not in UNMEASURED_PURPOSES else 0.0
 
 
 @dataclass(frozen=True)
-class _SummedCoding(Coding):
+class _SummedCoding(CodecCost):
     """Adds up the coding time without advancing the virtual clock."""
 
     passed_s: list[float] = field(default_factory=list)
@@ -231,7 +254,7 @@ class _SummedCoding(Coding):
         return 0.0
 
 
-def _why_left_out(left_out: Sequence[Compressor], adaptive: str) -> str:
+def _explain_exclusion(left_out: Sequence[Compressor], adaptive: str) -> str:
     names = ", ".join(map(str, left_out))
     return (
         f". Not tried with {adaptive}: {names}. Their error feedback sends parts of gradients late and all at once, "
@@ -240,68 +263,72 @@ def _why_left_out(left_out: Sequence[Compressor], adaptive: str) -> str:
     )
 
 
-def _why_none(best: Option, dense: Option, where: str) -> str:
+def _explain_no_compression(best: CompressorCost, dense: CompressorCost, where: str) -> str:
     ratio = best.seconds / dense.seconds if dense.seconds else math.inf
-    verdict = f"takes {ratio:.2g} times as long" if ratio > 1 else f"saves less than {WORTH:.0%}"
+    verdict = f"takes {ratio:.2g} times as long" if ratio > 1 else f"saves less than {MIN_TIME_SAVING:.0%}"
     return (
-        f"compress=auto takes none: {where} an exchange takes {_text(dense.seconds)} uncompressed. The fastest "
-        f"compressor, {best.compress}, {verdict}: {_text(best.seconds)} ({_text(best.coding_s)} of it compressing "
+        f"compress=auto takes none: {where} an exchange takes {_format_seconds(dense.seconds)} uncompressed. The fastest "
+        f"compressor, {best.compress}, {verdict}: {_format_seconds(best.seconds)} ({_format_seconds(best.coding_s)} of it compressing "
         "and decompressing)"
     )
 
 
-def _why_compressed(best: Option, dense: Option, others: Sequence[Option], where: str) -> str:
-    second = "".join(f"; with {o.compress} it takes {_text(o.seconds)}" for o in others)
+def _explain_compression(
+    best: CompressorCost, dense: CompressorCost, others: Sequence[CompressorCost], where: str
+) -> str:
+    second = "".join(f"; with {o.compress} it takes {_format_seconds(o.seconds)}" for o in others)
     return (
-        f"compress=auto takes {best.compress}: {where} an exchange takes {_text(best.seconds)} "
-        f"({_text(best.coding_s)} of it compressing and decompressing) instead of {_text(dense.seconds)}{second}. A "
+        f"compress=auto takes {best.compress}: {where} an exchange takes {_format_seconds(best.seconds)} "
+        f"({_format_seconds(best.coding_s)} of it compressing and decompressing) instead of {_format_seconds(dense.seconds)}{second}. A "
         f"worker sends {best.sent_B:,} bytes instead of {dense.sent_B:,} (payloads: {best.route})"
     )
 
 
-def _text(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
 
 
 # -- what links take ---------------------------------------------------------------------------------------------------
 
 
-def priced(cluster: Cluster, workers: int, curves: Sequence[Curve] = ()) -> Prices:
+def make_link_costs(cluster: Cluster, workers: int, curves: Sequence[OperationCurve] = ()) -> ExchangeCosts:
     """Build a cost function from measured ``curves``, falling back to the links of ``cluster``."""
-    prices = Prices(cluster, workers, here=curves)
+    prices = ExchangeCosts(cluster, workers, here=curves)
     prices.begin()
     return prices
 
 
-def probed(transport: str, size: int, threads: int, timeout_s: float, asked: Sequence[Operation]) -> Price:
+def measure_link_costs(
+    transport: str, size: int, threads: int, timeout_s: float, asked: Sequence[CommOperation]
+) -> OperationCostFn:
     """Start ``size`` workers on this machine, time the ``asked`` operations, and return their cost function."""
-    with team(transport, size, threads=threads, timeout_s=timeout_s) as workers:
-        return priced(load("laptop"), size, exchange_timing.curves_here(workers, transport, asked, 0.0))
+    with start_worker_group(transport, size, threads=threads, timeout_s=timeout_s) as workers:
+        return make_link_costs(load("laptop"), size, exchange_timing.measure_curves(workers, transport, asked, 0.0))
 
 
-def tried(comm: Communicator, asked: Sequence[Operation]) -> Price:
+def measure_link_costs_in_worker(comm: Communicator, asked: Sequence[CommOperation]) -> OperationCostFn:
     """Time the ``asked`` operations on ranks that are already running, and return their cost function. Collective."""
-    return priced(load("laptop"), comm.size, exchange_timing.curves_by(comm, asked, 0.0))
+    return make_link_costs(load("laptop"), comm.size, exchange_timing.measure_curves_in_worker(comm, asked, 0.0))
 
 
 # -- plans -------------------------------------------------------------------------------------------------------------
 
 
-def shapes_of(model: nn.Module) -> list[Shape]:
+def get_trainable_shapes(model: nn.Module) -> list[Shape]:
     """Return the shapes of the model's trainable parameters."""
     return [tuple(p.shape) for p in model.parameters() if p.requires_grad]
 
 
-def adaptive(task: Task, strategy: Strategy | None) -> str:
+def find_adaptive_optimizer(task: Task, strategy: Strategy | None) -> str:
     """Return the name of the optimizer that receives the compressed gradients if it is adaptive, else ``""``."""
-    if strategy is not None and strategy.moves:
+    if strategy is not None and strategy.payload_description:
         return ""
-    text = (strategy.servers_optimizer if strategy else "") or task.optimizer
-    trial = optimizers.trial(text)
+    text = (strategy.server_optimizer_spec if strategy else "") or task.optimizer
+    trial = optimizers.build_probe(text)
     return type(trial).__name__ if optimizers.is_adaptive(trial) else ""
 
 
-def allowed(resolve: Callable[[str], Resolved]) -> list[str]:
+def list_allowed_compressors(resolve: Callable[[str], PlanResolution]) -> list[str]:
     """List the candidate compressors that work with a plan; ``resolve`` resolves the plan with one of them."""
     candidates = []
     for compress in CANDIDATES:

@@ -21,36 +21,38 @@ from manyhands.data.loaders import random_state
 from manyhands.engines import engines
 from manyhands.engines.chain.lowering import has_hooks
 from manyhands.engines.chain.speedup import estimate_chain_gain
-from manyhands.engines.chain.torch_functions import Unfit
-from manyhands.engines.native import Native, has_compiled_module, lower_step
+from manyhands.engines.chain.torch_functions import UnsupportedModel
+from manyhands.engines.native import NativeEngine, has_compiled_module, lower_step
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.models import losses
-from manyhands.models.loss_terms import UsersLoss
+from manyhands.models.loss_terms import UserLoss
 from manyhands.operators.bindings import library
 from manyhands.operators.common.user_code import find_user_method
-from manyhands.plan import Decided, Plan
+from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.engines import EAGER
-from manyhands.task import Task, described
+from manyhands.task import Task, format_spec
 
 #: The start of the note that says why ``auto`` cannot use the native engine on this machine.
-NO_LIBRARY = "engine=auto uses eager, since there is no native library"
+NO_LIBRARY_NOTE = "engine=auto uses eager, since there is no native library"
 
 
 @dataclass(frozen=True)
-class Choice:
+class EngineChoice:
     """The chosen engine, and a note for the user if the native library is missing."""
 
     engine: str = EAGER
     note: str = ""
 
 
-def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
+def find_engine_problem(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
     """Return why ``engine`` cannot run the task's model and loss, or ``""`` if it can. May call the model."""
     with _probe_context():
         inputs, target = _fetch_samples(splits)
         try:
             loss = losses.build(task.loss)
-            reason: str = engines.load(engine)().refusal_on(device, _copy_of(model) or model, loss, inputs, target)
+            reason: str = engines.load(engine)().find_obstacle_on_device(
+                device, _copy_sharing_parameters(model) or model, loss, inputs, target
+            )
         except ManyhandsError:
             raise
         except Exception as e:
@@ -58,7 +60,7 @@ def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: s
     return reason.rstrip(".")
 
 
-def _copy_of(model: nn.Module) -> nn.Module | None:
+def _copy_sharing_parameters(model: nn.Module) -> nn.Module | None:
     """Copy the model but share its parameters, to save memory; return None if it cannot be copied."""
     try:
         return copy.deepcopy(model, {id(p): p for p in model.parameters()})
@@ -66,37 +68,39 @@ def _copy_of(model: nn.Module) -> nn.Module | None:
         return None
 
 
-def check(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
+def check_engine(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
     """Raise `BadInput` if the plan's engine does not support the model."""
-    why = refusal(plan.engine, task, model, splits, plan.device)
+    why = find_engine_problem(plan.engine, task, model, splits, plan.device)
     if why:
         raise BadInput(
-            f"engine={plan.engine} with model {described(task.model)}: {why}. Use engine=auto or eager "
+            f"engine={plan.engine} with model {format_spec(task.model)}: {why}. Use engine=auto or eager "
             "(--engine eager), which computes every model."
         )
 
 
-def choose(model: nn.Module) -> Choice:
+def choose_engine(model: nn.Module) -> EngineChoice:
     """Choose the engine for a plan that allows the native one."""
     if library.load() is None:
-        return Choice(note=f"{NO_LIBRARY}: {library.missing()}")
-    return Choice(EAGER if Native().refusal(model, None) or has_compiled_module(model) else Native.name)
+        return EngineChoice(note=f"{NO_LIBRARY_NOTE}: {library.explain_missing()}")
+    return EngineChoice(
+        EAGER if NativeEngine().find_obstacle(model, None) or has_compiled_module(model) else NativeEngine.name
+    )
 
 
-def find_chain_gain(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> float:
+def find_chain_gain(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Splits) -> float:
     """Estimate how much faster the native engine is than its recorded step; 1 unless the model is a faster chain."""
     with _probe_context():
         try:
             lowered, _ = lower_step(model, losses.build(task.loss), _fetch_samples(splits)[0])
-        except Unfit:
+        except UnsupportedModel:
             return 1.0
     return max(estimate_chain_gain(lowered.layers, count_pass_samples(task, plan, splits), plan.threads or 1), 1.0)
 
 
-def count_pass_samples(task: Task, plan: Decided, splits: Splits) -> int:
+def count_pass_samples(task: Task, plan: ResolvedPlan, splits: Splits) -> int:
     """Return the most samples that a worker computes in one forward pass."""
     batch_size = min(task.batch_size, len(splits.train))
-    replicas = 1 if plan.strategy.whole_batch else plan.mesh["data"]
+    replicas = 1 if plan.strategy.uses_whole_batch else plan.mesh["data"]
     return -(-batch_size // (replicas * plan.micro_batches))
 
 
@@ -105,7 +109,7 @@ def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
     if engine != "graph":
         return False
     is_users = any(find_user_method(module) or has_hooks(module) for module in model.modules())
-    return is_users or isinstance(losses.build(task.loss), UsersLoss)
+    return is_users or isinstance(losses.build(task.loss), UserLoss)
 
 
 def _fetch_samples(splits: Splits) -> tuple[Any, Any]:

@@ -8,14 +8,21 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from manyhands.prediction.calibration.cache import Cached as Cached
-    from manyhands.prediction.calibration.cache import cached as cached
-    from manyhands.prediction.calibration.cache import look as look
-    from manyhands.prediction.calibration.cache import stale as stale
+    from manyhands.prediction.calibration.cache import CachedCalibration as CachedCalibration
+    from manyhands.prediction.calibration.cache import find_stale_reason as find_stale_reason
+    from manyhands.prediction.calibration.cache import load_cached_cluster as load_cached_cluster
+    from manyhands.prediction.calibration.cache import look_up_calibration as look_up_calibration
     from manyhands.prediction.calibration.procedure import Calibration as Calibration
     from manyhands.prediction.calibration.procedure import calibrate as calibrate
 
-__all__ = ["Cached", "Calibration", "cached", "calibrate", "look", "stale"]
+__all__ = [
+    "CachedCalibration",
+    "Calibration",
+    "calibrate",
+    "find_stale_reason",
+    "load_cached_cluster",
+    "look_up_calibration",
+]
 
 
 def __getattr__(name: str) -> Any:  # so that workers import only their job

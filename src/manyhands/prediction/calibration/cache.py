@@ -20,86 +20,92 @@ from typing import Any
 from manyhands._internal.cache import get_cache_root, hash_key
 from manyhands._internal.files import check_regular
 from manyhands._internal.host import cpus
-from manyhands._internal.host.processor import processor
+from manyhands._internal.host.processor import get_processor_name
 from manyhands.cluster import Cluster, read, write
 from manyhands.cluster.file import dumps, parse
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
-from manyhands.training.summary import versions
+from manyhands.training.summary import get_versions
 
 #: Entries of the host table that identify a machine.
-_MACHINE = ("processor", "cores", "memory_GB", "kernel")
+_MACHINE_KEYS = ("processor", "cores", "memory_GB", "kernel")
 
 
-def machine() -> dict[str, Any]:
+def describe_machine() -> dict[str, Any]:
     """Return the properties that identify this machine: processor, available cores, memory and kernel."""
-    memory_B = environment.memory_B()
+    memory_B = environment.get_memory_B()
     return {
-        "processor": processor(),
-        "cores": cpus.cores(),
+        "processor": get_processor_name(),
+        "cores": cpus.count_usable_cores(),
         "memory_GB": round((memory_B or 0) / 1e9),
         "kernel": platform.release(),
     }
 
 
-def key() -> str:
+def make_file_stem() -> str:
     """Return the stem of the calibration's file name for this machine and these library versions."""
-    text = repr(sorted({**machine(), **versions()}.items()))
-    name = re.sub(r"[^a-z0-9]+", "-", processor().lower()).strip("-")[:40] or "host"
+    text = repr(sorted({**describe_machine(), **get_versions()}.items()))
+    name = re.sub(r"[^a-z0-9]+", "-", get_processor_name().lower()).strip("-")[:40] or "host"
     return f"{name}-{hash_key(text, digits=12)}"
 
 
-def place() -> Path:
+def get_calibration_path() -> Path:
     """Return the path of the cached calibration for this machine and these versions, whether or not it exists."""
-    return get_cache_root() / "calibration" / f"{key()}.toml"
+    return get_cache_root() / "calibration" / f"{make_file_stem()}.toml"
 
 
-def stale(cluster: Cluster) -> str | None:
+def find_stale_reason(cluster: Cluster) -> str | None:
     """Return why a calibration is not valid here (another machine, other versions), or None if it is valid."""
     if cluster.measured is None:
         return f"cluster {cluster.name} has no [measured] tables: it is a specification, not a calibration"
     host = cluster.measured.host
-    here = machine()
-    for name in _MACHINE:
+    here = describe_machine()
+    for name in _MACHINE_KEYS:
         if host.get(name) != here[name]:
             return f"it was measured on another machine: {name} {host.get(name)!r} there, {here[name]!r} here"
-    for name, version in versions().items():
+    for name, version in get_versions().items():
         if cluster.versions.get(name) != version:
             return f"it was measured with {name} {cluster.versions.get(name, 'unknown')}, but {version} is used here"
     return None
 
 
 @dataclass(frozen=True)
-class Cached:
+class CachedCalibration:
     """A valid calibration for this machine from the cache, or the reason why there is none."""
 
     cluster: Cluster | None
     reason: str = ""
 
 
-def look() -> Cached:
+def look_up_calibration() -> CachedCalibration:
     """Look up this machine's calibration. An unreadable or outdated file is reported as the reason."""
-    path = place()
+    path = get_calibration_path()
     if path.is_file():
         try:
             cluster = read(path)
         except ManyhandsError as e:
-            return Cached(None, f"{e} Run `manyhands calibrate` to measure again.")
-        why = stale(cluster)
-        return Cached(cluster) if why is None else Cached(None, f"{path}: {why}. Run `manyhands calibrate`.")
+            return CachedCalibration(None, f"{e} Run `manyhands calibrate` to measure again.")
+        why = find_stale_reason(cluster)
+        return (
+            CachedCalibration(cluster)
+            if why is None
+            else CachedCalibration(None, f"{path}: {why}. Run `manyhands calibrate`.")
+        )
     others = sorted(path.parent.glob("*.toml"), key=lambda p: p.stat().st_mtime) if path.parent.is_dir() else []
     if not others:
-        return Cached(None, "this machine has not been measured yet. Run `manyhands calibrate`.")
+        return CachedCalibration(None, "this machine has not been measured yet. Run `manyhands calibrate`.")
     try:
-        why = stale(read(others[-1]))
+        why = find_stale_reason(read(others[-1]))
     except ManyhandsError as e:
         why = str(e)
-    return Cached(None, f"the newest calibration, {others[-1]}, is not valid here: {why}. Run `manyhands calibrate`.")
+    return CachedCalibration(
+        None, f"the newest calibration, {others[-1]}, is not valid here: {why}. Run `manyhands calibrate`."
+    )
 
 
-def cached() -> Cluster | None:
-    """Return this machine's calibrated cluster, or None if there is no valid one; `look` gives the reason."""
-    return look().cluster
+def load_cached_cluster() -> Cluster | None:
+    """Return this machine's calibrated cluster, or None if there is no valid one; `look_up_calibration` gives the reason."""
+    return look_up_calibration().cluster
 
 
 def check_writable(path: Path) -> None:

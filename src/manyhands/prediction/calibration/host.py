@@ -5,7 +5,7 @@
     dispatch     an operator on one number, averaged over runs of a hundred
     jitter       the same small workload, repeated on all cores: quantiles over the median
 
-Each runs on a worker group with one single-threaded process per core. `Host` converts the results to the values of a
+Each runs on a worker group with one single-threaded process per core. `HostMeasurements` converts the results to the values of a
 cluster file. The latency α and the inverse bandwidth β of its link are fitted to a measured curve of messages,
 
     t = α + βn      by least squares of the relative error, weights 1 / t²
@@ -23,29 +23,29 @@ from typing import Any
 import numpy as np
 import torch
 
-from manyhands._internal.host.processor import processor
-from manyhands._internal.timing import repeated
-from manyhands.cluster import Cluster, Device, Figure, Link, Node
-from manyhands.cluster.measured import Curve, Measured
-from manyhands.communication.transports import measurable
+from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.timing import time_repeatedly
+from manyhands.cluster import Cluster, Device, Link, Node, Quantity
+from manyhands.cluster.measured import Measurements, OperationCurve
+from manyhands.communication.transports import list_measurable_transports
 from manyhands.errors import CommunicationError
 from manyhands.launch import environment
-from manyhands.launch.worker_group import Team
-from manyhands.launch.worker_process import Member
-from manyhands.prediction.calibration.retries import WIDEST, digits
-from manyhands.prediction.calibration.timestamps import median_and_spread
-from manyhands.prediction.profiles.measure import measure
+from manyhands.launch.worker_group import WorkerGroup
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.prediction.calibration.retries import MAX_SPREAD, round_significant
+from manyhands.prediction.calibration.timestamps import compute_median_and_spread
+from manyhands.prediction.profiles.measure import run_measurement
 
 #: Floats in a vector of the triad: three vectors are 192 MB, more than the last-level cache of most machines.
-TRIAD = 16 * 2**20
+TRIAD_NUMEL = 16 * 2**20
 #: Rows of the matrices, by dtype; a product takes some 20 ms on one core.
-PRODUCTS = {"float32": 768, "float64": 640, "bfloat16": 512}
+MATMUL_ROWS = {"float32": 768, "float64": 640, "bfloat16": 512}
 #: Rows of the matrices for jitter; a product takes some 0.1 ms.
-PIECE = 160
+JITTER_MATMUL_ROWS = 160
 QUANTILES = (0.01, 0.1, 0.25, 0.5, 0.75, 0.9, 0.99, 1.0)
 #: Seconds of one measurement.
-EACH_S, QUICK_EACH_S = 0.4, 0.15
-_JITTER_S = 4  # jitter is measured this many times as long
+MEASUREMENT_S, QUICK_MEASUREMENT_S = 0.4, 0.15
+_JITTER_DURATION_FACTOR = 4  # jitter is measured this many times as long
 
 Rate = tuple[float, float]  # a rate and its spread
 Work = Callable[[object], object]
@@ -53,18 +53,18 @@ Work = Callable[[object], object]
 # -- in the workers ----------------------------------------------------------------------------------------------------
 
 
-def _triad(floats: int) -> Work:
+def _make_triad(floats: int) -> Work:
     a, b, c = (torch.ones(floats) for _ in range(3))
     return lambda _: torch.add(b, c, alpha=3.0, out=a)
 
 
-def _product(rows: int, dtype: str) -> Work:
+def _make_matmul(rows: int, dtype: str) -> Work:
     x = torch.full((rows, rows), 0.5, dtype=getattr(torch, dtype))
     out = torch.empty_like(x)
     return lambda _: torch.mm(x, x, out=out)
 
 
-def _operators(count: int) -> Work:
+def _make_dispatch_loop(count: int) -> Work:
     x = torch.ones(1)
 
     def work(_: object) -> None:
@@ -74,14 +74,18 @@ def _operators(count: int) -> Work:
     return work
 
 
-_WORK: dict[str, Callable[..., Work]] = {"triad": _triad, "product": _product, "operators": _operators}
+_WORK: dict[str, Callable[..., Work]] = {
+    "triad": _make_triad,
+    "product": _make_matmul,
+    "operators": _make_dispatch_loop,
+}
 
 
-def job(member: Member, active: int, seconds: float, name: str, *arguments: Any) -> list[float]:
+def time_workload(member: WorkerContext, active: int, seconds: float, name: str, *arguments: Any) -> list[float]:
     """Repeat workload ``name`` for about ``seconds`` on the first ``active`` ranks; return each repetition's time."""
     work = _WORK[name](*arguments) if member.comm.rank < active else None
     member.comm.barrier()
-    times_s = [] if work is None else repeated(work, seconds)
+    times_s = [] if work is None else time_repeatedly(work, seconds)
     member.comm.barrier()
     return times_s
 
@@ -89,7 +93,7 @@ def job(member: Member, active: int, seconds: float, name: str, *arguments: Any)
 # -- in the launcher ---------------------------------------------------------------------------------------------------
 
 
-def jitter_of(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
+def compute_jitter(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
     """Compute statistics of each repetition's time relative to its rank's median, over all ranks.
 
     - ``ratios``: the ratio at each of ``quantiles``
@@ -109,7 +113,7 @@ def jitter_of(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class Host:
+class HostMeasurements:
     """The measured memory bandwidth, arithmetic rates, dispatch time and jitter of one machine."""
 
     cores: int
@@ -118,36 +122,36 @@ class Host:
     dispatch_s: Rate
     jitter: Mapping[str, Any]
 
-    def table(self) -> dict[str, Any]:
+    def to_table(self) -> dict[str, Any]:
         """Return the measurements that have no field in a `Cluster`, for the file's host table."""
         processes = list(self.bandwidth_Bps)
         return {
             "bandwidth": {
                 "processes": processes,
-                "GBps": [digits(rate / 1e9) for rate, _ in self.bandwidth_Bps.values()],
+                "GBps": [round_significant(rate / 1e9) for rate, _ in self.bandwidth_Bps.values()],
             },
             "products_GFLOPs": {
-                dtype: {str(count): digits(rate / 1e9) for count, (rate, _) in by_processes.items()}
+                dtype: {str(count): round_significant(rate / 1e9) for count, (rate, _) in by_processes.items()}
                 for dtype, by_processes in self.products.items()
             },
             "jitter": {
-                name: [digits(x) for x in value] if isinstance(value, list) else digits(value)
+                name: [round_significant(x) for x in value] if isinstance(value, list) else round_significant(value)
                 for name, value in self.jitter.items()
             },
         }
 
-    def cluster(self, measured: Measured, versions: Mapping[str, str]) -> Cluster:
+    def to_cluster(self, measured: Measurements, versions: Mapping[str, str]) -> Cluster:
         """Describe this machine as a cluster whose devices are its cores.
 
         A core's peak rate is measured with all cores busy, its bandwidth with the others idle.
         """
         source = f"measured {measured.when[:10]}"
-        name = processor()
+        name = get_processor_name()
         cores = self.cores
-        memory_B = environment.memory_B() or 8 * 10**9
+        memory_B = environment.get_memory_B() or 8 * 10**9
 
-        def rate(value: Rate, unit: str, factor: float) -> Figure:
-            return Figure(digits(value[0] / factor), unit, source, min(round(value[1], 4), WIDEST))
+        def rate(value: Rate, unit: str, factor: float) -> Quantity:
+            return Quantity(round_significant(value[0] / factor), unit, source, min(round(value[1], 4), MAX_SPREAD))
 
         peak = {
             dtype: rate((by_processes[cores][0] / cores, by_processes[cores][1]), "GFLOP/s", 1e9)
@@ -157,46 +161,48 @@ class Host:
         return Cluster(
             name="this machine",
             about=f"{name}, cores: {cores}, measured by manyhands calibrate at {measured.when}",
-            nodes=Figure(1, "count", "the machine that was measured"),
+            nodes=Quantity(1, "count", "the machine that was measured"),
             device=Device(
                 name=f"a core of {name}",
                 kind="cpu",
-                memory=Figure(digits(memory_B / cores / 1e9), "GB", memory_source),
+                memory=Quantity(round_significant(memory_B / cores / 1e9), "GB", memory_source),
                 memory_bandwidth=rate(self.bandwidth_Bps[1], "GB/s", 1e9),
                 peak=peak,
                 dispatch=rate(self.dispatch_s, "us", 1e-6),
-                jitter=Figure(digits(min(self.jitter["deviation"], 10.0)), "ratio", f"{source}, middle 99 %"),
+                jitter=Quantity(
+                    round_significant(min(self.jitter["deviation"], 10.0)), "ratio", f"{source}, middle 99 %"
+                ),
             ),
             node=Node(
-                devices=Figure(cores, "count", "cores this process may use"),
-                cores=Figure(cores, "count", "cores this process may use"),
-                memory=Figure(digits(memory_B / 1e9), "GB", "reported by the operating system"),
+                devices=Quantity(cores, "count", "cores this process may use"),
+                cores=Quantity(cores, "count", "cores this process may use"),
+                memory=Quantity(round_significant(memory_B / 1e9), "GB", "reported by the operating system"),
                 memory_bandwidth=rate(self.bandwidth_Bps[cores], "GB/s", 1e9),
             ),
-            links={"within": _link(measured, source)},
+            links={"within": _fit_link(measured, source)},
             versions=dict(versions),
             measured=measured,
         )
 
 
-def _link(measured: Measured, source: str) -> Link:
+def _fit_link(measured: Measurements, source: str) -> Link:
     """Fit the link between two workers of this machine to the best transport that was measured."""
-    curves = (measured.curve(transport, "send", 2) for transport in measurable())
+    curves = (measured.find_curve(transport, "send", 2) for transport in list_measurable_transports())
     curve = next((curve for curve in curves if curve is not None), None)
     if curve is None:
         why = "; ".join(measured.notes)
         raise CommunicationError(f"no transport could be measured here, so there is nothing to write. {why}")
-    alpha, beta, error = alpha_beta(curve)
+    alpha, beta, error = fit_alpha_beta(curve)
     source = f"{source}, fitted to {curve.operation}"
-    spread = min(round(error, 3), WIDEST)
+    spread = min(round(error, 3), MAX_SPREAD)
     return Link(
         kind=f"memory, by transport {curve.transport}",
-        latency=Figure(digits(max(alpha, 1e-8) * 1e6), "us", source, spread),
-        bandwidth=Figure(digits(1e-9 / max(beta, 1e-13)), "GB/s", source, spread),
+        latency=Quantity(round_significant(max(alpha, 1e-8) * 1e6), "us", source, spread),
+        bandwidth=Quantity(round_significant(1e-9 / max(beta, 1e-13)), "GB/s", source, spread),
     )
 
 
-def alpha_beta(curve: Curve) -> tuple[float, float, float]:
+def fit_alpha_beta(curve: OperationCurve) -> tuple[float, float, float]:
     """Fit α + βn to a curve; return α in seconds, β in seconds per byte, and the mean relative error, all ≥ 0."""
     sizes = np.array(curve.sizes_B, float)
     seconds = np.array(curve.seconds)
@@ -214,27 +220,33 @@ def alpha_beta(curve: Curve) -> tuple[float, float, float]:
     return float(alpha), float(beta), error
 
 
-def host_in(workers: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
+def measure_host(workers: WorkerGroup, *, quick: bool, say: Callable[[str], None]) -> HostMeasurements:
     """Measure the host with a worker group that has one process per core."""
-    each_s = QUICK_EACH_S if quick else EACH_S
+    each_s = QUICK_MEASUREMENT_S if quick else MEASUREMENT_S
     cores = workers.size
     processes = sorted({1, *(2**i for i in range(1, 8) if 2**i < cores), cores})
 
     def rate(active: int, amount: float, *work: Any) -> Rate:
         """Measure the total rate of ``active`` ranks; one repetition of ``work`` is ``amount`` bytes or FLOPs."""
-        by_rank = measure(workers, job, active, each_s, *work)[:active]
-        medians = [median_and_spread(np.array(times_s)) for times_s in by_rank]
+        by_rank = run_measurement(workers, time_workload, active, each_s, *work)[:active]
+        medians = [compute_median_and_spread(np.array(times_s)) for times_s in by_rank]
         return sum(amount / median_s for median_s, _ in medians), max(spread for _, spread in medians)
 
-    triad_B = 3 * 4 * TRIAD  # counted as in STREAM: two vectors read, one written
-    memory = {count: rate(count, triad_B, "triad", TRIAD) for count in processes}
+    triad_B = 3 * 4 * TRIAD_NUMEL  # counted as in STREAM: two vectors read, one written
+    memory = {count: rate(count, triad_B, "triad", TRIAD_NUMEL) for count in processes}
     say(f"memory: {memory[1][0] / 1e9:.3g} GB/s for one process, {memory[cores][0] / 1e9:.3g} for {cores}")
     rates = {
         dtype: {count: rate(count, 2 * rows**3, "product", rows, dtype) for count in sorted({1, cores})}
-        for dtype, rows in PRODUCTS.items()
+        for dtype, rows in MATMUL_ROWS.items()
     }
     say(", ".join(f"{d} {by[cores][0] / cores / 1e9:.3g} GFLOP/s" for d, by in rates.items()) + " a core")
-    operator_s = median_and_spread(np.array(measure(workers, job, 1, each_s / 2, "operators", 100)[0]) / 100)
-    jitter = jitter_of(measure(workers, job, cores, _JITTER_S * each_s, "product", PIECE, "float32"))
+    operator_s = compute_median_and_spread(
+        np.array(run_measurement(workers, time_workload, 1, each_s / 2, "operators", 100)[0]) / 100
+    )
+    jitter = compute_jitter(
+        run_measurement(
+            workers, time_workload, cores, _JITTER_DURATION_FACTOR * each_s, "product", JITTER_MATMUL_ROWS, "float32"
+        )
+    )
     say(f"dispatch {operator_s[0] * 1e6:.2f} us; jitter {100 * jitter['deviation']:.2g} %")
-    return Host(cores, memory, rates, operator_s, jitter)
+    return HostMeasurements(cores, memory, rates, operator_s, jitter)

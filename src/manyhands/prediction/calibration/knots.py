@@ -18,26 +18,26 @@ from collections.abc import Collection, Mapping, Sequence
 
 #: The smallest and the largest size in bytes. Sizes are multiples of the smallest: whole floats for any usual number of
 #: ranks.
-LEAST_B, MOST_B = 64, 64 * 2**20
+MIN_SIZE_B, MAX_SIZE_B = 64, 64 * 2**20
 #: A knot whose misfit is larger gets another knot beside it.
 TOLERANCE = 0.05
 #: No knot is added between sizes whose ratio is smaller.
-GAP = 1.5
+MIN_SIZE_RATIO = 1.5
 #: Limits for extrapolating to sizes not measured yet: a transport within a host moves at least 50 MB/s and at most 5
 #: GB/s.
 SLOW_S_PER_B, FAST_S_PER_B = 2e-8, 2e-10
 #: Minimum and maximum number of knots of a curve.
-FEWEST, MOST = 16, 24
+MIN_KNOTS, MAX_KNOTS = 16, 24
 
 
-def first_sizes(most_B: int, *, few: bool = False) -> list[int]:
-    """List the initial sizes from `LEAST_B` to ``most_B``, growing by a factor of 16 (64 with ``few``)."""
+def list_initial_sizes(most_B: int, *, few: bool = False) -> list[int]:
+    """List the initial sizes from `MIN_SIZE_B` to ``most_B``, growing by a factor of 16 (64 with ``few``)."""
     factor = 64 if few else 16
-    sizes = list(itertools.takewhile(lambda n: n < most_B, (LEAST_B * factor**i for i in itertools.count())))
+    sizes = list(itertools.takewhile(lambda n: n < most_B, (MIN_SIZE_B * factor**i for i in itertools.count())))
     return [*sizes, most_B]
 
 
-def misfit(sizes: Sequence[int], seconds: Sequence[float], i: int) -> float:
+def compute_misfit(sizes: Sequence[int], seconds: Sequence[float], i: int) -> float:
     """Compute the log distance of knot ``i`` from the line through its neighbors (for the first knot, the next two)."""
     left, right = (1, 2) if i == 0 else (i - 1, i + 1)
     a, x, b = (math.log(sizes[j]) for j in (left, i, right))
@@ -45,12 +45,12 @@ def misfit(sizes: Sequence[int], seconds: Sequence[float], i: int) -> float:
     return abs(measured - (low + (x - a) / (b - a) * (high - low)))
 
 
-def next_size(
+def choose_next_size(
     knots: Mapping[int, tuple[float, float]],
     confirmed: Collection[int] = (),
     *,
-    fewest: int = FEWEST,
-    most: int = MOST,
+    fewest: int = MIN_KNOTS,
+    most: int = MAX_KNOTS,
 ) -> int | None:
     """Return the size to measure next, or None if the curve is accurate enough.
 
@@ -61,25 +61,27 @@ def next_size(
     if len(sizes) < 3:
         return None
     seconds = [knots[n][0] for n in sizes]
-    misfits = sorted(((misfit(sizes, seconds, i), i) for i in range(1, len(sizes) - 1)), reverse=True)
-    misfits.append((misfit(sizes, seconds, 0), 0))  # the first knot last, since its line depends on both next ones
+    misfits = sorted(((compute_misfit(sizes, seconds, i), i) for i in range(1, len(sizes) - 1)), reverse=True)
+    misfits.append(
+        (compute_misfit(sizes, seconds, 0), 0)
+    )  # the first knot last, since its line depends on both next ones
     misfitting = [i for knot_misfit, i in misfits if knot_misfit > TOLERANCE + 2 * knots[sizes[i]][1]]
     if (unconfirmed := next((sizes[i] for i in misfitting if sizes[i] not in confirmed), None)) is not None:
         return unconfirmed  # a disturbed knot increases its neighbors' misfits, too
     for i in misfitting if len(sizes) < most else ():
-        if (new_size := _widest(sizes[max(i - 1, 0) : i + 2])) is not None:
+        if (new_size := _split_widest_gap(sizes[max(i - 1, 0) : i + 2])) is not None:
             return new_size
-    return _widest(sizes) if len(sizes) < fewest else None
+    return _split_widest_gap(sizes) if len(sizes) < fewest else None
 
 
-def _widest(sizes: Sequence[int]) -> int | None:
+def _split_widest_gap(sizes: Sequence[int]) -> int | None:
     """Return the geometric middle of the widest gap between sizes, or None if no gap is wide enough."""
     a, b = max(itertools.pairwise(sizes), key=lambda gap: gap[1] / gap[0])
-    middle = round(math.sqrt(a * b) / LEAST_B) * LEAST_B
-    return middle if b > GAP * a and a < middle < b else None
+    middle = round(math.sqrt(a * b) / MIN_SIZE_B) * MIN_SIZE_B
+    return middle if b > MIN_SIZE_RATIO * a and a < middle < b else None
 
 
-def expected_s(rounds: Mapping[int, float], size_B: int) -> float:
+def estimate_round_s(rounds: Mapping[int, float], size_B: int) -> float:
     """Estimate an upper bound for a round's time at ``size_B``, from the nearest smaller size that was measured.
 
     Additional bytes cost twice as much as between the last two sizes, but at most in proportion to the size.

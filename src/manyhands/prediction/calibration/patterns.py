@@ -19,59 +19,59 @@ import torch
 from torch import Tensor
 
 from manyhands._internal import timing
-from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN
+from manyhands.cluster.measured import COMMON_GATHER, REREAD, WAKE_UP
 from manyhands.communication.communicator import Communicator
 from manyhands.prediction.calibration import timestamps
-from manyhands.prediction.calibration.timestamps import Stamps
+from manyhands.prediction.calibration.timestamps import Timestamps
 
 #: Runs a round on this many floats and returns two timestamps for each series: start and end.
-Round = Callable[[int], list[float]]
+RoundFn = Callable[[int], list[float]]
 _NO_STAMPS = [float("nan"), float("nan")]
 #: The time to read what the rank itself wrote; `REREAD` is how much longer it takes to read what others wrote.
 OWN_READ = "own_read"
 #: Rows of the matrices for computing: 48 KB, more than the first-level cache, and some 20 µs of a core.
-_WORK = 80
+_MATMUL_ROWS = 80
 #: How long a lock is held: the average wait during an update of some ten thousand parameters.
-HELD_S = 3e-5
+LOCK_HOLD_S = 3e-5
 #: Before each round, ranks compute as long as in a step, but at most this long: by then a waiting rank sleeps.
-LONGEST_S = 0.003
+MAX_COMPUTE_S = 0.003
 #: The computation that a rank performs before each round.
-Computing = Callable[[], object]
+ComputeFn = Callable[[], object]
 
 
 @dataclass(frozen=True)
-class Pattern:
+class ExchangePattern:
     """A communication operation, or a sequence of them, to be timed.
 
     ``make(comm, floats, compute)`` returns its round for up to ``floats`` floats; collective.
     """
 
     series: tuple[str, ...]
-    make: Callable[[Communicator, int, Computing], Round]
-    times: Callable[[Stamps, Stamps], Stamps] = timestamps.since_last_arrival
+    make: Callable[[Communicator, int, ComputeFn], RoundFn]
+    times: Callable[[Timestamps, Timestamps], Timestamps] = timestamps.time_since_last_arrival
     #: Series of operations that a rank does alone.
     alone: tuple[str, ...] = ()
     sized: bool = True
 
 
-def computing(seconds: float = 0.0) -> Computing:
-    """Return a function that multiplies matrices once, or for ``seconds`` but at most `LONGEST_S`."""
-    factor = torch.full((_WORK, _WORK), 0.5)
-    product = torch.empty(_WORK, _WORK)
+def make_compute_fn(seconds: float = 0.0) -> ComputeFn:
+    """Return a function that multiplies matrices once, or for ``seconds`` but at most `MAX_COMPUTE_S`."""
+    factor = torch.full((_MATMUL_ROWS, _MATMUL_ROWS), 0.5)
+    product = torch.empty(_MATMUL_ROWS, _MATMUL_ROWS)
 
     def compute() -> None:
-        for _ in timing.repeat_for(min(seconds, LONGEST_S)):
+        for _ in timing.repeat_for(min(seconds, MAX_COMPUTE_S)):
             torch.mm(factor, factor, out=product)
 
     return compute
 
 
-def _round_of(
+def _make_round_factory(
     begin: Callable[[Communicator, int], Callable[[Tensor], object]], *, own: bool = False
-) -> Callable[[Communicator, int, Computing], Round]:
+) -> Callable[[Communicator, int, ComputeFn], RoundFn]:
     """Return a factory for rounds of one operation, on a tensor in transport memory or (``own``) in private memory."""
 
-    def make(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+    def make(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
         memory = torch.empty(max_numel) if own else comm.allocate(max_numel)
         operate = begin(comm, max_numel)
 
@@ -91,7 +91,7 @@ def _round_of(
     return make
 
 
-def _send(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
+def _make_send(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
     """Return an operation in which each rank 2k sends to rank 2k + 1, all pairs at once."""
     peer = comm.rank ^ 1
     if peer >= comm.size:
@@ -99,7 +99,7 @@ def _send(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
     return (lambda x: comm.recv(x, peer)) if comm.rank % 2 else lambda x: comm.send(x, peer).wait()
 
 
-def _swap(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
+def _make_swap(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
     """Return an operation in which ranks 2k and 2k + 1 exchange tensors."""
     received = torch.empty(max_numel)
     peer = comm.rank ^ 1
@@ -113,7 +113,7 @@ def _swap(comm: Communicator, max_numel: int) -> Callable[[Tensor], object]:
     return operate
 
 
-def _barrier(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+def _make_barrier_round(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
     def run_round(n: int) -> list[float]:
         compute()
         arrived = clock()
@@ -123,13 +123,13 @@ def _barrier(comm: Communicator, max_numel: int, compute: Computing) -> Round:
     return run_round
 
 
-def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]:
+def _make_sharded_factory(*, common: bool) -> Callable[[Communicator, int, ComputeFn], RoundFn]:
     """Return a factory for rounds that mimic a ``synchronous(update='sharded')`` step without a model.
 
     With ``common``, all ranks share one copy of the parameters.
     """
 
-    def make(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+    def make(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
         grads = comm.allocate(max_numel)
         params = comm.allocate(max_numel, common=common)
         own_memory = torch.empty(max_numel if common else 0)
@@ -162,7 +162,7 @@ def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]
     return make
 
 
-def _server_access(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+def _make_server_round(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
     """Return a round in which one rank reads a shared-memory server and the next updates it, each under the lock.
 
     Each reads what another rank wrote last. Nobody waits for the lock: the simulation computes the queues.
@@ -205,7 +205,7 @@ def _server_access(comm: Communicator, max_numel: int, compute: Computing) -> Ro
     return run_round
 
 
-def _lock_handover(comm: Communicator, max_numel: int, compute: Computing) -> Round:
+def _make_lock_handover_round(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
     """Return a round in which all ranks contend for one lock and hold it long enough for waiting ranks to sleep."""
     lock = comm.locks(1)[0]
 
@@ -215,7 +215,7 @@ def _lock_handover(comm: Communicator, max_numel: int, compute: Computing) -> Ro
         waited_before_s = comm.counters.wait_s
         with lock:
             acquired = clock()
-            while clock() < acquired + HELD_S:
+            while clock() < acquired + LOCK_HOLD_S:
                 pass
             released = clock()
         return [released, acquired if comm.counters.wait_s > waited_before_s else _NO_STAMPS[0]]
@@ -223,24 +223,32 @@ def _lock_handover(comm: Communicator, max_numel: int, compute: Computing) -> Ro
     return run_round
 
 
-PATTERNS: dict[str, Pattern] = {
-    "sharded": Pattern(
-        ("reduce_scatter", COMMON_GATHER, REREAD, OWN_READ), _sharded(common=True), alone=(REREAD, OWN_READ)
+PATTERNS: dict[str, ExchangePattern] = {
+    "sharded": ExchangePattern(
+        ("reduce_scatter", COMMON_GATHER, REREAD, OWN_READ),
+        _make_sharded_factory(common=True),
+        alone=(REREAD, OWN_READ),
     ),
-    "scattered": Pattern(("reduce_scatter", "all_gather"), _sharded(common=False)),
-    "all_reduce": Pattern(("all_reduce",), _round_of(lambda comm, _: lambda x: comm.all_reduce(x, weight=1.0).wait())),
-    "all_gather": Pattern(("all_gather",), _round_of(lambda comm, _: lambda x: comm.all_gather(x).wait())),
-    "broadcast": Pattern(("broadcast",), _round_of(lambda comm, _: lambda x: comm.broadcast(x).wait())),
-    "all_to_all": Pattern(("all_to_all",), _round_of(lambda comm, _: lambda x: comm.all_to_all(x))),
-    "barrier": Pattern(("barrier",), _barrier, sized=False),
-    "send": Pattern(("send",), _round_of(_send, own=True), timestamps.of_pairs),
-    "swap": Pattern(("send",), _round_of(_swap, own=True)),
-    "served": Pattern(("pull", "push"), _server_access, alone=("pull", "push")),
-    "handed": Pattern((WOKEN,), _lock_handover, timestamps.handed_over, sized=False),
+    "scattered": ExchangePattern(("reduce_scatter", "all_gather"), _make_sharded_factory(common=False)),
+    "all_reduce": ExchangePattern(
+        ("all_reduce",), _make_round_factory(lambda comm, _: lambda x: comm.all_reduce(x, weight=1.0).wait())
+    ),
+    "all_gather": ExchangePattern(
+        ("all_gather",), _make_round_factory(lambda comm, _: lambda x: comm.all_gather(x).wait())
+    ),
+    "broadcast": ExchangePattern(
+        ("broadcast",), _make_round_factory(lambda comm, _: lambda x: comm.broadcast(x).wait())
+    ),
+    "all_to_all": ExchangePattern(("all_to_all",), _make_round_factory(lambda comm, _: lambda x: comm.all_to_all(x))),
+    "barrier": ExchangePattern(("barrier",), _make_barrier_round, sized=False),
+    "send": ExchangePattern(("send",), _make_round_factory(_make_send, own=True), timestamps.time_pairwise_messages),
+    "swap": ExchangePattern(("send",), _make_round_factory(_make_swap, own=True)),
+    "served": ExchangePattern(("pull", "push"), _make_server_round, alone=("pull", "push")),
+    "handed": ExchangePattern((WAKE_UP,), _make_lock_handover_round, timestamps.time_lock_handover, sized=False),
 }
 
 
-def patterns_of(*, shares_memory: bool, one_sided: bool, ranks: int) -> Sequence[str]:
+def select_patterns(*, shares_memory: bool, one_sided: bool, ranks: int) -> Sequence[str]:
     """Return the names of the patterns to measure for a transport.
 
     A server in shared memory is measured with two ranks only, since one rank at a time uses it.

@@ -14,45 +14,45 @@ import torch
 
 from manyhands.communication.transports.shared import Shared
 from manyhands.errors import CommunicationError, WorkerFailed
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.prediction.profiles.measure import measure
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.prediction.profiles.measure import run_measurement
 
-SECONDS, TURNS = 0.001, 20
+ATTEMPT_S, ROUND_TRIPS = 0.001, 20
 #: Even between two sockets a cache line takes less; a slower attempt means that a process lost its core.
-SLOWEST_S = 3e-6
+MAX_LATENCY_S = 3e-6
 #: An attempt that takes longer than this was interrupted.
-PATIENCE_S = 0.02
+ATTEMPT_TIMEOUT_S = 0.02
 #: Number of attempts, of which the best counts: a process may lose its core in the middle of one.
-TRIES = 3
+ATTEMPTS = 3
 #: The ratio from which the state counts as changed: the square root of 3.7, the ratio of the two states, rounded.
-FLIP = 1.9
+STATE_CHANGE_RATIO = 1.9
 #: Words per cache line, and the position of each shared word, one per line.
-_LINE = 8
-_ASKED, _ANSWERED, _ENDED = 0, _LINE, 2 * _LINE
+_WORDS_PER_LINE = 8
+_ASKED, _ANSWERED, _ENDED = 0, _WORDS_PER_LINE, 2 * _WORDS_PER_LINE
 
 
-class Probe:
+class CacheLineProbe:
     """A context manager that keeps two processes ready to measure the cache-line latency between cores."""
 
     def __init__(self) -> None:
-        self._team: Team | None = None
+        self._team: WorkerGroup | None = None
 
-    def __enter__(self) -> Probe:
-        if Shared.missing() is None:
-            self._team = team(Shared.name, 2, threads=1, allocator="plain")
+    def __enter__(self) -> CacheLineProbe:
+        if Shared.get_unavailable_reason() is None:
+            self._team = start_worker_group(Shared.name, 2, threads=1, allocator="plain")
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._team is not None:
             self._team.close()
 
-    def seconds(self) -> float | None:
+    def measure_latency_s(self) -> float | None:
         """Measure the one-way latency of a cache line; return None without shared memory or on too busy a machine."""
         if self._team is None:
             return None
         try:
-            latency_s = measure(self._team, ping_pong)[0]
+            latency_s = run_measurement(self._team, ping_pong)[0]
         except (CommunicationError, WorkerFailed):  # the calibration continues without a probe
             self._team.close()
             self._team = None
@@ -60,44 +60,44 @@ class Probe:
         return latency_s or None
 
 
-def flipped(before_s: float | None, after_s: float | None) -> bool:
+def has_state_changed(before_s: float | None, after_s: float | None) -> bool:
     """Return whether the host's state changed between two latency probes."""
     if not before_s or not after_s:
         return False
-    return max(before_s / after_s, after_s / before_s) > FLIP
+    return max(before_s / after_s, after_s / before_s) > STATE_CHANGE_RATIO
 
 
-def ping_pong(member: Member) -> float:
+def ping_pong(member: WorkerContext) -> float:
     """Return the one-way latency in the best attempt, or 0 if no attempt is usable. Runs on both ranks.
 
     Rank 0 counts and ends the attempts; rank 1 answers. On a machine so busy that the two rarely run at the same time,
-    a round trip takes milliseconds and is useless, so an attempt ends after `PATIENCE_S`.
+    a round trip takes milliseconds and is useless, so an attempt ends after `ATTEMPT_TIMEOUT_S`.
     """
     comm = member.comm
-    words = memoryview(comm.allocate(3 * _LINE, torch.int64, common=True).numpy())  # type: ignore[arg-type]
+    words = memoryview(comm.allocate(3 * _WORDS_PER_LINE, torch.int64, common=True).numpy())  # type: ignore[arg-type]
     best = math.inf
     sequence = 0
-    for attempt in range(1, TRIES + 1):
+    for attempt in range(1, ATTEMPTS + 1):
         comm.barrier()
         if comm.rank == 1:
-            sequence = _answer(words, sequence, attempt)
+            sequence = _answer_pings(words, sequence, attempt)
             continue
         start = time.perf_counter()
         first_sequence = sequence
         now = 0.0
-        while now - start < SECONDS and _ask(words, sequence, start + PATIENCE_S):
-            sequence += TURNS
+        while now - start < ATTEMPT_S and _send_pings(words, sequence, start + ATTEMPT_TIMEOUT_S):
+            sequence += ROUND_TRIPS
             now = time.perf_counter()
-        if SECONDS <= now - start < PATIENCE_S:
+        if ATTEMPT_S <= now - start < ATTEMPT_TIMEOUT_S:
             best = min(best, (now - start) / (sequence - first_sequence) / 2)
         sequence = words[_ASKED]
         words[_ENDED] = attempt
-    return best if best < SLOWEST_S else 0.0
+    return best if best < MAX_LATENCY_S else 0.0
 
 
-def _ask(words: memoryview, sequence: int, until: float) -> bool:
-    """Send `TURNS` pings, and return whether all were answered in time."""
-    for number in range(sequence + 1, sequence + 1 + TURNS):
+def _send_pings(words: memoryview, sequence: int, until: float) -> bool:
+    """Send `ROUND_TRIPS` pings, and return whether all were answered in time."""
+    for number in range(sequence + 1, sequence + 1 + ROUND_TRIPS):
         words[_ASKED] = number
         polls = 0
         while words[_ANSWERED] != number:
@@ -109,7 +109,7 @@ def _ask(words: memoryview, sequence: int, until: float) -> bool:
     return True
 
 
-def _answer(words: memoryview, last: int, attempt: int) -> int:
+def _answer_pings(words: memoryview, last: int, attempt: int) -> int:
     while words[_ENDED] < attempt:
         if (asked := words[_ASKED]) > last:
             words[_ANSWERED] = last = asked

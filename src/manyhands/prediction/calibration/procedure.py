@@ -22,32 +22,32 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from manyhands._internal.host import cpus
 from manyhands._internal.timing import HostSpeed
 from manyhands.cluster import Cluster
-from manyhands.cluster.measured import Curve, Measured, OperatorTime
-from manyhands.communication import transport_named, transports
-from manyhands.communication.transports import between_processes, measurable
+from manyhands.cluster.measured import Measurements, OperationCurve, OperatorTime
+from manyhands.communication import get_transport, transports
+from manyhands.communication.transports import choose_process_transport, list_measurable_transports
 from manyhands.errors import BadInput, CommunicationError, UnknownName, WorkerFailed
 from manyhands.launch import environment
-from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.prediction.calibration import cache, collectives, patterns, retries
-from manyhands.prediction.calibration.host import Host, host_in
-from manyhands.prediction.calibration.knots import LEAST_B, MOST_B
-from manyhands.prediction.calibration.probe import Probe, flipped
-from manyhands.prediction.calibration.retries import Try
-from manyhands.prediction.profiles.measure import measure
-from manyhands.training.summary import versions
+from manyhands.prediction.calibration.host import HostMeasurements, measure_host
+from manyhands.prediction.calibration.knots import MAX_SIZE_B, MIN_SIZE_B
+from manyhands.prediction.calibration.probe import CacheLineProbe, has_state_changed
+from manyhands.prediction.calibration.retries import BlockAttempt
+from manyhands.prediction.profiles.measure import run_measurement
+from manyhands.training.summary import get_versions
 
 #: Seconds in total, those of them for operators, and in total with ``quick``, which has no table of operators.
 TOTAL_S, OPERATORS_S, QUICK_S = 112.0, 40.0, 17.0
 #: Fraction of the time for curves that is reserved for repeating blocks.
-AGAIN = 0.15
+RETRY_FRACTION = 0.15
 #: Minimum time of a block, even when time has run out, since two knots are not a curve.
-LEAST_S = 0.15
+MIN_BLOCK_S = 0.15
 RANKS, QUICK_RANKS = (2, 4, 8), (2,)
-MOST_QUICK_B = 16 * 2**20
+MAX_QUICK_SIZE_B = 16 * 2**20
 #: The longest wait for a message.
 TIMEOUT_S = 30.0
 #: The load by other programs, in cores, above which the machine counts as busy.
-BUSY = 0.5
+BUSY_LOAD = 0.5
 
 
 @dataclass(frozen=True)
@@ -89,32 +89,32 @@ def calibrate(
 
     ``total_s`` may be exceeded if it is shorter than the shortest times of all blocks.
     """
-    if (launch := environment.launched()) is not None and launch.size > 1:
+    if (launch := environment.detect_launcher()) is not None and launch.size > 1:
         raise BadInput(
             f"calibrate under {launch.launcher} with {launch.size} ranks: it measures one machine and starts its own "
             "workers. Run it without a launcher, on each kind of machine."
         )
-    names, missing = _transports(wanted)
-    path = cache.place() if out is None else Path(out)
+    names, missing = _select_transports(wanted)
+    path = cache.get_calibration_path() if out is None else Path(out)
     cache.check_writable(path)
     began = time.monotonic()
     limit_s = total_s if total_s is not None else QUICK_S if quick else TOTAL_S
-    with _progress(console, began, limit_s) as report:
-        run = _Run(began, limit_s, quick, missing, report)
+    with _report_progress(console, began, limit_s) as report:
+        run = _CalibrationRun(began, limit_s, quick, missing, report)
         with run.probe:
-            host = run.host()
-            curves = run.curves(names)
-            operators = () if quick else run.operators()
-            measured = run.measured(host, curves, operators)
-    cluster = host.cluster(measured, versions() | {"kernel": str(measured.host["kernel"])})
+            host = run.run_host_block()
+            curves = run.measure_curves(names)
+            operators = () if quick else run.measure_operators()
+            measured = run.build_result(host, curves, operators)
+    cluster = host.to_cluster(measured, get_versions() | {"kernel": str(measured.host["kernel"])})
     cache.store(cluster, path)
     return Calibration(cluster, path, time.monotonic() - began)
 
 
-def _transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
+def _select_transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
     """Return the transports to measure and a note for each unavailable one. Raise if such a one was requested."""
-    known = measurable()
-    missing = {name: why for name in known if (why := transport_named(name).missing()) is not None}
+    known = list_measurable_transports()
+    missing = {name: why for name in known if (why := get_transport(name).get_unavailable_reason()) is not None}
     for name in wanted or ():
         if name not in known:
             also = f"Transports that can be measured: {', '.join(known)}."
@@ -128,7 +128,7 @@ def _transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
 
 
 @contextlib.contextmanager
-def _progress(console: Console | None, began: float, limit_s: float) -> Iterator[Callable[[str], None]]:
+def _report_progress(console: Console | None, began: float, limit_s: float) -> Iterator[Callable[[str], None]]:
     """Yield a function that reports a finished block: as a progress bar on a terminal, otherwise as a line.
 
     Without a console it reports nothing.
@@ -154,7 +154,7 @@ def _progress(console: Console | None, began: float, limit_s: float) -> Iterator
         yield lambda text: bar.update(task, completed=min(time.monotonic() - began, limit_s), description=text)
 
 
-class _Run:
+class _CalibrationRun:
     """A calibration in progress."""
 
     def __init__(
@@ -164,17 +164,17 @@ class _Run:
         self._total_s = budget_s
         self._quick = quick
         self._report = report
-        self.probe = Probe()
-        self._speed = HostSpeed(self.probe.seconds)
-        self._cores = cpus.cores()
-        self._load = cpus.load_average()
+        self.probe = CacheLineProbe()
+        self._speed = HostSpeed(self.probe.measure_latency_s)
+        self._cores = cpus.count_usable_cores()
+        self._load = cpus.get_load_average()
         self._operators_s = 0.0 if quick else OPERATORS_S * budget_s / TOTAL_S
-        self._repeating_s = AGAIN * (budget_s - self._operators_s)
+        self._repeating_s = RETRY_FRACTION * (budget_s - self._operators_s)
         self._notes = list(notes)
         self._repeats = 0
         self._disturbed: list[str] = []
         self._last_s: float | None = None
-        if self._load > BUSY:
+        if self._load > BUSY_LOAD:
             self._notes.append(
                 f"other programs were using the machine when the calibration began (load {self._load:.1f}, cores "
                 f"{self._cores}), so its measurements are slower and less certain than on a quiet machine"
@@ -186,15 +186,15 @@ class _Run:
 
     # -- the host ------------------------------------------------------------------------------------------------------
 
-    def host(self) -> Host:
+    def run_host_block(self) -> HostMeasurements:
         """Measure the host with one process per core; repeat once if its state changed meanwhile."""
-        with team(between_processes(), self._cores, threads=1, timeout_s=TIMEOUT_S) as workers:
+        with start_worker_group(choose_process_transport(), self._cores, threads=1, timeout_s=TIMEOUT_S) as workers:
             before = self._speed.measure()
-            measurements = host_in(workers, quick=self._quick, say=self._report)
+            measurements = measure_host(workers, quick=self._quick, say=self._report)
             after = self._speed.measure()
-            if flipped(before, after) and self._repeating_s > 0:
+            if has_state_changed(before, after) and self._repeating_s > 0:
                 began = self._elapsed_s
-                measurements = host_in(workers, quick=self._quick, say=self._report)
+                measurements = measure_host(workers, quick=self._quick, say=self._report)
                 self._repeating_s -= self._elapsed_s - began
                 self._repeats += 1
         self._last_s = self._speed.measure()
@@ -202,70 +202,76 @@ class _Run:
 
     # -- transports ----------------------------------------------------------------------------------------------------
 
-    def curves(self, names: Sequence[str]) -> list[Curve]:
+    def measure_curves(self, names: Sequence[str]) -> list[OperationCurve]:
         """Measure the curves of all transports; a transport that fails adds a note."""
-        blocks = {name: self._blocks(name) for name in names}
-        curves: list[Curve] = []
+        blocks = {name: self._list_blocks(name) for name in names}
+        curves: list[OperationCurve] = []
         for i, name in enumerate(names):
             try:
                 ranks = max(ranks for ranks, _, _ in blocks[name])
-                with team(name, ranks, threads=1, timeout_s=TIMEOUT_S) as workers:
+                with start_worker_group(name, ranks, threads=1, timeout_s=TIMEOUT_S) as workers:
                     while blocks[name]:
-                        left_s = self._left_s(names[i + 1 :])
+                        left_s = self._compute_remaining_s(names[i + 1 :])
                         weights = sum(w for rest in blocks.values() for _, _, w in rest)
                         size, pattern, weight = blocks[name].pop(0)
-                        curves += self._block(workers, name, size, pattern, max(left_s * weight / weights, LEAST_S))
+                        curves += self._measure_block(
+                            workers, name, size, pattern, max(left_s * weight / weights, MIN_BLOCK_S)
+                        )
             except (WorkerFailed, CommunicationError) as e:
                 self._notes.append(f"measuring {name} ended early: {str(e).splitlines()[0]}")
                 blocks[name].clear()
         return curves
 
-    def _left_s(self, names_to_start: Sequence[str]) -> float:
-        starting = sum(transport_named(name).start_s for name in names_to_start)
+    def _compute_remaining_s(self, names_to_start: Sequence[str]) -> float:
+        starting = sum(get_transport(name).start_s for name in names_to_start)
         return self._total_s - self._elapsed_s - self._operators_s - max(self._repeating_s, 0.0) - starting
 
-    def _blocks(self, name: str) -> list[tuple[int, str, float]]:
+    def _list_blocks(self, name: str) -> list[tuple[int, str, float]]:
         """List a transport's measurement blocks as (ranks, pattern, weight in the time budget)."""
-        kind = transport_named(name)
+        kind = get_transport(name)
         blocks = []
         more_ranks = [ranks for ranks in (16, 32, 64) if ranks <= self._cores]
         for ranks in QUICK_RANKS if self._quick else (*RANKS, *more_ranks):
-            for pattern in patterns.patterns_of(
+            for pattern in patterns.select_patterns(
                 shares_memory=kind.shares_memory, one_sided=kind.one_sided, ranks=ranks
             ):
                 weight = 2.0 if ranks <= self._cores else 1.0  # runs that fit the machine are the most common
                 blocks.append((ranks, pattern, weight * {"barrier": 0.2, "sharded": 1.5}.get(pattern, 1.0)))
         return blocks
 
-    def _most_B(self, ranks: int) -> int:
+    def _compute_max_size_B(self, ranks: int) -> int:
         """Return the largest size to measure: four tensors per rank may use a quarter of the machine's memory."""
-        limit_B = MOST_QUICK_B if self._quick else MOST_B
-        memory_B = environment.memory_B() or 2**33
-        return max(min(limit_B, memory_B // 16 // ranks // LEAST_B * LEAST_B), 2**16)
+        limit_B = MAX_QUICK_SIZE_B if self._quick else MAX_SIZE_B
+        memory_B = environment.get_memory_B() or 2**33
+        return max(min(limit_B, memory_B // 16 // ranks // MIN_SIZE_B * MIN_SIZE_B), 2**16)
 
-    def _block(self, workers: Team, name: str, ranks: int, pattern: str, budget_s: float) -> list[Curve]:
-        attempts: list[Try] = []
-        most_B = self._most_B(ranks)
+    def _measure_block(
+        self, workers: WorkerGroup, name: str, ranks: int, pattern: str, budget_s: float
+    ) -> list[OperationCurve]:
+        attempts: list[BlockAttempt] = []
+        most_B = self._compute_max_size_B(ranks)
         while True:
             before = self._last_s
             began = self._elapsed_s
-            by_rank = measure(workers, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
+            by_rank = run_measurement(
+                workers, collectives.measure_pattern, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s
+            )
             self._last_s = self._speed.measure()
-            attempts.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))
+            attempts.append(BlockAttempt(by_rank[0], before, self._last_s, ranks > self._cores))
             if len(attempts) > 1:
                 self._repeating_s -= self._elapsed_s - began
                 self._repeats += 1
-            if attempts[-1].calm or len(attempts) >= retries.TRIES or self._repeating_s < budget_s:
+            if attempts[-1].is_stable or len(attempts) >= retries.MAX_ATTEMPTS or self._repeating_s < budget_s:
                 break
-        if not retries.best(attempts).calm:
+        if not retries.pick_best_attempt(attempts).is_stable:
             self._disturbed.append(f"{name} {pattern} on {ranks}")
-        curves = retries.best_curves(attempts, name, ranks)
-        self._report(f"{name}, {ranks} ranks: {pattern}  {_summary(curves[0])}")
+        curves = retries.build_best_curves(attempts, name, ranks)
+        self._report(f"{name}, {ranks} ranks: {pattern}  {_format_curve(curves[0])}")
         return curves
 
     # -- operators -----------------------------------------------------------------------------------------------------
 
-    def operators(self) -> tuple[OperatorTime, ...]:
+    def measure_operators(self) -> tuple[OperatorTime, ...]:
         """Measure operator times with one thread on each core, one thread alone, and one process with all threads."""
         from manyhands.prediction.operator_tables import collection
 
@@ -275,7 +281,7 @@ class _Run:
         operators: list[OperatorTime] = []
         for threads, co_runners, fraction in setups:
             try:
-                operators += collection.measure(budget_s * fraction, threads, co_runners)
+                operators += collection.measure_operator_table(budget_s * fraction, threads, co_runners)
             except (WorkerFailed, CommunicationError) as e:
                 self._notes.append(f"measuring operators ended early: {str(e).splitlines()[0]}")
                 break
@@ -284,26 +290,30 @@ class _Run:
         # "unknown".
         return tuple(
             dataclasses.replace(
-                o, seconds=retries.digits(o.seconds), spread=retries.digits(min(o.spread, retries.WIDEST), 2)
+                o,
+                seconds=retries.round_significant(o.seconds),
+                spread=retries.round_significant(min(o.spread, retries.MAX_SPREAD), 2),
             )
             for o in operators
         )
 
     # -- the result ----------------------------------------------------------------------------------------------------
 
-    def measured(self, host: Host, curves: Sequence[Curve], operators: tuple[OperatorTime, ...]) -> Measured:
+    def build_result(
+        self, host: HostMeasurements, curves: Sequence[OperationCurve], operators: tuple[OperatorTime, ...]
+    ) -> Measurements:
         """Combine all measurements, and add notes on their reliability."""
-        table: dict[str, Any] = {**cache.machine(), **host.table(), "allocator": "tuned"}
+        table: dict[str, Any] = {**cache.describe_machine(), **host.to_table(), "allocator": "tuned"}
         table |= {
             "load_before": round(self._load, 2),
-            "load_after": round(cpus.load_average(), 2),
+            "load_after": round(cpus.get_load_average(), 2),
             "repeated_blocks": self._repeats,
         }
         if self._speed.readings_s:
             usual_s = self._speed.median_s
             probes_s = {"least": self._speed.fastest_s, "median": usual_s, "most": max(self._speed.readings_s)}
             table["probe_us"] = {name: round(seconds * 1e6, 3) for name, seconds in probes_s.items()}
-            elsewhere = [c for c in curves if any(flipped(usual_s, p) for p in c.probe_s)]
+            elsewhere = [c for c in curves if any(has_state_changed(usual_s, p) for p in c.probe_s)]
             if elsewhere:
                 self._notes.append(
                     f"the state of the host changed: during {len(elsewhere)} of {len(curves)} curves, a cache line did "
@@ -322,10 +332,10 @@ class _Run:
         if self._quick:
             self._notes.append("quick calibration: few sizes, two ranks, no table of operators")
         when = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        return Measured(when=when, curves=tuple(curves), operators=operators, host=table, notes=tuple(self._notes))
+        return Measurements(when=when, curves=tuple(curves), operators=operators, host=table, notes=tuple(self._notes))
 
 
-def _summary(curve: Curve) -> str:
+def _format_curve(curve: OperationCurve) -> str:
     low, high = curve.seconds[0], curve.seconds[-1]
     spread = sorted(curve.spread)[len(curve.spread) // 2]
     if len(curve.seconds) == 1:

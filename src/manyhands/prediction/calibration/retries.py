@@ -1,6 +1,6 @@
 """Handles noisy measurements: repeats a block, and if that does not help, widens its spread.
 
-An attempt is stable if the host's state did not change during it (`probe.flipped`) and its medians are precise enough.
+An attempt is stable if the host's state did not change during it (`probe.has_state_changed`) and its medians are precise enough.
 A stable attempt is used as it is. If there is none, an attempt without a change of state is preferred, then the least
 noisy one; its spread is widened by how much the attempts differ.
 """
@@ -12,18 +12,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from manyhands.cluster.measured import Curve
-from manyhands.prediction.calibration.probe import flipped
+from manyhands.cluster.measured import OperationCurve
+from manyhands.prediction.calibration.probe import has_state_changed
 
 #: Largest mean relative standard error of a stable block's medians; twice as much is normal if ranks share cores.
-NOISY, NOISY_OVERSUBSCRIBED = 0.1, 0.25
-TRIES = 3
+MAX_NOISE, MAX_NOISE_OVERSUBSCRIBED = 0.1, 0.25
+MAX_ATTEMPTS = 3
 #: The largest spread that is written; it means "unknown".
-WIDEST = 9.0
+MAX_SPREAD = 9.0
 
 
 @dataclass(frozen=True)
-class Try:
+class BlockAttempt:
     """One attempt to measure a block, with the cache-line latency before and after it."""
 
     measured: dict[str, Any]
@@ -32,26 +32,28 @@ class Try:
     oversubscribed: bool = False
 
     @property
-    def flipped(self) -> bool:
+    def state_changed(self) -> bool:
         """Whether the host's state changed during the measurement."""
-        return flipped(self.before_s, self.after_s)
+        return has_state_changed(self.before_s, self.after_s)
 
     @property
-    def calm(self) -> bool:
+    def is_stable(self) -> bool:
         """Whether the host's state was constant and the noise low, so that no repetition is needed."""
-        return not self.flipped and self.measured["noise"] <= (NOISY_OVERSUBSCRIBED if self.oversubscribed else NOISY)
+        return not self.state_changed and self.measured["noise"] <= (
+            MAX_NOISE_OVERSUBSCRIBED if self.oversubscribed else MAX_NOISE
+        )
 
-    def curves(self, transport: str, ranks: int) -> list[Curve]:
+    def curves(self, transport: str, ranks: int) -> list[OperationCurve]:
         """Return the measured curves, rounded to four significant digits."""
-        probe = tuple(digits(s) for s in (self.before_s, self.after_s) if s is not None)
+        probe = tuple(round_significant(s) for s in (self.before_s, self.after_s) if s is not None)
         return [
-            Curve(
+            OperationCurve(
                 transport=transport,
                 operation=operation,
                 ranks=ranks,
                 sizes_B=tuple(self.measured["sizes_B"]),
-                seconds=tuple(digits(s) if s >= 1e-9 else 0.0 for s in series["seconds"]),
-                spread=tuple(min(digits(s, 2), WIDEST) for s in series["spread"]),
+                seconds=tuple(round_significant(s) if s >= 1e-9 else 0.0 for s in series["seconds"]),
+                spread=tuple(min(round_significant(s, 2), MAX_SPREAD) for s in series["spread"]),
                 oversubscribed=self.oversubscribed,
                 probe_s=probe,
             )
@@ -59,31 +61,31 @@ class Try:
         ]
 
 
-def best(attempts: Sequence[Try]) -> Try:
+def pick_best_attempt(attempts: Sequence[BlockAttempt]) -> BlockAttempt:
     """Return the most reliable attempt."""
-    return min(attempts, key=lambda t: (not t.calm, t.flipped, t.measured["noise"]))
+    return min(attempts, key=lambda t: (not t.is_stable, t.state_changed, t.measured["noise"]))
 
 
-def best_curves(attempts: Sequence[Try], transport: str, ranks: int) -> list[Curve]:
+def build_best_curves(attempts: Sequence[BlockAttempt], transport: str, ranks: int) -> list[OperationCurve]:
     """Return the curves of the best attempt; if it is unstable, add its distance from the others to the spread."""
-    chosen = best(attempts)
+    chosen = pick_best_attempt(attempts)
     curves = chosen.curves(transport, ranks)
-    if chosen.calm:
+    if chosen.is_stable:
         return curves
     others = [t.curves(transport, ranks) for t in attempts if t is not chosen]
-    return [widen(curve, [other[i] for other in others]) for i, curve in enumerate(curves)]
+    return [widen_spread(curve, [other[i] for other in others]) for i, curve in enumerate(curves)]
 
 
-def widen(curve: Curve, others: Sequence[Curve]) -> Curve:
+def widen_spread(curve: OperationCurve, others: Sequence[OperationCurve]) -> OperationCurve:
     """Add the largest relative distance from ``others`` to the spread of ``curve``; without others, double it."""
     spread = []
     for size, seconds, before in zip(curve.sizes_B, curve.seconds, curve.spread, strict=True):
-        distance_s = max((abs(other.at(size) - seconds) for other in others), default=0.0)
+        distance_s = max((abs(other.interpolate_time_s(size) - seconds) for other in others), default=0.0)
         relative = distance_s / seconds if seconds else 0.0
-        spread.append(min(digits(math.hypot(before, relative) if others else 2 * before, 2), WIDEST))
+        spread.append(min(round_significant(math.hypot(before, relative) if others else 2 * before, 2), MAX_SPREAD))
     return replace(curve, spread=tuple(spread))
 
 
-def digits(value: float, count: int = 4) -> float:
+def round_significant(value: float, count: int = 4) -> float:
     """Round ``value`` to ``count`` significant digits; measurements are not more precise."""
     return float(f"{value:.{count}g}")

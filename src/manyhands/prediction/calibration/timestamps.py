@@ -13,35 +13,35 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-Stamps = NDArray[np.float64]
+Timestamps = NDArray[np.float64]
 
 
-def since_last_arrival(arrived: Stamps, left: Stamps) -> Stamps:
+def time_since_last_arrival(arrived: Timestamps, left: Timestamps) -> Timestamps:
     """Compute each round's duration since the last rank arrived, from timestamps of shape (ranks, rounds).
 
     It is 0 for a rank that needs no other and leaves before the last arrival.
     """
-    times_s: Stamps = np.median(np.maximum(left - arrived.max(axis=0), 0.0), axis=0)
+    times_s: Timestamps = np.median(np.maximum(left - arrived.max(axis=0), 0.0), axis=0)
     return times_s
 
 
-def of_pairs(arrived: Stamps, left: Stamps) -> Stamps:
+def time_pairwise_messages(arrived: Timestamps, left: Timestamps) -> Timestamps:
     """Compute the duration of messages from rank 2k to 2k + 1, from when both have arrived until the receiver is done.
 
     It is the median over the pairs.
     """
     both_arrived = np.maximum(arrived[0::2], arrived[1::2])
-    times_s: Stamps = np.median(np.maximum(left[1::2] - both_arrived, 0.0), axis=0)
+    times_s: Timestamps = np.median(np.maximum(left[1::2] - both_arrived, 0.0), axis=0)
     return times_s
 
 
-def own(arrived: Stamps, left: Stamps) -> Stamps:
+def time_local_operation(arrived: Timestamps, left: Timestamps) -> Timestamps:
     """Compute the duration of an operation that a rank performs alone; ranks with NaN timestamps did not take part."""
-    times_s: Stamps = np.nanmedian(left - arrived, axis=0)
+    times_s: Timestamps = np.nanmedian(left - arrived, axis=0)
     return times_s
 
 
-def handed_over(left: Stamps, got: Stamps) -> Stamps:
+def time_lock_handover(left: Timestamps, got: Timestamps) -> Timestamps:
     """Compute the time from a lock's release until a waiting rank holds it; ``got`` is NaN for ranks that did not wait.
 
     It is the median over the waiting ranks of a round, and nan if there are none.
@@ -54,7 +54,7 @@ def handed_over(left: Stamps, got: Stamps) -> Stamps:
     return times_s
 
 
-def median_and_spread(seconds: Stamps) -> tuple[float, float]:
+def compute_median_and_spread(seconds: Timestamps) -> tuple[float, float]:
     """Return the median and its relative standard error, estimated from the quartiles to be robust to outliers.
 
     The median of n normal values varies by 1.25 σ / √n, and their quartiles are 1.35 σ apart. Values that are nan are

@@ -10,35 +10,37 @@ from torch import nn
 from manyhands.cluster import Cluster
 from manyhands.data import Splits
 from manyhands.errors import BadInput, Problem
-from manyhands.plan import Decided
-from manyhands.prediction.memory.footprint import footprint
-from manyhands.prediction.memory.parts import Footprint, Memory
-from manyhands.prediction.memory.process import Loaded, Process
+from manyhands.plan import ResolvedPlan
+from manyhands.prediction.memory.footprint import predict_memory
+from manyhands.prediction.memory.parts import PlanMemory, WorkerMemory
+from manyhands.prediction.memory.process import DatasetMemory, ProcessMemory
 from manyhands.task import Task
 
 
-def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) -> Problem | None:
+def find_memory_problem(memory: PlanMemory, cluster: Cluster, workers: int, margin: float = 0.1) -> Problem | None:
     """Return the memory shortfall as a `Problem`, or None if all workers fit into their devices and nodes.
 
     A GPU must hold its worker's tensors. Cores share their node's memory, which must hold whole processes; what several
     workers map is counted once. ``margin``: the fraction of the memory that stays free.
     """
     device = cluster.device
-    room_B = available_B(cluster)
+    room_B = get_available_B(cluster)
     if device.kind != "cpu":
-        return fits_device(memory, device.name, room_B, margin)
+        return find_device_memory_problem(memory, device.name, room_B, margin)
     workers_on_node = min(workers, cluster.devices_per_node)
-    needed_B = sum(_added_B(memory, rank) for rank in range(workers_on_node))
-    return _missing(needed_B, room_B, margin, f"{workers_on_node} workers on a node of {cluster.name}", memory.largest)
+    needed_B = sum(_compute_added_B(memory, rank) for rank in range(workers_on_node))
+    return _describe_shortfall(
+        needed_B, room_B, margin, f"{workers_on_node} workers on a node of {cluster.name}", memory.largest
+    )
 
 
-def fits_device(memory: Memory, name: str, room_B: float, margin: float = 0.1) -> Problem | None:
+def find_device_memory_problem(memory: PlanMemory, name: str, room_B: float, margin: float = 0.1) -> Problem | None:
     """Return the shortfall on a device with its own memory, or None if every worker's tensors fit."""
     largest = max(memory.workers, key=lambda w: w.tensors_B)
-    return _missing(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
+    return _describe_shortfall(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
 
 
-def available_B(cluster: Cluster) -> float:
+def get_available_B(cluster: Cluster) -> float:
     """Return the memory of one GPU, or of one node if the devices are CPU cores."""
     device = cluster.device
     node = cluster.node
@@ -47,29 +49,29 @@ def available_B(cluster: Cluster) -> float:
     return device.memory.si * cluster.devices_per_node if node.memory is None else node.memory.si
 
 
-def would_fit(
+def diagnose_memory(
     task: Task,
-    plan: Decided,
+    plan: ResolvedPlan,
     model: nn.Module,
     splits: Splits,
     cluster: Cluster,
     margin: float = 0.1,
     *,
-    measured: Process | None = None,
-    data: Loaded | None = None,
+    measured: ProcessMemory | None = None,
+    data: DatasetMemory | None = None,
     data_dir: str | None = None,
 ) -> Problem | None:
     """Return the plan's memory shortfall with up to three changes that would fit, or None if the plan fits."""
 
-    def find_problem(task: Task, variant: Decided) -> Problem | None:
-        memory = footprint(task, variant, model, splits, data_dir=data_dir, measured=measured, data=data)
-        return fits(memory, cluster, plan.workers, margin)
+    def find_problem(task: Task, variant: ResolvedPlan) -> Problem | None:
+        memory = predict_memory(task, variant, model, splits, data_dir=data_dir, measured=measured, data=data)
+        return find_memory_problem(memory, cluster, plan.workers, margin)
 
     shortfall = find_problem(task, plan)
     if shortfall is None:
         return None
     suggestions = []
-    for change, other_task, other_plan in _smaller_alternatives(task, plan):
+    for change, other_task, other_plan in _iter_smaller_alternatives(task, plan):
         try:
             if find_problem(other_task, other_plan) is None:
                 suggestions.append(change)
@@ -85,7 +87,7 @@ def would_fit(
     return dataclasses.replace(shortfall, cure=cure)
 
 
-def _smaller_alternatives(task: Task, plan: Decided) -> Iterator[tuple[str, Task, Decided]]:
+def _iter_smaller_alternatives(task: Task, plan: ResolvedPlan) -> Iterator[tuple[str, Task, ResolvedPlan]]:
     """Yield changes to the task or plan that need less memory, the least intrusive first."""
     if plan.mesh["pipeline"] > 1 and not plan.recompute:
         yield "recompute=True (--recompute)", task, dataclasses.replace(plan, recompute=True)
@@ -93,7 +95,7 @@ def _smaller_alternatives(task: Task, plan: Decided) -> Iterator[tuple[str, Task
         size = task.batch_size // parts
         if size >= plan.workers:
             yield f"batch_size={size} (--batch-size {size})", dataclasses.replace(task, batch_size=size), plan
-    strategy = plan.strategy.with_state_shared(True)
+    strategy = plan.strategy.with_sharded_state(True)
     if strategy is not None and plan.workers > 1:
         for stage in range((plan.shard or 0) + 1, 4):
             yield f"shard={stage} (--shard {stage})", task, dataclasses.replace(plan, shard=stage, strategy=strategy)
@@ -105,34 +107,36 @@ def _smaller_alternatives(task: Task, plan: Decided) -> Iterator[tuple[str, Task
         )
 
 
-def _missing(needed_B: float, room_B: float, margin: float, needed_for: str, largest: Footprint) -> Problem | None:
+def _describe_shortfall(
+    needed_B: float, room_B: float, margin: float, needed_for: str, largest: WorkerMemory
+) -> Problem | None:
     usable_B = room_B * (1 - margin)
     if needed_B <= usable_B:
         return None
     return Problem(
-        f"{_in_bytes(needed_B)} for {needed_for}",
-        f"there is {_in_bytes(room_B)}, of which {margin:.0%} stays free: {_in_bytes(needed_B - usable_B)} too much.",
-        f"{_largest_part(largest)} Use a smaller batch, recompute=True in a pipeline, a higher "
+        f"{_format_bytes(needed_B)} for {needed_for}",
+        f"there is {_format_bytes(room_B)}, of which {margin:.0%} stays free: {_format_bytes(needed_B - usable_B)} too much.",
+        f"{_describe_largest_part(largest)} Use a smaller batch, recompute=True in a pipeline, a higher "
         "shard (up to 3), or sgd instead of adam.",
     )
 
 
-def _added_B(memory: Memory, rank: int) -> int:
+def _compute_added_B(memory: PlanMemory, rank: int) -> int:
     """Estimate the memory that a rank adds to its node: that of the most similar worker, minus shared mappings."""
     similar = max((w for w in memory.workers if w.rank <= rank), key=lambda w: w.rank, default=memory.workers[0])
     return similar.resident_B - (similar.mapped_B if rank else 0)
 
 
-def _largest_part(worker: Footprint) -> str:
+def _describe_largest_part(worker: WorkerMemory) -> str:
     parts = {
         name: getattr(worker, f"{name}_B")
         for name in ("parameters", "gradients", "optimizer", "activations", "buffers", "data", "process")
     }
     name = max(parts, key=lambda part: parts[part])
-    return f"Most of it: {name}, {_in_bytes(parts[name])}."
+    return f"Most of it: {name}, {_format_bytes(parts[name])}."
 
 
-def _in_bytes(size_B: float) -> str:
+def _format_bytes(size_B: float) -> str:
     for unit, scale in (("GB", 1e9), ("MB", 1e6)):
         if size_B >= scale:
             return f"{size_B / scale:.1f} {unit}"

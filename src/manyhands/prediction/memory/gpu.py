@@ -8,32 +8,32 @@ from __future__ import annotations
 
 import torch
 
-from manyhands.plan import Decided
-from manyhands.prediction.context import Given
-from manyhands.prediction.memory.capacity import available_B, fits_device
-from manyhands.prediction.memory.parts import Memory
-from manyhands.training.sampling.to_gpu import ROOM, is_plain
+from manyhands.plan import ResolvedPlan
+from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.memory.capacity import find_device_memory_problem, get_available_B
+from manyhands.prediction.memory.parts import PlanMemory
+from manyhands.training.sampling.to_gpu import MAX_MEMORY_FRACTION, is_tensor_backed
 
 
-def gpu_peak_B(context: Given, plan: Decided, memory: Memory) -> int | None:
+def predict_gpu_peak_B(context: PredictionContext, plan: ResolvedPlan, memory: PlanMemory) -> int | None:
     """Predict the peak bytes on a worker's GPU, including the dataset if it is kept there; None without GPUs."""
-    on_gpus = plan.device == "cuda" if context.here else not context.on_cores
+    on_gpus = plan.device == "cuda" if context.here else not context.computes_on_cpu
     if not on_gpus:
         return None
-    data_B = context.splits.train.size_B if is_plain(context.splits.train) else 0
-    room_B = _share_B(plan) if context.here else available_B(context.cluster)
-    return memory.tensors_B + (data_B if data_B <= ROOM * room_B else 0)
+    data_B = context.splits.train.size_B if is_tensor_backed(context.splits.train) else 0
+    room_B = _get_gpu_share_B(plan) if context.here else get_available_B(context.cluster)
+    return memory.tensors_B + (data_B if data_B <= MAX_MEMORY_FRACTION * room_B else 0)
 
 
-def _share_B(plan: Decided) -> float:
+def _get_gpu_share_B(plan: ResolvedPlan) -> float:
     """Return one worker's share of this machine's GPU memory."""
     sharing = -(-plan.workers // torch.cuda.device_count())
     return float(torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory / sharing)
 
 
-def gpu_notes(context: Given, plan: Decided, memory: Memory) -> tuple[str, ...]:
+def list_gpu_memory_notes(context: PredictionContext, plan: ResolvedPlan, memory: PlanMemory) -> tuple[str, ...]:
     """Return a note if a worker exceeds its share of this machine's GPU memory. `fits` checks other clusters."""
     if not context.here or plan.device != "cuda":
         return ()
-    problem = fits_device(memory, torch.cuda.get_device_name(), _share_B(plan))
+    problem = find_device_memory_problem(memory, torch.cuda.get_device_name(), _get_gpu_share_B(plan))
     return () if problem is None else (f"out of memory: {problem}",)

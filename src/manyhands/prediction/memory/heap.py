@@ -29,16 +29,16 @@ from collections import Counter
 
 #: Sizes of a chunk's header, of the unit that chunks are multiples of, and of the alignment of torch's tensors
 #: (`posix_memalign`).
-_HEADER, _STEP, _ALIGN = 16, 16, 64
+_HEADER, _CHUNK_UNIT, _ALIGN = 16, 16, 64
 #: The smallest chunk. Smaller remainders of a hole stay with the block, and so does a trailer of this size.
-_LEAST = 32
+_MIN_CHUNK = 32
 #: `_int_memalign` requests an alignment and a smallest chunk more than it needs, rounded to whole units.
-_MORE = _ALIGN + _LEAST + _STEP
+_ALIGN_PADDING = _ALIGN + _MIN_CHUNK + _CHUNK_UNIT
 #: TCACHE_FILL_COUNT: chunks of one size in a thread's cache.
-_CACHED = 7
+_TCACHE_COUNT = 7
 
 
-class Heap:
+class SimulatedHeap:
     """A model of a glibc heap that never shrinks. ``reached`` is its peak size, ``top`` the end of the space in use."""
 
     def __init__(self) -> None:
@@ -50,65 +50,67 @@ class Heap:
         self._blocks: dict[object, tuple[int, int]] = {}
         self._cached: Counter[int] = Counter()  # how many, by size
 
-    def take(self, block: object, size_B: int) -> None:
+    def allocate(self, block: object, size_B: int) -> None:
         """Allocate ``size_B`` bytes for ``block``."""
-        chunk_B = -(-(size_B + _HEADER // 2) // _STEP) * _STEP  # half of the header belongs to the block before
-        hole, hole_B = self._find(chunk_B + _MORE)
-        if hole_B >= chunk_B + _MORE + _LEAST:
-            self._open(hole + chunk_B + _MORE, hole_B - chunk_B - _MORE)
-            hole_B = chunk_B + _MORE
+        chunk_B = (
+            -(-(size_B + _HEADER // 2) // _CHUNK_UNIT) * _CHUNK_UNIT
+        )  # half of the header belongs to the block before
+        hole, hole_B = self._claim_hole(chunk_B + _ALIGN_PADDING)
+        if hole_B >= chunk_B + _ALIGN_PADDING + _MIN_CHUNK:
+            self._add_hole(hole + chunk_B + _ALIGN_PADDING, hole_B - chunk_B - _ALIGN_PADDING)
+            hole_B = chunk_B + _ALIGN_PADDING
         start = -(-(hole + _HEADER) // _ALIGN) * _ALIGN - _HEADER
-        if 0 < start - hole < _LEAST:
+        if 0 < start - hole < _MIN_CHUNK:
             start += _ALIGN
         if start > hole:
-            self._spare(hole, start - hole)
-        if (trailer_B := hole + hole_B - start - chunk_B) > _LEAST:
-            self._spare(start + chunk_B, trailer_B)
+            self._free_padding(hole, start - hole)
+        if (trailer_B := hole + hole_B - start - chunk_B) > _MIN_CHUNK:
+            self._free_padding(start + chunk_B, trailer_B)
         else:
             chunk_B += trailer_B
         self._blocks[block] = start, chunk_B
         self.reached = max(self.reached, self.top)
 
-    def give(self, block: object) -> None:
+    def free(self, block: object) -> None:
         """Free a block."""
-        self._open(*self._blocks.pop(block))
+        self._add_hole(*self._blocks.pop(block))
 
-    def settle(self) -> None:
+    def pin_top(self) -> None:
         """Allocate a small permanent block at the end of the heap."""
         end = self.reached
         free_from = self.top
         if end > free_from:
             self.top = end + 1  # so that the hole does not join it
-            self._open(free_from, end - free_from)
+            self._add_hole(free_from, end - free_from)
         self.top = self.reached = end + _ALIGN
 
-    def _spare(self, at: int, size: int) -> None:
+    def _free_padding(self, at: int, size: int) -> None:
         """Free the alignment padding before or after a block."""
-        if self._cached[size] < _CACHED:
+        if self._cached[size] < _TCACHE_COUNT:
             self._cached[size] += 1
         else:
-            self._open(at, size)
+            self._add_hole(at, size)
 
-    def _find(self, need: int) -> tuple[int, int]:
+    def _claim_hole(self, need: int) -> tuple[int, int]:
         i = bisect.bisect_left(self._sizes, (need, -1))
         if i < len(self._sizes):
             size, at = self._sizes[i]
-            self._close(at, size)
+            self._remove_hole(at, size)
             return at, size
         at = self.top
         self.top += need
         return at, need
 
-    def _open(self, at: int, size: int) -> None:
+    def _add_hole(self, at: int, size: int) -> None:
         if at in self._ends:
             before = self._ends[at]
             size += self._holes[before]
-            self._close(before, self._holes[before])
+            self._remove_hole(before, self._holes[before])
             at = before
         after = at + size
         if after in self._holes:
             after_B = self._holes[after]
-            self._close(after, after_B)
+            self._remove_hole(after, after_B)
             size += after_B
         if at + size == self.top:
             self.top = at
@@ -116,6 +118,6 @@ class Heap:
         bisect.insort(self._sizes, (size, at))
         self._holes[at], self._ends[at + size] = size, at
 
-    def _close(self, at: int, size: int) -> None:
+    def _remove_hole(self, at: int, size: int) -> None:
         del self._sizes[bisect.bisect_left(self._sizes, (size, at))]
         del self._holes[at], self._ends[at + size]

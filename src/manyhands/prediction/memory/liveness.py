@@ -25,31 +25,31 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import FakeTensorMode, TorchDispatchMode, operator_name, tree_map_only
-from manyhands.prediction.analytic.operations import copy_state, total_loss
-from manyhands.prediction.analytic.operator_work import tensors_in
-from manyhands.prediction.memory.temporaries import hidden_B
-from manyhands.replica.passes import arguments
+from manyhands.prediction.analytic.operations import compute_total_loss, copy_state
+from manyhands.prediction.analytic.operator_work import list_tensor_leaves
+from manyhands.prediction.memory.temporaries import estimate_workspace_B
+from manyhands.replica.passes import get_model_arguments
 
-Event = tuple[Hashable, int]
-Blocks = tuple[Event, ...]
+MemoryEvent = tuple[Hashable, int]
+MemoryEvents = tuple[MemoryEvent, ...]
 
 
-def peak_B(events: Iterable[Event]) -> int:
+def compute_peak_B(events: Iterable[MemoryEvent]) -> int:
     """Return the peak number of bytes allocated at once."""
     return max(itertools.accumulate(size for _, size in events), default=0)
 
 
-def left_B(events: Iterable[Event]) -> int:
+def compute_remaining_B(events: Iterable[MemoryEvent]) -> int:
     """Return the bytes that are still allocated after ``events``."""
     return sum(size for _, size in events)
 
 
 @dataclass(frozen=True)
-class Pass:
+class PassMemory:
     """The memory events of one batch through a model or stage; ``backward`` may free blocks of ``forward``."""
 
-    forward: Blocks
-    backward: Blocks = ()
+    forward: MemoryEvents
+    backward: MemoryEvents = ()
     inputs_B: int = 0
     outputs_B: int = 0
     returned_B: int = 0  # gradients of the outputs, which the next stage sends
@@ -59,14 +59,14 @@ class Pass:
     @property
     def kept_B(self) -> int:
         """The bytes held between forward and backward: the activations."""
-        return left_B(self.forward)
+        return compute_remaining_B(self.forward)
 
 
 _RECORDING = ContextVar("recording", default=True)
 
 
-def unwatched(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap ``function`` so that the calling thread's `Watch` does not record its allocations."""
+def exclude_from_tracking(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap ``function`` so that the calling thread's `AllocationTracker` does not record its allocations."""
 
     def call(*args: Any) -> Any:
         token = _RECORDING.set(False)
@@ -78,7 +78,7 @@ def unwatched(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-class Watch(TorchDispatchMode):
+class AllocationTracker(TorchDispatchMode):
     """A dispatch mode that records allocations and frees of storages, and additions to the named ``gradients``.
 
     The storages of ``known`` tensors are ignored.
@@ -86,7 +86,7 @@ class Watch(TorchDispatchMode):
 
     def __init__(self, known: Iterable[Tensor] = (), gradients: Mapping[str, Tensor] | None = None) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.events: list[Event] = []
+        self.events: list[MemoryEvent] = []
         self.operators: set[str] = set()
         self._number = itertools.count()
         self._seen: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
@@ -98,10 +98,10 @@ class Watch(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
         self.operators.add(operator_name(func))
-        for x in tensors_in(out):
+        for x in list_tensor_leaves(out):
             if x.layout is torch.strided:
                 self._record(x)
-        if taken_B := hidden_B(func, args, out):
+        if taken_B := estimate_workspace_B(func, args, out):
             self.events += [(number := next(self._number), taken_B), (number, -taken_B)]
         if func is torch.ops.aten.add_.Tensor and (name := self._seen.get(args[0].untyped_storage(), "")):
             self.events.append((name, 0))
@@ -116,14 +116,14 @@ class Watch(TorchDispatchMode):
             self.events.append((number := next(self._number), size))
             weakref.finalize(storage, self.events.append, (number, -size)).atexit = False
 
-    def cut(self) -> Blocks:
+    def pop_events(self) -> MemoryEvents:
         """Return and clear the events recorded since the last call."""
         events = tuple(self.events)
         self.events.clear()
         return events
 
 
-def passes(
+def trace_passes(
     stages: Sequence[nn.Module],
     inputs: Any,
     target: Any,
@@ -131,7 +131,7 @@ def passes(
     *,
     learning: bool = True,
     precision: str = "float32",
-) -> list[Pass]:
+) -> list[PassMemory]:
     """Trace a batch through consecutive stages (a whole model is one stage), with the loss after the last.
 
     ``loss``: None if the model returns its own. ``learning``: forward and backward, otherwise only forward, as in an
@@ -145,19 +145,19 @@ def passes(
         with torch.random.fork_rng(devices=[]):
             try:
                 with FakeTensorMode(allow_non_fake_inputs=True) as fake:
-                    return _passes(stages, *batch, fake.from_tensor)
+                    return _trace_stages(stages, *batch, fake.from_tensor)
             except Exception:  # its control flow may depend on values: run it
-                return _passes(stages, *batch, _copied)
+                return _trace_stages(stages, *batch, _clone_leaf)
     finally:
         for module, training in modes:
             module.training = training
 
 
-def _copied(x: Tensor) -> Tensor:
+def _clone_leaf(x: Tensor) -> Tensor:
     return x.detach().clone().requires_grad_(x.requires_grad)
 
 
-def _passes(
+def _trace_stages(
     stages: Sequence[nn.Module],
     inputs: Any,
     target: Any,
@@ -165,7 +165,7 @@ def _passes(
     learning: bool,
     precision: str,
     take: Callable[[Tensor], Tensor],
-) -> list[Pass]:
+) -> list[PassMemory]:
     value, labels = (tree_map_only(Tensor, take, x) for x in (inputs, target))
     mixed = precision in ("bfloat16", "float16") and learning  # both take two bytes
     by_stage = []
@@ -176,30 +176,32 @@ def _passes(
             if x.requires_grad and x.grad is None:
                 x.grad = torch.zeros_like(x)
         gradients = {name: x.grad for name, x in state.items() if x.grad is not None}
-        watch = Watch(tensors_in((state, value, labels)), gradients)
+        watch = AllocationTracker(list_tensor_leaves((state, value, labels)), gradients)
         with watch, torch.set_grad_enabled(learning), torch.autocast("cpu", torch.bfloat16, enabled=mixed):
-            out: Any = torch.func.functional_call(stage, state, arguments(value, labels, loss))
+            out: Any = torch.func.functional_call(stage, state, get_model_arguments(value, labels, loss))
             if last:
-                out = total_loss(out, labels, loss)
-        forward = watch.cut()
-        differentiable = [x for x in tensors_in(out) if x.requires_grad]
-        next_inputs = tree_map_only(Tensor, _next_input, out)
+                out = compute_total_loss(out, labels, loss)
+        forward = watch.pop_events()
+        differentiable = [x for x in list_tensor_leaves(out) if x.requires_grad]
+        next_inputs = tree_map_only(Tensor, _make_next_input, out)
         output_gradients = [torch.ones_like(x) for x in differentiable]
-        sizes = [tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
+        sizes = [count_tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
         with watch:
             if differentiable:
                 torch.autograd.backward(differentiable, output_gradients)
         del out, differentiable
-        by_stage.append(Pass(forward, watch.cut(), sizes[0], sizes[1], sizes[2], frozenset(watch.operators)))
+        by_stage.append(
+            PassMemory(forward, watch.pop_events(), sizes[0], sizes[1], sizes[2], frozenset(watch.operators))
+        )
         value = next_inputs
     return by_stage
 
 
-def _next_input(x: Tensor) -> Tensor:
+def _make_next_input(x: Tensor) -> Tensor:
     """Return an input for the next stage, with its own memory and its own autograd graph."""
     return torch.empty_like(x).requires_grad_(x.requires_grad)
 
 
-def tree_B(tree: Any) -> int:
+def count_tree_B(tree: Any) -> int:
     """Return the total bytes of all tensors in ``tree``."""
-    return sum(x.nbytes for x in tensors_in(tree))
+    return sum(x.nbytes for x in list_tensor_leaves(tree))

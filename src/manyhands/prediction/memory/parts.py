@@ -8,7 +8,7 @@ from manyhands._internal.records import JsonRecord
 
 
 @dataclass(frozen=True)
-class Footprint(JsonRecord):
+class WorkerMemory(JsonRecord):
     """One worker's peak memory by category, in bytes. The peak occurs in ``phase``: loading, building or training."""
 
     rank: int
@@ -41,10 +41,10 @@ class Footprint(JsonRecord):
 
 
 @dataclass(frozen=True)
-class Memory(JsonRecord):
+class PlanMemory(JsonRecord):
     """The predicted memory of a plan's workers; workers that differ only in their batches share one entry."""
 
-    workers: tuple[Footprint, ...]
+    workers: tuple[WorkerMemory, ...]
 
     _json_keys = ("resident_B", "tensors_B", ...)
 
@@ -59,6 +59,6 @@ class Memory(JsonRecord):
         return max(w.tensors_B for w in self.workers)
 
     @property
-    def largest(self) -> Footprint:
+    def largest(self) -> WorkerMemory:
         """The worker with the largest resident set."""
         return max(self.workers, key=lambda w: w.resident_B)

@@ -25,20 +25,20 @@ from torch.nn import functional as F
 from manyhands import data as data_sets
 from manyhands._internal.cache import Cache
 from manyhands._internal.host import process_memory
-from manyhands._internal.host.processor import processor
+from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.torch_compat import CPU_FLASH_ATTENTION, MATH_ATTENTION
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
-from manyhands.communication.transports import between_processes
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided
-from manyhands.prediction.profiles.measure import measure
+from manyhands.communication.transports import choose_process_transport
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import ResolvedPlan
+from manyhands.prediction.profiles.measure import run_measurement
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task
 from manyhands.training.job import TrainRequest, run_job
-from manyhands.training.run import Options
-from manyhands.training.summary import versions
+from manyhands.training.run import RunOptions
+from manyhands.training.summary import get_versions
 
 #: Kernels with code of their own, by the operators that call them.
 KERNELS = {
@@ -52,20 +52,20 @@ KERNELS = {
 _OWN_STEP = "optimizer's own step"
 _PRODUCTS = "large products"
 #: Bytes of activations from which the library keeps buffers for matrix products.
-LARGE_B = 8 * 2**20
+LARGE_ACTIVATIONS_B = 8 * 2**20
 #: Extra time allowed for loading data and code.
 LOADING_S = 60.0
 
 
 @dataclass(frozen=True)
-class Process:
+class ProcessMemory:
     """The resident bytes of an idle worker, and the bytes that each kind of kernel adds."""
 
     idle_B: int
     kernels_B: Mapping[str, int]
     started_B: int = 0  # before it builds a model, when most code is not yet loaded; 0 if unknown
 
-    def running_B(self, operators: Iterable[str], *, own_step: bool = False, large: bool = False) -> int:
+    def estimate_running_B(self, operators: Iterable[str], *, own_step: bool = False, large: bool = False) -> int:
         """Estimate the resident bytes once the code for ``operators`` and (``own_step``) ``optimizer.step()`` is
         loaded.
 
@@ -78,34 +78,42 @@ class Process:
 
 
 @dataclass(frozen=True)
-class Loaded:
+class DatasetMemory:
     """The bytes that a loaded dataset occupies, and the peak while it was loading."""
 
     kept_B: int
     peak_B: int
 
 
-_Result = TypeVar("_Result", Process, Loaded)
-_PROCESSES = Cache[Process]("memory", encode=dataclasses.asdict, decode=lambda x: Process(**x), in_memory=True)
-_DATA_SETS = Cache[Loaded]("memory", encode=dataclasses.asdict, decode=lambda x: Loaded(**x), in_memory=True)
+_Result = TypeVar("_Result", ProcessMemory, DatasetMemory)
+_PROCESSES = Cache[ProcessMemory](
+    "memory", encode=dataclasses.asdict, decode=lambda x: ProcessMemory(**x), in_memory=True
+)
+_DATA_SETS = Cache[DatasetMemory](
+    "memory", encode=dataclasses.asdict, decode=lambda x: DatasetMemory(**x), in_memory=True
+)
 
 
-def process(transport: str, workers: int) -> Process:
+def get_process_memory(transport: str, workers: int) -> ProcessMemory:
     """Return the memory of a worker process on this machine; the first call measures it, which takes two seconds."""
-    kind = transport_named(transport)
-    if kind.in_caller():  # workers run in this process
-        measured = process(between_processes(), 1)
-        resident_B = process_memory.resident_B()
-        return Process(resident_B, measured.kernels_B, resident_B)
+    kind = get_transport(transport)
+    if kind.runs_in_caller():  # workers run in this process
+        measured = get_process_memory(choose_process_transport(), 1)
+        resident_B = process_memory.get_resident_B()
+        return ProcessMemory(resident_B, measured.kernels_B, resident_B)
     size = 1 if kind.shares_memory else min(workers, 2)
-    return _load_or_measure(_PROCESSES, f"process {transport} {size}", idle, transport=transport, size=size)
+    return _load_or_measure(
+        _PROCESSES, f"process {transport} {size}", measure_idle_process, transport=transport, size=size
+    )
 
 
-def loaded(data: str, folder: str | None, fingerprint: str) -> Loaded:
+def get_dataset_memory(data: str, folder: str | None, fingerprint: str) -> DatasetMemory:
     """Return the memory that a worker needs to load the named dataset; ``fingerprint`` identifies its content."""
     where = "" if folder is None else str(Path(folder))
     name = f"data {data} {fingerprint}"
-    return _load_or_measure(_DATA_SETS, name, load, arguments=(data, where), transport=between_processes(), size=1)
+    return _load_or_measure(
+        _DATA_SETS, name, measure_dataset_loading, arguments=(data, where), transport=choose_process_transport(), size=1
+    )
 
 
 def _load_or_measure(
@@ -118,11 +126,11 @@ def _load_or_measure(
     size: int,
 ) -> _Result:
     """Return the entry ``name`` of ``cache``; if it is missing, ``size`` new workers measure it with ``job``."""
-    key = f"{name} | 5, {', '.join(versions().values())}, {platform.release()}, {processor()}"
+    key = f"{name} | 5, {', '.join(get_versions().values())}, {platform.release()}, {get_processor_name()}"
     result = cache.load(key)
     if result is None:
-        with team(transport, size, threads=1) as workers:
-            result = cache.decode(measure(workers, job, *arguments, extra_s=LOADING_S)[0])
+        with start_worker_group(transport, size, threads=1) as workers:
+            result = cache.decode(run_measurement(workers, job, *arguments, extra_s=LOADING_S)[0])
         cache.store(key, result)
     return result
 
@@ -130,49 +138,49 @@ def _load_or_measure(
 # -- in a worker -------------------------------------------------------------------------------------------------------
 
 
-def idle(member: Member) -> dict[str, Any]:
+def measure_idle_process(member: WorkerContext) -> dict[str, Any]:
     """Measure the resident memory of this worker process, and what each kind of kernel adds. Collective."""
     size = member.comm.size
     data_sets.load("digits")
-    started_B = _settled_B()
+    started_B = _measure_resident_B()
     task = Task(model="perceptron", data="digits", steps=3, batch_size=8 * size)
-    plan = Decided(
+    plan = ResolvedPlan(
         strategy=Synchronous(update="replicated"),
         workers=size,
         mesh=Mesh(data=size),
         micro_batches=1,
         shard=0,
         transport=member.comm.transport,
-        device=transport_named(member.comm.transport).devices[0],
+        device=get_transport(member.comm.transport).devices[0],
         threads=1,
     )
-    run_job(dataclasses.replace(member, live=TrainRequest(task, plan)), Options(progress=False))
-    previous_B = idle_B = _settled_B()
+    run_job(dataclasses.replace(member, live=TrainRequest(task, plan)), RunOptions(progress=False))
+    previous_B = idle_B = _measure_resident_B()
     kernels_B = {}
-    for kind, step in _STEPS.items():
+    for kind, step in _KERNEL_RUNNERS.items():
         for _ in range(2):
             step()
-        current_B = _settled_B()
+        current_B = _measure_resident_B()
         kernels_B[kind], previous_B = max(current_B - previous_B, 0), current_B
     return {"idle_B": idle_B, "kernels_B": kernels_B, "started_B": started_B}
 
 
-def load(member: Member, data: str, folder: str) -> dict[str, Any]:
+def measure_dataset_loading(member: WorkerContext, data: str, folder: str) -> dict[str, Any]:
     """Measure the memory that loading a dataset takes in this worker."""
     data_sets.load("digits")  # loads the code that all sets share, which counts as the process's own
-    before_B = _settled_B()
-    process_memory.forget_peak()
+    before_B = _measure_resident_B()
+    process_memory.reset_peak()
     splits = data_sets.load(data, folder=Path(folder) if folder else None)
-    peak_B = process_memory.peak_B() - before_B
-    kept_B = _settled_B() - before_B
+    peak_B = process_memory.get_peak_B() - before_B
+    kept_B = _measure_resident_B() - before_B
     del splits
     return {"kept_B": max(kept_B, 0), "peak_B": max(peak_B, kept_B, 0)}
 
 
-def _settled_B() -> int:
+def _measure_resident_B() -> int:
     gc.collect()
-    process_memory.give_back()
-    return process_memory.resident_B()
+    process_memory.trim_heap()
+    return process_memory.get_resident_B()
 
 
 def _run_backward(model: nn.Module, x: torch.Tensor) -> None:
@@ -191,7 +199,7 @@ def _run_optimizer() -> None:
     torch.optim.Adam([p]).step()
 
 
-_STEPS: dict[str, Callable[[], None]] = {
+_KERNEL_RUNNERS: dict[str, Callable[[], None]] = {
     "convolution": lambda: _run_backward(
         nn.Sequential(nn.Conv2d(4, 16, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(16, 16, 3)),
         torch.randn(8, 4, 16, 16),

@@ -22,37 +22,41 @@ from torch import Tensor
 from manyhands._internal.torch_compat import operator_name
 
 #: Maximum number of channels of an input that is read in place.
-_FEW = 3
+_MAX_IN_PLACE_CHANNELS = 3
 
 
-def hidden_B(func: Any, args: Any, out: Any) -> int:
+def estimate_workspace_B(func: Any, args: Any, out: Any) -> int:
     """Estimate the bytes that an operator allocates and frees internally."""
     name = operator_name(func)
     if name == "convolution":
         x, weight = args[:2]
-        if _channels_last(out):
+        if _is_channels_last(out):
             return int(weight.nbytes)
-        return (0 if x.shape[1] <= _FEW else _blocked_B(x)) + _blocked_B(out) + int(weight.nbytes)
+        return (
+            (0 if x.shape[1] <= _MAX_IN_PLACE_CHANNELS else _compute_blocked_B(x))
+            + _compute_blocked_B(out)
+            + int(weight.nbytes)
+        )
     if name == "convolution_backward":
         gradient, x, weight = args[:3]
-        if _channels_last(gradient) and _channels_last(x):
+        if _is_channels_last(gradient) and _is_channels_last(x):
             return 2 * int(weight.nbytes)
         of_inputs = args[-1][0]
-        copied_B = 0 if x.shape[1] <= _FEW and not of_inputs else _blocked_B(x)
-        return _blocked_B(gradient) + copied_B + 2 * int(weight.nbytes)
-    if name == "max_pool2d_with_indices_backward" and _channels_last(out) and not _channels_last(args[0]):
+        copied_B = 0 if x.shape[1] <= _MAX_IN_PLACE_CHANNELS and not of_inputs else _compute_blocked_B(x)
+        return _compute_blocked_B(gradient) + copied_B + 2 * int(weight.nbytes)
+    if name == "max_pool2d_with_indices_backward" and _is_channels_last(out) and not _is_channels_last(args[0]):
         return int(out.nbytes + args[-1].nbytes)
     return 0
 
 
-def _channels_last(x: Tensor) -> bool:
+def _is_channels_last(x: Tensor) -> bool:
     # With one channel or one pixel, both layouts have the same memory, and torch treats it as channels-first.
     strides = x.stride()
     return x.dim() == 4 and x.shape[1] > 1 and strides[1] == 1 and strides[3] == x.shape[1]
 
 
-def _blocked_B(x: Tensor) -> int:
+def _compute_blocked_B(x: Tensor) -> int:
     """Return the bytes of ``x`` with its channels padded to whole oneDNN blocks."""
     channels = x.shape[1]
-    block = 16 if channels > 8 or channels <= _FEW else 8
+    block = 16 if channels > 8 or channels <= _MAX_IN_PLACE_CHANNELS else 8
     return int(x.nbytes * (-(-channels // block) * block) / max(channels, 1))

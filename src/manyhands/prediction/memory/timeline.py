@@ -1,6 +1,6 @@
 """Simulates a worker's run as blocks of memory that are allocated and freed: steps, updates and evaluations.
 
-A block is named ``(kind, …)``. The kinds are the parts that a `Memory` reports: ``activations``, ``optimizer``,
+A block is named ``(kind, …)``. The kinds are the parts that a `PlanMemory` reports: ``activations``, ``optimizer``,
 ``buffers``, ``temporaries``. A block of no bytes is ignored.
 """
 
@@ -12,71 +12,71 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from manyhands.interfaces import BUCKET_B
-from manyhands.parallelism.pipeline.scheduling.schedule import Action
-from manyhands.prediction.memory.copies import Update
-from manyhands.prediction.memory.heap import Heap
-from manyhands.prediction.memory.liveness import Blocks, Event, Pass
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction
+from manyhands.prediction.memory.copies import OptimizerMemory
+from manyhands.prediction.memory.heap import SimulatedHeap
+from manyhands.prediction.memory.liveness import MemoryEvent, MemoryEvents, PassMemory
 
 #: Marks the end of the first step.
-SETTLED = "settled"
+FIRST_STEP_END = "settled"
 #: Steps to simulate: the optimizer's state exists from the second on, and the heap's layout is stable from the third.
-STEPS = 3
+SIMULATED_STEPS = 3
 
 
 @dataclass(frozen=True)
-class Held:
+class WorkerAllocations:
     """The sizes and the order of the allocations in one worker's run."""
 
     batch_B: int  # the samples of a step
     #: The actions of a step: a row of the pipeline's schedule, or forward and backward of each micro-batch.
-    actions: Sequence[Action]
-    stages: dict[int, Pass]
+    actions: Sequence[PipelineAction]
+    stages: dict[int, PassMemory]
     #: Bytes of each parameter that the worker updates, by name in the model's order.
     trained_B: dict[str, int]
-    update: Update
+    update: OptimizerMemory
     updated: float = 1.0  # the fraction of its parameters that it updates
     recompute: bool = False
     by_message: bool = False  # stages hand over by messages, which are received into memory of their own
     kept_B: int = 0  # the strategy's copies, from the start
-    taken_B: int = 0  # allocated by strategy and transport in a step
+    transient_B: int = 0  # allocated by strategy and transport in a step
     framed: bool = False  # gradients are sent in buckets during backward, each as a copy
     gathered_B: int = 0  # in a step of a sharded model: a gathered unit, and the slices of its gradients
     whole_B: int = 0  # the gathered parameters in an evaluation of a sharded model
     stashed: int = 0  # versions of the parameters besides the newest
-    agreed_B: int = 0  # copies for computing consensus parameters
-    carried_B: int = 0  # allocated by the transport for that
-    answers: Sequence[Blocks] = ()  # an evaluation: a chunk through each stage on this worker
+    consensus_B: int = 0  # copies for computing consensus parameters
+    consensus_transport_B: int = 0  # allocated by the transport for that
+    evaluation_events: Sequence[MemoryEvents] = ()  # an evaluation: a chunk through each stage on this worker
     chunk_B: int = 0
     checked_B: int = 0  # gradients beside the flat ones, in a step in which torch checks the native engine
 
 
 @dataclass
-class Replay:
+class MemoryPeak:
     """The result of a simulated run: peak live bytes, their breakdown by kind, and the peak size of the heap."""
 
     live_B: int = 0
     parts_B: dict[str, int] = field(default_factory=dict)
     reached_B: int = 0
 
-    def with_mapping(self, size_B: int) -> Replay:
+    def with_mapping(self, size_B: int) -> MemoryPeak:
         """Return a copy with ``size_B`` more bytes of activations, which stay mapped outside the heap."""
         parts_B = self.parts_B | {"activations": self.parts_B.get("activations", 0) + size_B}
-        return Replay(self.live_B + size_B, parts_B, self.reached_B + size_B)
+        return MemoryPeak(self.live_B + size_B, parts_B, self.reached_B + size_B)
 
 
-def replay_run(allocations: Held) -> Replay:
+def replay_run(allocations: WorkerAllocations) -> MemoryPeak:
     """Simulate a few steps, with an evaluation after each but the first, and return the peak memory."""
-    heap = Heap()
-    replay = Replay()
+    heap = SimulatedHeap()
+    replay = MemoryPeak()
     kinds: Counter[str] = Counter()
     sizes: dict[object, tuple[str, int]] = {}
     live = 0
-    for block, size in run(allocations):
-        if block == SETTLED:
-            heap.settle()
+    for block, size in iter_run_events(allocations):
+        if block == FIRST_STEP_END:
+            heap.pin_top()
         elif size > 0:
             kind = str(block[0])  # type: ignore[index]
-            heap.take(block, size)
+            heap.allocate(block, size)
             sizes[block] = kind, size
             kinds[kind] += size
             live += size
@@ -84,7 +84,7 @@ def replay_run(allocations: Held) -> Replay:
                 replay.live_B = live
                 replay.parts_B = dict(kinds)
         elif size < 0:
-            heap.give(block)
+            heap.free(block)
             kind, size = sizes.pop(block)
             kinds[kind] -= size
             live -= size
@@ -92,26 +92,26 @@ def replay_run(allocations: Held) -> Replay:
     return replay
 
 
-def run(allocations: Held) -> Iterable[Event]:
+def iter_run_events(allocations: WorkerAllocations) -> Iterable[MemoryEvent]:
     """Yield all allocations and frees of a worker's run."""
     yield ("buffers", "kept"), allocations.kept_B
     for version in range(allocations.stashed):
         yield ("buffers", "stash", version), sum(allocations.trained_B.values())
-    for k in range(STEPS):
-        yield from _step(allocations, k)
+    for k in range(SIMULATED_STEPS):
+        yield from _iter_step_events(allocations, k)
         if k == 0:
-            yield SETTLED, 0
-        elif allocations.answers:
-            yield from _evaluation(allocations, k)
+            yield FIRST_STEP_END, 0
+        elif allocations.evaluation_events:
+            yield from _iter_evaluation_events(allocations, k)
 
 
-def _step(allocations: Held, k: int) -> Iterable[Event]:
+def _iter_step_events(allocations: WorkerAllocations, k: int) -> Iterable[MemoryEvent]:
     yield ("activations", "batch", k), allocations.batch_B
     if k:
         yield ("activations", "batch", k - 1), -allocations.batch_B
     yield ("buffers", "unit", k), allocations.gathered_B
     yield ("temporaries", "checked", k), allocations.checked_B
-    frames: list[Event] = []
+    frames: list[MemoryEvent] = []
     last = max((a.micro_batch for a in allocations.actions), default=0)
     immediate = {
         a[1:] for a, b in itertools.pairwise(allocations.actions) if a.kind == "F" and b == a._replace(kind="B")
@@ -119,15 +119,17 @@ def _step(allocations: Held, k: int) -> Iterable[Event]:
     for action in allocations.actions:
         framed = allocations.framed and action.kind == "B" and action.micro_batch == last
         recompute = allocations.recompute and action[1:] not in immediate
-        yield from _action(allocations, action, k, again=recompute, frames=frames if framed else None)
+        yield from _iter_action_events(allocations, action, k, again=recompute, frames=frames if framed else None)
     yield ("temporaries", "checked", k), -allocations.checked_B
-    yield from _briefly(("buffers", "taken", k), allocations.taken_B)
+    yield from _allocate_and_free(("buffers", "taken", k), allocations.transient_B)
     yield from ((block, -size) for block, size in frames)
     yield ("buffers", "unit", k), -allocations.gathered_B
-    yield from _update(allocations, k)
+    yield from _iter_update_events(allocations, k)
 
 
-def _action(allocations: Held, action: Action, k: int, *, again: bool, frames: list[Event] | None) -> Iterable[Event]:
+def _iter_action_events(
+    allocations: WorkerAllocations, action: PipelineAction, k: int, *, again: bool, frames: list[MemoryEvent] | None
+) -> Iterable[MemoryEvent]:
     stage = allocations.stages[action.stage]
     at = (k, action.stage, action.micro_batch)
     input_block = ("buffers", "given", *at)
@@ -135,14 +137,14 @@ def _action(allocations: Held, action: Action, k: int, *, again: bool, frames: l
     returned_B = stage.returned_B if allocations.by_message else 0
     if action.kind == "F":
         yield input_block, inputs_B
-        yield from _activations(stage.forward, at)
+        yield from _label_activations(stage.forward, at)
         if again:
-            yield from _freed(stage.forward, at)
+            yield from _free_remaining(stage.forward, at)
     elif action.kind in "BI":
         gradient_block = ("buffers", "returned", *at)
         yield gradient_block, returned_B
         if again:
-            yield from _activations(stage.forward, at)
+            yield from _label_activations(stage.forward, at)
         postponed = {b for b, size in stage.forward if size > 0} if action.kind == "I" else set()
         ready = 0
         for block, size in stage.backward:
@@ -163,15 +165,15 @@ def _action(allocations: Held, action: Action, k: int, *, again: bool, frames: l
         if action.kind == "B":
             yield input_block, -inputs_B
     else:
-        yield from _freed(stage.forward, at)
+        yield from _free_remaining(stage.forward, at)
         yield input_block, -inputs_B
 
 
-def _activations(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
+def _label_activations(blocks: MemoryEvents, at: tuple[int, ...]) -> Iterable[MemoryEvent]:
     return ((("activations", *at, block), size) for block, size in blocks)
 
 
-def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
+def _free_remaining(blocks: MemoryEvents, at: tuple[int, ...]) -> Iterable[MemoryEvent]:
     """Return events that free whatever is still allocated after ``blocks``."""
     allocated: dict[object, int] = {}
     for block, size in blocks:
@@ -182,7 +184,7 @@ def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
     return ((("activations", *at, block), -size) for block, size in allocated.items())
 
 
-def _update(allocations: Held, k: int) -> Iterable[Event]:
+def _iter_update_events(allocations: WorkerAllocations, k: int) -> Iterable[MemoryEvent]:
     update = allocations.update
     part = allocations.updated
     sizes = list(allocations.trained_B.values()) if update.one_by_one else [sum(allocations.trained_B.values())]
@@ -192,23 +194,23 @@ def _update(allocations: Held, k: int) -> Iterable[Event]:
             slots = max(round(update.kept), 1)
             for slot in range(slots):
                 yield ("optimizer", i, slot), int(size * update.kept / slots)
-        yield from _briefly(("temporaries", k, i), int(size * update.taken))
+        yield from _allocate_and_free(("temporaries", k, i), int(size * update.transient))
 
 
-def _evaluation(allocations: Held, k: int) -> Iterable[Event]:
-    yield ("buffers", "agreed", k), allocations.agreed_B
-    yield from _briefly(("buffers", "carried", k), allocations.carried_B)
+def _iter_evaluation_events(allocations: WorkerAllocations, k: int) -> Iterable[MemoryEvent]:
+    yield ("buffers", "agreed", k), allocations.consensus_B
+    yield from _allocate_and_free(("buffers", "carried", k), allocations.consensus_transport_B)
     for n in range(2):
         yield ("buffers", "whole", k, n), allocations.whole_B
         yield ("activations", "chunk", k, n), allocations.chunk_B
         if n:
             yield ("activations", "chunk", k, n - 1), -allocations.chunk_B
-        for s, blocks in enumerate(allocations.answers):
-            yield from _activations(blocks, (k, n, s, -1))
+        for s, blocks in enumerate(allocations.evaluation_events):
+            yield from _label_activations(blocks, (k, n, s, -1))
         yield ("buffers", "whole", k, n), -allocations.whole_B
     yield ("activations", "chunk", k, 1), -allocations.chunk_B
-    yield ("buffers", "agreed", k), -allocations.agreed_B
+    yield ("buffers", "agreed", k), -allocations.consensus_B
 
 
-def _briefly(block: tuple[object, ...], size_B: int) -> Blocks:
+def _allocate_and_free(block: tuple[object, ...], size_B: int) -> MemoryEvents:
     return (block, size_B), (block, -size_B)

@@ -1,6 +1,6 @@
 """Predicts steps that cannot run here, from tables of how long torch's operators take inside real training steps.
 
-`measure` fills a table from real steps of various networks (`networks`); `price` looks up the time of any traced step.
+`measure_operator_table` fills a table from real steps of various networks (`networks`); `estimate_step` looks up the time of any traced step.
 For each operator, it uses the first of these that is available:
 
     hit             the same operator was measured on the same shapes
@@ -12,8 +12,8 @@ machine is now than when the table was filled (`host_slowdown`). Tables are not 
 co-runners: an operator takes a different time beside three busy cores.
 """
 
-from manyhands.prediction.operator_tables.collection import measure
-from manyhands.prediction.operator_tables.host_slowdown import slower
-from manyhands.prediction.operator_tables.step_estimate import OperatorEstimate, price
+from manyhands.prediction.operator_tables.collection import measure_operator_table
+from manyhands.prediction.operator_tables.host_slowdown import measure_slowdown
+from manyhands.prediction.operator_tables.step_estimate import OperatorEstimate, estimate_step
 
-__all__ = ["OperatorEstimate", "measure", "price", "slower"]
+__all__ = ["OperatorEstimate", "estimate_step", "measure_operator_table", "measure_slowdown"]

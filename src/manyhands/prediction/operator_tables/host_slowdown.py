@@ -17,47 +17,49 @@ from torch import Tensor
 
 from manyhands._internal import timing
 from manyhands.cluster.measured import OperatorTime
-from manyhands.communication.transports import between_processes
+from manyhands.communication.transports import choose_process_transport
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import CommunicationError, WorkerFailed
 from manyhands.interfaces import Batch
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses
 from manyhands.optim import optimizers
-from manyhands.prediction.operator_tables.nearest import GAUGE
-from manyhands.prediction.operator_tables.networks import NETWORKS, Cell, cells
-from manyhands.prediction.operator_tables.operator_timing import WatchedLoss
-from manyhands.prediction.profiles.measure import measure
+from manyhands.prediction.operator_tables.nearest import REFERENCE_PHASE
+from manyhands.prediction.operator_tables.networks import NETWORKS, BenchmarkWorkload, list_workloads
+from manyhands.prediction.operator_tables.operator_timing import PhaseMarkingLoss
+from manyhands.prediction.profiles.measure import run_measurement
 from manyhands.replica.data_replica import DataReplica
 
 #: A perceptron, a convolutional net and a transformer.
-GAUGES = cells(NETWORKS[:3])[:3]
+REFERENCE_WORKLOADS = list_workloads(NETWORKS[:3])[:3]
 #: Seconds for all reference workloads together in a prediction, and for each in every round of measuring a table.
-SECONDS, BURST_S = 0.3, 0.03
+MEASUREMENT_S, BURST_S = 0.3, 0.03
 #: Minimum steps of a burst. The first is not counted: the caches still hold other data.
-LEAST_STEPS = 3
+MIN_BURST_STEPS = 3
 #: Steps before the first burst, so that the allocator and the convolutions' kernels settle.
-WARM_UP = 3
+WARMUP_STEPS = 3
 #: Number of different batches that a network cycles through.
-DATA = 3
+NUM_BATCHES = 3
 
 #: For each reference workload: network, batch and optimizer, and seconds of a step's gradients.
-Then = tuple[tuple[str, str, float], ...]
+Baselines = tuple[tuple[str, str, float], ...]
 
 
-class Training:
+class WorkloadTrainer:
     """Trains a network as in a real run: the same replica, gradients in one vector, one batch size, one worker.
 
     ``compute`` and ``update`` return how many seconds they took.
     """
 
-    def __init__(self, cell: Cell) -> None:
+    def __init__(self, cell: BenchmarkWorkload) -> None:
         self.model = cell.network.build()
-        self.loss = WatchedLoss(losses.build("cross_entropy") or torch.nn.functional.cross_entropy)
+        self.loss = PhaseMarkingLoss(losses.build("cross_entropy") or torch.nn.functional.cross_entropy)
         self.optimizer = optimizers.build(cell.optimizer, self.model.parameters())
         self._replica = DataReplica(self.model, self.optimizer, self.loss, SingleCommunicator(), common=True)
-        self._batches = [Batch(*cell.network.samples(cell.batch), cell.batch, cell.batch) for _ in range(DATA)]
+        self._batches = [
+            Batch(*cell.network.make_samples(cell.batch), cell.batch, cell.batch) for _ in range(NUM_BATCHES)
+        ]
         self._steps_done = 0
         self.compute()
         self._replica.settle(self._replica.reached())
@@ -70,7 +72,7 @@ class Training:
 
     def compute(self) -> float:
         """Compute the gradients of the next batch."""
-        batch = self._batches[self._steps_done % DATA]
+        batch = self._batches[self._steps_done % NUM_BATCHES]
         self._steps_done += 1
         return timing.time_call(lambda: self._replica.gradients(batch))
 
@@ -83,64 +85,70 @@ class Training:
             self._replica.apply(piece, 0, piece.flat.numel())
 
 
-def row(cell: Cell, seconds: float, spread: float, *, threads: int, co_runners: int) -> OperatorTime:
+def make_reference_row(
+    cell: BenchmarkWorkload, seconds: float, spread: float, *, threads: int, co_runners: int
+) -> OperatorTime:
     """Return a reference workload's step time as a row of the table."""
     return OperatorTime(
-        name=cell.network.model, phase=GAUGE, operands=(), results=(), options=f"batch {cell.batch}, {cell.optimizer}",
+        name=cell.network.model, phase=REFERENCE_PHASE, operands=(), results=(), options=f"batch {cell.batch}, {cell.optimizer}",
         dtype="", threads=threads, co_runners=co_runners, seconds=seconds, spread=spread,
     )  # fmt: skip
 
 
-def burst(training: Training, seconds: float) -> float:
+def time_burst(training: WorkloadTrainer, seconds: float) -> float:
     """Compute gradients repeatedly for ``seconds``, and return the median time."""
-    times_s = [training.compute() for _ in timing.repeat_for(seconds, min_runs=LEAST_STEPS)]
+    times_s = [training.compute() for _ in timing.repeat_for(seconds, min_runs=MIN_BURST_STEPS)]
     return statistics.median(times_s[1:])
 
 
-def then(table: Sequence[OperatorTime], threads: int, co_runners: int) -> Then:
+def get_baselines(table: Sequence[OperatorTime], threads: int, co_runners: int) -> Baselines:
     """Return the reference workloads' times stored in ``table`` for these threads and co-runners."""
-    phase_and_setup = (GAUGE, threads, co_runners)
+    phase_and_setup = (REFERENCE_PHASE, threads, co_runners)
     return tuple((x.name, x.options, x.seconds) for x in table if (x.phase, x.threads, x.co_runners) == phase_and_setup)
 
 
-class Gauge:
+class SlowdownMeter:
     """Retimes, inside a worker, the reference workloads whose baseline times are known."""
 
-    def __init__(self, baselines: Then) -> None:
+    def __init__(self, baselines: Baselines) -> None:
         earlier_s = {(name, options): seconds for name, options, seconds in baselines}
-        self._gauges = [(Training(cell), earlier_s[name]) for cell in GAUGES if (name := _key_of(cell)) in earlier_s]
+        self._gauges = [
+            (WorkloadTrainer(cell), earlier_s[name])
+            for cell in REFERENCE_WORKLOADS
+            if (name := _get_reference_key(cell)) in earlier_s
+        ]
         for training, _ in self._gauges:
-            for _ in range(WARM_UP):
+            for _ in range(WARMUP_STEPS):
                 training.compute()
 
-    def slower(self, seconds: float) -> float:
+    def measure_slowdown(self, seconds: float) -> float:
         """Measure for ``seconds``, and return the ratio of current time to baseline; 1 without baselines."""
-        times_s = [burst(training, seconds / len(self._gauges)) for training, _ in self._gauges]
+        times_s = [time_burst(training, seconds / len(self._gauges)) for training, _ in self._gauges]
         return timing.compute_slowdown(times_s, [baseline_s for _, baseline_s in self._gauges])
 
 
-def _key_of(cell: Cell) -> tuple[str, str]:
-    gauge = row(cell, 0.0, 0.0, threads=1, co_runners=1)
+def _get_reference_key(cell: BenchmarkWorkload) -> tuple[str, str]:
+    gauge = make_reference_row(cell, 0.0, 0.0, threads=1, co_runners=1)
     return gauge.name, gauge.options
 
 
-def slower(table: Sequence[OperatorTime], threads: int, co_runners: int) -> float:
+def measure_slowdown(table: Sequence[OperatorTime], threads: int, co_runners: int) -> float:
     """Return how much slower this machine is now (median over co-runners; 1 if unknown), measured once per process."""
-    baselines = then(table, threads, co_runners)
-    return _measured_slowdown(baselines, threads, co_runners) if baselines else 1.0
+    baselines = get_baselines(table, threads, co_runners)
+    return _measure_slowdown_once(baselines, threads, co_runners) if baselines else 1.0
 
 
 @functools.lru_cache(maxsize=8)
-def _measured_slowdown(baselines: Then, threads: int, co_runners: int) -> float:
+def _measure_slowdown_once(baselines: Baselines, threads: int, co_runners: int) -> float:
     try:
-        with team(between_processes(), co_runners, threads=threads) as workers:
-            return statistics.median(measure(workers, work, baselines))
+        with start_worker_group(choose_process_transport(), co_runners, threads=threads) as workers:
+            return statistics.median(run_measurement(workers, measure_slowdown_in_worker, baselines))
     except (WorkerFailed, CommunicationError):
         return 1.0
 
 
-def work(member: Member, baselines: Then) -> float:
+def measure_slowdown_in_worker(member: WorkerContext, baselines: Baselines) -> float:
     """Measure the slowdown in this worker, at the same time as the others."""
-    gauge = Gauge(baselines)
+    gauge = SlowdownMeter(baselines)
     member.comm.barrier()
-    return gauge.slower(SECONDS)
+    return gauge.measure_slowdown(MEASUREMENT_S)

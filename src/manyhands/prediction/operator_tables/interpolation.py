@@ -16,18 +16,18 @@ import itertools
 import numpy as np
 from numpy.typing import NDArray
 
-Numbers = NDArray[np.float64]
+FloatArray = NDArray[np.float64]
 
 #: Nearest neighbors that are used.
-NEAREST = 8
+NUM_NEIGHBORS = 8
 #: Points closer than this count as the same.
-SAME = 1e-9
+DISTANCE_TOLERANCE = 1e-9
 #: Fits whose errors differ by less, relative to the values, are equally good. Rounding makes a difference of about
 #: 1e-15, which varies between processors; no time is measured to more than six digits.
-EQUAL = 1e-9
+FIT_TOLERANCE = 1e-9
 
 
-def nonnegative(quantities: Numbers, values: Numbers, scale: Numbers | None = None) -> Numbers:
+def fit_nonnegative(quantities: FloatArray, values: FloatArray, scale: FloatArray | None = None) -> FloatArray:
     """Find the coefficients c ≥ 0 that minimize Σ ((Q·c − v) / scale)², ``(n, k), (n,) → (k,)``; exact, for small k.
 
     By default ``scale`` is ``values``, so that relative errors count. The best solution equals the unbounded best one
@@ -47,22 +47,22 @@ def nonnegative(quantities: Numbers, values: Numbers, scale: Numbers | None = No
                 coefficients = np.zeros(count)
                 coefficients[subset] = fitted
                 fits.append((float(np.linalg.norm(scaled_quantities @ coefficients - scaled_values)), coefficients))
-    acceptable_error = min(error for error, _ in fits) + EQUAL * fits[0][0]
-    best: Numbers = next(coefficients for error, coefficients in fits if error <= acceptable_error) / largest
+    acceptable_error = min(error for error, _ in fits) + FIT_TOLERANCE * fits[0][0]
+    best: FloatArray = next(coefficients for error, coefficients in fits if error <= acceptable_error) / largest
     return best
 
 
-def inverse_distance(distances: Numbers, values: Numbers) -> Numbers:
+def interpolate_inverse_distance(distances: FloatArray, values: FloatArray) -> FloatArray:
     """Average the nearest values with inverse squared distances as weights, ``(m, n), (n,) → (m,)``.
 
     At distance zero the result is that point's value, or the mean of several. An infinite distance excludes a point;
     the result is NaN if all are excluded.
     """
-    nearest = np.argsort(distances, axis=1, kind="stable")[:, :NEAREST]
+    nearest = np.argsort(distances, axis=1, kind="stable")[:, :NUM_NEIGHBORS]
     nearest_distances = np.take_along_axis(distances, nearest, axis=1)
     with np.errstate(invalid="ignore"):
-        is_same = nearest_distances <= SAME
-        weights = 1.0 / np.square(np.maximum(nearest_distances, SAME))
+        is_same = nearest_distances <= DISTANCE_TOLERANCE
+        weights = 1.0 / np.square(np.maximum(nearest_distances, DISTANCE_TOLERANCE))
         weights = np.where(is_same.any(axis=1, keepdims=True), is_same.astype(float), weights)
-        mean: Numbers = (weights * values[nearest]).sum(axis=1) / weights.sum(axis=1)
+        mean: FloatArray = (weights * values[nearest]).sum(axis=1) / weights.sum(axis=1)
     return mean

@@ -23,7 +23,7 @@ OPTIMIZERS = ("sgd(lr=0.001)", "sgd(lr=0.001, momentum=0.9)", "adam(lr=0.0001)",
 
 
 @dataclass(frozen=True)
-class Network:
+class BenchmarkNetwork:
     """A model described by text, which can be sent to workers, and the shape of its inputs."""
 
     model: str
@@ -38,7 +38,7 @@ class Network:
         """Build the model with new random weights."""
         return models.build(self.model, inputs=self.inputs, classes=self.classes).train()
 
-    def samples(self, n: int) -> tuple[Tensor, Tensor]:
+    def make_samples(self, n: int) -> tuple[Tensor, Tensor]:
         """Return ``n`` random inputs and targets."""
         shape = (n, *self.inputs)
         inputs = torch.randint(self.classes, shape) if self.words else torch.randn(shape)
@@ -46,59 +46,66 @@ class Network:
 
 
 @dataclass(frozen=True)
-class Cell:
+class BenchmarkWorkload:
     """One network at one batch size with one optimizer."""
 
-    network: Network
+    network: BenchmarkNetwork
     batch: int
     optimizer: str
 
 
-_OURS = "manyhands.prediction.operator_tables.networks"
+_THIS_MODULE = "manyhands.prediction.operator_tables.networks"
 
 
-def _perceptron(hidden: Any, inputs: int, classes: int, *batches: int, activation: str = "relu") -> Network:
-    return Network(f"perceptron(hidden={hidden}, activation='{activation}')", (inputs,), classes, batches)
+def _make_perceptron(
+    hidden: Any, inputs: int, classes: int, *batches: int, activation: str = "relu"
+) -> BenchmarkNetwork:
+    return BenchmarkNetwork(f"perceptron(hidden={hidden}, activation='{activation}')", (inputs,), classes, batches)
 
 
-NETWORKS: tuple[Network, ...] = (
-    _perceptron(128, 784, 10, 8, 64, 512),
-    Network("cnn", (1, 28, 28), 10, (4, 32, 128)),
-    Network("gpt(layers=1, width=128, heads=4)", (64,), 65, (2, 8, 24), words=True),
-    Network(f"{_OURS}:Lstm(width=128)", (28,), 10, (8, 32, 128), words=True, one_class=True),
-    Network("alexnet(scale=0.25)", (3, 64, 64), 10, (4, 16, 64)),
-    Network(f"{_OURS}:residual(width=16)", (3, 32, 32), 10, (4, 12, 32)),
-    _perceptron(32, 784, 10, 16, 128, 1024),
-    Network("gpt(layers=1, width=64, heads=4)", (32,), 65, (4, 16, 64), words=True),
-    Network(f"{_OURS}:plain(width=16)", (3, 32, 32), 10, (8, 40)),
-    Network("logistic", (784,), 10, (16, 128, 1024)),
-    _perceptron((512, 512), 784, 10, 8, 64, 512),
-    Network("cnn", (3, 32, 32), 10, (8, 64)),
-    Network(f"{_OURS}:Words(width=64)", (64,), 4000, (8, 64), words=True, one_class=True),
-    Network("gpt(layers=1, width=256, heads=8)", (64,), 65, (1, 3, 8), words=True),
-    Network(f"{_OURS}:Lstm(width=32)", (28,), 10, (16, 64, 256), words=True, one_class=True),
-    _perceptron((64, 64, 64), 64, 10, 4, 32, 256, activation="tanh"),
-    Network("alexnet(scale=0.125)", (3, 64, 64), 100, (8, 32)),
-    Network(f"{_OURS}:Lstm(width=64)", (16,), 40, (4, 24, 96), words=True, one_class=True),
-    Network(f"{_OURS}:residual(width=32)", (3, 32, 32), 100, (2, 8)),
-    _perceptron((1024, 256), 256, 100, 8, 64, 256),
-    Network(f"{_OURS}:plain(width=48)", (16, 16, 16), 100, (4, 16)),
-    Network(f"{_OURS}:Lstm(width=256)", (16,), 65, (4, 16, 48), words=True, one_class=True),
-    Network("gpt(layers=1, width=96, heads=2)", (128,), 200, (2, 8), words=True),
-    _perceptron((2048,), 1024, 10, 16, 128, activation="gelu"),
-    Network("cnn(channels_last=False)", (1, 28, 28), 10, (4, 32)),
-    _perceptron((256, 128), 32, 2, 32, 256, 2048, activation="sigmoid"),
-    Network(f"{_OURS}:Words(width=256)", (32,), 1000, (8, 64), words=True, one_class=True),
+NETWORKS: tuple[BenchmarkNetwork, ...] = (
+    _make_perceptron(128, 784, 10, 8, 64, 512),
+    BenchmarkNetwork("cnn", (1, 28, 28), 10, (4, 32, 128)),
+    BenchmarkNetwork("gpt(layers=1, width=128, heads=4)", (64,), 65, (2, 8, 24), words=True),
+    BenchmarkNetwork(f"{_THIS_MODULE}:Lstm(width=128)", (28,), 10, (8, 32, 128), words=True, one_class=True),
+    BenchmarkNetwork("alexnet(scale=0.25)", (3, 64, 64), 10, (4, 16, 64)),
+    BenchmarkNetwork(f"{_THIS_MODULE}:residual(width=16)", (3, 32, 32), 10, (4, 12, 32)),
+    _make_perceptron(32, 784, 10, 16, 128, 1024),
+    BenchmarkNetwork("gpt(layers=1, width=64, heads=4)", (32,), 65, (4, 16, 64), words=True),
+    BenchmarkNetwork(f"{_THIS_MODULE}:plain(width=16)", (3, 32, 32), 10, (8, 40)),
+    BenchmarkNetwork("logistic", (784,), 10, (16, 128, 1024)),
+    _make_perceptron((512, 512), 784, 10, 8, 64, 512),
+    BenchmarkNetwork("cnn", (3, 32, 32), 10, (8, 64)),
+    BenchmarkNetwork(f"{_THIS_MODULE}:Words(width=64)", (64,), 4000, (8, 64), words=True, one_class=True),
+    BenchmarkNetwork("gpt(layers=1, width=256, heads=8)", (64,), 65, (1, 3, 8), words=True),
+    BenchmarkNetwork(f"{_THIS_MODULE}:Lstm(width=32)", (28,), 10, (16, 64, 256), words=True, one_class=True),
+    _make_perceptron((64, 64, 64), 64, 10, 4, 32, 256, activation="tanh"),
+    BenchmarkNetwork("alexnet(scale=0.125)", (3, 64, 64), 100, (8, 32)),
+    BenchmarkNetwork(f"{_THIS_MODULE}:Lstm(width=64)", (16,), 40, (4, 24, 96), words=True, one_class=True),
+    BenchmarkNetwork(f"{_THIS_MODULE}:residual(width=32)", (3, 32, 32), 100, (2, 8)),
+    _make_perceptron((1024, 256), 256, 100, 8, 64, 256),
+    BenchmarkNetwork(f"{_THIS_MODULE}:plain(width=48)", (16, 16, 16), 100, (4, 16)),
+    BenchmarkNetwork(f"{_THIS_MODULE}:Lstm(width=256)", (16,), 65, (4, 16, 48), words=True, one_class=True),
+    BenchmarkNetwork("gpt(layers=1, width=96, heads=2)", (128,), 200, (2, 8), words=True),
+    _make_perceptron((2048,), 1024, 10, 16, 128, activation="gelu"),
+    BenchmarkNetwork("cnn(channels_last=False)", (1, 28, 28), 10, (4, 32)),
+    _make_perceptron((256, 128), 32, 2, 32, 256, 2048, activation="sigmoid"),
+    BenchmarkNetwork(f"{_THIS_MODULE}:Words(width=256)", (32,), 1000, (8, 64), words=True, one_class=True),
 )
 
 
-def cells(networks: Sequence[Network] = NETWORKS) -> list[Cell]:
+def list_workloads(networks: Sequence[BenchmarkNetwork] = NETWORKS) -> list[BenchmarkWorkload]:
     """List every network at its middle batch size, then at its other sizes, cycling through the optimizers."""
     rows = []
     for i, network in enumerate(networks):
         middle = len(network.batches) // 2
         batches = [network.batches[middle], *network.batches[:middle], *network.batches[middle + 1 :]]
-        rows.append([Cell(network, batch, OPTIMIZERS[(i + k) % len(OPTIMIZERS)]) for k, batch in enumerate(batches)])
+        rows.append(
+            [
+                BenchmarkWorkload(network, batch, OPTIMIZERS[(i + k) % len(OPTIMIZERS)])
+                for k, batch in enumerate(batches)
+            ]
+        )
     return [cell for cell in chain(*zip_longest(*rows)) if cell is not None]
 
 
@@ -134,7 +141,7 @@ class Words(nn.Module):
         return logits
 
 
-class _Block(nn.Module):
+class _ResidualBlock(nn.Module):
     def __init__(self, c_in: int, c_out: int, stride: int) -> None:
         super().__init__()
         self.main = nn.Sequential(
@@ -155,7 +162,7 @@ def residual(inputs: tuple[int, ...], classes: int, *, width: int) -> nn.Module:
     """Build a small residual network, ``(n, channels, height, width) → (n, classes)``."""
     return nn.Sequential(
         nn.Conv2d(inputs[0], width, 3, 1, 1, bias=False), nn.BatchNorm2d(width), nn.ReLU(),
-        _Block(width, width, 1), _Block(width, 2 * width, 2), _Block(2 * width, 4 * width, 2),
+        _ResidualBlock(width, width, 1), _ResidualBlock(width, 2 * width, 2), _ResidualBlock(2 * width, 4 * width, 2),
         nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(4 * width, classes),
     )  # fmt: skip
 

@@ -12,13 +12,13 @@ from dataclasses import replace
 import torch
 
 from manyhands.prediction.analytic import operations
-from manyhands.prediction.analytic.operations import Operation
+from manyhands.prediction.analytic.operations import TracedOperator
 
-#: See `states`; other optimizers are assumed to have two.
-_STATE = {"sgd": 0, "sgd+momentum": 1, "adagrad": 1, "rmsprop": 1}
+#: See `count_state_tensors`; other optimizers are assumed to have two.
+_STATE_TENSORS = {"sgd": 0, "sgd+momentum": 1, "adagrad": 1, "rmsprop": 1}
 
 
-def kind(optimizer: torch.optim.Optimizer) -> str:
+def get_update_kind(optimizer: torch.optim.Optimizer) -> str:
     """Return the name of an optimizer's update rule, such as ``sgd``, ``sgd+momentum`` or ``adam``."""
     group = optimizer.param_groups[0]
     name = type(optimizer).__name__.lower()
@@ -28,13 +28,17 @@ def kind(optimizer: torch.optim.Optimizer) -> str:
     return name
 
 
-def states(optimizer: torch.optim.Optimizer) -> int:
+def count_state_tensors(optimizer: torch.optim.Optimizer) -> int:
     """Return how many parameter-sized state tensors the optimizer keeps."""
-    return _STATE.get(kind(optimizer).removesuffix("+decay"), 2)
+    return _STATE_TENSORS.get(get_update_kind(optimizer).removesuffix("+decay"), 2)
 
 
-def of(optimizer: torch.optim.Optimizer, numels: Sequence[int], dtype: str = "float32") -> Operation:
+def make_optimizer_operator(
+    optimizer: torch.optim.Optimizer, numels: Sequence[int], dtype: str = "float32"
+) -> TracedOperator:
     """Describe the update of parameters with ``numels`` elements each as one operator."""
     size_B = sum(numels) * getattr(torch, dtype).itemsize
-    update = operations.update({"": size_B}, state=states(optimizer), dtype=dtype)
-    return replace(update, name=f"update:{kind(optimizer)}", operands=tuple((n,) for n in numels), results=())
+    update = operations.make_update_operator({"": size_B}, state=count_state_tensors(optimizer), dtype=dtype)
+    return replace(
+        update, name=f"update:{get_update_kind(optimizer)}", operands=tuple((n,) for n in numels), results=()
+    )

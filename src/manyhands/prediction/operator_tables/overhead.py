@@ -13,31 +13,31 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from manyhands.cluster.measured import OperatorTime
-from manyhands.prediction.operator_tables.interpolation import nonnegative
+from manyhands.prediction.operator_tables.interpolation import fit_nonnegative
 
-PARTS = ("step", "operator", "view", "call")
+OVERHEAD_TERMS = ("step", "operator", "view", "call")
 
 #: For one network at one batch size: T, Σ tᵢ, operators, views, calls.
-Step = tuple[float, float, int, int, int]
+StepSample = tuple[float, float, int, int, int]
 
 
-def fit(steps: Sequence[Step], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
+def fit_overhead(steps: Sequence[StepSample], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
     """Fit the overhead and return one table row per term; ``spread`` is the mean relative error of a whole step."""
     table = np.array(steps, dtype=float)
     step_s = table[:, 0]
     counts = np.column_stack([np.ones(len(table)), table[:, 2:]])
-    coefficients = nonnegative(counts, step_s - table[:, 1], step_s)
+    coefficients = fit_nonnegative(counts, step_s - table[:, 1], step_s)
     error = float(np.mean(np.abs(table[:, 1] + counts @ coefficients - step_s) / step_s))
     return tuple(
         OperatorTime(
             name=name, phase="host", operands=(), results=(), options="", dtype="",
             threads=threads, co_runners=co_runners, seconds=float(c), spread=error,
         )
-        for name, c in zip(PARTS, coefficients, strict=True)
+        for name, c in zip(OVERHEAD_TERMS, coefficients, strict=True)
     )  # fmt: skip
 
 
-def seconds(rows: Mapping[str, OperatorTime], *, operators: int, views: int, calls: int) -> float:
+def estimate_overhead_s(rows: Mapping[str, OperatorTime], *, operators: int, views: int, calls: int) -> float:
     """Estimate the overhead of a step with these numbers of operators, views and calls; 0 if nothing was measured."""
-    counts = dict(zip(PARTS, (1, operators, views, calls), strict=True))
+    counts = dict(zip(OVERHEAD_TERMS, (1, operators, views, calls), strict=True))
     return sum(row.seconds * counts[name] for name, row in rows.items())

@@ -14,10 +14,10 @@ from manyhands.cluster import Device
 from manyhands.cluster.measured import OperatorTime
 from manyhands.errors import BadInput
 from manyhands.prediction.analytic import data_sheet
-from manyhands.prediction.analytic.operations import Operation, Operations
+from manyhands.prediction.analytic.operations import StepTrace, TracedOperator
 from manyhands.prediction.operator_tables import optimizer_step, overhead
-from manyhands.prediction.operator_tables.nearest import UNKNOWN, Table, anonymous
-from manyhands.prediction.operator_tables.operator_timing import accumulate_operator, clear_operator
+from manyhands.prediction.operator_tables.nearest import FALLBACK_ERROR, OperatorTable, anonymize
+from manyhands.prediction.operator_tables.operator_timing import make_accumulate_operator, make_clear_operator
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,8 @@ class OperatorEstimate:
         return self.total_s - self.seconds["update"]
 
 
-def price(
-    operations: Operations,
+def estimate_step(
+    operations: StepTrace,
     table: Sequence[OperatorTime],
     *,
     threads: int,
@@ -59,20 +59,20 @@ def price(
     device,
     `BadInput` is raised. Approximation: an operator's time does not depend on what runs before and after it.
     """
-    operator_table = _table_of(tuple(table), threads, co_runners)
-    step = _as_trained(operations, optimizer)
+    operator_table = _build_lookup(tuple(table), threads, co_runners)
+    step = _list_training_operators(operations, optimizer)
     seconds = dict.fromkeys(("forward", "backward", "update", "host"), 0.0)
     by_source = dict.fromkeys(("hit", "interpolation", "fallback"), 0.0)
     errors: Counter[str] = Counter()
     for x, times in Counter(step).items():
-        source, operator_s, error = _priced(x, operator_table, device, threads, co_runners)
+        source, operator_s, error = _estimate_operator(x, operator_table, device, threads, co_runners)
         seconds[x.phase] += times * operator_s
         by_source[source] += times * operator_s
         errors[x.name] += times * operator_s * error  # type: ignore[assignment]
-    seconds["host"] = overhead.seconds(
+    seconds["host"] = overhead.estimate_overhead_s(
         operator_table.host,
         operators=sum(x.phase != "update" for x in step),
-        views=_views(operations),
+        views=_count_views(operations),
         calls=operations.calls,
     )
     by_source["interpolation"] += seconds["host"]
@@ -84,44 +84,44 @@ def price(
 
 
 @functools.lru_cache(maxsize=8)
-def _table_of(table: tuple[OperatorTime, ...], threads: int, co_runners: int) -> Table:
-    return Table(x for x in table if (x.threads, x.co_runners) == (threads, co_runners))
+def _build_lookup(table: tuple[OperatorTime, ...], threads: int, co_runners: int) -> OperatorTable:
+    return OperatorTable(x for x in table if (x.threads, x.co_runners) == (threads, co_runners))
 
 
-def _priced(
-    x: Operation, table: Table, device: Device | None, threads: int, co_runners: int
+def _estimate_operator(
+    x: TracedOperator, table: OperatorTable, device: Device | None, threads: int, co_runners: int
 ) -> tuple[str, float, float]:
-    if (estimate := table.hit(x)) is not None:
+    if (estimate := table.find_exact(x)) is not None:
         return "hit", *estimate
-    if (estimate := table.between(x)) is not None:
+    if (estimate := table.interpolate(x)) is not None:
         return "interpolation", *estimate
-    if (estimate := table.roof(x)) is not None:
+    if (estimate := table.estimate_by_roofline(x)) is not None:
         return "fallback", *estimate
     if device is None:
         raise BadInput(
             f"the table has no operator measured with threads={threads} and co_runners={co_runners}, and there is no "
             "device to fall back on. Measure with these (`measure(threads=…, co_runners=…)`), or give a device."
         )
-    return "fallback", data_sheet.operator_s(x, device), UNKNOWN
+    return "fallback", data_sheet.estimate_operator_s(x, device), FALLBACK_ERROR
 
 
-def _as_trained(operations: Operations, optimizer: torch.optim.Optimizer | None) -> list[Operation]:
+def _list_training_operators(operations: StepTrace, optimizer: torch.optim.Optimizer | None) -> list[TracedOperator]:
     """List a traced step's operators as training runs them: gradients accumulate in a flat buffer, zeroed first."""
     # The training loop passes the initial gradient of 1 to autograd, so it is not created.
-    step = [anonymous(x) for x in operations if not (x.name == "ones_like" and x.results == ((),))]
+    step = [anonymize(x) for x in operations if not (x.name == "ones_like" and x.results == ((),))]
     dtypes = Counter(x.dtype for x in operations if x.parameters) or Counter(["float32"])
     dtype = dtypes.most_common(1)[0][0]
     itemsize = getattr(torch, dtype).itemsize
     numels = [size_B // itemsize for size_B in operations.parameter_B.values()]
     if numels:
-        step.append(clear_operator(sum(numels), itemsize, dtype))
-        step += [accumulate_operator(n, itemsize, dtype) for n in numels]
+        step.append(make_clear_operator(sum(numels), itemsize, dtype))
+        step += [make_accumulate_operator(n, itemsize, dtype) for n in numels]
     if optimizer is not None:
-        step.append(optimizer_step.of(optimizer, numels, dtype))
+        step.append(optimizer_step.make_optimizer_operator(optimizer, numels, dtype))
     return step
 
 
-def _views(operations: Operations) -> int:
+def _count_views(operations: StepTrace) -> int:
     """Count the views in a training step.
 
     A trace has one more for each parameter: there, the first gradient is not added to a vector.

@@ -4,7 +4,7 @@ A calibrated curve is some minutes old and measured at other sizes. With such a 
 three times as large on a host with changing load. So each operation of a step is measured again for a moment, in the
 order in which a step uses them (`calibration.patterns`). The plan's own step is never timed as a whole.
 
-Cost: `SECONDS` per pattern, in workers that already run; a few rounds for tensors that take longer.
+Cost: `MEASUREMENT_S` per pattern, in workers that already run; a few rounds for tensors that take longer.
 """
 
 from __future__ import annotations
@@ -13,69 +13,87 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from manyhands._internal.host import cpus
-from manyhands.cluster.measured import Curve
-from manyhands.communication import transport_named
+from manyhands.cluster.measured import OperationCurve
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import ASIDE
-from manyhands.communication.transports.common.events import Operation
-from manyhands.launch.worker_group import Team
-from manyhands.launch.worker_process import Member
-from manyhands.prediction.calibration.collectives import Meter
+from manyhands.communication.counting import UNMEASURED_PURPOSES
+from manyhands.communication.transports.common.events import CommOperation
+from manyhands.launch.worker_group import WorkerGroup
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.prediction.calibration.collectives import CurveMeter
 from manyhands.prediction.calibration.patterns import PATTERNS
-from manyhands.prediction.calibration.retries import Try
-from manyhands.prediction.profiles.measure import measure
-from manyhands.simulation.costs.exchange import SERVED
+from manyhands.prediction.calibration.retries import BlockAttempt
+from manyhands.prediction.profiles.measure import run_measurement
+from manyhands.simulation.costs.exchange import SERVER_OPERATIONS
 
 #: Length of the measurement of each pattern.
-SECONDS = 0.15
+MEASUREMENT_S = 0.15
 #: Maximum number of sizes measured per operation: of a longer list, the ends and evenly spaced ones between.
-MOST_SIZES = 6
+MAX_SIZES = 6
 
 
-def curves_here(
-    workers: Team, transport: str, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
-) -> tuple[Curve, ...]:
+def measure_curves(
+    workers: WorkerGroup,
+    transport: str,
+    operations: Iterable[CommOperation],
+    compute_s: float,
+    *,
+    visited: bool = False,
+) -> tuple[OperationCurve, ...]:
     """Time ``operations`` at their own sizes on all of ``workers``, and return the curves for ``transport``.
 
     ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured by `server_timing`.
     """
-    kind = transport_named(transport)
-    patterns = patterns_for(
+    kind = get_transport(transport)
+    patterns = select_patterns_and_sizes(
         operations, workers.size, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
     )
     if not patterns:
         return ()
-    by_rank = measure(workers, job, patterns, compute_s, extra_s=4 * SECONDS * len(patterns))
-    return _curves(by_rank[0], transport, workers.size)
+    by_rank = run_measurement(workers, measure_patterns, patterns, compute_s, extra_s=4 * MEASUREMENT_S * len(patterns))
+    return _build_curves(by_rank[0], transport, workers.size)
 
 
-def curves_by(comm: Communicator, operations: Iterable[Operation], compute_s: float) -> tuple[Curve, ...]:
+def measure_curves_in_worker(
+    comm: Communicator, operations: Iterable[CommOperation], compute_s: float
+) -> tuple[OperationCurve, ...]:
     """Time ``operations`` on ranks that are already running. Collective; all ranks get the same curves."""
-    patterns = patterns_for(operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided)
-    return _curves(job(Member(comm), patterns, compute_s), comm.transport, comm.size)
+    patterns = select_patterns_and_sizes(
+        operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided
+    )
+    return _build_curves(measure_patterns(WorkerContext(comm), patterns, compute_s), comm.transport, comm.size)
 
 
-def _curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[Curve, ...]:
-    oversubscribed = ranks > cpus.cores()
+def _build_curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[OperationCurve, ...]:
+    oversubscribed = ranks > cpus.count_usable_cores()
     return tuple(
-        curve for series in measured for curve in Try(series, None, None, oversubscribed).curves(transport, ranks)
+        curve
+        for series in measured
+        for curve in BlockAttempt(series, None, None, oversubscribed).curves(transport, ranks)
     )
 
 
-def job(member: Member, patterns: dict[str, Sequence[int]], compute_s: float) -> list[dict[str, Any]]:
+def measure_patterns(
+    member: WorkerContext, patterns: dict[str, Sequence[int]], compute_s: float
+) -> list[dict[str, Any]]:
     """Measure each pattern at its sizes. Runs in each worker."""
-    return [Meter(member.comm, name, SECONDS, max(sizes), compute_s).at(sizes) for name, sizes in patterns.items()]
+    return [
+        CurveMeter(member.comm, name, MEASUREMENT_S, max(sizes), compute_s).measure_sizes(sizes)
+        for name, sizes in patterns.items()
+    ]
 
 
-def patterns_for(
-    operations: Iterable[Operation], ranks: int, *, shares_memory: bool, one_sided: bool, visited: bool = False
+def select_patterns_and_sizes(
+    operations: Iterable[CommOperation], ranks: int, *, shares_memory: bool, one_sided: bool, visited: bool = False
 ) -> dict[str, Sequence[int]]:
     """Return the patterns that cover ``operations``, and the sizes in bytes at which to measure each.
 
-    Covers operations between all ``ranks`` or between two of them, without those whose purpose is in `ASIDE`.
+    Covers operations between all ``ranks`` or between two of them, without those whose purpose is in `UNMEASURED_PURPOSES`.
     """
     relevant = [
-        op for op in operations if op.purpose not in ASIDE and (op.size == ranks or op.name in ("send", *SERVED))
+        op
+        for op in operations
+        if op.purpose not in UNMEASURED_PURPOSES and (op.size == ranks or op.name in ("send", *SERVER_OPERATIONS))
     ]
     one_copy = shares_memory and any(op.name == "all_gather" and op.common for op in relevant)
     scatters = any(op.name == "reduce_scatter" for op in relevant)
@@ -102,14 +120,14 @@ def patterns_for(
                 continue
         by_pattern.setdefault(name, set()).add(0 if name == "barrier" else op.payload_B)
     return {
-        name: _few(sorted(sizes - {0} or {0}))
+        name: _subsample_sizes(sorted(sizes - {0} or {0}))
         for name, sizes in by_pattern.items()
         if any(sizes) or not PATTERNS[name].sized
     }
 
 
-def _few(sizes: Sequence[int]) -> Sequence[int]:
-    if len(sizes) <= MOST_SIZES:
+def _subsample_sizes(sizes: Sequence[int]) -> Sequence[int]:
+    if len(sizes) <= MAX_SIZES:
         return sizes
     last = len(sizes) - 1
-    return [sizes[round(i * last / (MOST_SIZES - 1))] for i in range(MOST_SIZES)]
+    return [sizes[round(i * last / (MAX_SIZES - 1))] for i in range(MAX_SIZES)]

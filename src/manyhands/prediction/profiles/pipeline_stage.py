@@ -3,8 +3,8 @@
 Inputs are what the stage before computes for a micro-batch, prepared beforehand; returned gradients are ones; what the
 rank sends is copied, as into a slot. So a rank runs its own row of the schedule as fast as it can. Each action is timed
 from the end of the previous one to its own end, including its hand-over and all Python overhead. What follows a batch's
-last action (for PipeDream, its update) is the action `END`. From these times,
-`parallelism.pipeline.scheduling.schedule.makespan` computes the time of a step, with its waiting.
+last action (for PipeDream, its update) is the action `END_ACTION`. From these times,
+`parallelism.pipeline.scheduling.schedule.compute_makespan` computes the time of a step, with its waiting.
 """
 
 from __future__ import annotations
@@ -18,27 +18,29 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands.interfaces import rows_of
+from manyhands.interfaces import slice_samples
 from manyhands.parallelism.pipeline.runtime import Pipeline
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule
-from manyhands.parallelism.pipeline.stage_p2p import Form
-from manyhands.simulation.mirror import Spent
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
+from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec
+from manyhands.simulation.mirror import MirrorOverhead
 
 #: The kind of action for what a rank does after its row's last hand-over; it counts for that action's stage.
-END = "end"
+END_ACTION = "end"
 
 #: A stage's output tensors, and whether it returned a single tensor instead of a tuple.
-Handed = tuple[list[Tensor], bool]
+StageOutputs = tuple[list[Tensor], bool]
 
 
-class LoneHandover:
+class MockHandover:
     """A mock `Handover` that lets one rank run without neighbors, and times each kind of action of each stage.
 
     A recomputed forward counts as part of its backward. The exchanges inside a partitioned stage are excluded:
     ``mirrored`` holds the time that the mirror communicator has spent on them so far.
     """
 
-    def __init__(self, schedule: Schedule, examples: dict[tuple[int, int], Handed], mirrored: Spent) -> None:
+    def __init__(
+        self, schedule: PipelineSchedule, examples: dict[tuple[int, int], StageOutputs], mirrored: MirrorOverhead
+    ) -> None:
         self._schedule = schedule
         self._examples = examples
         self._mirrored = mirrored
@@ -53,11 +55,11 @@ class LoneHandover:
         self._action = ("F", 0)
         self._action_began = self._mirrored_s = 0.0  # when the current action began, and the mirrors' time until then
 
-    def computed(self, action: Action, began: float, ended: float) -> None:
-        """Record which action has just computed. `Pipeline.observe` calls this before the action's hand-over."""
+    def computed(self, action: PipelineAction, began: float, ended: float) -> None:
+        """Record which action has just computed. `Pipeline.on_action` calls this before the action's hand-over."""
         self._action = action.kind, action.stage
 
-    def begin(self, schedule: Schedule) -> None:
+    def begin(self, schedule: PipelineSchedule) -> None:
         """Start timing a batch."""
         self._action_began, self._mirrored_s = time.perf_counter(), self._mirrored.here_s
 
@@ -72,18 +74,18 @@ class LoneHandover:
 
     def finish(self, samples: int) -> None:
         """Record what followed the batch's last action."""
-        self._action = END, self._action[1]
+        self._action = END_ACTION, self._action[1]
         self.did(0)
 
     def clear(self) -> None:
         """Discard the times so far."""
         self._seconds.clear()
 
-    def medians(self) -> list[list[Any]]:
+    def compute_medians(self) -> list[list[Any]]:
         """Return ``[kind, stage, median seconds]`` for each kind of action of each stage."""
         return [[*action, statistics.median(seconds)] for action, seconds in self._seconds.items()]
 
-    def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
+    def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: StageOutputSpec) -> None:
         """Pass tensors to the next stage if it is on this rank; otherwise copy them, as a real send would."""
         # The last batch of an epoch may be short; the size of a whole one counts.
         self.sent_B[stage] = max(sum(t.nbytes for t in tensors), self.sent_B.get(stage, 0))
@@ -92,15 +94,15 @@ class LoneHandover:
         else:
             self._copy_to_slot(stage, tensors)
 
-    def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
+    def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], StageOutputSpec]:
         """Return the output of the previous stage if it is on this rank, otherwise the prepared example."""
         passed_on = self._passed_on.pop((stage - 1, i), None)
-        tensors, alone = self._example(stage - 1, samples)
+        tensors, alone = self._get_example(stage - 1, samples)
         inputs = tensors if passed_on is None else passed_on
         leaves = [t.detach().requires_grad_(t.is_floating_point()) for t in inputs]
-        return leaves, Form.of(leaves, [t.requires_grad for t in leaves], alone=alone)
+        return leaves, StageOutputSpec.from_tensors(leaves, [t.requires_grad for t in leaves], alone=alone)
 
-    def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Any], form: Form) -> None:
+    def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Any], form: StageOutputSpec) -> None:
         """Copy gradients that are meant for another rank, as a real send would."""
         if self._rank_of(stage - 1) != self._rank_of(stage):
             self._copy_to_slot(stage - 1, [g for g in gradients if g is not None])
@@ -114,20 +116,22 @@ class LoneHandover:
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
         """Return all-ones gradients in the shapes of the stage's example outputs."""
-        return [torch.ones_like(t) for t in self._example(stage, samples)[0] if t.is_floating_point()]
+        return [torch.ones_like(t) for t in self._get_example(stage, samples)[0] if t.is_floating_point()]
 
-    def _example(self, boundary: int, samples: int) -> Handed:
+    def _get_example(self, boundary: int, samples: int) -> StageOutputs:
         """Return the example for ``samples`` samples; for a short last batch, the first rows of a larger one."""
         try:
             return self._examples[boundary, samples]
         except KeyError:
             most = max(n for b, n in self._examples if b == boundary)
             tensors, alone = self._examples[boundary, most]
-            return [rows_of(t, 0, samples) for t in tensors], alone
+            return [slice_samples(t, 0, samples) for t in tensors], alone
 
 
-def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: Spent) -> LoneHandover:
-    """Make ``pipeline`` run without neighbors, by installing a `LoneHandover`.
+def mock_neighbors(
+    pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: MirrorOverhead
+) -> MockHandover:
+    """Make ``pipeline`` run without neighbors, by installing a `MockHandover`.
 
     ``stages``: all stages of a separate copy of the model; ``inputs``: a batch of ``count`` samples.
     """
@@ -137,12 +141,12 @@ def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: in
     examples = {}
     with torch.no_grad():
         for samples in sizes:
-            outputs = rows_of(inputs, 0, samples)
+            outputs = slice_samples(inputs, 0, samples)
             for s, stage in enumerate(stages[:-1]):
                 outputs = stage(outputs)
                 alone = isinstance(outputs, Tensor)
                 examples[s, samples] = ([outputs] if alone else list(outputs)), alone
-    handover = LoneHandover(schedule, examples, mirrored)
-    pipeline.handover = handover  # type: ignore[assignment]
-    pipeline.observe = handover.computed
+    handover = MockHandover(schedule, examples, mirrored)
+    pipeline.channel = handover  # type: ignore[assignment]
+    pipeline.on_action = handover.computed
     return handover

@@ -12,10 +12,10 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.cluster.measured import Curve
-from manyhands.communication.transports.common.events import Operation
-from manyhands.simulation.costs.compression import Coding
-from manyhands.simulation.costs.compute import StepCost
+from manyhands.cluster.measured import OperationCurve
+from manyhands.communication.transports.common.events import CommOperation
+from manyhands.simulation.costs.compression import CodecCost
+from manyhands.simulation.costs.compute import ComputeCost
 
 #: The sources of a profile that a user can choose.
 Source = Literal["measured", "operators", "roofline"]
@@ -46,20 +46,20 @@ class StepProfile:
     #: Each step's computing time over the median; (steps × ranks).
     factors: NDArray[np.float64] = field(default_factory=lambda: np.empty((0, 0)))
     #: Operations of rank 0 in an average step and how often each occurs, including those inside the model (``cut``).
-    exchanges: tuple[tuple[Operation, float], ...] = ()
+    exchanges: tuple[tuple[CommOperation, float], ...] = ()
     #: Operations inside the model, and how often each occurs in a step, averaged over ranks: pipeline stages differ.
-    cut_exchanges: tuple[tuple[Operation, float], ...] = ()
+    cut_exchanges: tuple[tuple[CommOperation, float], ...] = ()
     #: In a pipeline: (kind, stage, seconds) of its actions without exchanges, see `prediction.profiles.pipeline_stage`.
     actions: tuple[tuple[str, int, float], ...] = ()
     #: In a pipeline: (boundary, bytes) that a micro-batch sends to the next stage.
     hops: tuple[tuple[int, int], ...] = ()
     #: This machine's transport, timed at the sizes of the exchanges. Ignored for any other cluster.
-    curves: tuple[Curve, ...] = ()
+    curves: tuple[OperationCurve, ...] = ()
 
     @property
-    def cost(self) -> StepCost:
+    def cost(self) -> ComputeCost:
         """The computing times, in the form that advances a simulated worker's clock."""
-        return StepCost(
+        return ComputeCost(
             compute_s=self.compute_s,
             update_s=self.update_s,
             samples=self.samples,
@@ -67,7 +67,7 @@ class StepProfile:
             rest_s=self.rest_s,
             points=self.points,
             # If the plan's own steps compressed, that time is already in ``rest_s``.
-            coding=Coding() if self.plain else Coding(0.0, 0.0),
+            coding=CodecCost() if self.plain else CodecCost(0.0, 0.0),
         )
 
     @property

@@ -8,7 +8,7 @@ nobody waits for the lock: the simulation computes the queues, and how late a wa
 (`calibration.patterns`). The pushed gradient is always that of the replica's last step, since the time depends on the
 values (Adam takes three times as long for zeros). The replica's parameters are restored at the end.
 
-Cost: `SECONDS` for each kind of visit and the memory of a store, in workers that already run.
+Cost: `MEASUREMENT_S` for each kind of visit and the memory of a store, in workers that already run.
 """
 
 from __future__ import annotations
@@ -22,41 +22,41 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import cpus
-from manyhands.cluster.measured import Curve
+from manyhands.cluster.measured import OperationCurve
 from manyhands.communication.communicator import Communicator, Lock
 from manyhands.interfaces import Replica, Strategy
 from manyhands.prediction.calibration import timestamps
-from manyhands.prediction.calibration.patterns import computing
-from manyhands.prediction.calibration.retries import digits
-from manyhands.prediction.profiles.measure import slowest
+from manyhands.prediction.calibration.patterns import make_compute_fn
+from manyhands.prediction.calibration.retries import round_significant
+from manyhands.prediction.profiles.measure import max_over_ranks
 
 #: Seconds for each kind of visit, and the minimum and maximum number of visits per worker.
-SECONDS, FEWEST, MOST = 0.15, 5, 200
+MEASUREMENT_S, MIN_VISITS, MAX_VISITS = 0.15, 5, 200
 #: Visits before the first one that counts; they touch new memory.
-WARM = 3
+WARMUP_VISITS = 3
 
 #: The operations under one lock: ``push``, ``pull``, or both.
-Kind = tuple[str, ...]
+VisitKind = tuple[str, ...]
 #: Operation, bytes, seconds.
-Visited = list[tuple[str, int, float]]
+VisitTimes = list[tuple[str, int, float]]
 
 
-class Visits:
-    """Times one worker's locked accesses to the parameter servers. Construction and `Visits.take` are collective."""
+class ServerVisitTimer:
+    """Times one worker's locked accesses to the parameter servers. Construction and `ServerVisitTimer.measure` are collective."""
 
-    def __init__(self, strategy: Strategy, replica: Replica, comm: Communicator, kinds: Sequence[Kind]) -> None:
+    def __init__(self, strategy: Strategy, replica: Replica, comm: Communicator, kinds: Sequence[VisitKind]) -> None:
         self._comm = comm
         self._kinds = sorted(kinds)
         self._timed_comm = _TimedCommunicator(comm)
         worker: Any = strategy.start(replica, cast(Communicator, self._timed_comm))
         self._store = worker.store
-        self._push = self._store.add if strategy.servers_add else self._store.push
+        self._push = self._store.add if strategy.servers_only_add else self._store.push
         self._pieces = replica.pieces
         self._pushed = [torch.empty_like(piece.flat) for piece in replica.pieces]
 
-    def take(self, compute_s: float, seconds: float = SECONDS) -> Visited:
+    def measure(self, compute_s: float, seconds: float = MEASUREMENT_S) -> VisitTimes:
         """Time each kind of visit for ``seconds``; ``compute_s`` is how long a step computes between visits."""
-        compute = computing(compute_s)
+        compute = make_compute_fn(compute_s)
         times = self._timed_comm.times
         times.clear()
         parameters = [piece.flat.clone() for piece in self._pieces]
@@ -64,15 +64,17 @@ class Visits:
         for kind in self._kinds:
             count_before = len(times)
             began = time.perf_counter()
-            self._take_turns(kind, compute, WARM)
+            self._visit_round_robin(kind, compute, WARMUP_VISITS)
             del times[count_before:]
-            visit_s = slowest(self._comm, time.perf_counter() - began) / WARM  # so that all make equally many visits
-            self._take_turns(kind, compute, min(max(int(seconds / visit_s), FEWEST), MOST))
+            visit_s = (
+                max_over_ranks(self._comm, time.perf_counter() - began) / WARMUP_VISITS
+            )  # so that all make equally many visits
+            self._visit_round_robin(kind, compute, min(max(int(seconds / visit_s), MIN_VISITS), MAX_VISITS))
         for piece, saved in zip(self._pieces, parameters, strict=True):
             piece.flat.copy_(saved)
         return list(times)
 
-    def _take_turns(self, kind: Kind, compute: Any, times: int) -> None:
+    def _visit_round_robin(self, kind: VisitKind, compute: Any, times: int) -> None:
         comm = self._comm
         for visit in range(times * comm.size):
             comm.barrier()
@@ -89,7 +91,7 @@ class Visits:
                 self._push(self._pushed)
 
 
-def curves(by_worker: Sequence[Visited], transport: str, ranks: int) -> tuple[Curve, ...]:
+def build_visit_curves(by_worker: Sequence[VisitTimes], transport: str, ranks: int) -> tuple[OperationCurve, ...]:
     """Build curves from the median times of all workers' visits, with one knot per shard size."""
     by_size: dict[str, dict[int, list[float]]] = {}
     for visits in by_worker:
@@ -97,16 +99,16 @@ def curves(by_worker: Sequence[Visited], transport: str, ranks: int) -> tuple[Cu
             by_size.setdefault(operation, {}).setdefault(n_B, []).append(visit_s)
     fitted = []
     for operation, sizes in sorted(by_size.items()):
-        knots = [(n_B, *timestamps.median_and_spread(np.array(sizes[n_B]))) for n_B in sorted(sizes)]
+        knots = [(n_B, *timestamps.compute_median_and_spread(np.array(sizes[n_B]))) for n_B in sorted(sizes)]
         fitted.append(
-            Curve(
+            OperationCurve(
                 transport=transport,
                 operation=operation,
                 ranks=ranks,
                 sizes_B=tuple(n_B for n_B, _, _ in knots),
-                seconds=tuple(digits(s) for _, s, _ in knots),
-                spread=tuple(digits(s, 2) for _, _, s in knots),
-                oversubscribed=ranks > cpus.cores(),
+                seconds=tuple(round_significant(s) for _, s, _ in knots),
+                spread=tuple(round_significant(s, 2) for _, _, s in knots),
+                oversubscribed=ranks > cpus.count_usable_cores(),
             )
         )
     return tuple(fitted)
@@ -118,7 +120,7 @@ class _TimedCommunicator:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._requests: list[tuple[str, int, float]] = []  # of the current visit: operation, bytes, and when
-        self.times: Visited = []
+        self.times: VisitTimes = []
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._comm, name)
@@ -127,7 +129,7 @@ class _TimedCommunicator:
         return [_TimedLock(self, lock) for lock in self._comm.locks(count)]
 
     def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
-        self._comm.access(operation, x, at=at)
+        self._comm.record_access(operation, x, at=at)
         self._requests.append((operation, x.nbytes, time.perf_counter()))
 
     def end_visit(self, began: float, ended: float) -> None:

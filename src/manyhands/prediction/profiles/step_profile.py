@@ -11,7 +11,7 @@ later to make a whole step.
     curves                  how long these exchanges take between these workers, at their own sizes, if all of the
                             plan's workers are here; for shared-memory servers, the time under a lock (`server_timing`)
 
-Cost: starting the workers, `SECONDS`, and a tenth of a second for each kind of exchange (`exchange_timing`); once a
+Cost: starting the workers, `MEASUREMENT_S`, and a tenth of a second for each kind of exchange (`exchange_timing`); once a
 day, see `prediction.profiles.cache`.
 """
 
@@ -29,64 +29,64 @@ import numpy as np
 import torch
 
 from manyhands._internal.host import cpus
-from manyhands.cluster.measured import Curve
-from manyhands.communication import transport_named
+from manyhands.cluster.measured import OperationCurve
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.transports import between_processes
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports import choose_process_transport
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
-from manyhands.prediction.context import Given
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles import cache, server_timing
-from manyhands.prediction.profiles.cache import operation
-from manyhands.prediction.profiles.exchange_timing import curves_here
-from manyhands.prediction.profiles.measure import measure
-from manyhands.prediction.profiles.pipeline_stage import LoneHandover, feed
+from manyhands.prediction.profiles.cache import decode_operation
+from manyhands.prediction.profiles.exchange_timing import measure_curves
+from manyhands.prediction.profiles.measure import run_measurement
+from manyhands.prediction.profiles.pipeline_stage import MockHandover, mock_neighbors
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.profiles.server_timing import Visits
-from manyhands.replica.precision import matrix_products_in
+from manyhands.prediction.profiles.server_timing import ServerVisitTimer
+from manyhands.replica.precision import use_matmul_precision
 from manyhands.simulation.mirror import MirrorCommunicator
-from manyhands.simulation.sized.folded import NotAlike
+from manyhands.simulation.sized.folded import AsymmetricRanksError
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task
 from manyhands.training.evaluation.evaluator import to_device
 from manyhands.training.logging.progress import Progress
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.loop import Loop
-from manyhands.training.partitioning import workload
-from manyhands.training.run import Options, Run, device_of, replicas
-from manyhands.training.sampling.batches import batches
-from manyhands.training.sampling.sampler import Share
-from manyhands.training.setup import build_model, prepare
+from manyhands.training.loop import TrainingLoop
+from manyhands.training.partitioning import make_workload
+from manyhands.training.run import RunOptions, RunState, get_device, get_replica_group
+from manyhands.training.sampling.batches import fetch_batches
+from manyhands.training.sampling.sampler import BatchShare
+from manyhands.training.setup import build_model, prepare_run
 
 #: Length of the measurement. Half as long before it lets allocators, caches and page tables settle.
-SECONDS = 0.25
-FEWEST_STEPS = 8
+MEASUREMENT_S = 0.25
+MIN_STEPS = 8
 #: Maximum number of steps: a median does not need more.
-MOST_STEPS = 1000
+MAX_STEPS = 1000
 #: Extra time allowed for building model and data in every worker.
-BUILDING_S = 60.0
+BUILD_TIMEOUT_S = 60.0
 
 #: Takes a step from its share, inputs, target and the time at which fetching began.
-Step = Callable[[Share, Any, Any, float], None]
+StepFn = Callable[[BatchShare, Any, Any, float], None]
 
 
-def profile(context: Given, plan: Decided, **options: Any) -> StepProfile:
-    """Return the step profile of ``plan`` at the task's own batch size; see `profiles`."""
-    return profiles(context, plan, [context.task.batch_size], **options)[context.task.batch_size]
+def measure_profile(context: PredictionContext, plan: ResolvedPlan, **options: Any) -> StepProfile:
+    """Return the step profile of ``plan`` at the task's own batch size; see `measure_profiles`."""
+    return measure_profiles(context, plan, [context.task.batch_size], **options)[context.task.batch_size]
 
 
-def profiles(
-    context: Given,
-    plan: Decided,
+def measure_profiles(
+    context: PredictionContext,
+    plan: ResolvedPlan,
     batches: Sequence[int],
     *,
     fresh: bool = False,
-    asked: Callable[[], Sequence[Operation]] = tuple,
+    asked: Callable[[], Sequence[CommOperation]] = tuple,
 ) -> dict[int, StepProfile]:
     """Return the step profile of ``plan`` at each global batch size, measuring those not cached within the last day.
 
@@ -105,11 +105,11 @@ def profiles(
     if missing := [batch for batch in contexts if batch not in by_batch]:
         try:
             measured = _measure(task, plan, data_dir, missing)
-        except NotAlike:
+        except AsymmetricRanksError:
             plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
             try:
                 measured = _measure(task, plain, data_dir, missing, asked)
-            except NotAlike as e:
+            except AsymmetricRanksError as e:
                 raise BadInput(
                     f"a modelled step of {plan.mesh} with tensor={plan.tensor or 'auto'}: parts of this model send "
                     f"messages to each other ({e}), and only collectives are modelled. Predict it on this machine, "
@@ -121,94 +121,102 @@ def profiles(
     return by_batch
 
 
-def co_runners(plan: Decided) -> int:
+def count_co_runners(plan: ResolvedPlan) -> int:
     """Return how many of the plan's workers to profile concurrently: all, up to what the cores allow (two at least).
 
     A pipeline needs all of them, since every stage is different.
     """
     if plan.mesh["pipeline"] > 1:
         return plan.workers
-    return min(plan.workers, max(cpus.cores() // max(plan.threads, 1), 2))
+    return min(plan.workers, max(cpus.count_usable_cores() // max(plan.threads, 1), 2))
 
 
 # -- in the workers ----------------------------------------------------------------------------------------------------
 
 
-def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | None) -> list[dict[str, Any]]:
+def profile_in_worker(
+    member: WorkerContext, batches: Sequence[int], seconds: float, data_dir: str | None
+) -> list[dict[str, Any]]:
     """Time this rank's steps on a mirror communicator, at each global batch size. Runs in each worker."""
     task, plan = member.live
     by_batch = []
     for batch in batches:
         try:
-            steps = steps_on_mirror(member, dataclasses.replace(task, batch_size=batch), plan, data_dir)
+            steps = prepare_step_timer(member, dataclasses.replace(task, batch_size=batch), plan, data_dir)
             member.comm.barrier()
-            with matrix_products_in(plan.precision):
+            with use_matmul_precision(plan.precision):
                 steps.take(seconds / 2)
                 steps.begin()
                 member.comm.barrier()
                 steps.take(seconds)
-        except NotAlike as e:
+        except AsymmetricRanksError as e:
             return [{"not_alike": str(e)}]
         member.comm.barrier()
-        servers = steps.visits(member.comm)
-        by_batch.append(steps.record() | ({} if servers is None else {"visits": servers.take(steps.median_s)}))
+        servers = steps.make_visit_timer(member.comm)
+        by_batch.append(steps.record() | ({} if servers is None else {"visits": servers.measure(steps.median_s)}))
     return by_batch
 
 
-def steps_on_mirror(member: Member, task: Task, plan: Decided, data_dir: str | None) -> Steps:
+def prepare_step_timer(member: WorkerContext, task: Task, plan: ResolvedPlan, data_dir: str | None) -> ProfiledSteps:
     """Prepare this rank's run on a mirror communicator. Collective.
 
-    Raises `NotAlike`, here or at the first step, if the strategy's ranks differ in what they exchange.
+    Raises `AsymmetricRanksError`, here or at the first step, if the strategy's ranks differ in what they exchange.
     """
     is_pipelined = plan.mesh["pipeline"] > 1
     mirror = MirrorCommunicator(
         member.comm.rank if is_pipelined else 0,  # rank 0 has the largest share
         plan.workers,
         transport=plan.transport,
-        shares_memory=transport_named(plan.transport).shares_memory,
+        shares_memory=get_transport(plan.transport).shares_memory,
         really=member.comm if is_pipelined else None,
-        messages=plan.strategy.alike,
-        served=_is_served(plan),
+        messages=plan.strategy.symmetric_traffic,
+        served=_can_mirror_servers(plan),
     )
-    device_of(plan, member.comm)  # by its real rank, as most mirrors are rank 0
+    get_device(plan, member.comm)  # by its real rank, as most mirrors are rank 0
     mirror.context.gpu = member.comm.context.gpu
-    run = prepare(Member(mirror, (task, plan), allocator=member.allocator), task, plan, Options(data_dir=data_dir))
+    run = prepare_run(
+        WorkerContext(mirror, (task, plan), allocator=member.allocator), task, plan, RunOptions(data_dir=data_dir)
+    )
     mirror.really = None
-    if _is_served(plan) and any(piece.width for piece in run.replica.pieces):
-        raise NotAlike("rows of a table")  # the rows depend on the batch; the simulation exchanges whole tables
+    if _can_mirror_servers(plan) and any(piece.width for piece in run.replica.pieces):
+        raise AsymmetricRanksError(
+            "rows of a table"
+        )  # the rows depend on the batch; the simulation exchanges whole tables
     # The loop's own work counts, too. Ranks other than 0 write no log and show no progress.
-    loop = Loop(run, MetricsLog(Path(), rank=1), Member(mirror, None), reads_late=False)
+    loop = TrainingLoop(run, MetricsLog(Path(), rank=1), WorkerContext(mirror, None), reads_late=False)
     step = functools.partial(loop.take, progress=Progress(0, rank=1))
-    return Steps(run, mirror, _feed_pipeline(run, mirror) if is_pipelined else None, step)
+    return ProfiledSteps(run, mirror, _mock_pipeline_neighbors(run, mirror) if is_pipelined else None, step)
 
 
-def _is_served(plan: Decided) -> bool:
+def _can_mirror_servers(plan: ResolvedPlan) -> bool:
     """Return whether the plan has shared-memory servers that still allow one rank's steps to be measured alone.
 
     If the servers do more than add, their work must be measurable, too.
     """
     strategy = plan.strategy
-    if not transport_named(plan.transport).shares_memory or not strategy.by_itself:
+    if not get_transport(plan.transport).shares_memory or not strategy.profilable_alone:
         return False
-    return strategy.servers_add or _visits_are_measured(plan)
+    return strategy.servers_only_add or _can_measure_visits(plan)
 
 
-def _visits_are_measured(plan: Decided) -> bool:
+def _can_measure_visits(plan: ResolvedPlan) -> bool:
     """Return whether all of the plan's workers are being profiled, each with the whole model."""
-    return plan.mesh["data"] == plan.workers and exchanges_here(plan)
+    return plan.mesh["data"] == plan.workers and can_measure_exchanges(plan)
 
 
-def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
+def _mock_pipeline_neighbors(run: RunState, mirror: MirrorCommunicator) -> MockHandover:
     """Replace the neighbors of the run's pipeline stage with examples of what they send."""
     pipeline = run.replica.pipeline
     assert pipeline is not None
     with torch.random.fork_rng(devices=[]):
         whole_model = build_model(run.task, run.splits, SingleCommunicator(), cut=True)
-        stages = cut_of(run.plan).stages(whole_model, workload(run.task, run.splits.train), SingleCommunicator())
-        count = run.task.batch_size // replicas(run.comm).size
+        stages = build_cut(run.plan).build_stages(
+            whole_model, make_workload(run.task, run.splits.train), SingleCommunicator()
+        )
+        count = run.task.batch_size // get_replica_group(run.comm).size
         inputs, _ = run.splits.train.rows(torch.arange(min(count, len(run.splits.train))))
-        device = device_of(run.plan, run.comm)
-        return feed(
+        device = get_device(run.plan, run.comm)
+        return mock_neighbors(
             pipeline,
             [stage.to(device) for stage in stages],
             to_device(inputs, device),
@@ -217,15 +225,15 @@ def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
         )
 
 
-class Steps:
-    """Runs training steps through ``step`` (`Loop.take`), and times their compute, update and remainder."""
+class ProfiledSteps:
+    """Runs training steps through ``step`` (`TrainingLoop.take`), and times their compute, update and remainder."""
 
-    def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None, step: Step) -> None:
+    def __init__(self, run: RunState, mirror: MirrorCommunicator, handover: MockHandover | None, step: StepFn) -> None:
         self._step = step
         self._run = run
         self._mirror = mirror
         self._handover = handover
-        self._batches = batches(run, run.sampler.batches(epochs=10**9, steps=None))
+        self._batches = fetch_batches(run, run.sampler.batches(epochs=10**9, steps=None))
         self.begin()
 
     def begin(self) -> None:
@@ -238,7 +246,7 @@ class Steps:
             self._handover.clear()
 
     def take(self, seconds: float, *, skipped: int = 0) -> None:
-        """Run steps for ``seconds``, at least `FEWEST_STEPS`; the times of the first ``skipped`` are discarded.
+        """Run steps for ``seconds``, at least `MIN_STEPS`; the times of the first ``skipped`` are discarded.
 
         So are those of steps in which the native engine records or checks its program: a long run has few of them.
         """
@@ -247,12 +255,12 @@ class Steps:
         cut = self._mirror.spent_cut
         spent = self._mirror.spent
         clock = time.perf_counter
-        device = device_of(run.plan, run.comm)
-        separate = not run.plan.strategy.updates_within  # otherwise the actions include it
+        device = get_device(run.plan, run.comm)
+        separate = not run.plan.strategy.updates_during_passes  # otherwise the actions include it
         deadline = clock() + seconds
         rows_before = len(self._rows)
         steps = 0
-        while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
+        while steps < MIN_STEPS or (clock() < deadline and steps < MAX_STEPS):
             steps += 1
             before = self._computed_s, replica.update_s, cut.here_s + spent.here_s
             checked_passes = replica.checked_passes
@@ -265,7 +273,7 @@ class Steps:
             update_s = replica.update_s - before[1] if separate else 0.0
             mirrored_s = cut.here_s + spent.here_s - before[2]
             rest_s = max(step_s - compute_s - update_s - mirrored_s, 0.0)
-            is_last_chance = steps >= FEWEST_STEPS - 1 and len(self._rows) - rows_before < 2  # a profile has two halves
+            is_last_chance = steps >= MIN_STEPS - 1 and len(self._rows) - rows_before < 2  # a profile has two halves
             if steps > skipped and (replica.checked_passes == checked_passes or is_last_chance):
                 self._rows.append((compute_s, update_s, rest_s))
             self._samples = max(self._samples, len(share.indices))
@@ -283,13 +291,13 @@ class Steps:
         """Median seconds that a step computes."""
         return float(np.median([row[0] for row in self._rows]))
 
-    def visits(self, comm: Communicator) -> Visits | None:
+    def make_visit_timer(self, comm: Communicator) -> ServerVisitTimer | None:
         """Return a timer for server accesses; None without servers, or if not all workers are profiled."""
         kinds = self._mirror.spent.visits
         plan = self._run.plan
-        if not kinds or not _visits_are_measured(plan):
+        if not kinds or not _can_measure_visits(plan):
             return None
-        return Visits(plan.strategy, self._run.replica, comm, sorted(kinds))
+        return ServerVisitTimer(plan.strategy, self._run.replica, comm, sorted(kinds))
 
     def record(self) -> dict[str, Any]:
         """Return this rank's measurements, which `join_records` combines into a profile."""
@@ -299,7 +307,7 @@ class Steps:
             "samples": self._samples,
             "elements": (self._run.replica.updated - self._updated_before) / steps,
             "exchanges": [[*operation, times / steps] for operation, times in self._mirror.exchanges.items()],
-            "actions": [] if self._handover is None else self._handover.medians(),
+            "actions": [] if self._handover is None else self._handover.compute_medians(),
             "hops": [] if self._handover is None else [list(hop) for hop in self._handover.sent_B.items()],
         }
 
@@ -309,57 +317,73 @@ class Steps:
 
 def _measure(
     task: Task,
-    plan: Decided,
+    plan: ResolvedPlan,
     data_dir: str | None,
     batches: Sequence[int],
-    asked: Callable[[], Sequence[Operation]] | None = None,
+    asked: Callable[[], Sequence[CommOperation]] | None = None,
 ) -> list[StepProfile]:
     """Measure one profile per batch size. The exchanges do not depend on the batch size, so they are timed once."""
-    with _crew(task, plan) as workers:
-        by_rank = measure(workers, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
+    with _start_workers(task, plan) as workers:
+        by_rank = run_measurement(
+            workers,
+            profile_in_worker,
+            batches,
+            MEASUREMENT_S,
+            data_dir,
+            extra_s=BUILD_TIMEOUT_S + 2 * MEASUREMENT_S * len(batches),
+        )
         for first, *_ in by_rank:
             if "not_alike" in first:
-                raise NotAlike(first["not_alike"])
+                raise AsymmetricRanksError(first["not_alike"])
         profiles = [join_records(records) for records in zip(*by_rank, strict=True)]
         plain = asked is not None
-        operations = operations_of(profiles[0]) if asked is None else asked()
-        visited = server_timing.curves([first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers)
-        curves = _curves(workers, plan, operations, profiles[0].compute_s, visited=bool(visited))
+        operations = list_operations(profiles[0]) if asked is None else asked()
+        visited = server_timing.build_visit_curves(
+            [first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers
+        )
+        curves = _measure_exchanges(workers, plan, operations, profiles[0].compute_s, visited=bool(visited))
         return [dataclasses.replace(profile, curves=(*curves, *visited), plain=plain) for profile in profiles]
 
 
-def _curves(
-    workers: Team, plan: Decided, operations: Sequence[Operation], compute_s: float, *, visited: bool = False
-) -> tuple[Curve, ...]:
+def _measure_exchanges(
+    workers: WorkerGroup,
+    plan: ResolvedPlan,
+    operations: Sequence[CommOperation],
+    compute_s: float,
+    *,
+    visited: bool = False,
+) -> tuple[OperationCurve, ...]:
     """Time the plan's exchanges on ``workers``, or on a new group if the transport cannot pass live objects."""
-    if not exchanges_here(plan):
+    if not can_measure_exchanges(plan):
         return ()
-    if transport_named(plan.transport).takes_objects():
-        return curves_here(workers, plan.transport, operations, compute_s, visited=visited)
-    with team(plan.transport, plan.workers, threads=plan.threads) as new_workers:
-        return curves_here(new_workers, plan.transport, operations, compute_s)
+    if get_transport(plan.transport).accepts_live_objects():
+        return measure_curves(workers, plan.transport, operations, compute_s, visited=visited)
+    with start_worker_group(plan.transport, plan.workers, threads=plan.threads) as new_workers:
+        return measure_curves(new_workers, plan.transport, operations, compute_s)
 
 
-def exchanges_here(plan: Decided) -> bool:
+def can_measure_exchanges(plan: ResolvedPlan) -> bool:
     """Return whether the plan's exchanges can be timed: all workers are profiled, and its transport works here."""
-    alone = plan.workers == 1 or plan.workers != co_runners(plan)
-    kind = transport_named(plan.transport)
-    return not alone and kind.measurable and kind.missing() is None
+    alone = plan.workers == 1 or plan.workers != count_co_runners(plan)
+    kind = get_transport(plan.transport)
+    return not alone and kind.measurable and kind.get_unavailable_reason() is None
 
 
-def operations_of(measured: StepProfile) -> list[Operation]:
+def list_operations(measured: StepProfile) -> list[CommOperation]:
     """List the operations that a step requests from the transport, including sends between pipeline stages."""
-    hops = [Operation("send", size_B, 2, (0, 1), 0, 1, False, "cut") for _, size_B in measured.hops]
+    hops = [CommOperation("send", size_B, 2, (0, 1), 0, 1, False, "cut") for _, size_B in measured.hops]
     return [*(exchange for exchange, _ in measured.exchanges), *hops]
 
 
-def _crew(task: Task, plan: Decided) -> Team:
+def _start_workers(task: Task, plan: ResolvedPlan) -> WorkerGroup:
     """Start the workers; if all of the plan's are profiled, on its own transport, so that this can be timed too."""
-    kind = transport_named(plan.transport)
-    on_own_transport = kind.races() or (kind.takes_objects() and exchanges_here(plan))
-    transport = plan.transport if on_own_transport else between_processes()
+    kind = get_transport(plan.transport)
+    on_own_transport = kind.has_concurrent_threads() or (kind.accepts_live_objects() and can_measure_exchanges(plan))
+    transport = plan.transport if on_own_transport else choose_process_transport()
     live = (task, plan)
-    return team(transport, co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live)  # type: ignore[arg-type]
+    return start_worker_group(
+        transport, count_co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live
+    )  # type: ignore[arg-type]
 
 
 def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:
@@ -367,10 +391,10 @@ def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:
     steps = min(len(record["rows"]) for record in records)
     rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)
     medians = np.median(rows, axis=(0, 1))
-    cut_exchanges: dict[Operation, float] = defaultdict(float)
+    cut_exchanges: dict[CommOperation, float] = defaultdict(float)
     for record in records:
         for *fields, times in record["exchanges"]:
-            if (exchange := operation(fields)).purpose == "cut":
+            if (exchange := decode_operation(fields)).purpose == "cut":
                 cut_exchanges[exchange] += times / len(records)
     computing = rows[:, :, 0] + rows[:, :, 2]
     median_s = float(np.median(computing))
@@ -384,7 +408,7 @@ def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:
         steps=steps,
         factors=computing / median_s,
         spread=abs(half_medians_s[0] - half_medians_s[1]) / median_s,
-        exchanges=tuple((operation(fields), times) for *fields, times in records[0]["exchanges"]),
+        exchanges=tuple((decode_operation(fields), times) for *fields, times in records[0]["exchanges"]),
         when=time.time(),
         actions=tuple(
             (kind, int(stage), float(seconds)) for record in records for kind, stage, seconds in record["actions"]

@@ -10,59 +10,67 @@ import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.interfaces import Setting
-from manyhands.plan import Decided, Plan, Resolved
-from manyhands.plan.description import strategy_from
-from manyhands.prediction.search.ranking import Learning, Ranked, Ranking, Refused, Timed, Why, in_order
+from manyhands.interfaces import PlanContext
+from manyhands.plan import Plan, PlanResolution, ResolvedPlan
+from manyhands.plan.description import parse_strategy
+from manyhands.prediction.search.ranking import (
+    ConvergenceSource,
+    MeasuredEpoch,
+    Ranked,
+    Ranking,
+    RejectedPlan,
+    RejectionKind,
+    sort_plans,
+)
 from manyhands.prediction.step_time import Prediction
 
 #: strategy → workers → samples until the target.
-Samples = Mapping[str, Mapping[int, float]]
+SamplesToTarget = Mapping[str, Mapping[int, float]]
 
 
-class Findings:
+class SearchState:
     """The plans of a search and their costs. ``samples`` holds the samples to the target, as measured by a study."""
 
-    def __init__(self, samples: Samples | None = None) -> None:
-        self.waiting: dict[Decided, Resolved] = {}
-        self.refused: list[Refused] = []
+    def __init__(self, samples: SamplesToTarget | None = None) -> None:
+        self.waiting: dict[ResolvedPlan, PlanResolution] = {}
+        self.refused: list[RejectedPlan] = []
         #: Counts the plans that were asked for, including those that resolve to the same plan.
         self.looked_at = 0
         self._samples = {strategy: dict(by_workers) for strategy, by_workers in (samples or {}).items()}
-        self._known_as: Learning = "measured" if samples else "simulated"
+        self._known_as: ConvergenceSource = "measured" if samples else "simulated"
         self._missed: set[tuple[str, int]] = set()
-        self._entries: dict[Decided, Ranked] = {}
-        self._settings: dict[Decided, Setting] = {}
+        self._entries: dict[ResolvedPlan, Ranked] = {}
+        self._settings: dict[ResolvedPlan, PlanContext] = {}
 
-    def decide(self, plans: Iterable[Plan], decide: Callable[[Plan], Resolved]) -> None:
+    def decide(self, plans: Iterable[Plan], decide: Callable[[Plan], PlanResolution]) -> None:
         """Resolve each plan with ``decide`` and queue it, or reject it with the error that ``decide`` raises."""
         for plan in plans:
             self.looked_at += 1
-            with self.refusing(plan, "cannot work"):
+            with self.reject_on_error(plan, "cannot work"):
                 resolved = decide(plan)
                 self.waiting.setdefault(resolved.plan, resolved)
 
-    def replace(self, plan: Decided, *others: Resolved) -> None:
+    def replace(self, plan: ResolvedPlan, *others: PlanResolution) -> None:
         """Replace the waiting ``plan`` with ``others``: a more fully resolved version, or several variants."""
         del self.waiting[plan]
         self.waiting |= {other.plan: other for other in others}
         self.looked_at += len(others) - 1
 
-    def refuse(self, plan: Plan, why: Why, reason: str) -> None:
+    def reject(self, plan: Plan, why: RejectionKind, reason: str) -> None:
         """Remove a plan from the search, and record the reason."""
-        if isinstance(plan, Decided):
+        if isinstance(plan, ResolvedPlan):
             self.waiting.pop(plan, None)
             self._entries.pop(plan, None)
-        self.refused.append(Refused(plan, why, reason))
+        self.refused.append(RejectedPlan(plan, why, reason))
 
     @contextlib.contextmanager
-    def refusing(self, plan: Plan, why: Why) -> Iterator[None]:
+    def reject_on_error(self, plan: Plan, why: RejectionKind) -> Iterator[None]:
         """Reject ``plan`` if the block raises a `ManyhandsError`; for ``"cannot work"``, only if it is a `BadInput`."""
         expected = BadInput if why == "cannot work" else ManyhandsError
         try:
             yield
         except expected as e:
-            self.refuse(plan, why, str(e))
+            self.reject(plan, why, str(e))
 
     def add(self, prediction: Prediction) -> None:
         """Record the cost of a waiting plan, or replace a plan's cost with a better estimate."""
@@ -73,11 +81,11 @@ class Findings:
         before = self._entries.get(plan)
         if prediction.runs:
             modelled_s = None if before is None else before.epoch_s if before.timed is None else before.modelled_s
-            timed = Timed(entry.epoch_s, prediction.error, prediction.runs)
+            timed = MeasuredEpoch(entry.epoch_s, prediction.error, prediction.runs)
             entry = dataclasses.replace(entry, timed=timed, modelled_s=modelled_s)
         self._entries[plan] = self._with_learning(entry)
 
-    def learn(self, plan: Decided, samples: float | None) -> None:
+    def record_samples_to_target(self, plan: ResolvedPlan, samples: float | None) -> None:
         """Record the samples that the plan's strategy and worker count need to reach the target; None if they missed
         it.
         """
@@ -95,12 +103,12 @@ class Findings:
     @property
     def ranked(self) -> tuple[Ranked, ...]:
         """The plans whose convergence is known, best first."""
-        return in_order(self._entries.values())[0]
+        return sort_plans(self._entries.values())[0]
 
     def ranking(self, cluster: str, not_reached: str = "") -> Ranking:
         """Return the current ranking; ``not_reached`` is the reason reported for plans that are still waiting."""
-        ranked, apart = in_order(self._entries.values())
-        waiting = (Refused(plan, "not looked at", not_reached) for plan in self.waiting)
+        ranked, apart = sort_plans(self._entries.values())
+        waiting = (RejectedPlan(plan, "not looked at", not_reached) for plan in self.waiting)
         by_target = any(entry.target_s is not None for entry in ranked)
         refused = (*self.refused, *waiting)
         return Ranking(cluster, self.looked_at, ranked, apart, refused, "target" if by_target else "epoch")
@@ -113,17 +121,17 @@ class Findings:
         plan = entry.plan
         setting = self._settings[entry.plan]
         exact = plan.strategy.exact(setting)
-        replicas = plan.workers if plan.strategy.updates_within else plan.mesh["data"]
+        replicas = plan.workers if plan.strategy.updates_during_passes else plan.mesh["data"]
         samples = self._samples.get(str(plan.strategy), {}).get(replicas) if self._samples else None
         if samples is None and exact:
             of_exact = [
                 needed
                 for text, by_workers in self._samples.items()
                 for workers, needed in by_workers.items()
-                if strategy_from(text).exact(dataclasses.replace(setting, workers=workers))
+                if parse_strategy(text).exact(dataclasses.replace(setting, workers=workers))
             ]
             samples = sum(of_exact) / len(of_exact) if of_exact else None
-        learning: Learning = "exact" if exact else "unknown"
+        learning: ConvergenceSource = "exact" if exact else "unknown"
         if samples is not None:
             learning = self._known_as
         elif self._missed and (str(plan.strategy), replicas) in self._missed:

@@ -4,7 +4,7 @@
 2. Estimate the plans that need only a simulation of a few milliseconds.
 3. Sort the expensive ones (their own step must be measured, or their ranks simulated one by one) by their time
    without communication. Reject those that could not be the fastest even then, and those beyond the budget of the
-   `Pricer`. Check the others in a dry run on the model, then measure or simulate them.
+   `PlanCostModel`. Check the others in a dry run on the model, then measure or simulate them.
 
 An error never ends a search: whatever training or measuring a plan would raise becomes the reason for rejecting it.
 """
@@ -17,65 +17,67 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, Problem
-from manyhands.plan import Decided, Resolved
-from manyhands.prediction.search.findings import Findings, Samples
-from manyhands.prediction.search.ranking import SHOWN, Ranked, Ranking
+from manyhands.plan import PlanResolution, ResolvedPlan
+from manyhands.prediction.search.findings import SamplesToTarget, SearchState
+from manyhands.prediction.search.ranking import MAX_SHOWN_PLANS, Ranked, Ranking
 from manyhands.prediction.step_time import Prediction
 
 #: Fraction of memory left free, for the error of the prediction and for other programs.
-MARGIN = 0.10
+MEMORY_MARGIN = 0.10
 #: Cheap plans are estimated for this long even if the time is up, or what was measured for them would be wasted.
-UNBROKEN_S = 2.0
+MIN_ESTIMATION_S = 2.0
 
 
-class Pricer(Protocol):
+class PlanCostModel(Protocol):
     """Estimates the time and memory of resolved plans."""
 
-    def begin(self, plans: Sequence[Decided]) -> None:
+    def begin(self, plans: Sequence[ResolvedPlan]) -> None:
         """Prepare for ``plans``, which are all the plans that the other methods will be called with."""
 
-    def effort(self, plan: Decided) -> tuple[str, float]:
+    def effort(self, plan: ResolvedPlan) -> tuple[str, float]:
         """Return the budget that estimating ``plan`` draws on, and the fraction of it used; 0 if negligible."""
 
-    def least_s(self, plan: Decided) -> float:
+    def least_s(self, plan: ResolvedPlan) -> float:
         """Return a lower bound for the seconds of an epoch."""
 
-    def price(self, plan: Decided) -> Prediction:
+    def price(self, plan: ResolvedPlan) -> Prediction:
         """Predict the cost of ``plan``. Raise `BadInput` if it cannot be predicted."""
 
-    def short(self, plan: Decided, margin: float) -> Problem | None:
+    def short(self, plan: ResolvedPlan, margin: float) -> Problem | None:
         """Return the memory shortfall if a fraction ``margin`` must stay free, or None if the plan fits."""
 
-    def needed_B(self, plan: Decided) -> int | None:
+    def needed_B(self, plan: ResolvedPlan) -> int | None:
         """Return the bytes that the largest worker needs, or None if unknown. May take a tenth of a second."""
 
 
-def price(
-    findings: Findings, cost_model: Pricer, rehearse: Callable[[Resolved], Resolved] = lambda resolved: resolved
+def estimate_plans(
+    findings: SearchState,
+    cost_model: PlanCostModel,
+    rehearse: Callable[[PlanResolution], PlanResolution] = lambda resolved: resolved,
 ) -> Iterator[None]:
     """Estimate the waiting plans as the module's docstring describes, yielding wherever the search may stop.
 
     ``rehearse`` checks an expensive plan in a dry run on the model first, and raises if the plan cannot work.
     """
-    efforts: dict[Decided, tuple[str, float]] = {}
+    efforts: dict[ResolvedPlan, tuple[str, float]] = {}
     for plan in list(findings.waiting):
-        with findings.refusing(plan, "no price"):
+        with findings.reject_on_error(plan, "no price"):
             efforts[plan] = cost_model.effort(plan)
-    cheap = fitting([plan for plan, (_, share) in efforts.items() if not share], cost_model, findings)
+    cheap = filter_by_memory([plan for plan, (_, share) in efforts.items() if not share], cost_model, findings)
     costly = [plan for plan, (_, share) in efforts.items() if share]
     cost_model.begin([*cheap, *costly])
     began = time.monotonic()
     for plan in cheap:
-        with findings.refusing(plan, "no price"):
+        with findings.reject_on_error(plan, "no price"):
             findings.add(cost_model.price(plan))
-        if time.monotonic() > began + UNBROKEN_S:
+        if time.monotonic() > began + MIN_ESTIMATION_S:
             yield
     yield
-    least: dict[Decided, float] = {}
+    least: dict[ResolvedPlan, float] = {}
     for plan in costly:
-        with findings.refusing(plan, "no price"):
+        with findings.reject_on_error(plan, "no price"):
             least[plan] = cost_model.least_s(plan)
     spent: dict[str, float] = {}
     best = findings.ranked[:1]
@@ -84,47 +86,52 @@ def price(
         if best and least_s > best[0].high_s:
             ratio = least_s / best[0].epoch_s
             reason = f"even if exchanges took no time, an epoch would take {ratio:.2f} times as long as the best."
-            findings.refuse(plan, "slower", reason)
+            findings.reject(plan, "slower", reason)
         elif spent.get(budget, 0.0) + share > 1:
             reason = f"a search includes at most {budget}. Search fewer plans, or use predict for this one."
-            findings.refuse(plan, "not looked at", reason)
-        elif (ready := prepared(plan, findings, cost_model, rehearse)) is not None:
+            findings.reject(plan, "not looked at", reason)
+        elif (ready := prepare_plan(plan, findings, cost_model, rehearse)) is not None:
             spent[budget] = spent.get(budget, 0.0) + share
-            with findings.refusing(ready, "no price"):
+            with findings.reject_on_error(ready, "no price"):
                 findings.add(cost_model.price(ready))
             best = findings.ranked[:1]
             yield
 
 
-def prepared(
-    plan: Decided, findings: Findings, cost_model: Pricer, rehearse: Callable[[Resolved], Resolved]
-) -> Decided | None:
+def prepare_plan(
+    plan: ResolvedPlan,
+    findings: SearchState,
+    cost_model: PlanCostModel,
+    rehearse: Callable[[PlanResolution], PlanResolution],
+) -> ResolvedPlan | None:
     """Dry-run a waiting plan and return the result; None if the dry run rejects it or it does not fit into memory."""
     try:
         rehearsed = rehearse(findings.waiting[plan])
     except BadInput as e:
-        findings.refuse(plan, "cannot work", str(e))
+        findings.reject(plan, "cannot work", str(e))
         return None
     findings.replace(plan, rehearsed)
-    return next(iter(fitting([rehearsed.plan], cost_model, findings)), None)
+    return next(iter(filter_by_memory([rehearsed.plan], cost_model, findings)), None)
 
 
-def fitting(plans: Sequence[Decided], cost_model: Pricer, findings: Findings) -> list[Decided]:
+def filter_by_memory(
+    plans: Sequence[ResolvedPlan], cost_model: PlanCostModel, findings: SearchState
+) -> list[ResolvedPlan]:
     """Return the plans that fit into memory, and reject the others, naming an example of a plan that fits."""
-    shortfalls: dict[Decided, Problem | None] = {}
+    shortfalls: dict[ResolvedPlan, Problem | None] = {}
     for plan in plans:
-        with findings.refusing(plan, "no price"):
-            shortfalls[plan] = cost_model.short(plan, MARGIN)
+        with findings.reject_on_error(plan, "no price"):
+            shortfalls[plan] = cost_model.short(plan, MEMORY_MARGIN)
     fit = [plan for plan, problem in shortfalls.items() if problem is None]
     example = max((*fit, *(entry.plan for entry in findings.entries)), key=lambda plan: plan.workers, default=None)
     fits = "No plan of this search fits so far." if example is None else f"This plan fits, for example: {example}."
     for plan, problem in shortfalls.items():
         if problem:
-            findings.refuse(plan, "memory", f"{problem} {fits}")
+            findings.reject(plan, "memory", f"{problem} {fits}")
     return fit
 
 
-def with_memory(ranking: Ranking, cost_model: Pricer) -> Ranking:
+def add_memory_estimates(ranking: Ranking, cost_model: PlanCostModel) -> Ranking:
     """Return ``ranking`` with memory estimates for the plans that will be shown."""
 
     def add_to_entry(entry: Ranked) -> Ranked:
@@ -133,19 +140,19 @@ def with_memory(ranking: Ranking, cost_model: Pricer) -> Ranking:
         return entry
 
     def add_to_shown(entries: Sequence[Ranked]) -> tuple[Ranked, ...]:
-        return (*map(add_to_entry, entries[:SHOWN]), *entries[SHOWN:])
+        return (*map(add_to_entry, entries[:MAX_SHOWN_PLANS]), *entries[MAX_SHOWN_PLANS:])
 
     return dataclasses.replace(ranking, ranked=add_to_shown(ranking.ranked), apart=add_to_shown(ranking.apart))
 
 
-def check(
+def check_search_options(
     *,
     measure: int,
     limit: int,
     price: float | None,
     here: bool,
     cluster: str,
-    study: Samples | None,
+    study: SamplesToTarget | None,
     seconds: float | None = None,
     target: str | None = None,
 ) -> None:
@@ -155,7 +162,7 @@ def check(
     def add_problem(asked: str, rule: str, cure: str) -> None:
         problems.append(Problem(asked, rule, cure))
 
-    if not is_whole(measure, 0):
+    if not is_int_at_least(measure, 0):
         add_problem(f"measure={measure!r}", "the number of plans to run is an integer from 0.", "E.g. measure=3.")
     elif measure and not here:
         add_problem(
@@ -163,7 +170,7 @@ def check(
             "plans are run on this machine.",
             "Leave out either cluster or measure.",
         )
-    if not is_whole(limit, 1):
+    if not is_int_at_least(limit, 1):
         add_problem(f"limit={limit!r}", "the largest number of plans is an integer from 1.", "E.g. limit=1000.")
     if seconds is not None and not is_positive(seconds):
         add_problem(

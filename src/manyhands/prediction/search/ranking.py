@@ -17,24 +17,24 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from manyhands.interfaces import StepParts
-from manyhands.plan import Decided, Plan
+from manyhands.plan import Plan, ResolvedPlan
 from manyhands.prediction.step_time import Prediction
 from manyhands.simulation.scaling.sweep import Sweep, compute_gain
 
 #: How many plans are printed.
-SHOWN = 10
+MAX_SHOWN_PLANS = 10
 #: Several workers are chosen if they beat one by this much, and by half of their error bar.
-WORTH_WORKERS = 0.02
+MIN_PARALLEL_GAIN = 0.02
 
 #: How a plan's convergence is known: it is exactly that of one process, measured by a study, or simulated.
 #: ``missed``: in a simulation it did not reach the target, or far later than the best plan.
-Learning = Literal["exact", "measured", "simulated", "missed", "unknown"]
+ConvergenceSource = Literal["exact", "measured", "simulated", "missed", "unknown"]
 #: Why a plan is not ranked.
-Why = Literal["cannot work", "failed", "memory", "no price", "slower", "not looked at"]
+RejectionKind = Literal["cannot work", "failed", "memory", "no price", "slower", "not looked at"]
 
 
 @dataclass(frozen=True)
-class Timed:
+class MeasuredEpoch:
     """A plan's measured time: the median seconds of an epoch over some runs, and its relative error."""
 
     epoch_s: float
@@ -46,12 +46,12 @@ class Timed:
 class Ranked:
     """A plan that can be run, with its cost; if it is ``timed``, all of ``prediction`` comes from its runs."""
 
-    plan: Decided
+    plan: ResolvedPlan
     prediction: Prediction
-    learning: Learning = "exact"
+    learning: ConvergenceSource = "exact"
     samples_to_target: float | None = None
     needed_B: int | None = None  # of memory
-    timed: Timed | None = None
+    timed: MeasuredEpoch | None = None
     modelled_s: float | None = None  # the epoch as it was modelled before the plan was run
 
     @property
@@ -87,7 +87,7 @@ class Ranked:
             "target_s": self.target_s,
             "samples_to_target": self.samples_to_target,
             "learning": self.learning,
-            "bound": bound(summary.step_parts_s)[0],
+            "bound": find_bottleneck(summary.step_parts_s)[0],
             "needed_B": self.needed_B,
             "measured_epoch_s": None if self.timed is None else self.timed.epoch_s,
             "measured_spread": None if self.timed is None else self.timed.spread,
@@ -96,22 +96,22 @@ class Ranked:
 
 
 @dataclass(frozen=True)
-class Refused:
+class RejectedPlan:
     """A plan that is not ranked, and the reason."""
 
     plan: Plan
-    why: Why
+    why: RejectionKind
     reason: str
 
 
 @dataclass(frozen=True)
-class Point:
+class WorkerCountPoint:
     """The fastest plan for one number of workers."""
 
     workers: int
     epoch_s: float
     gain: float | None  # over the previous number of workers; None for the first
-    plan: Decided
+    plan: ResolvedPlan
     price: float | None = None
 
     @property
@@ -121,7 +121,7 @@ class Point:
 
 
 @dataclass(frozen=True)
-class Worth(Sweep[Point]):
+class WorkerCountSweep(Sweep[WorkerCountPoint]):
     """Epoch time against the number of workers, for one kind of parallelism."""
 
     def as_dict(self) -> dict[str, Any]:
@@ -145,7 +145,7 @@ class Ranking:
     looked_at: int
     ranked: tuple[Ranked, ...]
     apart: tuple[Ranked, ...]
-    refused: tuple[Refused, ...]
+    refused: tuple[RejectedPlan, ...]
     by: Literal["epoch", "target"] = "epoch"
     price_per_worker_hour: float | None = None
     notes: tuple[str, ...] = ()
@@ -172,24 +172,32 @@ class Ranking:
         """
         if self.alone is None or (self.alone.timed is None) != (self.ranked[0].timed is None):
             return None
-        return key(self.alone)[0] / key(self.ranked[0])[0]
+        return get_sort_key(self.alone)[0] / get_sort_key(self.ranked[0])[0]
 
     @property
     def ties(self) -> tuple[Ranked, ...]:
         """Plans that may be as fast as the first, within the error bars; a measured plan has that of its runs."""
-        return tuple(entry for entry in self.ranked[1:] if _bar(entry)[0] <= _bar(self.ranked[0])[1])
+        return tuple(
+            entry for entry in self.ranked[1:] if _get_error_bar(entry)[0] <= _get_error_bar(self.ranked[0])[1]
+        )
 
     @property
-    def worth(self) -> Worth | None:
+    def worth(self) -> WorkerCountSweep | None:
         """Epoch time against the number of workers, for the best plan's kind of parallelism."""
-        return None if self.choice is None else worth(self.choice, self.ranked, self.price_per_worker_hour)
+        return (
+            None if self.choice is None else sweep_worker_counts(self.choice, self.ranked, self.price_per_worker_hour)
+        )
 
     @property
     def regret(self) -> float | None:
         """How much slower the model's first choice ran than the best modeled plan, as a fraction; None unless two were
         run.
         """
-        both = [(key(e)[0] * e.modelled_s / e.epoch_s, key(e)[0]) for e in self.ranked if e.modelled_s is not None]
+        both = [
+            (get_sort_key(e)[0] * e.modelled_s / e.epoch_s, get_sort_key(e)[0])
+            for e in self.ranked
+            if e.modelled_s is not None
+        ]
         return min(both)[1] / min(measured_s for _, measured_s in both) - 1 if len(both) > 1 else None
 
     def as_dict(self) -> dict[str, Any]:
@@ -204,11 +212,11 @@ class Ranking:
             "target": self.target,
             "interrupted": self.interrupted,
             "within_error_bars": len(self.ties),
-            "ranked": [entry.as_dict() for entry in self.ranked[:SHOWN]],
-            "apart": [entry.as_dict() for entry in self.apart[:SHOWN]],
+            "ranked": [entry.as_dict() for entry in self.ranked[:MAX_SHOWN_PLANS]],
+            "apart": [entry.as_dict() for entry in self.apart[:MAX_SHOWN_PLANS]],
             "refused": [
                 {"why": first.why, "plans": len(same), "reason": first.reason, "for_example": first.plan.as_table()}
-                for same in grouped(self.refused)
+                for same in group_by_reason(self.refused)
                 for first in same[:1]
             ],
             "worth": None if worth is None else worth.as_dict(),
@@ -219,47 +227,47 @@ class Ranking:
         }
 
 
-def key(entry: Ranked) -> tuple[float, int]:
+def get_sort_key(entry: Ranked) -> tuple[float, int]:
     """Return a plan's sort key: time, then cores, so that ties go to the plan with fewer cores."""
     cores = entry.plan.workers * max(entry.plan.threads, 1)
     return (entry.epoch_s if entry.target_s is None else entry.target_s, cores)
 
 
-def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked, ...]]:
+def sort_plans(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked, ...]]:
     """Sort plans by time, and split them into those whose convergence is known and the rest.
 
     If any plan has a number of samples to the target, only plans with such a number count as known.
     """
-    every = sorted(plans, key=key)
+    every = sorted(plans, key=get_sort_key)
     by_target = any(entry.target_s is not None for entry in every)
     known = list[Ranked]()
     apart = list[Ranked]()
     for entry in every:
         (known if (entry.target_s is not None if by_target else entry.learning == "exact") else apart).append(entry)
-    first = _safest(known)
+    first = _pick_safest(known)
     known.sort(key=lambda entry: entry is not first)
     return tuple(known), tuple(apart)
 
 
-def _safest(ordered: Sequence[Ranked]) -> Ranked | None:
+def _pick_safest(ordered: Sequence[Ranked]) -> Ranked | None:
     """Return the best measured plan, or the best measured single-worker plan if that is nearly as fast."""
     timed = [entry for entry in ordered if entry.timed is not None]
     alone = next((entry for entry in timed if entry.plan.workers == 1), None)
-    if alone is not None and key(alone)[0] <= key(timed[0])[0] * (
-        1 + max(WORTH_WORKERS, timed[0].prediction.error / 2)
+    if alone is not None and get_sort_key(alone)[0] <= get_sort_key(timed[0])[0] * (
+        1 + max(MIN_PARALLEL_GAIN, timed[0].prediction.error / 2)
     ):
         return alone
     return next(iter(timed), None)
 
 
-def _bar(entry: Ranked) -> tuple[float, float]:
+def _get_error_bar(entry: Ranked) -> tuple[float, float]:
     """Return the lower and upper end of the error bar of the time that a plan is ranked by."""
-    seconds = key(entry)[0]
+    seconds = get_sort_key(entry)[0]
     error = entry.prediction.error
     return seconds * (1 - error), seconds * (1 + error)
 
 
-def bound(parts: StepParts) -> tuple[str, float]:
+def find_bottleneck(parts: StepParts) -> tuple[str, float]:
     """Return the largest part of a step (``computing``, ``communicating`` or ``waiting``) and its fraction."""
     parts_s = {
         "computing": parts.compute + parts.update,
@@ -271,9 +279,9 @@ def bound(parts: StepParts) -> tuple[str, float]:
     return name, parts_s[name] / step_s if step_s else 1.0
 
 
-def grouped(refused: Iterable[Refused]) -> list[list[Refused]]:
+def group_by_reason(refused: Iterable[RejectedPlan]) -> list[list[RejectedPlan]]:
     """Group rejected plans whose reasons differ only in numbers, largest group first."""
-    groups: dict[tuple[str, str], list[Refused]] = {}
+    groups: dict[tuple[str, str], list[RejectedPlan]] = {}
     for entry in refused:
         groups.setdefault((entry.why, re.sub(r"\d[\d.,e+-]*", "…", entry.reason)), []).append(entry)
     return sorted(groups.values(), key=len, reverse=True)
@@ -282,24 +290,24 @@ def grouped(refused: Iterable[Refused]) -> list[list[Refused]]:
 # -- how many workers are worth it -------------------------------------------------------------------------------------
 
 
-def worth(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) -> Worth:
+def sweep_worker_counts(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) -> WorkerCountSweep:
     """Find the fastest plan for each number of workers, among single-worker plans and those parallelized like
     ``choice``.
     """
     best: dict[int, Ranked] = {}
     for entry in ranked:
         workers = entry.plan.workers
-        is_comparable = workers == 1 or _division(entry.plan) == _division(choice.plan)
+        is_comparable = workers == 1 or _get_parallelism_key(entry.plan) == _get_parallelism_key(choice.plan)
         if is_comparable and (workers not in best or entry.epoch_s < best[workers].epoch_s):
             best[workers] = entry
-    points: list[Point] = []
+    points: list[WorkerCountPoint] = []
     for workers, entry in sorted(best.items()):
         epoch_price = None if price is None else workers * entry.epoch_s / 3600 * price
-        point = Point(workers=workers, epoch_s=entry.epoch_s, gain=None, plan=entry.plan, price=epoch_price)
+        point = WorkerCountPoint(workers=workers, epoch_s=entry.epoch_s, gain=None, plan=entry.plan, price=epoch_price)
         points.append(replace(point, gain=compute_gain(points[-1], point)) if points else point)
-    return Worth(tuple(points))
+    return WorkerCountSweep(tuple(points))
 
 
-def _division(plan: Decided) -> tuple[str, str, bool]:
+def _get_parallelism_key(plan: ResolvedPlan) -> tuple[str, str, bool]:
     """Return a plan's kind of parallelism: strategy, compressor, and whether the model is partitioned."""
-    return plan.strategy.name, plan.strategy.compressed_by, plan.mesh["data"] != plan.workers
+    return plan.strategy.name, plan.strategy.compressor_spec, plan.mesh["data"] != plan.workers

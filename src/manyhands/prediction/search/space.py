@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands._internal import limits
-from manyhands._internal.number_checks import is_whole, whole
+from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.cluster import Cluster
-from manyhands.communication.compression.compressor import compressor_from
+from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.plan import Plan
-from manyhands.plan.description import strategy_from
+from manyhands.plan.description import parse_strategy
 from manyhands.simulation.scaling.sweep import list_doublings
 
 #: Strategies that trained as well as plain SGD with their defaults (docs/strategies.md), by how much they wait for.
@@ -30,17 +30,17 @@ STRATEGIES = ("synchronous", "synchronous(update='replicated')", "local", "ssp",
 COMPRESSORS = ("none", "bfloat16", "top_k", "powersgd")
 MICRO_BATCHES = (1, 2, 4)
 #: Sizes of the axes that partition the model.
-CUTS = (2, 4, 8)
+MODEL_AXIS_SIZES = (2, 4, 8)
 #: Nodes looked at if the cluster's size is unlimited.
-NODES = 8
-_TOO_MANY = (
+DEFAULT_NODES = 8
+_TOO_MANY_PLANS = (
     f"this search has more than {limits.MAX_PLANS:,} plans, which is the limit. Name fewer workers, strategies, "
     "compressors or meshes."
 )
 
 
 @dataclass(frozen=True)
-class Space:
+class SearchSpace:
     """The options of a search; None stands for the default, see above.
 
     ``cores``: the machine's cores, which workers × threads must not exceed; None if each worker has its own device.
@@ -60,11 +60,11 @@ class Space:
     def plans(self) -> Iterator[Plan]:
         """Yield every plan once, unresolved, as a user would specify it."""
         for workers in self.workers:
-            for threads in self._threads(workers):
-                for parts in self._parts(workers):
+            for threads in self._list_threads(workers):
+                for parts in self._iter_options(workers):
                     yield dataclasses.replace(self.base, workers=workers, threads=threads, **parts)
 
-    def _threads(self, workers: int) -> Sequence[int]:
+    def _list_threads(self, workers: int) -> Sequence[int]:
         """List the threads per worker: by default one and the most that fit the cores; of given numbers, those that
         fit.
         """
@@ -74,10 +74,10 @@ class Space:
             return sorted({1, max(self.cores // workers, 1)})
         return [n for n in self.threads if n * workers <= self.cores] or [min(self.threads)]
 
-    def _parts(self, workers: int) -> Iterator[dict[str, Any]]:
+    def _iter_options(self, workers: int) -> Iterator[dict[str, Any]]:
         alone = workers == 1
         for i, strategy in enumerate(self.strategies[:1] if alone else self.strategies):
-            for mesh in self._meshes(workers, first=i == 0):
+            for mesh in self._list_meshes(workers, first=i == 0):
                 cut = mesh is not None and mesh["data"] != workers
                 first = i == 0 and not cut
                 for compress in ("none",) if alone else self.compressors or (COMPRESSORS if first else ("none",)):
@@ -92,12 +92,16 @@ class Space:
                                 "recompute": recompute,
                             }
 
-    def _meshes(self, workers: int, *, first: bool) -> list[Mesh | None]:
+    def _list_meshes(self, workers: int, *, first: bool) -> list[Mesh | None]:
         """List the meshes for ``workers``; None stands for pure data parallelism."""
         if self.meshes is None:
-            cuts = [(axis, n) for axis in ("tensor", "pipeline") for n in CUTS if workers % n == 0] if first else []
+            cuts = (
+                [(axis, n) for axis in ("tensor", "pipeline") for n in MODEL_AXIS_SIZES if workers % n == 0]
+                if first
+                else []
+            )
             return [None, *(Mesh([("data", workers // n), (axis, n)]) for axis, n in cuts)]
-        meshes = [_mesh(text) for text in self.meshes]
+        meshes = [_parse_mesh_option(text) for text in self.meshes]
         complete = [
             Mesh([("data", workers // mesh.size), *mesh.axes]) if "data" not in mesh else mesh
             for mesh in meshes
@@ -106,12 +110,12 @@ class Space:
         return [mesh for mesh in complete if mesh.size == workers]
 
 
-def check(**options: Any) -> dict[str, Any]:
-    """Validate the options that are not None and convert them for `Space`. Raise `InvalidPlan` listing all problems."""
+def parse_search_lists(**options: Any) -> dict[str, Any]:
+    """Validate the options that are not None and convert them for `SearchSpace`. Raise `InvalidPlan` listing all problems."""
     readers: dict[str, tuple[Callable[[Any], Any], str]] = {
-        "strategies": (strategy_from, "E.g. local(every=8)."),
-        "compressors": (compressor_from, "E.g. top_k."),
-        "meshes": (_mesh, "E.g. data, or tensor=2."),
+        "strategies": (parse_strategy, "E.g. local(every=8)."),
+        "compressors": (parse_compressor, "E.g. top_k."),
+        "meshes": (_parse_mesh_option, "E.g. data, or tensor=2."),
     }
     maxima = {"workers": limits.MAX_WORKERS, "threads": limits.MAX_THREADS, "micro_batches": limits.MAX_MICRO_BATCHES}
     problems: list[Problem] = []
@@ -124,27 +128,27 @@ def check(**options: Any) -> dict[str, Any]:
         values = list(itertools.islice(option, limits.MAX_PLANS + 1)) if is_list else [option]
         combinations *= max(len(values), 1)
         if combinations > limits.MAX_PLANS:
-            raise BadInput(_TOO_MANY)
+            raise BadInput(_TOO_MANY_PLANS)
         if not values:
             hint = f"Or leave {name} out for the default."
             problems.append(Problem(f"{name} is empty", "give at least one value.", hint))
         if name in readers:
-            values = [_as_text(value, *readers[name], problems) for value in values]
+            values = [_normalize_option(value, *readers[name], problems) for value in values]
         elif name == "recompute":
             values = list(map(bool, values))
         else:
             for value in dict.fromkeys(values):
-                if not is_whole(value, 1):
+                if not is_int_at_least(value, 1):
                     problems.append(Problem(f"{name}={value!r}", "it is a whole number from 1.", f"E.g. {name}=1,2."))
                 else:
-                    whole(name, value, at_most=maxima[name])
+                    check_integer(name, value, at_most=maxima[name])
         lists[name] = tuple(dict.fromkeys(values))
     if problems:
         raise InvalidPlan(problems)
     return lists
 
 
-def _mesh(text: Any) -> Mesh:
+def _parse_mesh_option(text: Any) -> Mesh:
     """Parse a mesh; workers not covered by its axes are replicas, and ``data`` alone means pure data parallelism."""
     if text == "data":
         return Mesh()
@@ -154,7 +158,7 @@ def _mesh(text: Any) -> Mesh:
         raise BadInput(f"mesh {text!r}: the form is axis=extent,axis=extent, e.g. tensor=2.") from None
 
 
-def _as_text(value: Any, read: Callable[[Any], Any], cure: str, problems: list[Problem]) -> str:
+def _normalize_option(value: Any, read: Callable[[Any], Any], cure: str, problems: list[Problem]) -> str:
     try:
         parsed = read(value)
     except BadInput as e:
@@ -165,18 +169,18 @@ def _as_text(value: Any, read: Callable[[Any], Any], cure: str, problems: list[P
     return str(parsed)
 
 
-def asked(
+def list_plans(
     lists: dict[str, Any], cluster: Cluster, *, here: bool, cores: int, most: int, base: Plan, limit: int
 ) -> list[Plan]:
     """List the plans of a search for this machine or for ``cluster``. Raise `BadInput` if there are none or over
     ``limit``.
 
-    By default there are as many workers as cores or devices (on `NODES` nodes if the cluster's size is unlimited), but
+    By default there are as many workers as cores or devices (on `DEFAULT_NODES` nodes if the cluster's size is unlimited), but
     at most ``most``, the samples of a batch.
     """
-    available = cores if here else cluster.devices or NODES * cluster.devices_per_node
+    available = cores if here else cluster.devices or DEFAULT_NODES * cluster.devices_per_node
     lists = {"workers": list_doublings(1, max(min(available, most), 1))} | lists
-    space = Space(**lists, cores=cores if here else None, base=base)
+    space = SearchSpace(**lists, cores=cores if here else None, base=base)
     plans = list(itertools.islice(space.plans(), min(limit, limits.MAX_PLANS) + 1))
     workers = ",".join(map(str, space.workers))
     if not plans:
@@ -187,7 +191,7 @@ def asked(
     if len(plans) > min(limit, limits.MAX_PLANS):
         count = sum(1 for _ in itertools.islice(space.plans(), limits.MAX_PLANS + 1))
         if count > limits.MAX_PLANS:
-            raise BadInput(_TOO_MANY)
+            raise BadInput(_TOO_MANY_PLANS)
         raise BadInput(
             f"this search has {count:,} plans for workers {workers}, and limit={limit}. Name fewer "
             f"workers, strategies, compressors or meshes, or raise the limit: limit={count} (--limit {count})."

@@ -16,23 +16,23 @@ from typing import Any
 
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan.engines import EAGER
-from manyhands.prediction.context import Given
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.search.ranking import Ranked
 from manyhands.simulation import simulator
-from manyhands.simulation.scaling.target import Target
-from manyhands.training.evaluation.best import OWN, figure_in
+from manyhands.simulation.scaling.target import MetricTarget
+from manyhands.training.evaluation.best import BUILTIN_METRICS, get_metric_value
 
 #: Each evaluation is this much further into the run than the one before, which bounds the error of the samples.
-GROWTH = 1.1
+EVALUATION_GROWTH = 1.1
 #: Training a sample takes about as long as evaluating so many. Evaluations take at most as long as the steps between.
 EVALUATED_PER_TRAINED = 3
 #: A task that names no length learns for up to this many epochs.
-MOST_EPOCHS = 100
+MAX_EPOCHS = 100
 
 Record = Mapping[str, Any]
 
 
-def parse(text: object) -> Target:
+def parse_target(text: object) -> MetricTarget:
     """Parse ``metric=value``. The caller, which knows the task's metrics, decides whether higher is better.
 
     >>> parse("Accuracy = 0.97")
@@ -48,17 +48,17 @@ def parse(text: object) -> Target:
     own = "test_" + name.lower().removeprefix("test_")
     if own == "test_accuracy" and not 0 < value <= 1:
         raise BadInput(f"target={text!r}: an accuracy is above 0 and at most 1, e.g. accuracy=0.97.")
-    return Target(own if own in OWN else name, value)
+    return MetricTarget(own if own in BUILTIN_METRICS else name, value)
 
 
-class _Over(ManyhandsError):
+class _StopSimulation(ManyhandsError):
     """Ends a simulation early."""
 
 
-class Curve:
+class LearningRun:
     """The evaluations of one simulated run, which ends at the target, after ``most_samples``, or at ``deadline``."""
 
-    def __init__(self, target: Target, deadline: float, most_samples: float = math.inf) -> None:
+    def __init__(self, target: MetricTarget, deadline: float, most_samples: float = math.inf) -> None:
         self.history: list[Record] = []
         self.out_of_time = False
         self._target = target
@@ -68,7 +68,7 @@ class Curve:
         self._last_due = 1
         self._fewest_steps = 1
 
-    def simulate(self, context: Given, entry: Ranked) -> float | None:
+    def simulate(self, context: PredictionContext, entry: Ranked) -> float | None:
         """Train the plan of ``entry`` in a simulation; return its samples to the target, or None. Raises as `simulate`
         does.
         """
@@ -76,14 +76,14 @@ class Curve:
         parts = entry.prediction.summary.step_parts_s
         task = dataclasses.replace(context.task, seconds=None, target_accuracy=None)
         if task.epochs is None and task.steps is None and task.schedule is None:
-            task = dataclasses.replace(task, epochs=MOST_EPOCHS)
+            task = dataclasses.replace(task, epochs=MAX_EPOCHS)
         if plan.device != "cpu":  # a simulation computes on the host
             plan = dataclasses.replace(plan, engine=EAGER)
         assert context.splits.test is not None
         self._fewest_steps = math.ceil(len(context.splits.test) / (EVALUATED_PER_TRAINED * task.batch_size))
-        options = simulator.Options(compute_s=parts.compute, update_s=parts.update, watcher=self)
-        with contextlib.suppress(_Over):
-            simulator.simulated(task, plan, context.cluster, options, context.model, context.splits)
+        options = simulator.SimulationOptions(compute_s=parts.compute, update_s=parts.update, watcher=self)
+        with contextlib.suppress(_StopSimulation):
+            simulator.run_simulation(task, plan, context.cluster, options, context.model, context.splits)
         return self.samples_to_target
 
     @property
@@ -95,9 +95,9 @@ class Curve:
         """Return whether to evaluate after ``step``; all workers get the same answer, whichever asks first."""
         if time.monotonic() > self._deadline:
             self.out_of_time = True
-            raise _Over
+            raise _StopSimulation
         while self._last_due < step:
-            self._last_due = max(self._last_due + self._fewest_steps, round(self._last_due * GROWTH))
+            self._last_due = max(self._last_due + self._fewest_steps, round(self._last_due * EVALUATION_GROWTH))
             self._due.add(self._last_due)
         return step in self._due
 
@@ -105,7 +105,7 @@ class Curve:
         """Record an evaluation, and stop the simulation at the target or at the sample limit."""
         self.history.append(record)
         if self._target.compute_gap(self._get_value(record)) <= 0 or record["samples"] > self._most_samples:
-            raise _Over
+            raise _StopSimulation
 
     @property
     def outcome(self) -> str:
@@ -115,5 +115,5 @@ class Curve:
 
     def _get_value(self, record: Record) -> float:
         """Return the target's metric in an evaluation; NaN if it is missing."""
-        value = figure_in(record, self._target.figure)
+        value = get_metric_value(record, self._target.figure)
         return math.nan if value is None else value

@@ -6,7 +6,22 @@ extrapolation   a prediction from short real runs, which needs no profile
 """
 
 from manyhands.prediction.profiles.profile import SOURCES, Source
-from manyhands.prediction.step_time.step import ERRORS, Prediction, memory_of, predicted, with_memory
-from manyhands.prediction.step_time.step_cost import requested_operations
+from manyhands.prediction.step_time.step import (
+    ERRORS_BY_SOURCE,
+    Prediction,
+    predict_plan_memory,
+    predict_step,
+    with_memory,
+)
+from manyhands.prediction.step_time.step_cost import list_requested_operations
 
-__all__ = ["ERRORS", "SOURCES", "Prediction", "Source", "memory_of", "predicted", "requested_operations", "with_memory"]
+__all__ = [
+    "ERRORS_BY_SOURCE",
+    "SOURCES",
+    "Prediction",
+    "Source",
+    "list_requested_operations",
+    "predict_plan_memory",
+    "predict_step",
+    "with_memory",
+]

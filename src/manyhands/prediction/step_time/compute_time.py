@@ -18,85 +18,87 @@ import torch
 from manyhands._internal import timing
 from manyhands.cluster import Cluster
 from manyhands.cluster.measured import OperatorTime
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.data import Dataset
 from manyhands.errors import BadInput
 from manyhands.models import losses
 from manyhands.operators.operator import Operator
 from manyhands.optim import optimizers
-from manyhands.plan import Decided
+from manyhands.plan import ResolvedPlan
 from manyhands.plan.engines import AUTO, EAGER
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan.partitioning import build_cut
 from manyhands.prediction import operator_tables
 from manyhands.prediction.analytic import data_sheet, operations
 from manyhands.prediction.auto.engine_choice import find_chain_gain
-from manyhands.prediction.context import Given
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.operator_tables import optimizer_step
 from manyhands.prediction.profiles.profile import Source, StepProfile
-from manyhands.prediction.profiles.step_profile import profile
+from manyhands.prediction.profiles.step_profile import measure_profile
 
 #: Seconds that fetching of samples is measured.
-FETCH_S = 0.02
+FETCH_MEASUREMENT_S = 0.02
 #: Torch's time for forward and backward over the recorded step's, and the relative error of that for one model.
 #: Nine families of models gain 1.2 to 4.3 on one x86-64 core with AVX-512.
 RECORDED_GAIN, GAIN_ERROR = 2.5, 0.5
 
 
-def computing(
-    context: Given,
-    plan: Decided,
+def get_step_profile(
+    context: PredictionContext,
+    plan: ResolvedPlan,
     *,
     compute: Source | None,
     fresh: bool,
-    asked: Callable[[], Sequence[Operation]] = tuple,
+    asked: Callable[[], Sequence[CommOperation]] = tuple,
 ) -> StepProfile:
     """Return the profile of a step of ``plan`` from the source ``compute``, or from the best one available.
 
-    ``asked`` returns what a strategy exchanges if it does not work in lockstep, see `profile`.
+    ``asked`` returns what a strategy exchanges if it does not work in lockstep, see `measure_profile`.
     """
     if compute is None:
-        compute = "measured" if context.on_cores else "roofline"
+        compute = "measured" if context.computes_on_cpu else "roofline"
     if compute == "measured":
-        measured = profile(context, plan, fresh=fresh, asked=asked)
+        measured = measure_profile(context, plan, fresh=fresh, asked=asked)
         notes = () if context.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
         return replace(measured, notes=notes)
-    if cut_of(plan).divides:
+    if build_cut(plan).is_partitioned:
         raise BadInput(
             f"compute={compute} with {plan.mesh}, shard={plan.shard}: parts of a model can only be measured, on a "
             "machine that can run them. Predict whole replicas (mesh=data=…), or leave compute out."
         )
-    calculated = _calculate(context, plan, compute)
+    calculated = _calculate_profile(context, plan, compute)
     if compute != "operators" or not context.here:
         return calculated
-    slower = operator_tables.slower(*_nearest_rows(context.cluster, plan))
+    slower = operator_tables.measure_slowdown(*_find_nearest_rows(context.cluster, plan))
     samples = int(calculated.samples)
-    return correct_for_now(calculated, slower, fetch_s(context.splits.train, samples, threads=plan.threads))
+    return correct_for_host_speed(
+        calculated, slower, measure_fetch_s(context.splits.train, samples, threads=plan.threads)
+    )
 
 
-def correct_for_now(calculated: StepProfile, slower: float, rest_s: float) -> StepProfile:
+def correct_for_host_speed(calculated: StepProfile, slower: float, rest_s: float) -> StepProfile:
     """Correct a profile from tables for a machine that is ``slower`` times as slow now, and set its ``rest_s``."""
-    cost = calculated.cost.times(slower)
+    cost = calculated.cost.scale_by(slower)
     return replace(calculated, compute_s=cost.compute_s, update_s=cost.update_s, points=cost.points, rest_s=rest_s)
 
 
-def fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH_S) -> float:
+def measure_fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH_MEASUREMENT_S) -> float:
     """Median seconds to fetch ``samples`` random samples of ``data``, in a process with ``threads`` threads.
 
     It can be measured even where the model is not run; it is 10 to 25 % of a small model's step.
     """
     generator = torch.Generator().manual_seed(0)
     draw = functools.partial(torch.randint, len(data), (samples,), generator=generator)
-    with timing.threads(threads):
-        return statistics.median(timing.repeated(data.rows, seconds, prepare=draw))
+    with timing.use_torch_threads(threads):
+        return statistics.median(timing.time_repeatedly(data.rows, seconds, prepare=draw))
 
 
-def _calculate(context: Given, plan: Decided, compute: Source) -> StepProfile:
+def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: Source) -> StepProfile:
     """Calculate the profile of a traced step, at the largest share of a batch and at half of it."""
     task = context.task
     cluster = context.cluster
     model = context.model
     splits = context.splits
-    share = math.ceil(context.share(plan))
+    share = math.ceil(context.samples_per_worker(plan))
     loss = losses.build(task.loss)
     notes = list[str]()
     points = []
@@ -104,21 +106,23 @@ def _calculate(context: Given, plan: Decided, compute: Source) -> StepProfile:
     optimizer = optimizers.build(task.optimizer, model)
     update_s = 0.0
     for samples in sorted({max(share // 2, 1), share}):
-        step = operations.count(model, *splits.train.rows(torch.arange(samples)), loss)
+        step = operations.trace_step(model, *splits.train.rows(torch.arange(samples)), loss)
         if step.untraced:
             notes = [step.untraced]
         if compute == "operators":
-            table, threads, co_runners = _nearest_rows(cluster, plan)
-            estimate = operator_tables.price(
+            table, threads, co_runners = _find_nearest_rows(cluster, plan)
+            estimate = operator_tables.estimate_step(
                 step, table, threads=threads, co_runners=co_runners, device=cluster.device, optimizer=optimizer
             )
             points.append((float(samples), estimate.compute_s))
             update_s = estimate.seconds["update"]
             spread = estimate.error_s / estimate.total_s
         else:
-            points.append((float(samples), data_sheet.step_s(step, cluster.device)))
-            update = operations.update(step.parameter_B, state=optimizer_step.states(optimizer))
-            update_s = data_sheet.operator_s(update, cluster.device)
+            points.append((float(samples), data_sheet.estimate_step_s(step, cluster.device)))
+            update = operations.make_update_operator(
+                step.parameter_B, state=optimizer_step.count_state_tensors(optimizer)
+            )
+            update_s = data_sheet.estimate_operator_s(update, cluster.device)
     if plan.engine == "native" and compute == "operators":
         gain = RECORDED_GAIN * find_chain_gain(task, plan, model, splits)
         points = [(samples, seconds / gain) for samples, seconds in points]
@@ -145,7 +149,7 @@ def _calculate(context: Given, plan: Decided, compute: Source) -> StepProfile:
     )
 
 
-def _nearest_rows(cluster: Cluster, plan: Decided) -> tuple[Sequence[OperatorTime], int, int]:
+def _find_nearest_rows(cluster: Cluster, plan: ResolvedPlan) -> tuple[Sequence[OperatorTime], int, int]:
     """Return the operator table, and the measured threads and co-runners that are nearest to those of ``plan``."""
     table = () if cluster.measured is None else cluster.measured.operators
     if not table:

@@ -15,19 +15,19 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from manyhands._internal.statistics import student_t
+from manyhands._internal.statistics import compute_t_quantile
 from manyhands.interfaces import Measurement
-from manyhands.plan import Decided
-from manyhands.prediction.context import Given
+from manyhands.plan import ResolvedPlan
+from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.step_time.step import Prediction
 
 #: Student's t is taken for 95 % on both sides, with at most this many degrees of freedom. The bar is to cover 90 %,
 #: but runs that follow each other are more similar than a later one.
 MAX_DEGREES_OF_FREEDOM = 9
 #: The error that remains if all runs agree: a machine's speed drifts, and a long run is warmer than a short one.
-FLOOR = 0.05
+MIN_ERROR = 0.05
 #: Beyond this error a single value would mislead, so the answer is a range.
-BUSY = 0.25
+BUSY_ERROR = 0.25
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,22 +38,24 @@ class ShortRun:
     mean_s: float
 
 
-def error_of(times_s: Sequence[float]) -> float:
-    """Estimate how far, relatively, another run may be from the median of ``times_s``; `BUSY` for a single run."""
+def estimate_error(times_s: Sequence[float]) -> float:
+    """Estimate how far, relatively, another run may be from the median of ``times_s``; `BUSY_ERROR` for a single run."""
     runs = len(times_s)
     if runs == 1:
-        return BUSY
+        return BUSY_ERROR
     spread = statistics.stdev(map(math.log, times_s)) * math.sqrt(1 + 1 / runs)
-    return math.expm1(math.hypot(student_t(min(runs - 1, MAX_DEGREES_OF_FREEDOM)) * spread, FLOOR))
+    return math.expm1(math.hypot(compute_t_quantile(min(runs - 1, MAX_DEGREES_OF_FREEDOM)) * spread, MIN_ERROR))
 
 
-def extrapolated(context: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:
+def extrapolate_runs(
+    context: PredictionContext, plan: ResolvedPlan, runs: Sequence[ShortRun], mean_s: float = 0.0
+) -> Prediction:
     """Extrapolate short ``runs`` to the task's whole run; a nonzero ``mean_s`` overrides their mean step time."""
     ordered = sorted((run.summary for run in runs), key=lambda summary: summary.step_s.median)
     middle = ordered[len(runs) // 2]
     times_s = [summary.step_s.median for summary in ordered]
     mean_s = mean_s or statistics.median(run.mean_s for run in runs)
-    error = error_of(times_s)
+    error = estimate_error(times_s)
     steps = context.steps
     step_samples = context.epoch_samples / context.steps_per_epoch
     summary = dataclasses.replace(
@@ -69,7 +71,7 @@ def extrapolated(context: Given, plan: Decided, runs: Sequence[ShortRun], mean_s
         peak_memory_B=0,
     )
     notes = []
-    if error > BUSY:
+    if error > BUSY_ERROR:
         notes.append(
             f"this machine is too busy or unsteady for one estimate: the slowest of {len(runs)} short runs took "
             f"{times_s[-1] / times_s[0]:.2f} times as long as the fastest, so go by the range"
@@ -89,5 +91,5 @@ def extrapolated(context: Given, plan: Decided, runs: Sequence[ShortRun], mean_s
         link_B,
         tuple(notes),
         runs=len(runs),
-        busy=error > BUSY,
+        busy=error > BUSY_ERROR,
     )

@@ -25,27 +25,27 @@ from typing import Any
 
 from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, StepParts
-from manyhands.plan import Decided
-from manyhands.prediction.context import Given
-from manyhands.prediction.memory.capacity import fits, would_fit
-from manyhands.prediction.memory.footprint import footprint
-from manyhands.prediction.memory.gpu import gpu_notes, gpu_peak_B
-from manyhands.prediction.memory.parts import Memory
+from manyhands.plan import ResolvedPlan
+from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.memory.capacity import diagnose_memory, find_memory_problem
+from manyhands.prediction.memory.footprint import predict_memory
+from manyhands.prediction.memory.gpu import list_gpu_memory_notes, predict_gpu_peak_B
+from manyhands.prediction.memory.parts import PlanMemory
 from manyhands.prediction.profiles.profile import Source, StepProfile
-from manyhands.prediction.step_time.compute_time import computing
-from manyhands.prediction.step_time.step_cost import CostEstimate, compute_step_cost, requested_operations
-from manyhands.simulation.spans import Spans
+from manyhands.prediction.step_time.compute_time import get_step_profile
+from manyhands.prediction.step_time.step_cost import CostEstimate, compute_step_cost, list_requested_operations
+from manyhands.simulation.spans import VirtualTrace
 
 #: Relative errors by the source of an estimate, from validation (docs/results.md). ``formula``: how far α-β formulas
 #: were from measured curves. ``roofline``: the error on published tables, without a fitted constant.
-ERRORS = {
+ERRORS_BY_SOURCE = {
     **{"measured": 0.03, "grid": 0.05, "operators": 0.08, "roofline": 0.6},
     **{"curve": 0.10, "extrapolated": 0.2, "formula": 0.35},
 }
 #: Steps that are simulated for a median; the whole run is extrapolated from them.
-STEPS = 200
+MAX_SIMULATED_STEPS = 200
 #: Maximum number of processes started for a prediction.
-SIDE_BY_SIDE = 8
+MAX_PROFILED_WORKERS = 8
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Prediction:
     ``error`` is the relative error of the step; ``sources`` gives the share of the step that each source contributes.
     """
 
-    plan: Decided
+    plan: ResolvedPlan
     cluster: str
     summary: Measurement
     error: float
@@ -65,7 +65,7 @@ class Prediction:
     notes: tuple[str, ...] = ()
     took_s: float = 0.0
     #: Memory by worker, in parts; None if it was not requested.
-    memory: Memory | None = None
+    memory: PlanMemory | None = None
     #: How many short real runs it is extrapolated from; 0 if it is modelled.
     runs: int = 0
     #: Those runs differed too much for a single estimate: use `range_s`.
@@ -98,15 +98,15 @@ class Prediction:
         }
 
 
-def predicted(
-    context: Given,
-    plan: Decided,
+def predict_step(
+    context: PredictionContext,
+    plan: ResolvedPlan,
     *,
     compute: Source | None = None,
     fresh: bool = False,
     profile: StepProfile | None = None,
-    steps: int = STEPS,
-    spans: Spans | None = None,
+    steps: int = MAX_SIMULATED_STEPS,
+    spans: VirtualTrace | None = None,
 ) -> Prediction:
     """Predict the cost of a step of ``plan``, which must be decided.
 
@@ -116,17 +116,17 @@ def predicted(
     start = time.perf_counter()
     _check_predictable(plan)
     if profile is None:
-        profile = computing(
-            context, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(context, plan)
+        profile = get_step_profile(
+            context, plan, compute=compute, fresh=fresh, asked=lambda: list_requested_operations(context, plan)
         )
     estimate = compute_step_cost(context, plan, profile, steps=steps, spans=spans)
     sources = _split_by_source(profile, estimate)
     error = math.sqrt(
-        sum((fraction * ERRORS[name]) ** 2 for name, fraction in sources.items())
+        sum((fraction * ERRORS_BY_SOURCE[name]) ** 2 for name, fraction in sources.items())
         + profile.spread**2
         + _compute_exchange_spread(estimate, sources) ** 2
     )
-    level = None if plan.workers == 1 else "within" if context.here else context.cluster.level(plan.workers)
+    level = None if plan.workers == 1 else "within" if context.here else context.cluster.get_link_level(plan.workers)
     return Prediction(
         plan=plan,
         cluster=context.cluster.name,
@@ -139,12 +139,12 @@ def predicted(
     )
 
 
-def memory_of(context: Given, plan: Decided) -> Memory:
+def predict_plan_memory(context: PredictionContext, plan: ResolvedPlan) -> PlanMemory:
     """Predict the memory that each worker of ``plan`` needs."""
-    return footprint(context.task, plan, model=context.model, splits=context.splits, data_dir=context.data_dir)
+    return predict_memory(context.task, plan, model=context.model, splits=context.splits, data_dir=context.data_dir)
 
 
-def with_memory(context: Given, prediction: Prediction, memory: Memory | None = None) -> Prediction:
+def with_memory(context: PredictionContext, prediction: Prediction, memory: PlanMemory | None = None) -> Prediction:
     """Return ``prediction`` with each worker's memory, and with a note if it does not fit.
 
     ``peak_memory_B`` is the largest resident set of a worker, or on a device with its own memory what is stored there.
@@ -153,28 +153,30 @@ def with_memory(context: Given, prediction: Prediction, memory: Memory | None = 
     plan = prediction.plan
     task = context.task
     cluster = context.cluster
-    memory = memory or memory_of(context, plan)
+    memory = memory or predict_plan_memory(context, plan)
     peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
-    notes = prediction.notes + gpu_notes(context, plan, memory)
-    if fits(memory, cluster, plan.workers) is not None:
-        problem = would_fit(task, plan, context.model, context.splits, cluster, data_dir=context.data_dir)
+    notes = prediction.notes + list_gpu_memory_notes(context, plan, memory)
+    if find_memory_problem(memory, cluster, plan.workers) is not None:
+        problem = diagnose_memory(task, plan, context.model, context.splits, cluster, data_dir=context.data_dir)
         notes += () if problem is None else (f"out of memory: {problem}",)
     took_s = prediction.took_s + time.perf_counter() - start
-    summary = replace(prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=gpu_peak_B(context, plan, memory))
+    summary = replace(
+        prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=predict_gpu_peak_B(context, plan, memory)
+    )
     return replace(prediction, memory=memory, summary=summary, notes=notes, took_s=took_s)
 
 
-def _check_predictable(plan: Decided) -> None:
-    if not plan.strategy.scheduled:
+def _check_predictable(plan: ResolvedPlan) -> None:
+    if not plan.strategy.follows_schedule:
         raise BadInput(
             f"predict with {plan.strategy} on {plan.mesh}: the order of its messages is known only when they "
             "arrive, so their time cannot be predicted. Predict pipedream or synchronous on this mesh. `manyhands "
             "plan` shows what each worker holds."
         )
-    if plan.mesh["pipeline"] > 1 and plan.workers > SIDE_BY_SIDE:
+    if plan.mesh["pipeline"] > 1 and plan.workers > MAX_PROFILED_WORKERS:
         raise BadInput(
             f"predict with {plan.mesh}: the stages of a pipeline are measured at the same time, each in a process on "
-            f"this machine, and {plan.workers} workers are more than {SIDE_BY_SIDE}. Predict at most {SIDE_BY_SIDE}."
+            f"this machine, and {plan.workers} workers are more than {MAX_PROFILED_WORKERS}. Predict at most {MAX_PROFILED_WORKERS}."
         )
 
 

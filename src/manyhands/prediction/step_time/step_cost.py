@@ -14,26 +14,26 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from manyhands.communication import transport_named
-from manyhands.communication.counting import ASIDE, reference_B
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication import get_transport
+from manyhands.communication.counting import UNMEASURED_PURPOSES, compute_reference_bytes
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, Spread
 from manyhands.optim import optimizers
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, makespan
-from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
-from manyhands.prediction.context import Given
-from manyhands.prediction.profiles.pipeline_stage import END
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, compute_makespan
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
+from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.profiles.pipeline_stage import END_ACTION
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.faults.stragglers import Delays, Recorded
-from manyhands.simulation.replica import sizes_of
-from manyhands.simulation.result import Outcome
-from manyhands.simulation.simulator import summed_up
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.faults.stragglers import Delays, RecordedDelays
+from manyhands.simulation.replica import describe_flat_buffers
+from manyhands.simulation.result import SimulationOutcome
+from manyhands.simulation.simulator import summarize_outcome
 from manyhands.simulation.sized import lockstep
 from manyhands.simulation.sized import run as sized_run
-from manyhands.simulation.spans import Spans
+from manyhands.simulation.spans import VirtualTrace
 
 #: Maximum ranks × steps to simulate for strategies whose ranks run one by one.
 MAX_RANK_STEPS = 40_000
@@ -53,22 +53,27 @@ class CostEstimate:
 
 
 def compute_step_cost(
-    context: Given, plan: Decided, profile: StepProfile, *, steps: int, spans: Spans | None = None
+    context: PredictionContext,
+    plan: ResolvedPlan,
+    profile: StepProfile,
+    *,
+    steps: int,
+    spans: VirtualTrace | None = None,
 ) -> CostEstimate:
     """Compute what steps with ``profile`` cost on the cluster of ``context``, by simulating at most ``steps`` of them.
 
     ``spans`` records who did what when, unless the steps are replayed in lockstep.
     """
     if context.here:
-        prices = Prices(context.cluster, plan.workers, plan.transport, profile.curves)
+        prices = ExchangeCosts(context.cluster, plan.workers, plan.transport, profile.curves)
     else:
-        prices = Prices(context.cluster, plan.workers)
-    if profile.plain and plan.strategy.servers_update:  # otherwise the cost of a push includes it
+        prices = ExchangeCosts(context.cluster, plan.workers)
+    if profile.plain and plan.strategy.servers_apply_optimizer:  # otherwise the cost of a push includes it
         itemsize = next((p.element_size() for p in context.model.parameters() if p.requires_grad), 4)
         prices.serving_s_per_B = profile.cost.update(1) / itemsize
 
     bubble = None
-    if cut_of(plan).divides:
+    if build_cut(plan).is_partitioned:
         in_model_s = prices.sum_s(profile.cut_exchanges)
         if plan.mesh["pipeline"] > 1:
             profile, bubble = _find_critical_path(plan, profile, prices, in_model_s=in_model_s)
@@ -88,11 +93,11 @@ def compute_step_cost(
     return CostEstimate(summary, prices.sources, prices.spread_s)
 
 
-def requested_operations(context: Given, plan: Decided) -> list[Operation]:
+def list_requested_operations(context: PredictionContext, plan: ResolvedPlan) -> list[CommOperation]:
     """List the operations that a plan's strategy requests in a few steps; none if they depend on values."""
     numel = sum(p.numel() for p in context.model.parameters() if p.requires_grad)
     profile = StepProfile(compute_s=1e-3, update_s=1e-4, rest_s=0.0, samples=1.0, elements=numel, plain=True)
-    prices = _RecordingPrices(plan.workers)
+    prices = _ExchangeRecorder(plan.workers)
     try:
         _simulate_strategy(replace(context, here=True), plan, profile, prices=prices, steps=PROBE_STEPS)
     except BadInput:
@@ -100,39 +105,45 @@ def requested_operations(context: Given, plan: Decided) -> list[Operation]:
     return list(prices.operations)
 
 
-class _RecordingPrices(Prices):
+class _ExchangeRecorder(ExchangeCosts):
     """Records the operations that it is asked for. All are free, as a profile has no cluster."""
 
     def __init__(self, workers: int) -> None:
         super().__init__(None, workers)
-        self.operations: dict[Operation, None] = {}
+        self.operations: dict[CommOperation, None] = {}
 
-    def __call__(self, operation: Operation) -> float:
+    def __call__(self, operation: CommOperation) -> float:
         self.operations[operation] = None
         return super().__call__(operation)
 
 
 def _simulate_strategy(
-    context: Given, plan: Decided, profile: StepProfile, *, prices: Prices, steps: int, spans: Spans | None = None
-) -> Outcome:
+    context: PredictionContext,
+    plan: ResolvedPlan,
+    profile: StepProfile,
+    *,
+    prices: ExchangeCosts,
+    steps: int,
+    spans: VirtualTrace | None = None,
+) -> SimulationOutcome:
     """Run the strategy on replicas that have sizes but no values. Raise `BadInput` if it reads values."""
     task = context.task
     workers = plan.workers
     optimizer = optimizers.build(task.optimizer, context.model)
     if context.here:
-        shares_memory = transport_named(plan.transport).shares_memory
+        shares_memory = get_transport(plan.transport).shares_memory
     else:
-        shares_memory = context.cluster.nodes_for(workers) == 1
-    run = sized_run.Sized(
+        shares_memory = context.cluster.count_nodes(workers) == 1
+    run = sized_run.SizedRun(
         strategy=plan.strategy,
         workers=workers,
-        pieces=sizes_of(context.model, optimizer),
+        pieces=describe_flat_buffers(context.model, optimizer),
         optimizer=optimizer,
         samples=max(len(context.splits.train), task.batch_size),
         batch_size=task.batch_size,
         length={"epochs": None, "steps": min(context.steps, steps, max(MAX_RANK_STEPS // workers, 20))},
         cost=profile.cost,
-        delays=Recorded(profile.factors, workers) if profile.factors.size else Delays((), workers, task.seed),
+        delays=RecordedDelays(profile.factors, workers) if profile.factors.size else Delays((), workers, task.seed),
         shares_memory=shares_memory,
         clip=task.clip,
     )
@@ -140,14 +151,16 @@ def _simulate_strategy(
 
 
 def _replay_in_lockstep(
-    context: Given, plan: Decided, profile: StepProfile, *, prices: Prices, in_model_s: float
-) -> Outcome:
+    context: PredictionContext, plan: ResolvedPlan, profile: StepProfile, *, prices: ExchangeCosts, in_model_s: float
+) -> SimulationOutcome:
     """Replay the measured steps on all workers, which wait for the slowest and then exchange.
 
     ``in_model_s``: the cost of a step's exchanges inside a partitioned model.
     """
     workers = plan.workers
-    exchanges = [(op, times) for op, times in profile.exchanges if op.purpose != "cut" and op.purpose not in ASIDE]
+    exchanges = [
+        (op, times) for op, times in profile.exchanges if op.purpose != "cut" and op.purpose not in UNMEASURED_PURPOSES
+    ]
     exchange_s = prices.sum_s(exchanges)
     exchanges_per_step = min(max((times for _, times in exchanges), default=0.0), 1.0)
     period = round(1 / exchanges_per_step) if exchanges_per_step else 0
@@ -157,7 +170,7 @@ def _replay_in_lockstep(
     steps_s = measured_s[:, np.arange(workers) % measured_ranks]
 
     counted = [(op, times) for op, times in profile.exchanges if op.purpose in ("step", "cut")]
-    sent_B = sum(reference_B(op.name, op.payload_B, op.size) * times for op, times in counted)
+    sent_B = sum(compute_reference_bytes(op.name, op.payload_B, op.size) * times for op, times in counted)
     sent_B += plan.micro_batches * profile.sent_here_B
     clocks = replace(
         lockstep.replay(steps_s, workers, period=period, exchange_s=exchange_s * period),
@@ -166,14 +179,14 @@ def _replay_in_lockstep(
         update_s=profile.update_s * steps,
         sent_B=round(sent_B * steps),
     )
-    return Outcome(clocks, steps=steps, samples=steps * context.task.batch_size, epochs=0.0, how="mirrored")
+    return SimulationOutcome(clocks, steps=steps, samples=steps * context.task.batch_size, epochs=0.0, how="mirrored")
 
 
 def _find_critical_path(
-    plan: Decided, profile: StepProfile, prices: Prices, *, in_model_s: float
+    plan: ResolvedPlan, profile: StepProfile, prices: ExchangeCosts, *, in_model_s: float
 ) -> tuple[StepProfile, list[float]]:
     """Return a profile that computes as long as the pipeline's longest path, and each rank's idle fraction of that."""
-    schedule = cut_of(plan).schedule
+    schedule = build_cut(plan).schedule
     assert schedule is not None
     seconds = {(kind, stage): action_s for kind, stage, action_s in profile.actions}
     sizes_B = dict(profile.hops)
@@ -181,27 +194,27 @@ def _find_critical_path(
     # A stage may itself be partitioned and exchange in its actions. That time is spread in proportion to computing.
     stretch = 1 + in_model_s / profile.compute_s
 
-    def compute_action_s(action: Action) -> float:
+    def compute_action_s(action: PipelineAction) -> float:
         own_s = stretch * seconds[action.kind, action.stage]
-        return own_s + seconds.get((END, action.stage), 0.0) if action in last_actions else own_s
+        return own_s + seconds.get((END_ACTION, action.stage), 0.0) if action in last_actions else own_s
 
-    def compute_hop_s(before: Action, after: Action) -> float:
+    def compute_hop_s(before: PipelineAction, after: PipelineAction) -> float:
         sender, receiver = schedule.stage_rank(before.stage), schedule.stage_rank(after.stage)
         size_B = sizes_B.get(min(before.stage, after.stage), 0)
-        send = Operation("send", size_B, 2, (sender, receiver), source=sender, destination=receiver, purpose="cut")
+        send = CommOperation("send", size_B, 2, (sender, receiver), source=sender, destination=receiver, purpose="cut")
         return prices.sum_s([(send, 1)])
 
-    path_s = makespan(schedule, compute_action_s, compute_hop_s)
+    path_s = compute_makespan(schedule, compute_action_s, compute_hop_s)
     bubble = [1 - sum(map(compute_action_s, actions)) / path_s for actions in schedule.rows]
     # Differences between stages are already in the path, so each rank varies about its own median.
     factors = profile.factors / np.median(profile.factors, axis=0)
     return replace(profile, compute_s=path_s, factors=factors), bubble
 
 
-def _extend_to_whole_run(context: Given, plan: Decided, outcome: Outcome) -> Measurement:
+def _extend_to_whole_run(context: PredictionContext, plan: ResolvedPlan, outcome: SimulationOutcome) -> Measurement:
     """Return the record of the task's whole run, at the mean time of the simulated steps."""
     parameters = sum(p.numel() for p in context.model.parameters())
-    simulated = summed_up(context.task, plan, context.splits, outcome, parameters, None)
+    simulated = summarize_outcome(context.task, plan, context.splits, outcome, parameters, None)
     mean_s = max(outcome.clocks.last) / max(outcome.steps, 1)
     return replace(
         simulated,

@@ -13,17 +13,24 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import set_lbfgs_parameters
 from manyhands.interfaces import Piece, StateSlice
-from manyhands.replica.updates.slice_update import SliceUpdate, Span, in_memory_order, shaped
+from manyhands.replica.updates.slice_update import (
+    ParameterSpan,
+    SliceOptimizer,
+    flatten_in_memory_order,
+    view_as_parameter,
+)
 from manyhands.replica.updates.state_packing import pack
 
 #: Prefix of the keys of state that the optimizer keeps for a whole group; it is saved with each parameter.
-GROUP = "group."
+GROUP_KEY_PREFIX = "group."
 
 
-class ClonedUpdate(SliceUpdate):
+class ClonedUpdate(SliceOptimizer):
     """An update by any optimizer, with one tensor per parameter."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[Span], lo: int, hi: int) -> None:
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[ParameterSpan], lo: int, hi: int
+    ) -> None:
         super().__init__(optimizer, piece, spans, lo, hi)
         self._parts: list[torch.nn.Parameter] = []
         # copy.copy loses what Optimizer.__getstate__ leaves out: LBFGS's _params and a subclass's own attributes.
@@ -32,11 +39,11 @@ class ClonedUpdate(SliceUpdate):
         clone.__dict__.pop("step", None)  # a schedule has wrapped the step of the user's own optimizer
         clone.state = defaultdict(dict)
         for s in self._spans:
-            start, stop = s.within(lo, hi)
+            start, stop = s.intersect(lo, hi)
             whole = (start, stop) == (s.start, s.stop)
             view = piece.flat[start:stop]
             # A whole parameter keeps its shape, because optimizers that are not element by element depend on it.
-            self._parts.append(torch.nn.Parameter(shaped(view, s.parameter) if whole else view))
+            self._parts.append(torch.nn.Parameter(view_as_parameter(view, s.parameter) if whole else view))
         options = {key: value for key, value in optimizer.param_groups[piece.group].items() if key != "params"}
         self._known_options = copy.deepcopy(options)
         clone.param_groups = [{**copy.deepcopy(options), "params": self._parts}]
@@ -55,19 +62,19 @@ class ClonedUpdate(SliceUpdate):
             elif gradients is not None:
                 part.grad = gradients[i]
             elif part.grad is None:
-                start, stop = s.within(self.lo, self.hi)
+                start, stop = s.intersect(self.lo, self.hi)
                 grad = self.piece.grad[start:stop]
-                part.grad = shaped(grad, s.parameter) if part.shape == s.parameter.shape else grad
+                part.grad = view_as_parameter(grad, s.parameter) if part.shape == s.parameter.shape else grad
         # Optimizers like LBFGS need a closure; it computes nothing, as this step's gradient is there already.
         self._clone.step(_no_closure)
 
-    def rest(self) -> bool:
+    def use_eval_weights(self) -> bool:
         """Call ``eval()`` on an optimizer that has modes, as schedule-free ones do; return whether it has."""
         if self._has_modes:
             self._clone.eval()  # type: ignore[attr-defined]
         return self._has_modes
 
-    def wake(self) -> None:
+    def use_train_weights(self) -> None:
         if self._has_modes:
             self._clone.train()  # type: ignore[attr-defined]
 
@@ -83,18 +90,20 @@ class ClonedUpdate(SliceUpdate):
     def _changed_options(self, group: dict[str, Any]) -> dict[str, Any]:
         """Return the options of ``group`` that differ from those last copied to the clone."""
         known = self._known_options
-        return {k: v for k, v in group.items() if k != "params" and (k not in known or not _same(v, known[k]))}
+        return {k: v for k, v in group.items() if k != "params" and (k not in known or not _is_equal(v, known[k]))}
 
     def state(self) -> list[StateSlice]:
         result: list[StateSlice] = []
         own_options = self._changed_options(self._clone.param_groups[0])  # the clone has put them there
         for s, part in zip(self._spans, self._parts, strict=True):
-            start, stop = s.within(self.lo, self.hi)
+            start, stop = s.intersect(self.lo, self.hi)
             for key, value in own_options.items():
-                result.extend(StateSlice(s.name, k, -1, -1, x) for k, x in pack(f"{GROUP}{key}", value).items())
+                result.extend(
+                    StateSlice(s.name, k, -1, -1, x) for k, x in pack(f"{GROUP_KEY_PREFIX}{key}", value).items()
+                )
             for key, value in self._clone.state.get(part, {}).items():
                 if isinstance(value, Tensor) and value.shape == part.shape and value.dim() > 0:
-                    values = in_memory_order(value, part)
+                    values = flatten_in_memory_order(value, part)
                     result.append(StateSlice(s.name, key, start - s.start, stop - s.start, values))
                 elif isinstance(value, Tensor) and value.dim() == 0:
                     result.append(StateSlice(s.name, key, -1, -1, value))
@@ -103,8 +112,8 @@ class ClonedUpdate(SliceUpdate):
         return result
 
     def _load_whole(self, i: int, key: str, value: Any) -> None:
-        if key.startswith(GROUP):
-            self._clone.param_groups[0][key.removeprefix(GROUP)] = value
+        if key.startswith(GROUP_KEY_PREFIX):
+            self._clone.param_groups[0][key.removeprefix(GROUP_KEY_PREFIX)] = value
             return
         part, group = self._parts[i], self._clone.param_groups[0]
         # As in torch's `load_state_dict`: only a step count stays on the host, unless kernels read it.
@@ -117,14 +126,14 @@ class ClonedUpdate(SliceUpdate):
         state = self._clone.state[part]
         if key not in state:
             state[key] = torch.zeros_like(part, dtype=values.dtype, memory_format=torch.preserve_format)
-        in_memory_order(state[key], part)[lo:hi] = values
+        flatten_in_memory_order(state[key], part)[lo:hi] = values
 
 
 class OptimizerState(ClonedUpdate):
     """The state that the user's optimizer itself holds for a flat buffer, in the same form; it is not for updating."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[Span]) -> None:
-        SliceUpdate.__init__(self, optimizer, piece, spans, 0, piece.flat.numel())
+    def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[ParameterSpan]) -> None:
+        SliceOptimizer.__init__(self, optimizer, piece, spans, 0, piece.flat.numel())
         self._clone, self._parts = optimizer, [s.parameter for s in self._spans]
         self._known_options = optimizer.param_groups[0]
 
@@ -148,7 +157,7 @@ def has_modes(optimizer: torch.optim.Optimizer) -> bool:
     return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 
-def _same(a: Any, b: Any) -> bool:
+def _is_equal(a: Any, b: Any) -> bool:
     if a is b:
         return True
     if isinstance(a, Tensor) or isinstance(b, Tensor):

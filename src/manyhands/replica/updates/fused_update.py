@@ -13,16 +13,16 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import fused_adam_, fused_adamw_, fused_sgd_
 from manyhands.interfaces import Piece, StateSlice
-from manyhands.optim.update_rules import VectorRule, adam_, sgd_, vector_rule_of
-from manyhands.replica.updates.slice_update import Span
-from manyhands.replica.updates.vector_update import Run, VectorUpdate
+from manyhands.optim.update_rules import UpdateRule, adam_, find_local_rule, sgd_
+from manyhands.replica.updates.slice_update import ParameterSpan
+from manyhands.replica.updates.vector_update import ParameterRun, VectorUpdate
 
 
-def fused_rule_for(optimizer: torch.optim.Optimizer, piece: Piece) -> VectorRule | None:
+def find_fused_rule(optimizer: torch.optim.Optimizer, piece: Piece) -> UpdateRule | None:
     """Return the rule of ``piece``, if it has a fused kernel and the user has not said ``fused=False``."""
     if optimizer.param_groups[piece.group].get("fused") is False:
         return None
-    rule = vector_rule_of(optimizer, piece.group, fused=True)
+    rule = find_local_rule(optimizer, piece.group, fused=True)
     return rule if rule is not None and rule.apply in (sgd_, adam_) else None
 
 
@@ -32,24 +32,24 @@ class FusedUpdate(VectorUpdate):
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
-        rule: VectorRule,
+        rule: UpdateRule,
         piece: Piece,
-        spans: Sequence[Span],
+        spans: Sequence[ParameterSpan],
         lo: int,
         hi: int,
         found_inf: Tensor,
     ) -> None:
         super().__init__(optimizer, rule, piece, spans, lo, hi)
         self._found_inf = found_inf
-        self._steps: dict[Run, Tensor] = {}
+        self._steps: dict[ParameterRun, Tensor] = {}
 
     def _is_plain(self, group: dict[str, Any]) -> bool:
         return False  # an addition cannot be stopped
 
-    def _divide(self, run: Run) -> None:
+    def _split_into_chunks(self, run: ParameterRun) -> None:
         run.parts = [self._part(run, run.start, run.stop)]
 
-    def _update(self, run: Run, group: dict[str, Any]) -> None:
+    def _update(self, run: ParameterRun, group: dict[str, Any]) -> None:
         ((flat, grad, state),) = run.parts
         options = {name: group[name] for name in ("lr", "weight_decay", "maximize")} | {"found_inf": self._found_inf}
         if self._is_sgd:
@@ -72,9 +72,9 @@ class FusedUpdate(VectorUpdate):
             run.past.steps = int(steps)
         self._steps.clear()
 
-    def _lay_out(self) -> list[Run]:
+    def _build_runs(self) -> list[ParameterRun]:
         self._read_steps()
-        return super()._lay_out()
+        return super()._build_runs()
 
     def state(self) -> list[StateSlice]:
         self._read_steps()

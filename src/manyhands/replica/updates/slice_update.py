@@ -26,11 +26,11 @@ import torch
 from torch import Tensor
 
 from manyhands.interfaces import Piece, StateSlice
-from manyhands.replica.updates.state_packing import PACKED, whole_values
+from manyhands.replica.updates.state_packing import PACKED_SUFFIX, unpack_parameter_state
 
 
 @dataclass(eq=False)
-class Span:
+class ParameterSpan:
     """Where a model parameter lies in its flat buffer: elements ``[start, stop)`` of ``flat``, in memory order."""
 
     name: str
@@ -39,18 +39,20 @@ class Span:
     stop: int
     unused: bool = False  # no worker has had a gradient for it yet
 
-    def within(self, lo: int, hi: int) -> tuple[int, int]:
+    def intersect(self, lo: int, hi: int) -> tuple[int, int]:
         """Return the bounds of this parameter's overlap with ``[lo, hi)``; empty if start ≥ stop."""
         return max(lo, self.start), min(hi, self.stop)
 
 
-class SliceUpdate(ABC):
+class SliceOptimizer(ABC):
     """Updates elements ``[lo, hi)`` of one flat buffer with the optimizer of one parameter group."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[Span], lo: int, hi: int) -> None:
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[ParameterSpan], lo: int, hi: int
+    ) -> None:
         self.piece, self.lo, self.hi = piece, lo, hi
         self._master = optimizer
-        self._spans = [s for s in spans if s.within(lo, hi)[0] < s.within(lo, hi)[1]]
+        self._spans = [s for s in spans if s.intersect(lo, hi)[0] < s.intersect(lo, hi)[1]]
 
     @abstractmethod
     def __call__(self, gradients: Sequence[Tensor] | None = None) -> None:
@@ -60,14 +62,14 @@ class SliceUpdate(ABC):
     def state(self) -> list[StateSlice]:
         """Return the optimizer state of this slice, per parameter and under torch's names."""
 
-    def rest(self) -> bool:
+    def use_eval_weights(self) -> bool:
         """Switch to the weights for evaluation; return whether they differ from the trained ones."""
         return False
 
-    def wake(self) -> None:  # noqa: B027 - most have nothing to do
+    def use_train_weights(self) -> None:  # noqa: B027 - most have nothing to do
         """Switch back to the weights that are trained."""
 
-    def look_again(self) -> None:  # noqa: B027
+    def refresh_unused(self) -> None:  # noqa: B027
         """Handle a change in the set of parameters that are in use."""
 
     def load(self, state: Sequence[StateSlice]) -> None:
@@ -79,11 +81,11 @@ class SliceUpdate(ABC):
             saved = by_name[s.name]
             if not saved:
                 continue
-            start, stop = s.within(self.lo, self.hi)
-            whole = {part.key: part.values for part in saved if part.lo == -1 or PACKED in part.key}
+            start, stop = s.intersect(self.lo, self.hi)
+            whole = {part.key: part.values for part in saved if part.lo == -1 or PACKED_SUFFIX in part.key}
             if "step" not in whole or whole["step"] > 0:  # Adagrad has state before its first step
                 s.unused = False
-            for key, value in whole_values(s.name, whole, self.piece.flat.device).items():
+            for key, value in unpack_parameter_state(s.name, whole, self.piece.flat.device).items():
                 self._load_whole(i, key, value)
             for part in saved:
                 lo, hi = max(start, s.start + part.lo), min(stop, s.start + part.hi)
@@ -94,10 +96,10 @@ class SliceUpdate(ABC):
     def _load_initial_state(self) -> None:
         """Copy this slice's part of the state that the optimizer has before its first step (Adagrad does)."""
         for i, s in enumerate(self._spans):
-            start, stop = s.within(self.lo, self.hi)
+            start, stop = s.intersect(self.lo, self.hi)
             for key, value in self._master.state.get(s.parameter, {}).items():
                 if isinstance(value, Tensor) and value.shape == s.parameter.shape and value.dim() > 0:
-                    flat = in_memory_order(value, s.parameter)
+                    flat = flatten_in_memory_order(value, s.parameter)
                     self._load_values(i, key, 0, stop - start, flat[start - s.start : stop - s.start])
                 else:
                     self._load_whole(i, key, value.clone() if isinstance(value, Tensor) else copy.copy(value))
@@ -111,7 +113,7 @@ class SliceUpdate(ABC):
         """Load state of elements ``[lo, hi)`` of this slice's part of the ``i``-th parameter."""
 
 
-def strides_of(parameter: Tensor) -> tuple[int, ...]:
+def get_dense_strides(parameter: Tensor) -> tuple[int, ...]:
     """Return the strides of a parameter's view into a flat vector: its own if they fill memory densely, else
     contiguous.
     """
@@ -124,15 +126,15 @@ def strides_of(parameter: Tensor) -> tuple[int, ...]:
     return parameter.stride()
 
 
-def shaped(flat: Tensor, parameter: Tensor) -> Tensor:
+def view_as_parameter(flat: Tensor, parameter: Tensor) -> Tensor:
     """Return a view of ``flat``, which is as long as the parameter, in the parameter's shape."""
-    return flat.as_strided(parameter.shape, strides_of(parameter), flat.storage_offset())
+    return flat.as_strided(parameter.shape, get_dense_strides(parameter), flat.storage_offset())
 
 
-def in_memory_order(value: Tensor, like: Tensor) -> Tensor:
+def flatten_in_memory_order(value: Tensor, like: Tensor) -> Tensor:
     """Flatten ``value`` in the memory order of ``like``; the result is a view if their strides are equal."""
     if value.stride() == like.stride():
         return value.as_strided((value.numel(),), (1,), value.storage_offset())
     flat = torch.empty(value.numel(), dtype=value.dtype, device=value.device)
-    flat.as_strided(like.shape, strides_of(like)).copy_(value)
+    flat.as_strided(like.shape, get_dense_strides(like)).copy_(value)
     return flat

@@ -13,7 +13,7 @@ from manyhands.errors import BadInput
 
 #: Suffixes of keys: a value as JSON (its tensors follow, numbered); a value that cannot be stored; a number in older
 #: files.
-PACKED, LOST, _NUMBER = ":packed", ":lost", ":number"
+PACKED_SUFFIX, UNSTORABLE_SUFFIX, _NUMBER_SUFFIX = ":packed", ":lost", ":number"
 
 
 def pack(key: str, value: Any) -> dict[str, Tensor]:
@@ -22,10 +22,10 @@ def pack(key: str, value: Any) -> dict[str, Tensor]:
     try:
         text = json.dumps(_jsonable(value, tensors)).encode()
     except (TypeError, RecursionError):
-        return {f"{key}{LOST}": torch.ones(())}
+        return {f"{key}{UNSTORABLE_SUFFIX}": torch.ones(())}
     return {
-        f"{key}{PACKED}": torch.frombuffer(bytearray(text), dtype=torch.uint8),
-        **{f"{key}{PACKED}.{n}": x for n, x in enumerate(tensors)},
+        f"{key}{PACKED_SUFFIX}": torch.frombuffer(bytearray(text), dtype=torch.uint8),
+        **{f"{key}{PACKED_SUFFIX}.{n}": x for n, x in enumerate(tensors)},
     }
 
 
@@ -60,19 +60,19 @@ def _unpack(key: str, values: Mapping[str, Tensor], device: torch.device) -> Any
     return unpack(json.loads(bytes(values[key].tolist())))
 
 
-def whole_values(parameter: str, saved: Mapping[str, Tensor], device: torch.device) -> dict[str, Any]:
+def unpack_parameter_state(parameter: str, saved: Mapping[str, Tensor], device: torch.device) -> dict[str, Any]:
     """Return the saved state that belongs to a parameter as a whole, by key, in the optimizer's own form."""
     values: dict[str, Any] = {}
     for key, tensor in saved.items():
-        if key.endswith(LOST):
+        if key.endswith(UNSTORABLE_SUFFIX):
             raise BadInput(
-                f"The optimizer's {key.removesuffix(LOST)} of parameter {parameter} could not be stored, so an exact "
+                f"The optimizer's {key.removesuffix(UNSTORABLE_SUFFIX)} of parameter {parameter} could not be stored, so an exact "
                 "resume is not possible. Only tensors, numbers, text, lists, tuples and dicts can be stored."
             )
-        if key.endswith(PACKED):
-            values[key.removesuffix(PACKED)] = _unpack(key, saved, device)
-        elif key.endswith(_NUMBER):
-            values[key.removesuffix(_NUMBER)] = tensor.item()
-        elif PACKED not in key:
+        if key.endswith(PACKED_SUFFIX):
+            values[key.removesuffix(PACKED_SUFFIX)] = _unpack(key, saved, device)
+        elif key.endswith(_NUMBER_SUFFIX):
+            values[key.removesuffix(_NUMBER_SUFFIX)] = tensor.item()
+        elif PACKED_SUFFIX not in key:
             values[key] = tensor.clone()
     return values

@@ -1,9 +1,9 @@
 """Measure in this process how long payloads take to encode and to decode.
 
-- `measured`: seconds per value to encode and to decode, once for each compressor. This is a table for simulations,
+- `measure_codec_cost`: seconds per value to encode and to decode, once for each compressor. This is a table for simulations,
   which have too many ranks to run their exchanges, and also send payloads in other ways than by a mean. It is measured
-  on one thread, with a normally distributed vector of 512 × 512 values (`sample`), unless given (`Coding`).
-- `exchange_s`: one exchange of all ranks, on tensors of a model's own shapes. It includes the fixed cost of each call,
+  on one thread, with a normally distributed vector of 512 × 512 values (`draw_sample`), unless given (`CodecCost`).
+- `measure_exchange_s`: one exchange of all ranks, on tensors of a model's own shapes. It includes the fixed cost of each call,
   which is most of the time for a small model; so ``compress=auto`` uses it.
 
 Some schemes are measured differently for the table. If workers create a payload together (PowerSGD, random-k), it is an
@@ -27,21 +27,21 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from manyhands._internal.timing import repeated, threads
-from manyhands.communication.compression.common.layout import Layout, Shape
-from manyhands.communication.compression.common.meter import FIRST
+from manyhands._internal.timing import time_repeatedly, use_torch_threads
+from manyhands.communication.compression.common.layout import Shape, VectorLayout
+from manyhands.communication.compression.common.meter import FIRST_MEASURED
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.size_only import sample, takes_sums
+from manyhands.communication.compression.common.size_only import draw_sample, uses_all_reduce_only
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.simulation.sized.folded import FoldedCommunicator
 
-SIDE = 512
+SAMPLE_SIDE = 512
 #: The maximum length of the measured vector, and the time budget of one measurement.
-SAMPLE, BUDGET_S = SIDE * SIDE, 0.02
+MAX_SAMPLE_NUMEL, BUDGET_S = SAMPLE_SIDE * SAMPLE_SIDE, 0.02
 
 
 @dataclass(frozen=True)
-class Coding:
+class CodecCost:
     """Seconds per value to encode it into a payload and to decode it; None: measured in this process."""
 
     encode_s: float | None = None
@@ -53,63 +53,65 @@ class Coding:
             return 0.0
         encode_s, decode_s = self.encode_s, self.decode_s
         if encode_s is None or decode_s is None:
-            measured_s = measured(compressor)
+            measured_s = measure_codec_cost(compressor)
             encode_s, decode_s = (measured_s[i] if s is None else s for i, s in enumerate((encode_s, decode_s)))
         return numel * (encoded * encode_s + decoded * decode_s)
 
 
 @functools.lru_cache(maxsize=64)
-def measured(compressor: Compressor) -> tuple[float, float]:
+def measure_codec_cost(compressor: Compressor) -> tuple[float, float]:
     """Measure the seconds per value to encode and to decode."""
-    layout = Layout(((SIDE, SIDE),))
-    with threads(1):
+    layout = VectorLayout(((SAMPLE_SIDE, SAMPLE_SIDE),))
+    with use_torch_threads(1):
         if not isinstance(compressor, OneShot):
-            half_s = exchange_s(compressor, layout, 2) / layout.numel / 2
+            half_s = measure_exchange_s(compressor, layout, 2) / layout.numel / 2
             return half_s, half_s
-        x = sample(compressor, layout.numel)
+        x = draw_sample(compressor, layout.numel)
         state = Compressor.start(compressor, layout, 0, 2)
         payload = compressor.encode(x.clone(), state)
-        if takes_sums(compressor, layout):  # the transport adds up payloads; encoding includes taking over the sum
+        if uses_all_reduce_only(
+            compressor, layout
+        ):  # the transport adds up payloads; encoding includes taking over the sum
             comm = FoldedCommunicator(2, lambda _: 0.0, alike=True)
-            encode_s = _median_s(lambda x: compressor.exchange(x, x, comm, state), x)
-            decode_s = _median_s(lambda _: compressor.decode(payload, state), x)
+            encode_s = _measure_median_s(lambda x: compressor.exchange(x, x, comm, state), x)
+            decode_s = _measure_median_s(lambda _: compressor.decode(payload, state), x)
         else:
             out = torch.zeros(layout.numel)
-            encode_s = _median_s(lambda x: compressor.encode(x, state), x)
-            decode_s = _median_s(lambda _: compressor.add_(out, payload, state), x)
+            encode_s = _measure_median_s(lambda x: compressor.encode(x, state), x)
+            decode_s = _measure_median_s(lambda _: compressor.add_(out, payload, state), x)
     return encode_s / layout.numel, decode_s / layout.numel
 
 
-def exchange_s(compressor: Compressor, layout: Layout, size: int, budget_s: float = BUDGET_S) -> float:
+def measure_exchange_s(compressor: Compressor, layout: VectorLayout, size: int, budget_s: float = BUDGET_S) -> float:
     """Measure the CPU seconds that one of ``size`` ranks spends on an exchange, without communication.
 
     The exchange runs on a communicator that moves nothing, so the fixed costs of tensors and slices are included.
-    Layouts with more than `SAMPLE` values are measured in part and scaled up.
+    Layouts with more than `MAX_SAMPLE_NUMEL` values are measured in part and scaled up.
     """
-    part = part_of(layout)
+    part = sample_layout(layout)
     comm = FoldedCommunicator(size, lambda _: 0.0, alike=True)
     state = compressor.start(part, 0, size)
-    state.exchanges = FIRST + 1  # so that none of these is measured for the error
+    state.exchanges = FIRST_MEASURED + 1  # so that none of these is measured for the error
     gradient = 1e-3 * torch.randn(part.numel, generator=torch.Generator().manual_seed(0), dtype=part.dtype)
-    sampled_s = _median_s(lambda x: compressor.aggregate(x, comm, state), gradient, budget_s)
+    sampled_s = _measure_median_s(lambda x: compressor.aggregate(x, comm, state), gradient, budget_s)
     return sampled_s * layout.numel / max(part.numel, 1)
 
 
-def payload_s(compressor: Compressor, layout: Layout, budget_s: float = BUDGET_S) -> tuple[float, float]:
+def measure_payload_s(compressor: Compressor, layout: VectorLayout, budget_s: float = BUDGET_S) -> tuple[float, float]:
     """Measure the seconds per value to encode and to decode, for schemes whose payloads are independent."""
     assert isinstance(compressor, OneShot)
-    part = part_of(layout)
+    part = sample_layout(layout)
     state = Compressor.start(compressor, part, 0, 2)
-    x = sample(compressor, part.numel)
+    x = draw_sample(compressor, part.numel)
     payload = compressor.encode(x.clone(), state)
-    encode_s = _median_s(lambda x: compressor.encode(x, state), x, budget_s / 2)
-    decode_s = _median_s(lambda _: compressor.decode(payload, state), x, budget_s / 2)
+    encode_s = _measure_median_s(lambda x: compressor.encode(x, state), x, budget_s / 2)
+    decode_s = _measure_median_s(lambda _: compressor.decode(payload, state), x, budget_s / 2)
     return encode_s / max(part.numel, 1), decode_s / max(part.numel, 1)
 
 
-def part_of(layout: Layout) -> Layout:
-    """Select the largest tensors of ``layout``, up to `SAMPLE` values in total; drop rows of a larger tensor."""
-    shapes, remaining = list[Shape](), SAMPLE
+def sample_layout(layout: VectorLayout) -> VectorLayout:
+    """Select the largest tensors of ``layout``, up to `MAX_SAMPLE_NUMEL` values in total; drop rows of a larger tensor."""
+    shapes, remaining = list[Shape](), MAX_SAMPLE_NUMEL
     for shape in sorted(layout.shapes, key=math.prod, reverse=True):
         numel = math.prod(shape)
         row = numel // shape[0] if shape and numel else 1
@@ -119,11 +121,13 @@ def part_of(layout: Layout) -> Layout:
         if 0 < math.prod(shape) <= remaining:
             shapes.append(shape)
             remaining -= math.prod(shape)
-    return Layout(shapes, layout.dtype)
+    return VectorLayout(shapes, layout.dtype)
 
 
-def _median_s(work: Callable[[Tensor], object], values: Tensor, budget_s: float = BUDGET_S) -> float:
+def _measure_median_s(work: Callable[[Tensor], object], values: Tensor, budget_s: float = BUDGET_S) -> float:
     """Measure the median CPU seconds of ``work`` on a copy of ``values``."""
     x = values.clone()
-    times = repeated(work, budget_s, prepare=lambda: x.copy_(values), min_runs=2, max_runs=49, clock=time.thread_time)
+    times = time_repeatedly(
+        work, budget_s, prepare=lambda: x.copy_(values), min_runs=2, max_runs=49, clock=time.thread_time
+    )
     return statistics.median(times)

@@ -18,18 +18,20 @@ from typing import Any
 
 import numpy as np
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.interfaces import Batch
 from manyhands.replica.data_replica import DataReplica
-from manyhands.simulation.costs.compression import Coding
+from manyhands.simulation.costs.compression import CodecCost
 
 #: The duration of a measurement, and the warm-up steps before it.
 MEASURE_S = 0.25
-WARM_UP = 5
+WARMUP_STEPS = 5
 
 
+@keep_old_names(times="scale_by")
 @dataclass(frozen=True)
-class StepCost:
+class ComputeCost:
     """The cost of a step.
 
     ``compute_s`` is for ``samples`` samples, ``update_s`` for ``elements`` parameters, ``rest_s`` for each step.
@@ -42,10 +44,10 @@ class StepCost:
     elements: int
     rest_s: float = 0.0
     points: tuple[tuple[float, float], ...] = ()
-    coding: Coding = field(default_factory=Coding)
+    coding: CodecCost = field(default_factory=CodecCost)
 
     @classmethod
-    def from_points(cls, compute_s: Mapping[int, float]) -> StepCost:
+    def from_points(cls, compute_s: Mapping[int, float]) -> ComputeCost:
         """Build the cost of a step that only computes, from its seconds by the number of samples."""
         points = tuple(sorted(compute_s.items()))
         samples, seconds = points[-1]
@@ -61,7 +63,7 @@ class StepCost:
         """Return the seconds of the optimizer step for this number of parameters."""
         return self.update_s * elements / self.elements
 
-    def times(self, factor: float) -> StepCost:
+    def scale_by(self, factor: float) -> ComputeCost:
         """Return the cost on a machine that takes ``factor`` times as long."""
         points = tuple((samples, factor * seconds) for samples, seconds in self.points)
         seconds = {name: factor * getattr(self, name) for name in ("compute_s", "update_s", "rest_s")}
@@ -69,13 +71,13 @@ class StepCost:
 
 
 @dataclass(frozen=True)
-class Pace:
+class ComputeClock:
     """Advances a virtual clock by the cost of work; each method returns the seconds of that work.
 
     It stands for one worker, whose ``factors`` are numbers, or for all at once, whose factors are vectors.
     """
 
-    cost: StepCost
+    cost: ComputeCost
     factors: Iterator[Any]
     elapse: Callable[[Any, str], None]  # of a simulated communicator
 
@@ -109,13 +111,13 @@ def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
     return interpolated if np.ndim(samples) else float(interpolated)
 
 
-def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
+def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> ComputeCost:
     """Measure real steps on one worker's shares, with changing weights: medians over `MEASURE_S` after a warm-up."""
     compute: list[float] = []
     update: list[float] = []
     step, deadline = 0, float("inf")
     count = next(batches).count
-    while step <= WARM_UP or time.perf_counter() < deadline:
+    while step <= WARMUP_STEPS or time.perf_counter() < deadline:
         batch = next(batches)
         start = time.perf_counter()
         replica.gradients(batch)
@@ -125,7 +127,7 @@ def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
         updated = time.perf_counter()
         if step == 0 and replica.watching:
             replica.settle(replica.reached())
-        if step == WARM_UP:
+        if step == WARMUP_STEPS:
             deadline = updated + MEASURE_S
             compute.clear()
             update.clear()
@@ -133,4 +135,4 @@ def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
         update.append(updated - computed)
         step += 1
     elements = sum(buffer.flat.numel() for buffer in replica.pieces)
-    return StepCost(float(np.median(compute)), float(np.median(update)), count, elements)
+    return ComputeCost(float(np.median(compute)), float(np.median(update)), count, elements)

@@ -37,24 +37,24 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.cluster import Cluster, Link
-from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN, Curve
-from manyhands.communication.counting import LOOKING
-from manyhands.communication.transports.common.events import Operation
+from manyhands.cluster.measured import COMMON_GATHER, REREAD, WAKE_UP, OperationCurve
+from manyhands.communication.counting import OFF_STEP_PURPOSES
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.simulation.costs.measured_exchange import (
     CURVE,
     EXTRAPOLATED,
     FORMULA,
-    UNKNOWN,
-    Curves,
-    Priced,
-    curves_of,
+    FORMULA_SPREAD,
+    ExchangeEstimate,
+    TransportCurves,
+    get_transport_curves,
 )
 
 #: Operations between a worker and a server's memory.
-SERVED = ("pull", "push")
+SERVER_OPERATIONS = ("pull", "push")
 
 
-class Prices:
+class ExchangeCosts:
     """The seconds that operations take; before `begin` everything is free, so that setting up takes no time.
 
     ``transport``: use its measured curves, if the cluster has some; None: those of shared memory. A measured machine
@@ -67,7 +67,7 @@ class Prices:
         cluster: Cluster | None,
         workers: int,
         transport: str | None = None,
-        here: Sequence[Curve] = (),
+        here: Sequence[OperationCurve] = (),
         *,
         crossing: int = 1,
     ) -> None:
@@ -79,7 +79,7 @@ class Prices:
         self.per_site = workers
         self._gamma = 0.0
         self._links: dict[str, Link] = {}
-        self._curves: Curves | None = None
+        self._curves: TransportCurves | None = None
         #: Seconds estimated so far, by the source of the estimate.
         self.sources = {CURVE: 0.0, EXTRAPOLATED: 0.0, FORMULA: 0.0}
         #: The total error of those seconds, assuming that all errors have the same sign.
@@ -90,36 +90,36 @@ class Prices:
         self.woken_s = 0.0
         if cluster is not None and workers > 1:
             newer = {(curve.operation, curve.ranks) for curve in here}
-            older = curves_of(cluster.measured, transport)
+            older = get_transport_curves(cluster.measured, transport)
             measured = [*here, *(curve for curve in older if (curve.operation, curve.ranks) not in newer)]
             if measured:
-                self._curves = Curves(measured, workers, self._per_node, self._form)
+                self._curves = TransportCurves(measured, workers, self._per_node, self._compute_single_node_s)
                 self._per_node = max(self._per_node, workers)
-                woken = self._curves.price(WOKEN, 0, 2)
+                woken = self._curves.estimate(WAKE_UP, 0, 2)
                 self.woken_s = 0.0 if woken is None else woken.seconds
-            levels = ["between"] if not measured and cluster.nodes_for(workers) > 1 else []
+            levels = ["between"] if not measured and cluster.count_nodes(workers) > 1 else []
             levels += ["within"] if min(workers, self._per_node) > 1 else []
-            if not measured and cluster.sites_for(workers) > 1:
+            if not measured and cluster.count_sites(workers) > 1:
                 self.per_site = cluster.devices_per_site or workers
                 levels.append("sites")
-            self._links = {level: cluster.link(level) for level in levels}
+            self._links = {level: cluster.get_link(level) for level in levels}
             memory, efficiency = cluster.device.memory_bandwidth.si, cluster.device.memory_efficiency
             self._gamma = 3 / (memory * (1.0 if efficiency is None else efficiency.si))  # two numbers read, one written
-        self._collective = functools.lru_cache(maxsize=256)(self._price)
-        self._message = functools.cache(self._price_message)
+        self._collective = functools.lru_cache(maxsize=256)(self._estimate_collective)
+        self._message = functools.cache(self._estimate_message)
         self._to_servers = "between" if "between" in self._links else "within"
 
     def begin(self) -> None:
         """Start charging time for operations."""
         self._begun = True
 
-    def __call__(self, operation: Operation) -> float:
+    def __call__(self, operation: CommOperation) -> float:
         """Return the seconds of ``operation``, counted from the arrival of the last rank."""
-        if not self._links or not self._begun or operation.purpose in LOOKING:
+        if not self._links or not self._begun or operation.purpose in OFF_STEP_PURPOSES:
             return 0.0
-        if "sites" in self._links and (sharing := self._sharing(operation)):
-            estimate = _by_formula(float(self._across_s(operation.payload_B, sharing)))
-        elif operation.name in SERVED:
+        if "sites" in self._links and (sharing := self._count_link_sharers(operation)):
+            estimate = _make_formula_estimate(float(self._compute_cross_site_s(operation.payload_B, sharing)))
+        elif operation.name in SERVER_OPERATIONS:
             estimate = self._message(operation.name, operation.payload_B, self._to_servers)
         elif operation.name == "send":
             a, b = operation.ranks
@@ -134,18 +134,18 @@ class Prices:
         self.spread_s += spread_s
         return seconds
 
-    def sum_s(self, exchanges: Iterable[tuple[Operation, float]]) -> float:
+    def sum_s(self, exchanges: Iterable[tuple[CommOperation, float]]) -> float:
         """Add up the seconds of operations, each given with how often it occurs. Implies `begin`."""
         self.begin()
         return sum(self(operation) * times for operation, times in exchanges)
 
     def all_reduce_s(self, payload_B: int) -> float:
         """Return the seconds of an all-reduce between all workers. Implies `begin`."""
-        return self.sum_s([(Operation("all_reduce", payload_B, self._workers, tuple(range(self._workers))), 1)])
+        return self.sum_s([(CommOperation("all_reduce", payload_B, self._workers, tuple(range(self._workers))), 1)])
 
-    def queue(self, operation: Operation) -> Hashable | None:
+    def queue(self, operation: CommOperation) -> Hashable | None:
         """Return the resource that the operation occupies: the server's port, or None."""
-        return operation.destination if operation.name in SERVED else None
+        return operation.destination if operation.name in SERVER_OPERATIONS else None
 
     def sends_s(self, size_B: int, sources: NDArray[np.int64], destinations: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return the seconds of each of many sends."""
@@ -156,65 +156,71 @@ class Prices:
                 seconds[chosen] = self._message("send", size_B, level).seconds
         if "sites" in self._links:
             far = sources // self.per_site != destinations // self.per_site
-            seconds[far] = self._across_s(size_B, self._distance(sources[far], destinations[far]))
+            seconds[far] = self._compute_cross_site_s(size_B, self._distance(sources[far], destinations[far]))
         return seconds
 
-    def _sharing(self, operation: Operation) -> int:
+    def _count_link_sharers(self, operation: CommOperation) -> int:
         """Count the messages that share the link between sites, this one included; 0 if it does not use that link."""
         a, b = operation.source, operation.destination
         if a is None or b is None or a // self.per_site == b // self.per_site:
             return 0
-        return self._crossing if operation.name in SERVED else int(self._distance(a, b))
+        return self._crossing if operation.name in SERVER_OPERATIONS else int(self._distance(a, b))
 
     def _distance(self, a: Any, b: Any) -> Any:
         return np.minimum((a - b) % self._workers, (b - a) % self._workers)
 
-    def _across_s(self, size_B: int, sharing: Any) -> Any:
+    def _compute_cross_site_s(self, size_B: int, sharing: Any) -> Any:
         """Compute the seconds of a message between sites; it is never faster than the node's own port."""
         link, max_sharing = self._links["sites"], min(self.per_site, self._workers - self.per_site)
         share_Bps = link.bandwidth_Bps() / np.minimum(sharing, max_sharing)
         return link.latency.si + size_B / np.minimum(share_Bps, self._links["between"].bandwidth_Bps())
 
-    def _price_message(self, name: str, size_B: int, level: str) -> Priced:
-        estimate = None if self._curves is None else self._curves.price(name, size_B, 2)
-        return estimate or _by_formula(self._links[level].seconds(size_B))
+    def _estimate_message(self, name: str, size_B: int, level: str) -> ExchangeEstimate:
+        estimate = None if self._curves is None else self._curves.estimate(name, size_B, 2)
+        return estimate or _make_formula_estimate(self._links[level].transfer_time_s(size_B))
 
-    def _price(self, operation: Operation) -> Priced:
+    def _estimate_collective(self, operation: CommOperation) -> ExchangeEstimate:
         estimate = None
         if self._curves is not None:
-            estimate = self._curves.price(operation.name, operation.payload_B, operation.size, common=operation.common)
-        return estimate or _by_formula(self._by_closed_form(operation))
+            estimate = self._curves.estimate(
+                operation.name, operation.payload_B, operation.size, common=operation.common
+            )
+        return estimate or _make_formula_estimate(self._compute_closed_form_s(operation))
 
-    def _form(self, name: str, n: float, ranks: int) -> float:
-        """Evaluate the formula for a single node, which `Curves` needs."""
+    def _compute_single_node_s(self, name: str, n: float, ranks: int) -> float:
+        """Evaluate the formula for a single node, which `TransportCurves` needs."""
         link = self._links["within"]
         if name == REREAD:
             return (ranks - 1) / ranks * n / link.bandwidth_Bps()
-        if name in (*SERVED, "send"):
-            return link.seconds(n)
-        return _flat("barrier" if name == COMMON_GATHER else name, n, ranks, link, 1, self._gamma)
+        if name in (*SERVER_OPERATIONS, "send"):
+            return link.transfer_time_s(n)
+        return _compute_single_level_s("barrier" if name == COMMON_GATHER else name, n, ranks, link, 1, self._gamma)
 
-    def _by_closed_form(self, operation: Operation) -> float:
+    def _compute_closed_form_s(self, operation: CommOperation) -> float:
         if "sites" not in self._links:
-            return self._in_a_site(operation)
+            return self._compute_within_site_s(operation)
         sites: dict[int, list[int]] = {}
         for rank in operation.ranks:
             sites.setdefault(rank // self.per_site, []).append(rank)
         if len(sites) == 1:
-            return self._in_a_site(operation)
+            return self._compute_within_site_s(operation)
         fullest = max(sites.values(), key=len)
         inner = operation._replace(size=len(fullest), ranks=tuple(fullest), common=False)
         name, link = operation.name, self._links["sites"]
         parts = ("reduce_scatter", "all_gather") if name == "all_reduce" else (name,)
-        inner_s = sum(self._in_a_site(inner._replace(name=part)) for part in parts) if inner.size > 1 else 0.0
+        inner_s = (
+            sum(self._compute_within_site_s(inner._replace(name=part)) for part in parts) if inner.size > 1 else 0.0
+        )
         n = operation.payload_B * (inner.size if name == "all_to_all" else 1)
         # Where a site has few nodes, their ports may be slower than its link.
         smallest_site = min(map(len, sites.values()))
         ports_Bps = smallest_site * self._links["between"].bandwidth_Bps(min(smallest_site, self._per_node))
         slower = max(1.0, link.bandwidth_Bps() / ports_Bps)
-        return inner_s + _flat(name, n * slower, len(sites), link, 1, self._gamma / inner.size / slower)
+        return inner_s + _compute_single_level_s(
+            name, n * slower, len(sites), link, 1, self._gamma / inner.size / slower
+        )
 
-    def _in_a_site(self, operation: Operation) -> float:
+    def _compute_within_site_s(self, operation: CommOperation) -> float:
         name, n, gamma = operation.name, operation.payload_B, self._gamma
         nodes = {rank // self._per_node for rank in operation.ranks}
         p, m = operation.size, len(nodes)
@@ -222,22 +228,26 @@ class Prices:
         if m == 1 and operation.common and name == "all_gather":
             name = "barrier"
         if m == 1 or d == 1:
-            return _flat(name, n, p, self._links["between" if m > 1 else "within"], 1, gamma)
+            return _compute_single_level_s(name, n, p, self._links["between" if m > 1 else "within"], 1, gamma)
         within, between = self._links["within"], self._links["between"]
         if name == "all_to_all":
-            return _flat(name, n, p, between, d, gamma)
+            return _compute_single_level_s(name, n, p, between, d, gamma)
         if name == "all_reduce":
-            within_s = _flat("reduce_scatter", n, d, within, 1, gamma) + _flat("all_gather", n, d, within, 1, gamma)
-            return within_s + _flat(name, n / d, m, between, d, gamma)
+            within_s = _compute_single_level_s("reduce_scatter", n, d, within, 1, gamma) + _compute_single_level_s(
+                "all_gather", n, d, within, 1, gamma
+            )
+            return within_s + _compute_single_level_s(name, n / d, m, between, d, gamma)
         part = n / d if name in ("reduce_scatter", "all_gather") else n
-        return _flat(name, n, d, within, 1, gamma) + _flat(name, part, m, between, d if part < n else 1, gamma)
+        return _compute_single_level_s(name, n, d, within, 1, gamma) + _compute_single_level_s(
+            name, part, m, between, d if part < n else 1, gamma
+        )
 
 
-def _by_formula(seconds: float) -> Priced:
-    return Priced(seconds, UNKNOWN * seconds, FORMULA)
+def _make_formula_estimate(seconds: float) -> ExchangeEstimate:
+    return ExchangeEstimate(seconds, FORMULA_SPREAD * seconds, FORMULA)
 
 
-def _flat(name: str, n: float, p: int, link: Link, users: int, gamma: float) -> float:
+def _compute_single_level_s(name: str, n: float, p: int, link: Link, users: int, gamma: float) -> float:
     """Evaluate the formula for one level of links; ``users`` devices of a node send at the same time."""
     alpha, beta = link.latency.si, 1 / link.bandwidth_Bps(users)
     rounds, fraction = math.ceil(math.log2(p)) if p > 1 else 0, (p - 1) / p

@@ -15,25 +15,25 @@ import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN, Curve, Measured
+from manyhands.cluster.measured import COMMON_GATHER, REREAD, WAKE_UP, Measurements, OperationCurve
 from manyhands.communication.transports.shared import Shared
 
 #: The sources of an estimate.
 CURVE, EXTRAPOLATED, FORMULA = "curve", "extrapolated", "formula"
 #: Relative spread of estimates that are not from a curve with exactly this number of ranks: the error of predictors
 #: outside of the data they were fitted to (Calculon 11 to 20 %).
-UNSURE = 0.2
+EXTRAPOLATED_SPREAD = 0.2
 #: Relative spread of estimates without a curve. Even on curves that it was fitted to, α + βn is off by up to 21 %.
-UNKNOWN = 0.35
+FORMULA_SPREAD = 0.35
 #: A curve is trusted up to this multiple of its last size.
-BEYOND = 2.0
+MAX_SIZE_RATIO = 2.0
 #: Collectives that only synchronize if the tensor is one shared copy.
 _BARRIERS = {"all_gather": COMMON_GATHER, "broadcast": "barrier"}
 #: Operations of one or two ranks. Here the number of ranks says how busy the machine is, and no formula depends on it.
-_TWO_RANKS = ("send", "pull", "push", WOKEN)
+_TWO_RANKS = ("send", "pull", "push", WAKE_UP)
 
 
-class Priced(NamedTuple):
+class ExchangeEstimate(NamedTuple):
     """An estimated time in seconds, its spread, and its source."""
 
     seconds: float
@@ -41,18 +41,18 @@ class Priced(NamedTuple):
     source: str
 
 
-class Curves:
+class TransportCurves:
     """The curves of one transport, for a run of ``workers``; ``form(name, bytes, ranks)`` is the closed form."""
 
     def __init__(
-        self, curves: Sequence[Curve], workers: int, cores: int, form: Callable[[str, float, int], float]
+        self, curves: Sequence[OperationCurve], workers: int, cores: int, form: Callable[[str, float, int], float]
     ) -> None:
         self._workers, self._oversubscribed, self._form = workers, workers > cores, form
-        self._by_ranks: dict[str, dict[int, Curve]] = {}
+        self._by_ranks: dict[str, dict[int, OperationCurve]] = {}
         for curve in curves:
             self._by_ranks.setdefault(curve.operation, {})[curve.ranks] = curve
 
-    def price(self, name: str, payload_B: float, ranks: int, *, common: bool = False) -> Priced | None:
+    def estimate(self, name: str, payload_B: float, ranks: int, *, common: bool = False) -> ExchangeEstimate | None:
         """Estimate the time of an operation; None if nothing similar was measured."""
         if common and name in _BARRIERS:
             barrier = self._look_up(_BARRIERS[name], payload_B, ranks) or self._look_up("barrier", 0.0, ranks)
@@ -60,39 +60,39 @@ class Curves:
             return barrier if barrier is None or reread is None else _add(barrier, reread)
         estimate = self._look_up(name, payload_B, self._workers if name in _TWO_RANKS else ranks)
         if estimate is None and name in ("pull", "push"):  # servers reached by messages
-            return self.price("send", payload_B, ranks)
+            return self.estimate("send", payload_B, ranks)
         return estimate
 
-    def _look_up(self, name: str, n: float, ranks: int) -> Priced | None:
+    def _look_up(self, name: str, n: float, ranks: int) -> ExchangeEstimate | None:
         all_curves = self._by_ranks.get(name)
         if not all_curves:
             return None
         same_load = {p: c for p, c in all_curves.items() if c.oversubscribed == self._oversubscribed} or all_curves
         if ranks in same_load:
-            return self._on_curve(same_load[ranks], n)
+            return self._read_curve(same_load[ranks], n)
         formula_s = self._form(name, n, ranks)
         below, above = sorted(p for p in same_load if p < ranks), sorted(p for p in same_load if p > ranks)
         nearest = below[-1:] + above[:1]
         quotients = []
         for p in nearest:
             nearest_formula_s = self._form(name, n, p)
-            quotients.append(same_load[p].at(n) / nearest_formula_s if nearest_formula_s else 1.0)
+            quotients.append(same_load[p].interpolate_time_s(n) / nearest_formula_s if nearest_formula_s else 1.0)
         quotient = quotients[0]
         if len(nearest) == 2:
             position = math.log(ranks / nearest[0]) / math.log(nearest[1] / nearest[0])
             quotient = _interpolate(quotients[0], quotients[1], position)
         seconds = formula_s * quotient
-        spread = max(same_load[p].spread_at(n) for p in nearest)
-        return Priced(seconds, seconds * math.hypot(spread, UNSURE), EXTRAPOLATED)
+        spread = max(same_load[p].get_spread(n) for p in nearest)
+        return ExchangeEstimate(seconds, seconds * math.hypot(spread, EXTRAPOLATED_SPREAD), EXTRAPOLATED)
 
-    def _on_curve(self, curve: Curve, n: float) -> Priced:
-        seconds, spread = curve.at(n), curve.spread_at(n)
-        if n > BEYOND * curve.sizes_B[-1] and len(curve.sizes_B) > 1:
-            return Priced(seconds, seconds * math.hypot(spread, UNSURE), EXTRAPOLATED)
-        return Priced(seconds, seconds * spread, CURVE)
+    def _read_curve(self, curve: OperationCurve, n: float) -> ExchangeEstimate:
+        seconds, spread = curve.interpolate_time_s(n), curve.get_spread(n)
+        if n > MAX_SIZE_RATIO * curve.sizes_B[-1] and len(curve.sizes_B) > 1:
+            return ExchangeEstimate(seconds, seconds * math.hypot(spread, EXTRAPOLATED_SPREAD), EXTRAPOLATED)
+        return ExchangeEstimate(seconds, seconds * spread, CURVE)
 
 
-def curves_of(measured: Measured | None, transport: str | None) -> list[Curve]:
+def get_transport_curves(measured: Measurements | None, transport: str | None) -> list[OperationCurve]:
     """Return the curves of a transport; None means shared memory, as between the workers of one simulated node."""
     wanted = transport or Shared.name
     return [] if measured is None else [c for c in measured.curves if c.transport == wanted]
@@ -104,6 +104,6 @@ def _interpolate(low: float, high: float, fraction: float) -> float:
     return low * math.exp(fraction * math.log(high / low))
 
 
-def _add(a: Priced, b: Priced) -> Priced:
+def _add(a: ExchangeEstimate, b: ExchangeEstimate) -> ExchangeEstimate:
     source = a.source if a.source == b.source else EXTRAPOLATED
-    return Priced(a.seconds + b.seconds, a.spread_s + b.spread_s, source)
+    return ExchangeEstimate(a.seconds + b.seconds, a.spread_s + b.spread_s, source)

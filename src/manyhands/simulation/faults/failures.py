@@ -23,7 +23,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from manyhands._internal.factories import described
+from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import format_description, parse_call
 from manyhands._internal.number_checks import is_positive
 from manyhands.errors import BadInput
@@ -31,12 +31,12 @@ from manyhands.simulation.faults import registry
 
 #: The smallest accepted probability e^{−(τ+δ)/M} that an interval and its checkpoint succeed: below it a job would not
 #: end.
-HOPELESS = 1e-6
+MIN_SUCCESS_PROBABILITY = 1e-6
 #: The most failures and checkpoints that are drawn one by one, which takes a few seconds.
-MOST_EVENTS = 2_000_000
+MAX_EVENTS = 2_000_000
 
 
-def daly_s(checkpoint_s: float, mtbf_s: float) -> float:
+def compute_daly_interval_s(checkpoint_s: float, mtbf_s: float) -> float:
     """Compute the seconds of work between two checkpoints that lose the least time, by Daly's formula."""
     if checkpoint_s >= 2 * mtbf_s:
         return mtbf_s
@@ -76,18 +76,18 @@ class Failures:
 
     def interval_s(self, workers: int) -> float:
         """Return the seconds of work between two checkpoints."""
-        return self.every_s or max(daly_s(self.checkpoint_s, self.mtbf_s / workers), 1e-9)
+        return self.every_s or max(compute_daly_interval_s(self.checkpoint_s, self.mtbf_s / workers), 1e-9)
 
 
-def failures_from(value: str | Failures) -> Failures:
+def parse_failures(value: str | Failures) -> Failures:
     """Parse a description of failures."""
     if isinstance(value, str) and parse_call(value, kind="failures").name != Failures.name:
         raise BadInput(f"failures {value!r}: the form is failures(mtbf_s=…, checkpoint_s=…, restart_s=…, every_s=…).")
-    return described("failures", value, registry.failures, Failures, "failures(mtbf_s=2.6e6)")
+    return build_from_spec("failures", value, registry.failures, Failures, "failures(mtbf_s=2.6e6)")
 
 
 @dataclass(frozen=True)
-class Wall:
+class FailureTimeline:
     """The real time of a run with failures: the work up to ``work_s[i]`` was saved at ``wall_s[i]``, from (0, 0) on."""
 
     work_s: list[float]
@@ -114,7 +114,7 @@ class Wall:
         return {"wall_s": self.wall_s[-1], "useful": self.useful, **totals}
 
 
-def _hopeless(failures: Failures, workers: int, consequence: str, shorter: str) -> BadInput:
+def _make_no_progress_error(failures: Failures, workers: int, consequence: str, shorter: str) -> BadInput:
     return BadInput(
         f"{failures} with workers={workers}: on average one fails every {failures.mtbf_s / workers:.3g} s, so "
         f"{consequence}. The run would not end. Use a shorter {shorter}, or a longer mtbf_s."
@@ -123,27 +123,29 @@ def _hopeless(failures: Failures, workers: int, consequence: str, shorter: str) 
 
 def check_restarts(failures: Failures, workers: int) -> None:
     """Raise `BadInput` if hardly any restart succeeds, which is known before a run is simulated."""
-    if math.exp(-failures.restart_s * workers / failures.mtbf_s) < HOPELESS:
-        raise _hopeless(failures, workers, "hardly any restart succeeds", "restart_s")
+    if math.exp(-failures.restart_s * workers / failures.mtbf_s) < MIN_SUCCESS_PROBABILITY:
+        raise _make_no_progress_error(failures, workers, "hardly any restart succeeds", "restart_s")
 
 
-def _refuse_hopeless(work_s: float, failures: Failures, workers: int) -> None:
+def _check_progress(work_s: float, failures: Failures, workers: int) -> None:
     check_restarts(failures, workers)
     every_s = min(failures.interval_s(workers), work_s)
     checkpoint_s = failures.checkpoint_s if every_s < work_s else 0.0
     success = math.exp(-(every_s + checkpoint_s) * workers / failures.mtbf_s)
-    if success < HOPELESS:
+    if success < MIN_SUCCESS_PROBABILITY:
         attempt = f"{every_s:.3g} s of work{' and a checkpoint' if checkpoint_s else ''}"
         shorter = "checkpoint_s" if checkpoint_s > every_s else "every_s"
-        raise _hopeless(failures, workers, f"{attempt} succeed with a probability of {success:.1g}", shorter)
+        raise _make_no_progress_error(
+            failures, workers, f"{attempt} succeed with a probability of {success:.1g}", shorter
+        )
 
 
-def mean_wall(work_s: float, failures: Failures, workers: int) -> Wall:
-    """Compute the expected value of `wall`, for the end of the run only.
+def compute_expected_timeline(work_s: float, failures: Failures, workers: int) -> FailureTimeline:
+    """Compute the expected value of `sample_timeline`, for the end of the run only.
 
     An attempt of t seconds fails e^{t/M} − 1 times before it succeeds, and all attempts take M times that.
     """
-    _refuse_hopeless(work_s, failures, workers)
+    _check_progress(work_s, failures, workers)
     mtbf_s, every_s = failures.mtbf_s / workers, min(failures.interval_s(workers), work_s)
     saved = math.ceil(work_s / every_s) - 1 if work_s else 0
     last = math.expm1((work_s - saved * every_s) / mtbf_s)
@@ -152,17 +154,20 @@ def mean_wall(work_s: float, failures: Failures, workers: int) -> Wall:
     count = stops * math.exp(failures.restart_s / mtbf_s)
     wall_s, restarts_s = mtbf_s * count, mtbf_s * (count - stops)
     times = [0.0, work_s], [0.0, wall_s], [0.0, wall_s - work_s]
-    return Wall(*times, round(count), worked_s - work_s, saved * failures.checkpoint_s, restarts_s)
+    return FailureTimeline(*times, round(count), worked_s - work_s, saved * failures.checkpoint_s, restarts_s)
 
 
-def too_many(work_s: float, failures: Failures, workers: int) -> bool:
-    """Return whether `wall` is expected to draw more than `MOST_EVENTS`."""
-    return mean_wall(work_s, failures, workers).failures + work_s / failures.interval_s(workers) > MOST_EVENTS
+def has_too_many_events(work_s: float, failures: Failures, workers: int) -> bool:
+    """Return whether `sample_timeline` is expected to draw more than `MAX_EVENTS`."""
+    return (
+        compute_expected_timeline(work_s, failures, workers).failures + work_s / failures.interval_s(workers)
+        > MAX_EVENTS
+    )
 
 
-def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
+def sample_timeline(work_s: float, failures: Failures, workers: int, seed: int) -> FailureTimeline:
     """Add random failures to ``work_s`` of work; deterministic by seed. There is no checkpoint at the end."""
-    _refuse_hopeless(work_s, failures, workers)
+    _check_progress(work_s, failures, workers)
     mtbf_s, every_s = failures.mtbf_s / workers, failures.interval_s(workers)
     generator = np.random.default_rng([seed, 0xFA11])
     now = done = lost = checkpoints = restarts = 0.0
@@ -193,4 +198,4 @@ def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
         works.append(done)
         walls.append(now)
         attempts_began_s.append(start)
-    return Wall(works, walls, attempts_began_s, count, lost, checkpoints, restarts)
+    return FailureTimeline(works, walls, attempts_began_s, count, lost, checkpoints, restarts)

@@ -1,8 +1,8 @@
 """Registries of straggler and failure models. Listing the names imports none of the classes."""
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-stragglers = Catalogue(
+stragglers = Registry(
     "stragglers",
     {
         "lognormal": "manyhands.simulation.faults.stragglers:Lognormal",
@@ -12,4 +12,4 @@ stragglers = Catalogue(
     },
 )
 
-failures = Catalogue("failures", {"failures": "manyhands.simulation.faults.failures:Failures"})
+failures = Registry("failures", {"failures": "manyhands.simulation.faults.failures:Failures"})

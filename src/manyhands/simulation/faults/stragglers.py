@@ -22,13 +22,13 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands._internal.factories import described
+from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import format_description
-from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.simulation.faults.registry import stragglers
 
 #: Factors drawn at once.
-BLOCK = 256
+DRAW_BLOCK_SIZE = 256
 
 
 class Stragglers(ABC):
@@ -46,10 +46,12 @@ class Stragglers(ABC):
     def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
         """Yield the factors of all workers from one random stream, step by step without end."""
         while True:
-            yield from np.stack([self.draw(generator, BLOCK, rank=p, workers=workers) for p in range(workers)], axis=1)
+            yield from np.stack(
+                [self.draw(generator, DRAW_BLOCK_SIZE, rank=p, workers=workers) for p in range(workers)], axis=1
+            )
 
 
-class ByChance(Stragglers):
+class RandomStragglers(Stragglers):
     """Factors that are independent, with the same distribution for all workers and steps."""
 
     def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
@@ -58,7 +60,7 @@ class ByChance(Stragglers):
 
 
 @dataclass(frozen=True)
-class Lognormal(ByChance):
+class Lognormal(RandomStragglers):
     """Each step takes e^{σz − σ²/2} times as long, with z standard normal; the mean is 1."""
 
     name: ClassVar[str] = "lognormal"
@@ -73,7 +75,7 @@ class Lognormal(ByChance):
 
 
 @dataclass(frozen=True)
-class Exponential(ByChance):
+class Exponential(RandomStragglers):
     """Each step takes an exponentially distributed factor as long; the mean is 1."""
 
     name: ClassVar[str] = "exponential"
@@ -83,7 +85,7 @@ class Exponential(ByChance):
 
 
 @dataclass(frozen=True)
-class Pareto(ByChance):
+class Pareto(RandomStragglers):
     """Each step takes x_m U^{−1/α} times as long, x_m = (α − 1)/α; the mean is 1, with rare but very long delays."""
 
     name: ClassVar[str] = "pareto"
@@ -108,7 +110,7 @@ class Slow(Stragglers):
     factor: float = 2.0
 
     def __post_init__(self) -> None:
-        if not is_whole(self.workers, 1):
+        if not is_int_at_least(self.workers, 1):
             raise ValueError(f"workers={self.workers!r}: the number of slow workers is a positive integer")
         if not is_positive(self.factor):
             raise ValueError(f"factor={self.factor!r}: how many times as long a slow worker takes is a positive number")
@@ -120,12 +122,12 @@ class Slow(Stragglers):
         return itertools.repeat(np.where(np.arange(workers) >= workers - self.workers, self.factor, 1.0))
 
 
-def stragglers_from(value: str | Stragglers) -> Stragglers:
+def parse_stragglers(value: str | Stragglers) -> Stragglers:
     """Parse the description of one straggler model."""
-    return described("stragglers", value, stragglers, Stragglers, "lognormal(sigma=0.3)")  # type: ignore[type-abstract]
+    return build_from_spec("stragglers", value, stragglers, Stragglers, "lognormal(sigma=0.3)")  # type: ignore[type-abstract]
 
 
-class Recorded:
+class RecordedDelays:
     """Replays the measured factors of workers side by side, in place of `Delays`, which draws them at random.
 
     ``factors`` is (steps × measured workers). Each row is one point in time, which preserves correlated delays.
@@ -177,9 +179,9 @@ class Delays:
     def _blocks(self, rank: int) -> Iterator[NDArray[np.float64]]:
         generators = [np.random.default_rng([self.seed, place, rank]) for place in range(len(self.kinds))]
         while True:
-            block = np.ones(BLOCK)
+            block = np.ones(DRAW_BLOCK_SIZE)
             for kind, generator in zip(self.kinds, generators, strict=True):
-                block *= kind.draw(generator, BLOCK, rank=rank, workers=self.workers)
+                block *= kind.draw(generator, DRAW_BLOCK_SIZE, rank=rank, workers=self.workers)
             yield block
 
 

@@ -5,6 +5,6 @@ sweep    times over numbers of workers: which numbers to try, the knee, the fast
 result   the result of `api.scale`, and the steps that a larger batch needs
 """
 
-from manyhands.simulation.scaling.result import Curve, Scaling, Size
+from manyhands.simulation.scaling.result import Scaling, ScalingCurve, ScalingPoint
 
-__all__ = ["Curve", "Scaling", "Size"]
+__all__ = ["Scaling", "ScalingCurve", "ScalingPoint"]

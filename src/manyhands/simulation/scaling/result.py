@@ -17,7 +17,7 @@ from typing import Any
 from manyhands.simulation.scaling.sweep import Sweep
 
 
-def steps_for(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
+def compute_steps_to_result(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
     """Compute the steps that ``batch`` needs to match the result of ``first_steps`` with ``first_batch``.
 
     >>> steps_for(400, 100, 1000, None), steps_for(400, 100, 1000, 400)
@@ -28,7 +28,7 @@ def steps_for(batch: int, first_batch: int, first_steps: int, critical_batch: fl
 
 
 @dataclass(frozen=True)
-class Size:
+class ScalingPoint:
     """A run to the result on one number of workers. ``useful``: the fraction of its time not lost to failures."""
 
     workers: int
@@ -44,13 +44,13 @@ class Size:
 
 
 @dataclass(frozen=True)
-class Curve(Sweep[Size]):
+class ScalingCurve(Sweep[ScalingPoint]):
     """One strategy on ascending numbers of workers."""
 
     strategy: str
 
     @property
-    def sizes(self) -> tuple[Size, ...]:
+    def sizes(self) -> tuple[ScalingPoint, ...]:
         """The run to the result on each number of workers."""
         return self.points
 
@@ -60,7 +60,7 @@ class Scaling:
     """The result of `scale`; ``refused`` has strategy, workers and the reason of each run that cannot work."""
 
     title: str
-    curves: tuple[Curve, ...]
+    curves: tuple[ScalingCurve, ...]
     assumptions: tuple[str, ...]
     refused: tuple[tuple[str, int, str], ...]
 

@@ -1,7 +1,7 @@
 """Times over numbers of workers, and how many workers are worth it.
 
 gain   (t(w₁) / t(w₂))^(1 / log₂(w₂ / w₁)): the speed-up of doubling the workers, from one count to the next
-knee   the last count up to which every gain is at least `KNEE`
+knee   the last count up to which every gain is at least `MIN_DOUBLING_GAIN`
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 #: The least speed-up from doubling the workers that is worth it: three quarters of the ideal one.
-KNEE = 1.5
+MIN_DOUBLING_GAIN = 1.5
 
 
 class SweepPoint(Protocol):
@@ -38,9 +38,9 @@ class Sweep(Generic[PointT]):
 
     @property
     def knee(self) -> PointT:
-        """The last point up to which each doubling of the workers is at least `KNEE` times as fast."""
+        """The last point up to which each doubling of the workers is at least `MIN_DOUBLING_GAIN` times as fast."""
         for fewer, more in itertools.pairwise(self.points):
-            if compute_gain(fewer, more) < KNEE:
+            if compute_gain(fewer, more) < MIN_DOUBLING_GAIN:
                 return fewer
         return self.points[-1]
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Target:
+class MetricTarget:
     """A value to reach on the test set: of ``test_accuracy``, ``test_loss`` or a metric."""
 
     figure: str

@@ -10,7 +10,7 @@ runs the strategy's code, and for the others only the time is tracked:
 
 Guarantee: the same clocks as if every rank ran by itself, up to rounding of sums, provided that no rank's slice of an
 update is longer than rank 0's, whose length is used for all. Anything but a collective of all ranks (a message, a lock,
-a board, a pull) raises `NotAlike`; the ranks must then run one by one.
+a board, a pull) raises `AsymmetricRanksError`; the ranks must then run one by one.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal.torch_compat import storage_id
-from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Window, Work
+from manyhands.communication.communicator import DONE, Board, Communicator, Lock, OneSidedWindow, Received, Work
 from manyhands.communication.reduction import check_veto
 from manyhands.communication.transports import SIMULATED
-from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.common.events import CommOperation
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import ManyhandsError
 from manyhands.simulation.sized import tensors
@@ -37,11 +37,11 @@ Vector = NDArray[np.float64]
 FoldedObserver = Callable[[str, Vector, Vector, Vector], None]
 
 
-class NotAlike(ManyhandsError):
+class AsymmetricRanksError(ManyhandsError):
     """Ranks differ in what they exchange, so they must run one by one."""
 
 
-class Everyone(tuple[int, ...]):
+class AllRanks(tuple[int, ...]):
     """All ranks. Costs are cached by operation, and hashing 100,000 ranks each time would be most of a step."""
 
     @functools.cached_property
@@ -58,7 +58,7 @@ class FoldedCommunicator(Communicator):
     def __init__(
         self,
         size: int,
-        price: Callable[[Operation], float],
+        price: Callable[[CommOperation], float],
         *,
         alike: bool,
         shares_memory: bool = True,
@@ -70,7 +70,7 @@ class FoldedCommunicator(Communicator):
         self.price, self.observe = price, observe
         self.clocks = np.zeros(1 if alike else size)
         self.wait_s = np.zeros_like(self.clocks)  # of every rank; `counters` has rank 0's
-        self._everyone = Everyone(range(size))
+        self._everyone = AllRanks(range(size))
         #: Whether a step has gathered values from every rank; the time of such code grows with the ranks.
         self.gathered_values = False
         self._common: list[Tensor] = []
@@ -96,11 +96,11 @@ class FoldedCommunicator(Communicator):
             self._common.append(memory)
         return memory
 
-    def _meet(self, name: str, x: Tensor | None, root: int | None = None) -> None:
+    def _run_collective(self, name: str, x: Tensor | None, root: int | None = None) -> None:
         common = x is not None and bool(self._common) and self.is_common(x)
         size_B = 0 if x is None else x.nbytes
         size = len(self._everyone)
-        operation = Operation(name, size_B, size, self._everyone, root, None, common, self.context.purpose)
+        operation = CommOperation(name, size_B, size, self._everyone, root, None, common, self.context.purpose)
         cost_s, start = self.price(operation), self.clocks
         last = float(start.max())
         waited = last - start
@@ -112,12 +112,12 @@ class FoldedCommunicator(Communicator):
             self.observe(name, start, waited, self.clocks)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
-        self._meet("all_reduce", x)
+        self._run_collective("all_reduce", x)
         self._sum(x, weight)
         return DONE
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
-        self._meet("reduce_scatter", x)
+        self._run_collective("reduce_scatter", x)
         self._sum(x, weight)
 
     def _sum(self, x: Tensor, weight: float | None) -> None:
@@ -127,7 +127,7 @@ class FoldedCommunicator(Communicator):
             x.mul_(self.size)
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
-        self._meet("all_gather", x)
+        self._run_collective("all_gather", x)
         if not x.is_meta:
             own = x[slice(*bounds[0])].clone()
             self.gathered_values |= self.step is not None
@@ -140,41 +140,41 @@ class FoldedCommunicator(Communicator):
         return DONE
 
     def _all_to_all(self, x: Tensor) -> Tensor:
-        self._meet("all_to_all", x)
-        return x.clone() if x.is_meta else addressed(x, 0, self.size)
+        self._run_collective("all_to_all", x)
+        return x.clone() if x.is_meta else mirror_all_to_all(x, 0, self.size)
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
-        self._meet("broadcast", x, root)
+        self._run_collective("broadcast", x, root)
         return DONE
 
     def _barrier(self) -> None:
-        self._meet("barrier", None)
+        self._run_collective("barrier", None)
 
     def _alone(self) -> Communicator:
         return SingleCommunicator()
 
     def _split(self, color: int) -> Communicator:
-        raise NotAlike("split")
+        raise AsymmetricRanksError("split")
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:
-        raise NotAlike("send")
+        raise AsymmetricRanksError("send")
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
-        raise NotAlike("recv")
+        raise AsymmetricRanksError("recv")
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
-        raise NotAlike(operation)
+        raise AsymmetricRanksError(operation)
 
     def locks(self, count: int) -> list[Lock]:
-        raise NotAlike("locks")
+        raise AsymmetricRanksError("locks")
 
     def board(self) -> Board:
-        raise NotAlike("board")
+        raise AsymmetricRanksError("board")
 
-    def window(self, size_B: int) -> Window:
-        raise NotAlike("window")
+    def window(self, size_B: int) -> OneSidedWindow:
+        raise AsymmetricRanksError("window")
 
 
-def addressed(x: Tensor, rank: int, size: int) -> Tensor:
+def mirror_all_to_all(x: Tensor, rank: int, size: int) -> Tensor:
     """Compute the result of `all_to_all` on ``rank`` if all ranks hold the same ``x``."""
     return x.view(size, -1)[rank].repeat(size)

@@ -15,22 +15,22 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.costs.exchange import ExchangeCosts
 from manyhands.simulation.faults.stragglers import Delays
-from manyhands.simulation.result import Clocks, Outcome
+from manyhands.simulation.result import SimulationOutcome, VirtualTimes
 from manyhands.simulation.sized import run as sized_run
 
 #: Steps in which the strategy's code runs.
-STEPS = 2
+EXECUTED_STEPS = 2
 
 
-def replay(steps_s: Iterable[NDArray[np.float64]], workers: int, *, period: int, exchange_s: float) -> Clocks:
+def replay(steps_s: Iterable[NDArray[np.float64]], workers: int, *, period: int, exchange_s: float) -> VirtualTimes:
     """Advance the clocks of workers that wait for the slowest after every ``period`` steps, and then exchange.
 
     ``steps_s``: for each step, the seconds that every worker is busy; those of rank 0 add up to ``compute_s``.
     ``exchange_s``: the cost of one exchange. With a ``period`` of 0 the workers never wait.
     """
-    clocks = Clocks()
+    clocks = VirtualTimes()
     synchronized_at = 0.0
     busy_s = np.zeros(workers)  # since then
     wait_s = np.zeros(workers)
@@ -46,17 +46,21 @@ def replay(steps_s: Iterable[NDArray[np.float64]], workers: int, *, period: int,
     return replace(clocks, last=(synchronized_at + busy_s).tolist(), wait_s=wait_s.tolist())
 
 
-def run(sized: sized_run.Sized, prices: Callable[[], Prices]) -> Outcome:
+def run(sized: sized_run.SizedRun, prices: Callable[[], ExchangeCosts]) -> SimulationOutcome:
     """Simulate a run of a strategy that is in `lockstep`."""
-    workers, (steps, samples) = sized.workers, sized.extent()
+    workers, (steps, samples) = sized.workers, sized.count_steps_and_samples()
     idle = replace(sized.cost, compute_s=0.0, points=())
-    first = sized_run.run(replace(sized.cut_to(STEPS), cost=idle, delays=Delays((), workers, 0)), prices).clocks
-    shares = functools.cache(functools.partial(sized_run.samples_of_all, 1 if sized.strategy.whole_batch else workers))
+    first = sized_run.run(
+        replace(sized.truncate(EXECUTED_STEPS), cost=idle, delays=Delays((), workers, 0)), prices
+    ).clocks
+    shares = functools.cache(
+        functools.partial(sized_run.compute_share_sizes, 1 if sized.strategy.uses_whole_batch else workers)
+    )
     steps_s = (
         sized.cost.compute(shares(step.total)) * factors
-        for step, factors in zip(sized.turns(), sized.delays.rows(), strict=False)
+        for step, factors in zip(sized.iter_steps(), sized.delays.rows(), strict=False)
     )
-    times = steps / STEPS
+    times = steps / EXECUTED_STEPS
     clocks = replace(
         replay(steps_s, workers, period=1, exchange_s=first.step_s[-1]),
         communicate_s=times * first.communicate_s,
@@ -64,4 +68,4 @@ def run(sized: sized_run.Sized, prices: Callable[[], Prices]) -> Outcome:
         sent_B=round(times * first.sent_B),
     )
     repeated = "every step exchanges what the second does"
-    return Outcome(clocks, steps, samples, samples / sized.samples, "vectors", approximations=[repeated])
+    return SimulationOutcome(clocks, steps, samples, samples / sized.samples, "vectors", approximations=[repeated])

@@ -1,4 +1,4 @@
-"""Approximate many workers by a few: the strategy's own code on `RANKS` ranks, with the costs of the full size.
+"""Approximate many workers by a few: the strategy's own code on `MINIATURE_RANKS` ranks, with the costs of the full size.
 
 Each rank is one of the P workers, evenly spaced, and stands for k of them.
 
@@ -26,29 +26,29 @@ import numpy as np
 from torch import Tensor
 
 from manyhands.communication.communicator import Lock, Received
-from manyhands.communication.counting import LOOKING
-from manyhands.communication.transports.common.events import Group, Operation, Turns
+from manyhands.communication.counting import OFF_STEP_PURPOSES
+from manyhands.communication.transports.common.events import CommOperation, LockState, RankGroup
 from manyhands.interfaces import Partners, Strategy
-from manyhands.simulation.costs.exchange import SERVED, Prices
+from manyhands.simulation.costs.exchange import SERVER_OPERATIONS, ExchangeCosts
 from manyhands.simulation.ranks import SizedCommunicator, SizedWorld
-from manyhands.simulation.result import Outcome
+from manyhands.simulation.result import SimulationOutcome
 from manyhands.simulation.sized import run as sized_run
-from manyhands.simulation.sized.folded import Everyone, NotAlike
-from manyhands.strategies.parameter_server.shards import bounds
+from manyhands.simulation.sized.folded import AllRanks, AsymmetricRanksError
+from manyhands.strategies.parameter_server.shards import compute_shard_bounds
 
 #: Even and a square, so that every graph exists. Queues are off by about one rank's fraction of a step.
-RANKS = 64
+MINIATURE_RANKS = 64
 
 
-def servers_of(strategy: Strategy) -> int:
+def count_servers(strategy: Strategy) -> int:
     """Return the number of parameter servers; 1 if the strategy has no such option."""
     return getattr(strategy, "servers", None) or 1
 
 
-class _Communicator(SizedCommunicator):
+class _MiniatureCommunicator(SizedCommunicator):
     world: MiniatureWorld
 
-    def _lock(self, turns: Turns) -> Lock:
+    def _lock(self, turns: LockState) -> Lock:
         # One lock for all shards would let only one worker at a time visit them.
         return cast(Lock, nullcontext()) if self.world.sharded else super()._lock(turns)
 
@@ -60,9 +60,9 @@ class _Communicator(SizedCommunicator):
 class MiniatureWorld(SizedWorld):
     """A few ranks whose operations cost what they would among all workers of ``sized``."""
 
-    def __init__(self, sized: sized_run.Sized, prices: Prices) -> None:
-        super().__init__(min(RANKS, sized.workers), self._price, queue=prices.queue)
-        self._sized, self._prices, self._everyone = sized, prices, Everyone(range(sized.workers))
+    def __init__(self, sized: sized_run.SizedRun, prices: ExchangeCosts) -> None:
+        super().__init__(min(MINIATURE_RANKS, sized.workers), self._estimate_operation, queue=prices.queue)
+        self._sized, self._prices, self._everyone = sized, prices, AllRanks(range(sized.workers))
         #: The worker that each rank is.
         self.workers: list[int] = np.linspace(0, sized.workers - 1, self.size).round().astype(int).tolist()
         #: Messages that each rank has received, less those that it has sent.
@@ -70,35 +70,35 @@ class MiniatureWorld(SizedWorld):
         self._served = sized.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
         #: By the bytes of a flat buffer: small buffers have fewer shards than there are servers.
         self._shards = {
-            piece.numel * piece.dtype.itemsize: len(bounds(piece.numel, servers_of(sized.strategy)))
+            piece.numel * piece.dtype.itemsize: len(compute_shard_bounds(piece.numel, count_servers(sized.strategy)))
             for piece in sized.pieces
         }
         self.sharded = max(self._shards.values()) > 1
-        self._visit = functools.cache(self._price_visit)
+        self._visit = functools.cache(self._estimate_server_visit)
         self._busy_until = 0.0
         #: Whether the last rank stands for whichever worker is last.
-        self.follows_the_last = bool(self.size < sized.workers and sized.delays.kinds and sized.cost.compute_s)
+        self.tracks_slowest_worker = bool(self.size < sized.workers and sized.delays.kinds and sized.cost.compute_s)
 
-    def join(self, group: Group, index: int) -> SizedCommunicator:
-        return _Communicator(self, group, index)
+    def join(self, group: RankGroup, index: int) -> SizedCommunicator:
+        return _MiniatureCommunicator(self, group, index)
 
-    def _price(self, operation: Operation) -> float:
+    def _estimate_operation(self, operation: CommOperation) -> float:
         source, destination, workers = operation.source, operation.destination, self.workers
         if source is None or destination is None:
             if operation.size < self.size:
-                raise NotAlike("a collective of some ranks")
+                raise AsymmetricRanksError("a collective of some ranks")
             return self._prices(operation._replace(size=len(self._everyone), ranks=self._everyone))
         a, b = workers[source], workers[destination]
-        if operation.name in SERVED:
+        if operation.name in SERVER_OPERATIONS:
             return self._prices(operation._replace(source=a, destination=b))
         if destination != (source + 1) % self.size:
-            raise NotAlike("a message to another rank than the next")
+            raise AsymmetricRanksError("a message to another rank than the next")
         self.to_pass_on[source] -= 1
         passed_on = source > 0 and self.to_pass_on[source] >= 0
         senders = np.arange(workers[source - 1] + 1 if passed_on else a, a + 1)
         return float(self._prices.sends_s(operation.payload_B, senders, (senders + 1) % len(self._everyone)).sum())
 
-    def _price_visit(self, operation: Operation) -> tuple[float, int]:
+    def _estimate_server_visit(self, operation: CommOperation) -> tuple[float, int]:
         """Return the seconds to pull or push all shards of a buffer without waiting, and their number."""
         shards = self._shards.get(operation.payload_B) or max(self._shards.values())
         one = operation._replace(payload_B=-(-operation.payload_B // shards), source=self.workers[operation.ranks[0]])
@@ -106,8 +106,8 @@ class MiniatureWorld(SizedWorld):
         counts = np.bincount(np.arange(shards) % len(self._everyone) // per_site).tolist()
         return sum(n * self._prices(one._replace(destination=i * per_site)) for i, n in enumerate(counts)), shards
 
-    def _begin(self, operation: Operation, begins: float) -> tuple[float, float]:
-        if not self._served or operation.name not in SERVED or operation.purpose in LOOKING:
+    def _begin(self, operation: CommOperation, begins: float) -> tuple[float, float]:
+        if not self._served or operation.name not in SERVER_OPERATIONS or operation.purpose in OFF_STEP_PURPOSES:
             return super()._begin(operation, begins)
         visit_s, shards = self._visit(operation)
         work_s = visit_s / min(shards, self._sized.workers) * self._sized.workers / self.size
@@ -117,18 +117,18 @@ class MiniatureWorld(SizedWorld):
 
     def factors(self, rank: int) -> Iterator[float]:
         """Iterate over the slowdown factors of a rank."""
-        if rank == self.size - 1 and self.follows_the_last:
-            return self._of_the_last()
+        if rank == self.size - 1 and self.tracks_slowest_worker:
+            return self._iter_slowest_factors()
         return self._sized.delays.of(self.workers[rank])
 
-    def _of_the_last(self) -> Iterator[float]:
+    def _iter_slowest_factors(self) -> Iterator[float]:
         """Yield factors with which a rank that has the largest share keeps pace with the last of all workers."""
-        sized, slack = self._sized, _slack(self._sized.strategy)
+        sized, slack = self._sized, _get_staleness_bound(self._sized.strategy)
         waited_for = sized.workers - 1 - getattr(sized.strategy, "backups", 0)
         clocks, gates = np.zeros(sized.workers), deque[float]()
         last = computed = 0.0
-        usual_s = functools.cache(lambda total: sized.cost.compute(sized_run.samples_of_all(sized.workers, total)))
-        for (step, total), factors in zip(sized.turns(), sized.delays.rows(), strict=False):
+        usual_s = functools.cache(lambda total: sized.cost.compute(sized_run.compute_share_sizes(sized.workers, total)))
+        for (step, total), factors in zip(sized.iter_steps(), sized.delays.rows(), strict=False):
             rest = max(self.clocks[-1] - computed, 0.0) / max(step, 1)
             if slack is not None and len(gates) > slack:
                 np.maximum(clocks, gates.popleft(), out=clocks)
@@ -140,7 +140,7 @@ class MiniatureWorld(SizedWorld):
             yield compute_s / float(usual_s(total)[0])
 
 
-def _slack(strategy: Strategy) -> int | None:
+def _get_staleness_bound(strategy: Strategy) -> int | None:
     """Return how many steps a worker may be ahead of those it waits for; None if it never waits for a step."""
     exchange = strategy.exchange
     if exchange.partners in (Partners.ALL, Partners.ROUND) and exchange.every is not None:
@@ -148,10 +148,10 @@ def _slack(strategy: Strategy) -> int | None:
     return getattr(strategy, "staleness", None)
 
 
-def _shrunk(strategy: Strategy, workers: int, ranks: int) -> Strategy:
+def _shrink_strategy(strategy: Strategy, workers: int, ranks: int) -> Strategy:
     """Return the strategy with options that suit ``ranks`` instead of ``workers``."""
     options: dict[str, Any] = {}
-    if servers_of(strategy) > 1:
+    if count_servers(strategy) > 1:
         options["servers"] = 1
     if backups := getattr(strategy, "backups", 0):
         options["backups"] = min(-(-backups * ranks // workers), ranks - 1)
@@ -160,17 +160,17 @@ def _shrunk(strategy: Strategy, workers: int, ranks: int) -> Strategy:
     return dataclasses.replace(strategy, **options)
 
 
-def run(sized: sized_run.Sized, prices: Prices) -> Outcome:
-    """Simulate a run of two or more workers; raise `NotAlike` for messages that a miniature cannot stand for."""
+def run(sized: sized_run.SizedRun, prices: ExchangeCosts) -> SimulationOutcome:
+    """Simulate a run of two or more workers; raise `AsymmetricRanksError` for messages that a miniature cannot stand for."""
     world, workers = MiniatureWorld(sized, prices), sized.workers
-    small = dataclasses.replace(sized, strategy=_shrunk(sized.strategy, workers, world.size))
-    shares_as = [*world.workers[:-1], 0] if world.follows_the_last else world.workers
-    outcome = sized_run.in_world(small, world, prices, shares_as, world.factors)
+    small = dataclasses.replace(sized, strategy=_shrink_strategy(sized.strategy, workers, world.size))
+    shares_as = [*world.workers[:-1], 0] if world.tracks_slowest_worker else world.workers
+    outcome = sized_run.run_in_world(small, world, prices, shares_as, world.factors)
     clocks = outcome.clocks
     # The last rank stands only for the last worker.
     ranks = np.searchsorted(world.workers, np.arange(workers), side="right") - 1
     clocks.last, clocks.wait_s = np.take(clocks.last, ranks).tolist(), np.take(clocks.wait_s, ranks).tolist()
-    if sized.strategy.servers_update:  # staleness counts the updates of other workers
+    if sized.strategy.servers_apply_optimizer:  # staleness counts the updates of other workers
         others = (workers - 1) / (world.size - 1)
         clocks.staleness = Counter({round(late * others): n for late, n in clocks.staleness.items()})
     outcome.how = "miniature"

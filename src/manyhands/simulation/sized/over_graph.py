@@ -20,29 +20,29 @@ from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Received, Work
 from manyhands.communication.compression.compressor import Compressor
-from manyhands.simulation.costs.compute import Pace
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.result import Outcome
+from manyhands.simulation.costs.compute import ComputeClock
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.result import SimulationOutcome
 from manyhands.simulation.sized import edges
 from manyhands.simulation.sized import run as sized_run
-from manyhands.simulation.sized.folded import Everyone, FoldedCommunicator, Vector
-from manyhands.strategies.common.neighbours import OverGraph
+from manyhands.simulation.sized.folded import AllRanks, FoldedCommunicator, Vector
+from manyhands.strategies.common.neighbours import GraphStrategy
 
 
 class GraphCommunicator(FoldedCommunicator):
     """Rank 0 of two, with the clocks of all workers."""
 
-    def __init__(self, strategy: OverGraph, workers: int, prices: Prices, *, shares_memory: bool) -> None:
+    def __init__(self, strategy: GraphStrategy, workers: int, prices: ExchangeCosts, *, shares_memory: bool) -> None:
         super().__init__(2, prices, alike=False, shares_memory=shares_memory)
-        self._prices, self._every, self._everyone = prices, strategy.every, Everyone(range(workers))
+        self._prices, self._every, self._everyone = prices, strategy.every, AllRanks(range(workers))
         self.clocks, self.wait_s, self._arrivals = np.zeros(workers), np.zeros(workers), np.zeros(workers)
         self._ranks = np.arange(workers)
         self._sent: list[Tensor] = []
-        self._sent_after_s = functools.cache(self._price_round)
-        self.rounds = edges.rounds_of(strategy, workers)
+        self._sent_after_s = functools.cache(self._estimate_round)
+        self.rounds = edges.build_edge_rounds(strategy, workers)
         self.degree = workers - 1 if self.rounds is None else len(self.rounds[0])
 
-    def _price_round(self, number: int, size_B: int) -> Vector:
+    def _estimate_round(self, number: int, size_B: int) -> Vector:
         """Compute when each rank has sent each of its messages; on the complete graph, only its last one."""
         ranks, sends_s = self._ranks, functools.partial(self._prices.sends_s, size_B)
         if self.rounds is not None:
@@ -73,7 +73,7 @@ class GraphCommunicator(FoldedCommunicator):
 
 
 @dataclass(frozen=True)
-class _GraphPace(Pace):
+class _GraphComputeClock(ComputeClock):
     """Decodes a payload from each of ``degree`` neighbors where the strategy decodes one."""
 
     degree: int
@@ -82,18 +82,18 @@ class _GraphPace(Pace):
         return super().code(compressor, numel, encoded, decoded if encoded else decoded * self.degree)
 
 
-def run(sized: sized_run.Sized, prices: Prices) -> Outcome:
+def run(sized: sized_run.SizedRun, prices: ExchangeCosts) -> SimulationOutcome:
     """Simulate a run of two or more workers, whose strategy exchanges messages over a graph."""
     strategy = sized.strategy
-    assert isinstance(strategy, OverGraph)
+    assert isinstance(strategy, GraphStrategy)
     comm = GraphCommunicator(strategy, sized.workers, prices, shares_memory=sized.shares_memory)
     pair = replace(strategy, graph=strategy.choices[0], degree=None)
-    pace = _GraphPace(sized.cost, sized.delays.rows(), comm.elapse, comm.degree)
-    outcome = sized_run.on_one_rank(replace(sized, strategy=pair), comm, pace, prices, None)
+    pace = _GraphComputeClock(sized.cost, sized.delays.rows(), comm.elapse, comm.degree)
+    outcome = sized_run.run_on_one_rank(replace(sized, strategy=pair), comm, pace, prices, None)
     outcome.how = "graph"
     outcome.clocks.sent_B *= comm.degree
     if comm.rounds is None:
         outcome.approximations.append("a worker's messages to all others leave at even intervals")
-    elif strategy.graph in edges.REDRAWN:
+    elif strategy.graph in edges.REDRAWN_GRAPHS:
         outcome.approximations.append("the graph is another random one of the same degree")
     return outcome

@@ -23,102 +23,102 @@ import torch
 
 from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, Strategy
 from manyhands.optim import optimizers
-from manyhands.simulation.costs.compute import Pace, StepCost
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.faults.stragglers import Delays, Recorded
+from manyhands.simulation.costs.compute import ComputeClock, ComputeCost
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.faults.stragglers import Delays, RecordedDelays
 from manyhands.simulation.ranks import SizedWorld
-from manyhands.simulation.replica import PricedReplica, Sizes
-from manyhands.simulation.result import Clocks, Outcome
-from manyhands.simulation.sized.folded import FoldedCommunicator, NotAlike, Vector
-from manyhands.simulation.sized.tensors import NoNumbers
-from manyhands.simulation.spans import Spans
+from manyhands.simulation.replica import FlatBufferSpec, SizeOnlyReplica
+from manyhands.simulation.result import SimulationOutcome, VirtualTimes
+from manyhands.simulation.sized.folded import AsymmetricRanksError, FoldedCommunicator, Vector
+from manyhands.simulation.sized.tensors import MissingValuesError
+from manyhands.simulation.spans import VirtualTrace
 
 
-class Turn(NamedTuple):
+class GlobalStep(NamedTuple):
     """One step of all workers: its number, and its total samples."""
 
     number: int
     total: int
 
 
-def turns(samples: int, batch_size: int, *, epochs: int | None, steps: int | None) -> Iterator[Turn]:
+def iter_global_steps(samples: int, batch_size: int, *, epochs: int | None, steps: int | None) -> Iterator[GlobalStep]:
     """Yield the steps of a run, divided as by `training.sampling.sampler`."""
     number = epoch = position = 0
     size = min(batch_size, samples)
     while (epochs is None or epoch < epochs) and (steps is None or number < steps):
         total = min(size, samples - position)
-        yield Turn(number, total)
+        yield GlobalStep(number, total)
         number, position = number + 1, position + total
         if position == samples:
             epoch, position = epoch + 1, 0
 
 
 @dataclass(frozen=True)
-class Sized:
+class SizedRun:
     """The settings of a run without values."""
 
     strategy: Strategy
     workers: int
-    pieces: list[Sizes]
+    pieces: list[FlatBufferSpec]
     optimizer: torch.optim.Optimizer
     samples: int
     batch_size: int
     length: dict[str, int | None]
-    cost: StepCost
-    delays: Delays | Recorded
+    cost: ComputeCost
+    delays: Delays | RecordedDelays
     shares_memory: bool
     clip: float | None = None
 
-    def turns(self) -> Iterator[Turn]:
+    def iter_steps(self) -> Iterator[GlobalStep]:
         """Iterate over the steps of the run."""
-        return turns(self.samples, self.batch_size, **self.length)
+        return iter_global_steps(self.samples, self.batch_size, **self.length)
 
-    def extent(self) -> tuple[int, int]:
+    def count_steps_and_samples(self) -> tuple[int, int]:
         """Count the steps and samples of the run without iterating over them."""
         size = min(self.batch_size, self.samples)
         per_epoch, epochs = -(-self.samples // size), self.length["epochs"]
         steps = min(n for n in (self.length["steps"], None if epochs is None else epochs * per_epoch) if n is not None)
         return steps, steps // per_epoch * self.samples + steps % per_epoch * size
 
-    def cut_to(self, steps: int) -> Sized:
+    def truncate(self, steps: int) -> SizedRun:
         """Return this run limited to its first ``steps`` steps."""
         return replace(self, length={"epochs": None, "steps": steps})
 
-    def replica(self, comm: Communicator, pace: Pace) -> PricedReplica:
+    def replica(self, comm: Communicator, pace: ComputeClock) -> SizeOnlyReplica:
         """Build the replica of one rank."""
         common = self.strategy.parameters == "common"
-        share_count = 1 if self.strategy.whole_batch else self.workers
-        return PricedReplica(
+        share_count = 1 if self.strategy.uses_whole_batch else self.workers
+        return SizeOnlyReplica(
             self.pieces, self.optimizer, comm, pace=pace, common=common, clip=self.clip, shares=share_count
         )
 
 
-def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: StepCost) -> Sized:
+def build_probe_run(strategy: Strategy, workers: int, piece: FlatBufferSpec, steps: int, cost: ComputeCost) -> SizedRun:
     """Build a short run on one flat buffer, which shows what ``strategy`` requires of workers and transport."""
     optimizer = optimizers.build("sgd(lr=0.1)", [torch.nn.Parameter(torch.zeros(1))])
     length = {"epochs": None, "steps": steps}
     delays = Delays((), workers, 0)
-    return Sized(strategy, workers, [piece], optimizer, workers * steps, workers, length, cost, delays, True)
+    return SizedRun(strategy, workers, [piece], optimizer, workers * steps, workers, length, cost, delays, True)
 
 
-def run(sized: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
+def run(sized: SizedRun, prices: Callable[[], ExchangeCosts], spans: VirtualTrace | None = None) -> SimulationOutcome:
     """Simulate a run: with one rank for all if possible, otherwise rank by rank."""
     if spans is not None:
         _check_one_by_one(sized)
-    with refusing_numbers(sized.strategy):
-        with contextlib.suppress(NotAlike):
-            return _folded(sized, prices(), spans)
+    with reject_value_reads(sized.strategy):
+        with contextlib.suppress(AsymmetricRanksError):
+            return _run_folded(sized, prices(), spans)
         _check_one_by_one(sized)
         if spans is not None:
             spans.clear()
-        return _by_rank(sized, prices(), spans)
+        return _run_rank_by_rank(sized, prices(), spans)
 
 
-def _check_one_by_one(sized: Sized) -> None:
+def _check_one_by_one(sized: SizedRun) -> None:
     if sized.workers > MAX_WORKERS_ONE_BY_ONE:
         raise BadInput(
             f"{sized.strategy} with {sized.workers:,} workers, simulated or traced one by one: the limit is "
@@ -127,43 +127,47 @@ def _check_one_by_one(sized: Sized) -> None:
 
 
 @contextlib.contextmanager
-def refusing_numbers(strategy: Strategy) -> Iterator[None]:
+def reject_value_reads(strategy: Strategy) -> Iterator[None]:
     """Raise `BadInput` if the strategy reads a value inside this context."""
     try:
         yield
-    except NoNumbers as e:
+    except MissingValuesError as e:
         raise BadInput(
             f"a simulation of {strategy} with sizes only: what it does next depends on numbers in parameters or "
             f"gradients ({e}), which do not exist there. Simulate it with values."
         ) from e
 
 
-def _folded(sized: Sized, costs: Prices, spans: Spans | None) -> Outcome:
+def _run_folded(sized: SizedRun, costs: ExchangeCosts, spans: VirtualTrace | None) -> SimulationOutcome:
     alike = not sized.delays.kinds
-    observe = None if spans is None else spans.folded(sized.workers)
+    observe = None if spans is None else spans.make_folded_observer(sized.workers)
     comm = FoldedCommunicator(sized.workers, costs, alike=alike, shares_memory=sized.shares_memory, observe=observe)
-    return on_one_rank(sized, comm, Pace(sized.cost, sized.delays.rows(), comm.elapse), costs, spans)
+    return run_on_one_rank(sized, comm, ComputeClock(sized.cost, sized.delays.rows(), comm.elapse), costs, spans)
 
 
-def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, costs: Prices, spans: Spans | None) -> Outcome:
+def run_on_one_rank(
+    sized: SizedRun, comm: FoldedCommunicator, pace: ComputeClock, costs: ExchangeCosts, spans: VirtualTrace | None
+) -> SimulationOutcome:
     """Run the strategy on a rank that keeps the clocks of all."""
     alike = len(comm.clocks) == 1 and not sized.delays.kinds
     replica = sized.replica(comm, pace)
-    if not alike and not sized.strategy.whole_batch:
-        replica.samples_of_all = functools.lru_cache(maxsize=4)(functools.partial(samples_of_all, sized.workers))
-    with comm.counting("control"):
+    if not alike and not sized.strategy.uses_whole_batch:
+        replica.samples_of_all = functools.lru_cache(maxsize=4)(functools.partial(compute_share_sizes, sized.workers))
+    with comm.count_as("control"):
         worker = sized.strategy.start(replica, comm)
     comm.clocks[:] = 0.0
     comm.wait_s[:] = 0.0
     comm.context.counters = type(comm.counters)()
     costs.begin()
-    clocks = Clocks()
+    clocks = VirtualTimes()
     steps = samples = 0
-    for step in sized.turns():
+    for step in sized.iter_steps():
         comm.step = step.number
         if spans is not None:
             spans.step = step.number
-        count = step.total if sized.strategy.whole_batch else -(-step.total // sized.workers)  # rank 0 has the most
+        count = (
+            step.total if sized.strategy.uses_whole_batch else -(-step.total // sized.workers)
+        )  # rank 0 has the most
         worker.step(Batch(None, None, count, step.total))
         clocks.ends.append(comm.now)
         steps, samples = steps + 1, samples + step.total
@@ -176,48 +180,52 @@ def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, costs: Price
     clocks.sent_B = comm.counters.sent_B()
     clocks.staleness = Counter(worker.staleness)
     comm.step = None
-    worker.meet()
-    return Outcome(clocks, steps, samples, samples / sized.samples, "folded" if alike else "vectors")
+    worker.synchronize()
+    return SimulationOutcome(clocks, steps, samples, samples / sized.samples, "folded" if alike else "vectors")
 
 
-def samples_of_all(workers: int, total: int) -> Vector:
+def compute_share_sizes(workers: int, total: int) -> Vector:
     """Compute each worker's share of ``total`` samples."""
-    return np.array([hi - lo for lo, hi in shares(total, workers)], dtype=np.float64)
+    return np.array([hi - lo for lo, hi in split_evenly(total, workers)], dtype=np.float64)
 
 
-def _by_rank(sized: Sized, costs: Prices, spans: Spans | None) -> Outcome:
+def _run_rank_by_rank(sized: SizedRun, costs: ExchangeCosts, spans: VirtualTrace | None) -> SimulationOutcome:
     world = SizedWorld(sized.workers, costs, queue=costs.queue, observe=None if spans is None else spans.observe)
-    return in_world(sized, world, costs, range(sized.workers), sized.delays.of)
+    return run_in_world(sized, world, costs, range(sized.workers), sized.delays.of)
 
 
-def in_world(
-    sized: Sized, world: SizedWorld, costs: Prices, workers: Sequence[int], factors: Callable[[int], Iterator[float]]
-) -> Outcome:
+def run_in_world(
+    sized: SizedRun,
+    world: SizedWorld,
+    costs: ExchangeCosts,
+    workers: Sequence[int],
+    factors: Callable[[int], Iterator[float]],
+) -> SimulationOutcome:
     """Run the strategy on every rank of ``world``; rank p has the samples of ``workers[p]`` and ``factors(p)``."""
-    world.woken_s = costs.woken_s
-    clocks = Clocks(last=[0.0] * world.size, wait_s=[0.0] * world.size)
-    steps = list(sized.turns())
+    world.lock_wakeup_s = costs.woken_s
+    clocks = VirtualTimes(last=[0.0] * world.size, wait_s=[0.0] * world.size)
+    steps = list(sized.iter_steps())
     totals = {step.total for step in steps}
-    shares_of = {total: [hi - lo for lo, hi in shares(total, sized.workers)] for total in totals}
+    shares_of = {total: [hi - lo for lo, hi in split_evenly(total, sized.workers)] for total in totals}
 
     def rank(comm: Any) -> None:
         comm.shares_memory = sized.shares_memory
         me = comm.rank
-        replica = sized.replica(comm, Pace(sized.cost, factors(me), comm.elapse))
-        with comm.counting("control"):
+        replica = sized.replica(comm, ComputeClock(sized.cost, factors(me), comm.elapse))
+        with comm.count_as("control"):
             worker = sized.strategy.start(replica, comm)
             comm.barrier()
         costs.begin()
         comm.context.counters = type(comm.counters)()
         for step in steps:
             comm.step = step.number
-            count = step.total if sized.strategy.whole_batch else shares_of[step.total][workers[me]]
+            count = step.total if sized.strategy.uses_whole_batch else shares_of[step.total][workers[me]]
             worker.step(Batch(None, None, count, step.total))
             if me == 0:
                 clocks.ends.append(comm.now)
         clocks.store(comm, replica, worker)
-        worker.meet()
+        worker.synchronize()
 
     world.run(rank)
     samples = sum(step.total for step in steps)
-    return Outcome(clocks, len(steps), samples, samples / sized.samples, "ranks")
+    return SimulationOutcome(clocks, len(steps), samples, samples / sized.samples, "ranks")

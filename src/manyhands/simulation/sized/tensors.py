@@ -2,7 +2,7 @@
 
 torch's meta device does the same, but an operation there takes 10 to 300 µs, mostly in Python; here it takes less than
 1 µs. Elementwise operations return a tensor of the same size, in-place ones the tensor itself, slices and views what
-torch would, as far as strategies use them. Reading a value raises `NoNumbers`.
+torch would, as far as strategies use them. Reading a value raises `MissingValuesError`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ _META = torch.device("meta")
 _REDUCTIONS = frozenset({"sum", "mean", "norm", "dot", "max", "min", "amax", "amin", "prod", "linalg_vector_norm"})
 
 
-class NoNumbers(ManyhandsError):
+class MissingValuesError(ManyhandsError):
     """A value was read from a tensor that has only a size."""
 
 
-class Sized:
+class SizeOnlyTensor:
     """Behaves like a strided tensor of ``shape`` and ``dtype`` on the meta device, as far as strategies need it."""
 
     __slots__ = ("_base", "dtype", "nbytes", "shape")
@@ -36,7 +36,7 @@ class Sized:
     layout = torch.strided
     grad = None
 
-    def __init__(self, shape: tuple[int, ...], dtype: torch.dtype, base: Sized | None = None) -> None:
+    def __init__(self, shape: tuple[int, ...], dtype: torch.dtype, base: SizeOnlyTensor | None = None) -> None:
         self.shape, self.dtype = shape, dtype
         self.nbytes = (shape[0] if len(shape) == 1 else math.prod(shape)) * dtype.itemsize
         self._base = base  # the tensor that this is a view of, or None
@@ -75,7 +75,7 @@ class Sized:
         """Return whether the dtype is a floating-point one."""
         return self.dtype.is_floating_point
 
-    def untyped_storage(self) -> Sized:
+    def untyped_storage(self) -> SizeOnlyTensor:
         """Return the storage that all views of a tensor share."""
         return self if self._base is None else self._base
 
@@ -90,7 +90,7 @@ class Sized:
 
     # -- parts and shapes ----------------------------------------------------------------------------------------------
 
-    def __getitem__(self, at: Any) -> Sized:
+    def __getitem__(self, at: Any) -> SizeOnlyTensor:
         shape = self.shape
         first = shape[0]
         if type(at) is slice:
@@ -98,85 +98,85 @@ class Sized:
                 return self  # a view of everything
             lo, hi, step = at.indices(first)
             rows = hi - lo if step == 1 else -(-(hi - lo) // step)
-            return Sized((rows if rows > 0 else 0, *shape[1:]), self.dtype, self.untyped_storage())
+            return SizeOnlyTensor((rows if rows > 0 else 0, *shape[1:]), self.dtype, self.untyped_storage())
         if isinstance(at, int):
             if not -first <= at < first:
                 raise IndexError(at)
-            return Sized(shape[1:], self.dtype, self.untyped_storage())
+            return SizeOnlyTensor(shape[1:], self.dtype, self.untyped_storage())
         if isinstance(at, Tensor) and not at.dtype.is_floating_point and at.dtype is not torch.bool:
-            return Sized((*at.shape, *shape[1:]), self.dtype)
-        raise NoNumbers(f"an index of type {type(at).__name__}")
+            return SizeOnlyTensor((*at.shape, *shape[1:]), self.dtype)
+        raise MissingValuesError(f"an index of type {type(at).__name__}")
 
     def __setitem__(self, at: Any, value: Any) -> None:
         return
 
-    def view(self, *shape: Any) -> Sized:
+    def view(self, *shape: Any) -> SizeOnlyTensor:
         """Return a view with another shape or dtype."""
         if len(shape) == 1 and isinstance(shape[0], torch.dtype):
             dtype = shape[0]
             last = self.shape[-1] * self.dtype.itemsize // dtype.itemsize
-            return Sized((*self.shape[:-1], last), dtype, self.untyped_storage())
+            return SizeOnlyTensor((*self.shape[:-1], last), dtype, self.untyped_storage())
         new_shape = tuple(shape[0]) if len(shape) == 1 and isinstance(shape[0], Sequence) else shape
         if new_shape == (-1,) and len(self.shape) == 1:
             return self
         if -1 in new_shape:
             known_numel = -math.prod(new_shape)
             new_shape = tuple(self.numel() // known_numel if n == -1 else n for n in new_shape)
-        return Sized(new_shape, self.dtype, self.untyped_storage())
+        return SizeOnlyTensor(new_shape, self.dtype, self.untyped_storage())
 
     reshape = view
 
-    def flatten(self) -> Sized:
+    def flatten(self) -> SizeOnlyTensor:
         """Return a view with one dim."""
         return self.view(-1)
 
-    def to(self, *what: Any, **_: Any) -> Sized:
+    def to(self, *what: Any, **_: Any) -> SizeOnlyTensor:
         """Return the tensor with another dtype; the device stays the same."""
         dtype = next((w for w in what if isinstance(w, torch.dtype)), self.dtype)
-        return self if dtype is self.dtype else Sized(self.shape, dtype)
+        return self if dtype is self.dtype else SizeOnlyTensor(self.shape, dtype)
 
-    def unbind(self) -> list[Sized]:
+    def unbind(self) -> list[SizeOnlyTensor]:
         """Return the slices along the first dim."""
-        return [Sized(self.shape[1:], self.dtype, self.untyped_storage())] * self.shape[0]
+        return [SizeOnlyTensor(self.shape[1:], self.dtype, self.untyped_storage())] * self.shape[0]
 
-    def split(self, sizes: Sequence[int]) -> list[Sized]:
+    def split(self, sizes: Sequence[int]) -> list[SizeOnlyTensor]:
         """Split along the first dim."""
-        return [Sized((n, *self.shape[1:]), self.dtype, self.untyped_storage()) for n in sizes]
+        return [SizeOnlyTensor((n, *self.shape[1:]), self.dtype, self.untyped_storage()) for n in sizes]
 
     # -- arithmetic ----------------------------------------------------------------------------------------------------
 
-    def new_empty(self, numel: int, *, dtype: torch.dtype | None = None) -> Sized:
+    def new_empty(self, numel: int, *, dtype: torch.dtype | None = None) -> SizeOnlyTensor:
         """Return a new tensor with one dim."""
-        return Sized((numel,), dtype or self.dtype)
+        return SizeOnlyTensor((numel,), dtype or self.dtype)
 
-    def clone(self, **_: Any) -> Sized:
+    def clone(self, **_: Any) -> SizeOnlyTensor:
         """Return a new tensor of the same size."""
-        return Sized(self.shape, self.dtype)
+        return SizeOnlyTensor(self.shape, self.dtype)
 
-    def _like(self, *_: Any) -> Sized:
-        return Sized(self.shape, self.dtype)
+    def _like(self, *_: Any) -> SizeOnlyTensor:
+        return SizeOnlyTensor(self.shape, self.dtype)
 
-    def _itself(self, *_: Any, **__: Any) -> Sized:
+    def _itself(self, *_: Any, **__: Any) -> SizeOnlyTensor:
         return self
 
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __neg__ = __pow__ = _like
     __iadd__ = __isub__ = __imul__ = __itruediv__ = _itself
     detach = copy_ = add_ = mul_ = _itself  # frequent, and faster than through `__getattr__`
 
-    def __getattr__(self, name: str) -> Callable[..., Sized]:
+    def __getattr__(self, name: str) -> Callable[..., SizeOnlyTensor]:
         if name.startswith("__"):
             raise AttributeError(name)
         if name in _REDUCTIONS:
-            return lambda *_, **__: Sized((), self.dtype)
+            return lambda *_, **__: SizeOnlyTensor((), self.dtype)
         if name in ("item", "tolist", "numpy", "cpu", "any", "all", "nonzero", "isfinite", "sort"):
-            raise NoNumbers(name)
+            raise MissingValuesError(name)
         return self._itself if name.endswith("_") else self._like
 
     def __float__(self) -> float:
-        raise NoNumbers("float")
+        raise MissingValuesError("float")
 
     def __bool__(self) -> bool:
-        raise NoNumbers("bool")
+        raise MissingValuesError("bool")
 
     __int__ = __index__ = __float__
 
@@ -199,8 +199,8 @@ class Sized:
             return None if name.endswith("_") else [x._like() for x in first]
         if name in ("cat", "stack"):
             n = sum(x.numel() for x in first)
-            return Sized((n,) if name == "cat" else (len(first), *first[0].shape), first[0].dtype)
-        raise NoNumbers(name)
+            return SizeOnlyTensor((n,) if name == "cat" else (len(first), *first[0].shape), first[0].dtype)
+        raise MissingValuesError(name)
 
 
 def zeros(numel: int, dtype: torch.dtype) -> Tensor:
@@ -209,4 +209,4 @@ def zeros(numel: int, dtype: torch.dtype) -> Tensor:
     Workers use float64 for control values that they synchronize.
     """
     payload = dtype.is_floating_point and dtype is not torch.float64
-    return cast(Tensor, Sized((numel,), dtype)) if payload else torch.zeros(numel, dtype=dtype)
+    return cast(Tensor, SizeOnlyTensor((numel,), dtype)) if payload else torch.zeros(numel, dtype=dtype)

@@ -25,15 +25,15 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Buffer, carried, put_down
-from manyhands.strategies.common.step_sync import values_of_all
+from manyhands.interfaces import BufferRef, from_wire, to_wire
+from manyhands.strategies.common.step_sync import all_gather_json
 
-Policy = Literal["auto", "average", "rank0", "local"]
+BufferPolicy = Literal["auto", "average", "rank0", "local"]
 #: Dtype and shape of a tensor.
-Form = list[Any]
+TensorDescription = list[Any]
 
 
-def agree(buffers: Sequence[Buffer], comm: Communicator, policy: Policy) -> list[Tensor]:
+def synchronize_buffers(buffers: Sequence[BufferRef], comm: Communicator, policy: BufferPolicy) -> list[Tensor]:
     """Return the synchronized values of ``buffers`` as new tensors, in order, omitting those that are None.
 
     Collective, unless ``buffers`` is empty.
@@ -43,36 +43,40 @@ def agree(buffers: Sequence[Buffer], comm: Communicator, policy: Policy) -> list
         return [tensor.detach().clone() for tensor in own_tensors.values()]
     averaged = {b.name for b in buffers if policy == "average" or (policy == "auto" and b.use == "statistic")}
     result = {}
-    with comm.counting("consensus"):
-        workers_forms = values_of_all({name: form_of(tensor) for name, tensor in own_tensors.items()}, comm)
+    with comm.count_as("consensus"):
+        workers_forms = all_gather_json({name: describe_tensor(tensor) for name, tensor in own_tensors.items()}, comm)
         for name in dict.fromkeys(name for by_name in workers_forms for name in by_name):
             forms, own_tensor = ([by_name.get(name) for by_name in workers_forms], own_tensors.get(name))
             root, same_form = 0, all(form == forms[0] for form in forms)
             if not same_form and policy in ("auto", "average"):
-                root = _longest(forms)
+                root = _find_largest_rank(forms)
             if (form := forms[root]) is None:
                 continue
-            like = own_tensor if own_tensor is not None and form_of(own_tensor) == form else empty(form, own_tensor)
-            shared = carried(like, name)
+            like = (
+                own_tensor
+                if own_tensor is not None and describe_tensor(own_tensor) == form
+                else make_zeros(form, own_tensor)
+            )
+            shared = to_wire(like, name)
             if same_form and name in averaged and shared.dtype.is_floating_point:
                 comm.all_reduce(shared, weight=1.0).wait()
             else:
                 comm.broadcast(shared, root).wait()
-            result[name] = put_down(shared, like)
+            result[name] = from_wire(shared, like)
     return [result[name] if name in result else tensor.detach().clone() for name, tensor in own_tensors.items()]
 
 
-def form_of(tensor: Tensor) -> Form:
-    """Return a tensor's dtype and shape in a JSON-serializable form, which `empty` accepts."""
+def describe_tensor(tensor: Tensor) -> TensorDescription:
+    """Return a tensor's dtype and shape in a JSON-serializable form, which `make_zeros` accepts."""
     return [str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
 
-def empty(form: Form, like: Tensor | None = None) -> Tensor:
+def make_zeros(form: TensorDescription, like: Tensor | None = None) -> Tensor:
     """Return zeros of the dtype and shape in ``form``, on the device of ``like``."""
     return torch.zeros(form[1], dtype=getattr(torch, form[0]), device=None if like is None else like.device)
 
 
-def _longest(forms: Sequence[Form | None]) -> int:
+def _find_largest_rank(forms: Sequence[TensorDescription | None]) -> int:
     """Return the first rank with the largest tensor."""
     sizes = [-1 if form is None else math.prod(form[1]) for form in forms]
     return sizes.index(max(sizes))

@@ -32,14 +32,14 @@ def clip_(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]
     if replica.clip is None:
         return
     replica.add_l2(bounds)
-    if not _scale(replica, bounds, global_norm(replica, comm, bounds, sliced=sliced)):
+    if not _scale(replica, bounds, compute_global_norm(replica, comm, bounds, sliced=sliced)):
         raise NonFiniteLoss(comm.step, what="gradient")
 
 
 def clip_and_update(replica: Replica, comm: Communicator) -> None:
     """Clip gradients that have been averaged and that this worker holds whole, and update all parameters."""
     if replica.clip is not None:
-        clip_(replica, comm, whole_bounds(replica), sliced=False)
+        clip_(replica, comm, get_full_bounds(replica), sliced=False)
     update_all(replica)
 
 
@@ -49,21 +49,23 @@ def update_all(replica: Replica) -> None:
         replica.apply(piece, 0, piece.flat.numel())
 
 
-def whole_bounds(replica: Replica) -> list[tuple[int, int]]:
+def get_full_bounds(replica: Replica) -> list[tuple[int, int]]:
     """Return the bounds that cover each flat buffer."""
     return [(0, piece.flat.numel()) for piece in replica.pieces]
 
 
-def clip_own_(replica: Replica) -> bool:
+def clip_local_(replica: Replica) -> bool:
     """Clip this replica's gradients by their local norm if that is finite, and return whether it is."""
     if replica.clip is None:
         return True
-    bounds = whole_bounds(replica)
+    bounds = get_full_bounds(replica)
     replica.add_l2(bounds)
     return _scale(replica, bounds, replica.own_norm())
 
 
-def global_norm(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]], *, sliced: bool) -> Tensor:
+def compute_global_norm(
+    replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]], *, sliced: bool
+) -> Tensor:
     """Compute the gradient's norm over all workers. Collective if some worker does not hold the whole gradient.
 
     Each worker adds the square of each of its flat buffers, divided by the number of workers that hold the same
@@ -81,7 +83,7 @@ def global_norm(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int
     norms = {holders: replica.norm(held_bounds) for holders, held_bounds in bounds_by_holders.items()}
     squares = [norm.to(torch.float64).square().reshape(1) / holders for holders, norm in norms.items()]
     square = squares[0] if len(squares) == 1 else torch.stack(squares).sum(0)
-    with comm.counting("control"):
+    with comm.count_as("control"):
         comm.all_reduce(square).wait()
     dtype = functools.reduce(torch.promote_types, (norm.dtype for norm in norms.values()))
     return square.sqrt().to(dtype)[0]

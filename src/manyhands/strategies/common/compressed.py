@@ -1,7 +1,7 @@
 """Compressed exchanges: means over all workers, and payloads for one server or neighbor (survey §VI-B).
 
     a mean     x̄ = (1/P) Σ_p C(s_p x_p + e_p),   s_p = P n_p / Σ n        `CompressedMean`
-    a payload  C(x_p + e_p), sent to a server or a neighbor              `Parcels`
+    a payload  C(x_p + e_p), sent to a server or a neighbor              `PayloadCodec`
 
 x_p is what worker p contributes: a gradient under `synchronous` and on servers; the change of its parameters since
 the last synchronization under `local`, `diloco` and `ssp` (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD,
@@ -28,28 +28,30 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.communication import transport_named
+from manyhands._internal.renamed import keep_old_names
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common import payload as parcel
-from manyhands.communication.compression.common.layout import Layout, Shape
+from manyhands.communication.compression.common.layout import Shape, VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.size_only import codings, rehearse
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.common.table_rows import mean_of_rows
-from manyhands.communication.compression.compressor import Compressor, compressor_from
-from manyhands.communication.counting import reference_B
+from manyhands.communication.compression.common.size_only import count_codec_passes, dry_run_exchange
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.table_rows import average_sparse_rows
+from manyhands.communication.compression.compressor import Compressor, parse_compressor
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Piece, Replica, Setting, Strategy, Traffic, Worker, is_finite
+from manyhands.interfaces import Batch, Piece, PlanContext, Replica, Strategy, Traffic, Worker, is_finite
 from manyhands.strategies.common.clipping import clip_and_update
 from manyhands.strategies.common.step_sync import (
+    all_gather_weights,
+    compute_gradients_in_lockstep,
     gather_weights,
-    gradients_together,
-    ranks_over,
-    weights_of_all,
+    get_group_ranks,
 )
 
 
-class Compressing(Strategy):
+@keep_old_names(mean_B="compute_mean_traffic", problems_of_compressor="find_compressor_problems")
+class CompressibleStrategy(Strategy):
     """A strategy with the option ``compress``: what is sent instead of dense vectors."""
 
     compress: str
@@ -57,7 +59,7 @@ class Compressing(Strategy):
     @property
     def compressor(self) -> Compressor:
         """The compressor that ``compress`` names."""
-        return compressor_from(self.compress)
+        return parse_compressor(self.compress)
 
     @property
     def compresses(self) -> bool:
@@ -70,64 +72,66 @@ class Compressing(Strategy):
         return self.recipient
 
     @property
-    def sends_at_most(self) -> bool:
+    def traffic_is_upper_bound(self) -> bool:
         """Whether the declared traffic is an upper bound, as it is if a payload's length depends on the values."""
-        return self.compressor.variable or super().sends_at_most
+        return self.compressor.variable or super().traffic_is_upper_bound
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return `traffic_of` for a single vector."""
-        return self.traffic_of(((numel,),), size, itemsize)
+        """Return `traffic_for_shapes` for a single vector."""
+        return self.traffic_for_shapes(((numel,),), size, itemsize)
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check the base class's conditions and the compressor."""
-        return [*super().problems(setting), *self.problems_of_compressor(setting)]
+        return [*super().problems(setting), *self.find_compressor_problems(setting)]
 
-    def problems_of_compressor(self, setting: Setting) -> list[Problem]:
+    def find_compressor_problems(self, setting: PlanContext) -> list[Problem]:
         """Return why the compressor cannot work with this strategy or in this setting."""
         if not self.compresses:
             return []
         asked = f"compress={self.compress} with {self.name}"
-        return list(problems_of(self.compressor, asked, setting, recipient=self.recipient, moves=self.moves))
+        return list(
+            check_compressor(self.compressor, asked, setting, recipient=self.recipient, moves=self.payload_description)
+        )
 
-    def _read_compress(self) -> None:
+    def _normalize_compress(self) -> None:
         """Normalize the option ``compress``, so that equal compressors have equal text."""
         if self.compresses:
             object.__setattr__(self, "compress", str(self.compressor))
 
-    def mean_B(self, shapes: Sequence[Shape], size: int, itemsize: int) -> tuple[int, int]:
+    def compute_mean_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int) -> tuple[int, int]:
         """Return bytes and messages that a rank sends for a mean over ``size`` ranks of one flat buffer of these
         ``shapes``.
         """
         if not self.compresses:
             n_B = sum(map(math.prod, shapes)) * itemsize
-            return reference_B("all_reduce", n_B, size), 2 * (size - 1)
-        cost = self.compressor.cost(layout_for(shapes, itemsize), size)
+            return compute_reference_bytes("all_reduce", n_B, size), 2 * (size - 1)
+        cost = self.compressor.cost(make_layout(shapes, itemsize), size)
         return cost.sent_B, cost.messages
 
 
-def compressor_of(strategy: Strategy) -> Compressor | None:
+def get_compressor(strategy: Strategy) -> Compressor | None:
     """Return the compressor of any strategy; None if it sends dense vectors."""
-    return None if strategy.compressed_by == "none" else compressor_from(strategy.compressed_by)
+    return None if strategy.compressor_spec == "none" else parse_compressor(strategy.compressor_spec)
 
 
-def layout_for(shapes: Sequence[Shape], itemsize: int) -> Layout:
+def make_layout(shapes: Sequence[Shape], itemsize: int) -> VectorLayout:
     """Return the layout of tensors whose elements have ``itemsize`` bytes."""
-    return Layout(shapes, torch.float64 if itemsize == 8 else torch.float32)
+    return VectorLayout(shapes, torch.float64 if itemsize == 8 else torch.float32)
 
 
-def layout_of(piece: Piece) -> Layout:
+def get_buffer_layout(piece: Piece) -> VectorLayout:
     """Return the layout of the tensors in a flat buffer."""
-    return Layout(piece.shapes or ((piece.flat.numel(),),), piece.flat.dtype)
+    return VectorLayout(piece.shapes or ((piece.flat.numel(),),), piece.flat.dtype)
 
 
-def problems_of(
-    compressor: Compressor, asked: str, setting: Setting, *, recipient: str = "", moves: str = ""
+def check_compressor(
+    compressor: Compressor, asked: str, setting: PlanContext, *, recipient: str = "", moves: str = ""
 ) -> Iterator[Problem]:
     """Return why this compressor cannot work in a setting; ``asked`` is what the user asked for.
 
     ``recipient`` and ``moves``: see `interfaces.Strategy`.
     """
-    if recipient and not parcel.travels(compressor):
+    if recipient and not parcel.supports_point_to_point(compressor):
         why = (
             "is the joint momentum of all workers"
             if compressor.replaces_optimizer
@@ -145,13 +149,13 @@ def problems_of(
             "applied its own.",
             "Use top_k(ratio=…) and the optimizer's own momentum, or strategy=synchronous.",
         )
-    if moves and compressor.votes:
+    if moves and compressor.is_sign_vote:
         yield Problem(
             asked,
             f"{moves} sent, and a vote keeps only their signs: parameters would move by ±1.",
             "Use sign_sgd(feedback=True), whose signs have a scale, or one_bit.",
         )
-    if "cpu" not in transport_named(setting.transport).devices:
+    if "cpu" not in get_transport(setting.transport).devices:
         yield Problem(
             f"{asked} on transport={setting.transport}",
             "payloads are packed in the host's memory.",
@@ -159,10 +163,10 @@ def problems_of(
         )
 
 
-class Residuals:
+class CompressorStates:
     """What a compressor keeps from one exchange to the next, for each of several vectors."""
 
-    _states: list[State]
+    _states: list[CompressorState]
 
     def state_dict(self) -> list[dict[str, Any]]:
         """Return the compressor's state for each vector."""
@@ -174,20 +178,20 @@ class Residuals:
             own.load_state_dict(saved)
 
 
-class CompressedMean(Residuals):
+class CompressedMean(CompressorStates):
     """Compressed means of one vector for each flat buffer, over the workers that hold it; keeps the residuals."""
 
     def __init__(
         self, replica: Replica, comm: Communicator, compressor: Compressor, axes: Sequence[frozenset[str]]
     ) -> None:
         self._replica, self._comm, self._compressor = replica, comm, compressor
-        self._groups = [comm.over(along) for along in axes]
-        self._members = [ranks_over(comm, along) for along in axes]
+        self._groups = [comm.get_axis_group(along) for along in axes]
+        self._members = [get_group_ranks(comm, along) for along in axes]
         self._states = []
         for i, (piece, group) in enumerate(zip(replica.pieces, self._groups, strict=True)):
-            layout, rank, size = layout_of(piece), group.rank, group.size
+            layout, rank, size = get_buffer_layout(piece), group.rank, group.size
             keeps = not (piece.flat.is_meta or piece.width)
-            self._states.append(compressor.start(layout, rank, size, i) if keeps else State(layout))
+            self._states.append(compressor.start(layout, rank, size, i) if keeps else CompressorState(layout))
 
     def average_(self, vectors: Sequence[Tensor], weights: Sequence[float]) -> list[Tensor | None]:
         """Replace each vector by its mean over the workers, weighted by ``weights`` (one per rank). Collective.
@@ -206,15 +210,15 @@ class CompressedMean(Residuals):
             if piece.width:
                 _average_rows(piece, group)
                 continue
-            self._replica.coded(compressor, state.layout, *codings(compressor, state.layout, group.size))
+            self._replica.coded(compressor, state.layout, *count_codec_passes(compressor, state.layout, group.size))
             if x.is_meta:
-                rehearse(x, compressor, group, state.layout)
+                dry_run_exchange(x, compressor, group, state.layout)
             else:
                 compressor.aggregate(x, group, state)
         return [state.touched for state in self._states]
 
 
-class Parcels(Residuals):
+class PayloadCodec(CompressorStates):
     """Compresses a worker's vectors into payloads for a server or neighbor, and keeps the residuals."""
 
     def __init__(
@@ -222,7 +226,7 @@ class Parcels(Residuals):
         replica: Replica,
         comm: Communicator,
         compressor: Compressor,
-        layouts: Sequence[Layout],
+        layouts: Sequence[VectorLayout],
         *,
         feedback: bool = True,
     ) -> None:
@@ -231,7 +235,9 @@ class Parcels(Residuals):
         feedback = feedback and compressor.feedback
         sizes_only = any(piece.flat.is_meta for piece in replica.pieces)
         self._states = [
-            State(layout) if sizes_only else parcel.begun(compressor, layout, comm.rank, i, feedback=feedback)
+            CompressorState(layout)
+            if sizes_only
+            else parcel.create_sender_state(compressor, layout, comm.rank, i, feedback=feedback)
             for i, layout in enumerate(layouts)
         ]
 
@@ -248,7 +254,7 @@ class Parcels(Residuals):
         self._replica.coded(self._compressor, layout, 0.0, 1.0)
         if payload.is_meta:
             return payload.new_empty(layout.numel, dtype=layout.dtype)
-        return parcel.unpacked(payload, self._compressor, layout)
+        return parcel.unpack_payload(payload, self._compressor, layout)
 
 
 def _average_rows(piece: Piece, group: Communicator) -> None:
@@ -257,9 +263,9 @@ def _average_rows(piece: Piece, group: Communicator) -> None:
         return
     counted, purpose = group.counters.compression, group.context.purpose
     before_B = group.counters.sent_B(purpose)
-    counts = [int(count) for count in weights_of_all(group, float(len(piece.rows)))]
-    piece.rows, piece.grad = mean_of_rows(piece.rows, piece.grad, piece.width, group, counts)
-    counted.dense_B += reference_B("all_reduce", piece.flat.nbytes, group.size)
+    counts = [int(count) for count in all_gather_weights(group, float(len(piece.rows)))]
+    piece.rows, piece.grad = average_sparse_rows(piece.rows, piece.grad, piece.width, group, counts)
+    counted.dense_B += compute_reference_bytes("all_reduce", piece.flat.nbytes, group.size)
     counted.sent_B += group.counters.sent_B(purpose) - before_B
 
 
@@ -272,7 +278,7 @@ class CompressedWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica, comm = self.replica, self.comm
-        loss, count = gradients_together(replica, comm, batch)
+        loss, count = compute_gradients_in_lockstep(replica, comm, batch)
         gradients = [piece.grad for piece in replica.pieces]
         finite = all(map(is_finite, gradients))
         weights = gather_weights(comm, loss, count if finite else math.inf, what="loss or the gradient")

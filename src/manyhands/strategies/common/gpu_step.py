@@ -1,4 +1,4 @@
-"""The synchronous step on GPUs, in which the host reads no number: a `Guard` takes the place of the veto.
+"""The synchronous step on GPUs, in which the host reads no number: a `StepGuard` takes the place of the veto.
 
     ḡ = Σ_p n_p g_p / Σ_p n_p
 
@@ -14,8 +14,8 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.interfaces import Batch, Replica, Strategy
-from manyhands.interfaces.guard import Guard
-from manyhands.strategies.common.clipping import scale_to_limit_, update_all, whole_bounds
+from manyhands.interfaces.guard import StepGuard
+from manyhands.strategies.common.clipping import get_full_bounds, scale_to_limit_, update_all
 from manyhands.strategies.synchronous import ReplicatedWorker, Synchronous
 
 
@@ -29,7 +29,7 @@ def can_guard(strategy: Strategy, workers: int) -> bool:
 class GuardedWorker(ReplicatedWorker):
     """Never raises `NonFiniteLoss`; the caller reads the guard's reports. ``fused``: updates obey the guard."""
 
-    def __init__(self, replica: Replica, comm: Communicator, guard: Guard, *, fused: bool) -> None:
+    def __init__(self, replica: Replica, comm: Communicator, guard: StepGuard, *, fused: bool) -> None:
         super().__init__(replica, comm)
         self._guard, self._fused = guard, fused
         self._gradients = [piece.grad for piece in replica.pieces]
@@ -47,7 +47,7 @@ class GuardedWorker(ReplicatedWorker):
         all_losses = loss if self.comm.size == 1 else self._average(loss, count, works)
         guard.begin(self._gradients)
         if replica.clip is not None:
-            bounds = whole_bounds(replica)
+            bounds = get_full_bounds(replica)
             replica.add_l2(bounds)
             norm = replica.norm(bounds)
             guard.check_norm(norm)
@@ -66,7 +66,7 @@ class GuardedWorker(ReplicatedWorker):
     def _average(self, loss: Tensor, count: float, works: list[Work]) -> Tensor:
         """Turn the sums of gradients into means; return 0, or NaN if some worker's loss is not finite."""
         sums = torch.stack([loss.new_full((), count, dtype=torch.float64), loss.double() * 0])
-        with self.comm.counting("control"):
+        with self.comm.count_as("control"):
             works.append(self.comm.all_reduce(sums))
         for work in works:
             work.wait()

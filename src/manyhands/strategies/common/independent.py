@@ -21,14 +21,14 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.errors import NonFiniteLoss, Vetoed
 from manyhands.interfaces import Batch, Parameters, Replica, StateSlice, Worker, is_finite
-from manyhands.strategies.common.clipping import clip_own_, update_all
+from manyhands.strategies.common.clipping import clip_local_, update_all
 from manyhands.strategies.common.compressed import CompressedMean
-from manyhands.strategies.common.step_sync import agree_on_unused, rows_of_all, weights_of_all
+from manyhands.strategies.common.step_sync import all_gather_rows, all_gather_weights, sync_used_parameters
 
 #: The weight of a worker that has seen no sample. Next to any other weight it is lost in rounding. If no worker has
 #: seen a sample, the mean is that of all workers, which keeps what they have in common (with all weights 0 it would be
 #: 0). A power of two scales exactly.
-NEXT_TO_NOTHING = 2.0**-60
+MIN_WEIGHT = 2.0**-60
 #: What may be found not to be finite; workers exchange the index.
 _QUANTITIES = ("loss", "gradient", "change of the parameters")
 
@@ -46,7 +46,7 @@ class UncoupledWorker(Worker):
         """This worker's parameters, one vector for each flat buffer."""
         return [piece.flat for piece in self.replica.pieces]
 
-    def copy_of_parameters(self) -> list[Tensor]:
+    def clone_parameters(self) -> list[Tensor]:
         """Return a copy of this worker's flat parameters."""
         return [flat.detach().clone() for flat in self.flats]
 
@@ -54,15 +54,15 @@ class UncoupledWorker(Worker):
     def _current_step(self) -> int:
         return self.comm.step if self.comm.step is not None else self.steps - 1
 
-    def meet(self) -> None:
-        self.leave_out_the_lost()
-        self.raise_what_diverged()
+    def synchronize(self) -> None:
+        self.drop_failed_ranks()
+        self.raise_if_diverged()
 
-    def raise_what_diverged(self) -> None:
+    def raise_if_diverged(self) -> None:
         """Raise `NonFiniteLoss` on every worker for the earliest divergence. Collective, counted as ``control``."""
         step, what = self._diverged or (math.inf, _QUANTITIES[0])
-        with self.comm.counting("control"):
-            reports = rows_of_all(torch.tensor([step, _QUANTITIES.index(what)], dtype=torch.float64), self.comm)
+        with self.comm.count_as("control"):
+            reports = all_gather_rows(torch.tensor([step, _QUANTITIES.index(what)], dtype=torch.float64), self.comm)
         step, rank, index = min((step, p, index) for p, (step, index) in enumerate(reports.tolist()))
         if math.isfinite(step):
             raise NonFiniteLoss(int(step), what=_QUANTITIES[int(index)], rank=rank)
@@ -73,9 +73,9 @@ class IndependentWorker(UncoupledWorker):
 
     def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor | None = None) -> None:
         super().__init__(replica, comm)
-        self.groups = replicas_of(comm, replica)
+        self.groups = get_data_parallel_groups(comm, replica)
         self.samples = 0.0  # samples (or what the loss counts) since the last synchronization: its weight there
-        self.alike = False  # all workers still have the parameters of the last synchronization
+        self.is_synchronized = False  # all workers still have the parameters of the last synchronization
         self._count = 0.0  # the weight of the current gradient; 0: there is none to apply
         self._mean_compressor = compressor
         self.compressed_mean = self._new_compressed_mean()
@@ -86,32 +86,32 @@ class IndependentWorker(UncoupledWorker):
         axes = [piece.replicated_over & {"data"} for piece in self.replica.pieces]
         return CompressedMean(self.replica, self.comm, self._mean_compressor, axes)
 
-    def own_step(self, batch: Batch) -> Tensor:
+    def local_step(self, batch: Batch) -> Tensor:
         """Compute the gradient of this worker's share and update by it; return the local loss. No communication."""
-        loss = self.own_gradient(batch)
-        self.own_update()
+        loss = self.compute_local_gradient(batch)
+        self.apply_local_update()
         return loss
 
-    def lock_step(self, batch: Batch) -> Tensor:
+    def step_in_lockstep(self, batch: Batch) -> Tensor:
         """Take a local step in lockstep with the other workers. Collective.
 
         Before any worker updates, all raise if some loss is not finite, and synchronize which parameters are in use.
         """
-        loss = self.own_gradient(batch, together=True)
-        self.raise_what_diverged()
-        self.own_update()
+        loss = self.compute_local_gradient(batch, together=True)
+        self.raise_if_diverged()
+        self.apply_local_update()
         return loss
 
-    def own_gradient(self, batch: Batch, *, together: bool = False) -> Tensor:
-        """Compute and clip the local gradient, and return the local loss; the first half of `own_step`."""
+    def compute_local_gradient(self, batch: Batch, *, together: bool = False) -> Tensor:
+        """Compute and clip the local gradient, and return the local loss; the first half of `local_step`."""
         replica = self.replica
         self.steps += 1
-        self.alike, self._count = False, 0.0
+        self.is_synchronized, self._count = False, 0.0
         if self._diverged is not None:
             return torch.tensor(math.nan)
         loss, count = replica.gradients(batch)
         if replica.watching and together:
-            agree_on_unused(replica, self.comm)
+            sync_used_parameters(replica, self.comm)
         elif replica.watching:
             if self.comm.size == 1:  # as in a plain loop; the states of several workers must stay alike to be averaged
                 replica.watch_every_step()
@@ -119,14 +119,14 @@ class IndependentWorker(UncoupledWorker):
         if not math.isfinite(loss.item()):
             self._stop_updating("loss")
         elif count:
-            if clip_own_(replica):
+            if clip_local_(replica):
                 self._count = count
             else:
                 self._stop_updating("gradient")
         return loss
 
-    def own_update(self) -> None:
-        """Apply the local gradient, if there is one; the second half of `own_step`."""
+    def apply_local_update(self) -> None:
+        """Apply the local gradient, if there is one; the second half of `local_step`."""
         if self._count:
             update_all(self.replica)
             self.samples += self._count
@@ -134,21 +134,21 @@ class IndependentWorker(UncoupledWorker):
     def _stop_updating(self, quantity: str) -> None:
         self._diverged = self._current_step, quantity
         if self.comm.size == 1:
-            self.raise_what_diverged()
+            self.raise_if_diverged()
 
     @property
-    def stands_still(self) -> bool:
+    def halted_on_nonfinite(self) -> bool:
         return self._diverged is not None
 
     @property
-    def seen(self) -> float:
+    def sample_weight(self) -> float:
         """This worker's samples since the last synchronization; never 0, so that a mean always exists."""
-        return self.samples or NEXT_TO_NOTHING
+        return self.samples or MIN_WEIGHT
 
     @property
     def weight(self) -> float:
         """This worker's weight in the mean at a synchronization; infinity is a veto."""
-        return self.seen if self._diverged is None else math.inf
+        return self.sample_weight if self._diverged is None else math.inf
 
     def average_(self, vectors: list[Tensor], weight: float) -> None:
         """Replace each of ``vectors`` (one for each flat buffer) by its weighted mean over the workers that hold the
@@ -161,7 +161,7 @@ class IndependentWorker(UncoupledWorker):
             for work in works:
                 work.wait()
         except Vetoed:
-            self.raise_what_diverged()
+            self.raise_if_diverged()
             raise
 
     def average_parameters(self, since: Sequence[Tensor]) -> None:
@@ -173,11 +173,11 @@ class IndependentWorker(UncoupledWorker):
             self.average_(self.flats, self.weight)
             return
         changes = [flat - start for flat, start in zip(self.flats, since, strict=True)]
-        self.compressed_mean.average_(changes, self.agreed_weights(changes, self.weight))
+        self.compressed_mean.average_(changes, self.exchange_weights(changes, self.weight))
         for flat, start, change in zip(self.flats, since, changes, strict=True):
             flat.copy_(start).add_(change)
 
-    def agreed_weights(self, changes: Sequence[Tensor], weight: float) -> list[float]:
+    def exchange_weights(self, changes: Sequence[Tensor], weight: float) -> list[float]:
         """Return the weights of all workers, exchanged before anything enters a residual. Collective.
 
         After a veto, or if some worker's ``changes`` are not finite, all workers raise `NonFiniteLoss`.
@@ -185,45 +185,45 @@ class IndependentWorker(UncoupledWorker):
         if math.isfinite(weight) and not all(map(is_finite, changes)):
             self._stop_updating(_QUANTITIES[2])
             weight = math.inf
-        weights = weights_of_all(self.comm, weight)
+        weights = all_gather_weights(self.comm, weight)
         if math.inf in weights:
-            self.raise_what_diverged()
+            self.raise_if_diverged()
         return weights
 
     def consensus(self) -> Parameters:
         """Return the mean of all workers' parameters, with equal weights."""
-        return self.mean(1.0)
+        return self.compute_mean(1.0)
 
-    def mean(self, weight: float) -> Parameters:
+    def compute_mean(self, weight: float) -> Parameters:
         """Return the weighted mean of all workers' parameters, which do not change. Collective, counted as
         ``consensus``.
         """
-        if self.comm.size == 1 or self.alike:
+        if self.comm.size == 1 or self.is_synchronized:
             return super().consensus()
-        mean = self.copy_of_parameters()
-        with self.comm.counting("consensus"):
+        mean = self.clone_parameters()
+        with self.comm.count_as("consensus"):
             self.average_(mean, weight)
         return tuple(mean)
 
     def regroup(self, comm: Communicator) -> None:
         super().regroup(comm)
-        self.groups = replicas_of(comm, self.replica)
+        self.groups = get_data_parallel_groups(comm, self.replica)
         self.compressed_mean = self._new_compressed_mean()  # a compressor's state is laid out for a number of workers
 
-    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+    def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Keep the optimizer's state and the place in the period; residuals start at zero."""
-        self.steps, self.alike = state["steps"], state["alike"]
+        self.steps, self.is_synchronized = state["steps"], state["alike"]
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's parameters, optimizer state and residuals, and its progress in the current period."""
         optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
-        period = {"steps": self.steps, "samples": self.samples, "alike": self.alike}
+        period = {"steps": self.steps, "samples": self.samples, "alike": self.is_synchronized}
         residuals = {} if self.compressed_mean is None else {"compression": self.compressed_mean.state_dict()}
-        return {**period, "parameters": self.copy_of_parameters(), "optimizer": optimizer_state, **residuals}
+        return {**period, "parameters": self.clone_parameters(), "optimizer": optimizer_state, **residuals}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.steps, self.samples, self.alike = state["steps"], state["samples"], state["alike"]
+        self.steps, self.samples, self.is_synchronized = state["steps"], state["samples"], state["alike"]
         copy_all_(self.flats, state["parameters"])
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
         if self.compressed_mean is not None:
@@ -236,10 +236,10 @@ def copy_all_(destinations: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         place.copy_(value)
 
 
-def replicas_of(comm: Communicator, replica: Replica) -> list[Communicator]:
+def get_data_parallel_groups(comm: Communicator, replica: Replica) -> list[Communicator]:
     """Return, for each flat buffer, the group of ranks that hold it in the replicas of the model.
 
     Ranks of one replica apply equal updates to the elements that they share, so they need no averaging along other
     axes.
     """
-    return [comm.over(piece.replicated_over & {"data"}) for piece in replica.pieces]
+    return [comm.get_axis_group(piece.replicated_over & {"data"}) for piece in replica.pieces]

@@ -4,7 +4,7 @@
     from H = γ I,   γ = sᵀy / yᵀy of the newest pair (1 where there is none)
 
 s is a displacement θ_{t+1} − θ_t, y = ∇f(θ_{t+1}) − ∇f(θ_t), and g the gradient (Nocedal 1980; Nocedal & Wright 2006,
-Numerical Optimization, algorithm 7.4 and equation 7.20). `two_loop` is that algorithm as printed. `combination` is the
+Numerical Optimization, algorithm 7.4 and equation 7.20). `run_two_loop_recursion` is that algorithm as printed. `compute_coefficients` is the
 same in terms of dot products alone (Chen, Wang & Zhou 2014, Large-scale L-BFGS using MapReduce, NeurIPS): d is a linear
 combination of the pairs and g. So a worker that holds a slice of all of them computes that slice of d, and only the
 products are exchanged.
@@ -21,16 +21,16 @@ import torch
 from torch import Tensor
 
 #: A pair is used if the cosine of s and y is above this. Below it rounding decides its sign, and 1 / yᵀs is huge.
-LEAST_COSINE = 1e-8
+MIN_COSINE = 1e-8
 
 
-def is_curved(sy: float, ss: float, yy: float) -> bool:
+def has_positive_curvature(sy: float, ss: float, yy: float) -> bool:
     """Return whether a pair with these products (sᵀy, sᵀs, yᵀy) may be kept: the function curves upwards along s."""
-    return sy > LEAST_COSINE * math.sqrt(ss * yy)
+    return sy > MIN_COSINE * math.sqrt(ss * yy)
 
 
-def two_loop(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
-    """Compute ``H · grad`` from pairs (s, y) of 1-dim vectors, oldest first; the reference for `combination`."""
+def run_two_loop_recursion(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
+    """Compute ``H · grad`` from pairs (s, y) of 1-dim vectors, oldest first; the reference for `compute_coefficients`."""
     q, alphas = grad.clone(), []
     for s, y in reversed(pairs):
         alphas.append(s.dot(q) / y.dot(s))
@@ -43,7 +43,7 @@ def two_loop(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
     return q
 
 
-def combination(products: Tensor) -> Tensor:
+def compute_coefficients(products: Tensor) -> Tensor:
     """Return the coefficients c with ``H g = Σ_i c_i b_i``, for the vectors b = (s_1, …, s_k, y_1, …, y_k, g), oldest
     first.
 
@@ -63,7 +63,7 @@ def combination(products: Tensor) -> Tensor:
     return c
 
 
-class History:
+class LBFGSHistory:
     """One worker's part of the last ``most`` pairs: its slice of every vector, and all products.
 
     Vectors are the rows of a matrix for each of ``widths`` (dtype and device as in ``like``): S, Y, then the newest
@@ -71,7 +71,7 @@ class History:
     """
 
     def __init__(self, most: int, widths: Sequence[int], like: Sequence[Tensor]) -> None:
-        self._most = most
+        self._max_pairs = most
         self.rows = [x.new_zeros(2 * most + 3, width) for x, width in zip(like, widths, strict=True)]
         self.products = torch.zeros(2 * most, 2 * most, dtype=torch.float64)  # of the pairs, summed over all slices
         self.pair_count = 0  # number of pairs kept since the beginning
@@ -79,7 +79,7 @@ class History:
     @property
     def displacements(self) -> list[Tensor]:
         """The rows for θ_{t+1} − θ_t, to be written after each step."""
-        return [rows[2 * self._most] for rows in self.rows]
+        return [rows[2 * self._max_pairs] for rows in self.rows]
 
     def add_gradient(self, gradients: Sequence[Tensor]) -> Tensor:
         """Store slices of a new gradient; return this slice's part of the products of the three newest vectors with
@@ -87,17 +87,17 @@ class History:
 
         Shape (3, 2 · most + 3), float64. The caller adds the parts of all slices.
         """
-        part = torch.zeros(3, 2 * self._most + 3, dtype=torch.float64)
+        part = torch.zeros(3, 2 * self._max_pairs + 3, dtype=torch.float64)
         for rows, gradient in zip(self.rows, gradients, strict=True):
             torch.sub(gradient, rows[-1], out=rows[-2])
             rows[-1].copy_(gradient)
             part += (rows[-3:] @ rows.T).to(part)
         return part
 
-    def direction(self, newest: Tensor) -> list[Tensor]:
-        """Return slices of H g, from the summed results of `add_gradient`; keeps the newest pair if it `is_curved`."""
-        m = self._most
-        if is_curved(float(newest[0, -2]), float(newest[0, -3]), float(newest[1, -2])):
+    def compute_direction(self, newest: Tensor) -> list[Tensor]:
+        """Return slices of H g, from the summed results of `add_gradient`; keeps the newest pair if it `has_positive_curvature`."""
+        m = self._max_pairs
+        if has_positive_curvature(float(newest[0, -2]), float(newest[0, -3]), float(newest[1, -2])):
             slot = self.pair_count % m
             self.pair_count += 1
             newest[:, slot], newest[:, m + slot] = newest[:, 2 * m].clone(), newest[:, 2 * m + 1].clone()
@@ -112,7 +112,7 @@ class History:
         products[-1, :-1] = products[:-1, -1] = newest[2, chosen]
         products[-1, -1] = newest[2, -1]
         c = torch.zeros(2 * m + 3, dtype=torch.float64)
-        c[[*chosen, -1]] = combination(products)
+        c[[*chosen, -1]] = compute_coefficients(products)
         return [rows.T @ c.to(rows) for rows in self.rows]
 
     def clear(self) -> None:

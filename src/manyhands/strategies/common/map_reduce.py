@@ -28,13 +28,13 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.reduction import reduce_into
-from manyhands.interfaces import carried, put_down
+from manyhands.interfaces import from_wire, to_wire
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
-class Partial:
+class PartialSum:
     """The result of one task: the sum over its part, and the number of samples."""
 
     task: int
@@ -42,9 +42,9 @@ class Partial:
     count: float
 
 
-def reduce_parts(partials: Iterable[Partial], tasks: int) -> tuple[Tensor, float]:
+def reduce_parts(partials: Iterable[PartialSum], tasks: int) -> tuple[Tensor, float]:
     """Compute ``(Σ S_i, Σ n_i)`` over tasks 0 … ``tasks`` − 1, from results in any order and with any repetitions."""
-    parts = _one_per_task(((partial.task, partial) for partial in partials), tasks)
+    parts = _select_one_per_task(((partial.task, partial) for partial in partials), tasks)
     total = torch.empty_like(parts[0].total)
     reduce_into(total, [part.total for part in parts])
     return total, sum(part.count for part in parts)
@@ -57,7 +57,7 @@ def average_models(results: Iterable[tuple[int, Mapping[str, Any]]], tasks: int)
 
     Parameters and floating-point buffers are averaged, in float64; all else is task 0's, as with ``buffers=average``.
     """
-    states = _one_per_task(results, tasks)
+    states = _select_one_per_task(results, tasks)
     shapes = [{(name, x.shape) for name, x in state.items() if isinstance(x, Tensor)} for state in states]
     for task, own_shapes in enumerate(shapes):
         if different := own_shapes ^ shapes[0]:
@@ -65,13 +65,13 @@ def average_models(results: Iterable[tuple[int, Mapping[str, Any]]], tasks: int)
     mean = dict(states[0])
     for name, x in states[0].items():
         if isinstance(x, Tensor) and (x.is_floating_point() or x.is_complex()):
-            parts = [Partial(task, carried(state[name], name).double(), 1.0) for task, state in enumerate(states)]
+            parts = [PartialSum(task, to_wire(state[name], name).double(), 1.0) for task, state in enumerate(states)]
             total, count = reduce_parts(parts, tasks)
-            mean[name] = put_down(total / count, x).to(x.dtype)
+            mean[name] = from_wire(total / count, x).to(x.dtype)
     return mean
 
 
-def _one_per_task(results: Iterable[tuple[int, T]], tasks: int) -> list[T]:
+def _select_one_per_task(results: Iterable[tuple[int, T]], tasks: int) -> list[T]:
     """Return the first result of each task, in task order."""
     by_task: dict[int, T] = {}
     for task, result in results:

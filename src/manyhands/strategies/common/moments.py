@@ -20,33 +20,33 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Replica, StateSlice
-from manyhands.strategies.common.step_sync import values_of_all
+from manyhands.strategies.common.step_sync import all_gather_json
 
 
 def average_state(replica: Replica, comm: Communicator, weight: float) -> None:
     """Replace the optimizer state of all workers that hold the same parameters by its weighted mean. Collective."""
-    group = comm.over(frozenset({"data"}).intersection(*(piece.replicated_over for piece in replica.pieces)))
+    group = comm.get_axis_group(frozenset({"data"}).intersection(*(piece.replicated_over for piece in replica.pieces)))
     own_slices = replica.optimizer_state()
-    with comm.counting("state"):
-        descriptions = values_of_all([_description(s) for s in own_slices], group)
-        vectors = _vectors(descriptions)
+    with comm.count_as("state"):
+        descriptions = all_gather_json([_describe_slice(s) for s in own_slices], group)
+        vectors = _find_vector_state(descriptions)
         if not vectors:
             return
-        local = {_place(s): s.values for s in own_slices if s.lo >= 0}
+        local = {_get_state_key(s): s.values for s in own_slices if s.lo >= 0}
         averaged = []
         for dtype in dict.fromkeys(vectors.values()):
             places = [place for place, kind in vectors.items() if kind == dtype]
             averaged += _average(group, local, places, getattr(torch, dtype), weight, replica.pieces[0].flat.device)
-    replica.load_optimizer_state([*_numbers(descriptions), *averaged])
+    replica.load_optimizer_state([*_find_scalar_state(descriptions), *averaged])
 
 
-Place = tuple[str, str, int, int]
+StateKey = tuple[str, str, int, int]
 
 
 def _average(
     group: Communicator,
-    held: Mapping[Place, Tensor],
-    places: Sequence[Place],
+    held: Mapping[StateKey, Tensor],
+    places: Sequence[StateKey],
     dtype: torch.dtype,
     weight: float,
     device: torch.device,
@@ -62,16 +62,16 @@ def _average(
     return [StateSlice(*place, part) for place, part in zip(places, parts, strict=True)]
 
 
-def _place(s: StateSlice) -> Place:
+def _get_state_key(s: StateSlice) -> StateKey:
     return s.parameter, s.key, s.lo, s.hi
 
 
-def _description(s: StateSlice) -> list[Any]:
+def _describe_slice(s: StateSlice) -> list[Any]:
     """Describe a state slice for the other workers; per-parameter scalars include their value."""
-    return [*_place(s), str(s.values.dtype).removeprefix("torch."), s.values.tolist() if s.lo < 0 else None]
+    return [*_get_state_key(s), str(s.values.dtype).removeprefix("torch."), s.values.tolist() if s.lo < 0 else None]
 
 
-def _vectors(descriptions: Sequence[Sequence[Any]]) -> dict[Place, str]:
+def _find_vector_state(descriptions: Sequence[Sequence[Any]]) -> dict[StateKey, str]:
     """Return the places where some worker holds a vector, with its dtype; in the same order on every worker."""
     return {
         (parameter, key, lo, hi): dtype
@@ -81,7 +81,7 @@ def _vectors(descriptions: Sequence[Sequence[Any]]) -> dict[Place, str]:
     }
 
 
-def _numbers(descriptions: Sequence[Sequence[Any]]) -> list[StateSlice]:
+def _find_scalar_state(descriptions: Sequence[Sequence[Any]]) -> list[StateSlice]:
     """Return the scalar state of each parameter, from the first worker that has any."""
     by_parameter: dict[str, list[StateSlice]] = {}
     for worker_state in descriptions:

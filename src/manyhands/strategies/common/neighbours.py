@@ -10,7 +10,7 @@ headers name the exchange by which every worker will know; the graph bounds that
 synchronize and stop. Until then the worker passes on its last parameters, which are finite. The header, which includes
 a scalar weight, is not counted as payload.
 
-A worker that is killed drops out of the graph (`Strategy.survives`): its neighbors notice that their edges to it are
+A worker that is killed drops out of the graph (`Strategy.survives_worker_loss`): its neighbors notice that their edges to it are
 broken. No other worker needs to know, and none waits for it. The subclass decides what happens to the share that would
 have crossed the edge. A message that arrived only in part is dropped.
 
@@ -36,17 +36,17 @@ from torch import Tensor
 
 from manyhands.communication import graphs
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.graphs import Graph, Mixing
+from manyhands.communication.graphs import Graph, MixingRound
 from manyhands.errors import DamagedPayload, PeerLost, Problem
-from manyhands.interfaces import Batch, Exchange, Partners, Replica, Setting, Strategy, Traffic
+from manyhands.interfaces import Batch, Exchange, Partners, PlanContext, Replica, Strategy, Traffic
 from manyhands.strategies.common.independent import IndependentWorker
-from manyhands.strategies.common.option_checks import check_choice, check_whole
+from manyhands.strategies.common.option_checks import check_choice, check_integer_option
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class OverGraph(Strategy):
+class GraphStrategy(Strategy):
     """A strategy whose workers exchange along the edges of a graph every ``every`` steps.
 
     ``degree`` and ``seed`` are for random graphs. Without a degree, `graphs.default_degree` is used.
@@ -62,19 +62,19 @@ class OverGraph(Strategy):
 
     def __post_init__(self) -> None:
         check_choice("graph", self.graph, self.choices)
-        check_whole("every", self.every, 1, "the steps from one exchange to the next")
-        check_whole("seed", self.seed, 0, "the seed of a random graph")
+        check_integer_option("every", self.every, 1, "the steps from one exchange to the next")
+        check_integer_option("seed", self.seed, 0, "the seed of a random graph")
         if self.degree is not None:
-            check_whole("degree", self.degree, 1, "the number of neighbours")
-            if self.graph not in graphs.OF_A_DEGREE:
+            check_integer_option("degree", self.degree, 1, "the number of neighbours")
+            if self.graph not in graphs.GRAPHS_WITH_DEGREE:
                 raise ValueError(
                     f"degree={self.degree} with graph={self.graph}, whose degree is fixed; leave degree out"
                 )
 
     @property
-    def survives(self) -> bool:
+    def survives_worker_loss(self) -> bool:
         """True for graphs that exist for any number of workers."""
-        return graphs.fits_any_size(self.graph, self.degree)
+        return graphs.supports_any_size(self.graph, self.degree)
 
     @property
     def exchange(self) -> Exchange:
@@ -97,23 +97,23 @@ class OverGraph(Strategy):
         d = len(self.rounds(size)[0].receivers(0))
         return Traffic(d * numel * itemsize, d, every=self.every)
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         return setting.workers == 1
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the graph exists for so many workers."""
-        why = graphs.objection(self.graph, setting.workers, self.degree)
+        why = graphs.find_graph_problem(self.graph, setting.workers, self.degree)
         return [] if why is None else [Problem(f"{self} with workers={setting.workers}", *why)]
 
 
 #: Cached, so that ranks in one process share a graph.
-_build_graph = functools.lru_cache(maxsize=16)(graphs.build)
+_build_graph = functools.lru_cache(maxsize=16)(graphs.build_graph)
 
 
-class NeighbourWorker(IndependentWorker):
+class NeighborWorker(IndependentWorker):
     """Trains alone and exchanges along the graph; a subclass says how it uses what arrives."""
 
-    def __init__(self, replica: Replica, comm: Communicator, strategy: OverGraph) -> None:
+    def __init__(self, replica: Replica, comm: Communicator, strategy: GraphStrategy) -> None:
         super().__init__(replica, comm)
         self.every, self._strategy = strategy.every, strategy
         self.allocate_messages([piece.flat for piece in replica.pieces])
@@ -121,84 +121,94 @@ class NeighbourWorker(IndependentWorker):
 
     def allocate_messages(self, likes: Sequence[Tensor]) -> None:
         """Allocate messages for `swap`, one for each flat buffer, that hold vectors like ``likes``."""
-        self._outboxes = [_Parcel(like) for like in likes]
-        self._inboxes: list[list[_Parcel]] = [[] for _ in likes]
+        self._outboxes = [_NeighborMessage(like) for like in likes]
+        self._inboxes: list[list[_NeighborMessage]] = [[] for _ in likes]
 
     def _renew_graphs(self) -> None:
         """Create the graph for the remaining workers."""
         self.graphs = [self._strategy.rounds(group.size) for group in self.groups]
         #: For each flat buffer, the lost neighbors.
         self.broken: list[set[int]] = [set() for _ in self.groups]
-        # If the model is split among workers, only `meet` spreads a stop between its parts.
-        self._due = math.inf  # the exchange after which all synchronize, because one of them has stopped updating
+        # If the model is split among workers, only `synchronize` spreads a stop between its parts.
+        self._stop_exchange = (
+            math.inf
+        )  # the exchange after which all synchronize, because one of them has stopped updating
         self._peer_lost = False  # a sender knew of a lost worker; then all wait for the next planned synchronization
         undivided = all(group.size == self.comm.size for group in self.groups)
-        self._spread = graphs.reach(self.graphs[0]) if undivided else None
+        self._spread = graphs.compute_diameter(self.graphs[0]) if undivided else None
 
     def step(self, batch: Batch) -> Tensor:
         """Update this worker's parameters, and exchange them every ``every`` steps."""
-        loss = self.own_step(batch)
+        loss = self.local_step(batch)
         if self.comm.size > 1 and self.steps % self.every == 0:
             self._exchange(self.steps // self.every)
         return loss
 
     @abstractmethod
-    def mix(self, i: int, mixing: Mixing) -> None:
+    def mix(self, i: int, mixing: MixingRound) -> None:
         """Exchange flat buffer ``i`` in this round by `swap`, and mix what arrives into the parameters."""
 
     def _exchange(self, k: int) -> None:
         """Do exchange number ``k`` of the run, counted from 1."""
-        if self.stands_still and self._spread is not None:
-            self._due = min(self._due, k + self._spread - 1)
-        if any(self.broken) or (self._due < math.inf and self.comm.lost()):  # checked only if a synchronization is due
+        if self.halted_on_nonfinite and self._spread is not None:
+            self._stop_exchange = min(self._stop_exchange, k + self._spread - 1)
+        if any(self.broken) or (
+            self._stop_exchange < math.inf and self.comm.get_failed_ranks()
+        ):  # checked only if a synchronization is due
             self._peer_lost = True
         for i, graph in enumerate(self.graphs):
             self.mix(i, graph[(k - 1) % len(graph)])
-        if k >= self._due and not self._peer_lost:
-            self.meet()
+        if k >= self._stop_exchange and not self._peer_lost:
+            self.synchronize()
 
-    def swap(self, i: int, mixing: Mixing, vector: Tensor, weight: float = 1.0) -> dict[int, tuple[Tensor, float]]:
+    def swap(self, i: int, mixing: MixingRound, vector: Tensor, weight: float = 1.0) -> dict[int, tuple[Tensor, float]]:
         """Send ``vector`` and ``weight`` to the neighbors; return what arrived, by rank, valid until the next swap.
 
         Nothing is sent to or received from ranks that are `broken`.
         """
         comm, group, out = self.comm, self.groups[i], self._outboxes[i]
-        to, senders = mixing.receivers(group.rank), [p for p in mixing.taken(group.rank) if p != group.rank]
+        to, senders = (
+            mixing.receivers(group.rank),
+            [p for p in mixing.get_incoming_weights(group.rank) if p != group.rank],
+        )
         inbox = self._inboxes[i]
-        inbox += [_Parcel(vector) for _ in range(len(senders) - len(inbox))]
-        out.pack(vector, self._due, self._peer_lost, weight)
-        with comm.counting("parcels"):
-            works = {q: self._over_edge(i, q, functools.partial(group.send, out.whole, q)) for q in to}
+        inbox += [_NeighborMessage(vector) for _ in range(len(senders) - len(inbox))]
+        out.pack(vector, self._stop_exchange, self._peer_lost, weight)
+        with comm.count_as("parcels"):
+            works = {q: self._try_on_edge(i, q, functools.partial(group.send, out.whole, q)) for q in to}
             for p, parcel in zip(senders, inbox, strict=False):
-                self._over_edge(i, p, functools.partial(group.recv, parcel.whole, p))
+                self._try_on_edge(i, p, functools.partial(group.recv, parcel.whole, p))
             for q, work in works.items():
                 if work is not None:
-                    self._over_edge(i, q, work.wait)
+                    self._try_on_edge(i, q, work.wait)
         self._count_sent(len(to) - len(self.broken[i].intersection(to)), vector)
         arrived = {}
         for p, parcel in zip(senders, inbox, strict=False):
             if p not in self.broken[i]:
-                due, peer_lost, weight_of_p = parcel.news()
-                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(peer_lost)
+                due, peer_lost, weight_of_p = parcel.read_header()
+                self._stop_exchange, self._peer_lost = min(self._stop_exchange, due), self._peer_lost or bool(peer_lost)
                 arrived[p] = parcel.body, weight_of_p
         return arrived
 
-    def swap_payloads(self, i: int, mixing: Mixing, payload: Tensor, most_B: int) -> dict[int, Tensor]:
+    def swap_payloads(self, i: int, mixing: MixingRound, payload: Tensor, most_B: int) -> dict[int, Tensor]:
         """Send bytes to the neighbors; return what arrived, by rank, at most ``most_B`` bytes each.
 
         Lengths may differ. Only for strategies that end when a worker is lost.
         """
         comm, group = self.comm, self.groups[i]
-        to, senders = mixing.receivers(group.rank), [p for p in mixing.taken(group.rank) if p != group.rank]
-        head = torch.tensor([self._due, self._peer_lost, payload.numel()], dtype=torch.float64)
+        to, senders = (
+            mixing.receivers(group.rank),
+            [p for p in mixing.get_incoming_weights(group.rank) if p != group.rank],
+        )
+        head = torch.tensor([self._stop_exchange, self._peer_lost, payload.numel()], dtype=torch.float64)
         arrived: dict[int, Tensor] = {}
-        with comm.counting("parcels"):
+        with comm.count_as("parcels"):
             works = [group.send(x, q) for q in to for x in (head, payload) if x.numel()]
             for p in senders:
                 due, peer_lost, length = group.recv(torch.zeros_like(head), p).tensor.tolist()
                 if not 0 <= length <= most_B:
                     raise DamagedPayload(f"rank {p} sent a payload of {length} bytes; it must have at most {most_B}")
-                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(peer_lost)
+                self._stop_exchange, self._peer_lost = min(self._stop_exchange, due), self._peer_lost or bool(peer_lost)
                 like = payload.new_empty(int(length))
                 arrived[p] = group.recv(like, p).tensor if length else like
             for work in works:
@@ -213,14 +223,14 @@ class NeighbourWorker(IndependentWorker):
         tally.messages += sent
         tally.sent_B += sent * vector.nbytes
 
-    def _over_edge(self, i: int, peer: int, do: Callable[[], T]) -> T | None:
+    def _try_on_edge(self, i: int, peer: int, do: Callable[[], T]) -> T | None:
         """Call ``do`` and return its result; None if the edge to ``peer`` is broken or breaks during the call."""
         if peer in self.broken[i]:
             return None
         try:
             return do()
         except PeerLost:
-            if not self.groups[i].goes_on_without(peer):
+            if not self.groups[i].continues_without(peer):
                 raise
             self.broken[i].add(peer)
             return None
@@ -231,7 +241,7 @@ class NeighbourWorker(IndependentWorker):
         self._renew_graphs()
 
 
-class _Parcel:
+class _NeighborMessage:
     """A message to a neighbor: a header of three numbers, then a vector like ``like``."""
 
     def __init__(self, like: Tensor) -> None:
@@ -245,7 +255,7 @@ class _Parcel:
         self.head.copy_(torch.tensor([due, peer_lost, weight], dtype=torch.float64))
         self.body.copy_(vector)
 
-    def news(self) -> tuple[float, float, float]:
+    def read_header(self) -> tuple[float, float, float]:
         """Return the header: when a stop is due, whether a peer is lost, and the weight. Meta tensors give the
         defaults.
         """

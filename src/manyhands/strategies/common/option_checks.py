@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 
 
-def check_whole(name: str, value: object, least: int, meaning: str) -> None:
+def check_integer_option(name: str, value: object, least: int, meaning: str) -> None:
     """Raise unless ``value`` is an integer of at least ``least``; ``meaning`` describes the option in the message."""
-    if not is_whole(value, least):
+    if not is_int_at_least(value, least):
         raise ValueError(f"{name}={value!r}: it must be an integer of at least {least}, {meaning}")
 
 

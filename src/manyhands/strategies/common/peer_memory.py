@@ -8,25 +8,25 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import At, Communicator
+from manyhands.communication.communicator import Communicator, WindowOffset
 
 
 class ServiceWindow:
-    """A `communicator.Window` of ``size_B`` bytes on this rank, whose transfers count as ``service``. Collective."""
+    """A `communicator.OneSidedWindow` of ``size_B`` bytes on this rank, whose transfers count as ``service``. Collective."""
 
     def __init__(self, comm: Communicator, size_B: int) -> None:
         self._comm, self._window = comm, comm.window(size_B)
 
-    def get(self, frm: int, *parts: tuple[At, Tensor]) -> None:
-        with self._comm.counting("service"):
+    def get(self, frm: int, *parts: tuple[WindowOffset, Tensor]) -> None:
+        with self._comm.count_as("service"):
             self._window.get(frm, *parts)
 
-    def put(self, to: int, *parts: tuple[At, Tensor]) -> None:
-        with self._comm.counting("service"):
+    def put(self, to: int, *parts: tuple[WindowOffset, Tensor]) -> None:
+        with self._comm.count_as("service"):
             self._window.put(to, *parts)
 
 
-class Rows:
+class PeerRows:
     """A row of ``numel`` elements for each worker, 0 at first. Collective; needs shared memory or one-sided access."""
 
     def __init__(self, comm: Communicator, numel: int, dtype: torch.dtype) -> None:

@@ -26,26 +26,26 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Buffer, carried, put_down
-from manyhands.strategies.common.buffers import Form, empty, form_of
-from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
+from manyhands.interfaces import BufferRef, from_wire, to_wire
+from manyhands.strategies.common.buffers import TensorDescription, describe_tensor, make_zeros
+from manyhands.strategies.common.step_sync import all_gather_json, all_gather_rows
 
 log = logging.getLogger(__name__)
 
-#: ``x.data.add_()`` can be detected only by the values. They are compared in the first ``LOOKED_AT`` steps, then every
-#: ``THEN_EVERY`` steps.
-LOOKED_AT = 8
-THEN_EVERY = 64
+#: ``x.data.add_()`` can be detected only by the values. They are compared in the first ``INITIAL_COMPARED_STEPS`` steps, then every
+#: ``COMPARISON_INTERVAL`` steps.
+INITIAL_COMPARED_STEPS = 8
+COMPARISON_INTERVAL = 64
 #: A buffer that has had more shapes than this follows the batch, so it is a table.
-SHAPES = 3
+MAX_SHAPE_CHANGES = 3
 
 
 class RunningState:
     """Keeps buffers equal that a forward pass changes by each worker's own samples, as detected in the steps so far."""
 
-    def __init__(self, buffers: Callable[[], Sequence[Buffer]], group: Communicator) -> None:
+    def __init__(self, buffers: Callable[[], Sequence[BufferRef]], group: Communicator) -> None:
         self._buffers, self._group = buffers, group
-        self._kept_equal: dict[str, Form] = {}  # the buffers that are kept equal
+        self._kept_equal: dict[str, TensorDescription] = {}  # the buffers that are kept equal
         self._kept_apart: set[str] = set()  # the buffers that each worker keeps for itself
         self._shapes: Counter[str] = Counter()
         self._steps = 0
@@ -54,98 +54,100 @@ class RunningState:
 
     def begin(self) -> None:
         """Record the buffers' versions before a step, and in some steps their values."""
-        compares_values = self._steps < LOOKED_AT or self._steps % THEN_EVERY == 0
+        compares_values = self._steps < INITIAL_COMPARED_STEPS or self._steps % COMPARISON_INTERVAL == 0
         self._steps += 1
         self._before = {
             name: (x, _version(x), x.detach().clone() if compares_values else None)
-            for name, x in self._present().items()
+            for name, x in self._get_state_buffers().items()
             if name not in self._kept_equal and name not in self._kept_apart
         }
 
-    def join(self, samples: int) -> None:
+    def synchronize(self, samples: int) -> None:
         """Synchronize the buffers after a step in which this worker had ``samples`` samples. Collective."""
-        present = self._present()
+        present = self._get_state_buffers()
         changed = [name for name, x in present.items() if self._has_changed(name, x)]
-        sums = self._checksums(present, changed, samples)
+        sums = self._gather_checksums(present, changed, samples)
         if sums[:, 0].any():
-            self._settle(present, changed)
-            sums = self._checksums(present, [], samples)
-        if not (different := self._different(sums)):
+            self._classify_buffers(present, changed)
+            sums = self._gather_checksums(present, [], samples)
+        if not (different := self._find_differing(sums)):
             return
         float_names = [name for name in different if _is_real(self._kept_equal[name])]
-        values = self._means(float_names, present, samples) if float_names else {}
-        values |= {name: self._first(name, present) for name in different if name not in float_names}
+        values = self._average_buffers(float_names, present, samples) if float_names else {}
+        values |= {name: self._broadcast_buffer(name, present) for name in different if name not in float_names}
         for b in self._buffers():
             if b.name in values:
                 b.put(values[b.name])
         if float_names and not self._warned and self._group.rank == 0:
-            self._warn([name for name in self._different(sums[sums[:, 1] != 0]) if name in float_names])
+            self._warn([name for name in self._find_differing(sums[sums[:, 1] != 0]) if name in float_names])
 
-    def _present(self) -> dict[str, Tensor]:
+    def _get_state_buffers(self) -> dict[str, Tensor]:
         places = ((b.name, b.tensor) for b in self._buffers() if b.use == "state")
         return {name: x for name, x in places if x is not None and x.layout is torch.strided and not x.is_quantized}
 
-    def _like(self, name: str, present: dict[str, Tensor]) -> Tensor:
+    def _get_value_or_zeros(self, name: str, present: dict[str, Tensor]) -> Tensor:
         """Return this worker's value of a shared buffer; zeros if only others have it."""
-        return present[name] if name in present else empty(self._kept_equal[name], next(iter(present.values()), None))
+        return (
+            present[name] if name in present else make_zeros(self._kept_equal[name], next(iter(present.values()), None))
+        )
 
     def _has_changed(self, name: str, x: Tensor) -> bool:
         if name in self._kept_apart:
             return False
         if name in self._kept_equal:
-            return self._kept_equal[name] != form_of(x)
+            return self._kept_equal[name] != describe_tensor(x)
         previous, version, value = self._before.get(name, (None, 0, None))
         return x is not previous or _version(x) != version or (value is not None and not torch.equal(value, x))
 
-    def _checksums(self, present: dict[str, Tensor], changed: Sequence[str], samples: int) -> Tensor:
+    def _gather_checksums(self, present: dict[str, Tensor], changed: Sequence[str], samples: int) -> Tensor:
         """Gather one row per worker: whether it has detected new buffers, its samples, and its buffers' checksums.
 
         The numbers' bits are returned as int64, in which NaN equals NaN.
         """
-        sums = [_sum(present[name]) if name in present else 0.0 for name in self._kept_equal]
+        sums = [_compute_checksum(present[name]) if name in present else 0.0 for name in self._kept_equal]
         row = torch.tensor([float(bool(changed)), float(samples), *sums], dtype=torch.float64).view(torch.int64)
-        with self._group.counting("control"):
-            return rows_of_all(row, self._group)
+        with self._group.count_as("control"):
+            return all_gather_rows(row, self._group)
 
-    def _different(self, sums: Tensor) -> list[str]:
+    def _find_differing(self, sums: Tensor) -> list[str]:
         """Return the buffers that differ between workers."""
         differs = (sums != sums[0]).any(0).tolist()[2:]
         return [name for name, d in zip(self._kept_equal, differs, strict=True) if d]
 
-    def _settle(self, present: dict[str, Tensor], changed: Sequence[str]) -> None:
+    def _classify_buffers(self, present: dict[str, Tensor], changed: Sequence[str]) -> None:
         """Decide together which buffers are kept equal from now on. Collective."""
-        with self._group.counting("control"):
-            reports = values_of_all([changed, {name: form_of(x) for name, x in present.items()}], self._group)
+        with self._group.count_as("control"):
+            reports = all_gather_json([changed, {name: describe_tensor(x) for name, x in present.items()}], self._group)
         for name in sorted({name for reported, _ in reports for name in reported}):
             forms = [reported[name] for _, reported in reports if name in reported]
             self._shapes[name] += 1
-            if any(form != forms[0] for form in forms) or self._shapes[name] > SHAPES:
+            if any(form != forms[0] for form in forms) or self._shapes[name] > MAX_SHAPE_CHANGES:
                 self._kept_equal.pop(name, None)
                 self._kept_apart.add(name)
             else:
                 self._kept_equal[name] = forms[0]
 
-    def _means(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
+    def _average_buffers(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
         """Average over workers in float64, in which the mean of equal float32 numbers is exact. Collective."""
-        likes = [self._like(name, present) for name in names]
-        parts = [carried(like) for like in likes]
+        likes = [self._get_value_or_zeros(name, present) for name in names]
+        parts = [to_wire(like) for like in likes]
         flat = torch.cat([*(part.double().view(-1) for part in parts), parts[0].new_ones(1, dtype=torch.float64)])
         flat = flat * samples if samples else torch.zeros_like(flat)
-        with self._group.counting("state"):
+        with self._group.count_as("state"):
             self._group.all_reduce(flat).wait()
         values = torch.split(flat[:-1] / flat[-1], [part.numel() for part in parts])
         return {
-            name: put_down(value.view(part.shape).to(part.dtype), like)
+            name: from_wire(value.view(part.shape).to(part.dtype), like)
             for name, like, part, value in zip(names, likes, parts, values, strict=True)
         }
 
-    def _first(self, name: str, present: dict[str, Tensor]) -> Tensor:
+    def _broadcast_buffer(self, name: str, present: dict[str, Tensor]) -> Tensor:
         """Broadcast worker 0's value of a buffer. Collective."""
-        like = self._like(name, present)
-        shared = carried(like)
-        with self._group.counting("state"):
+        like = self._get_value_or_zeros(name, present)
+        shared = to_wire(like)
+        with self._group.count_as("state"):
             self._group.broadcast(shared).wait()
-        return put_down(shared, like)
+        return from_wire(shared, like)
 
     def _warn(self, names: Sequence[str]) -> None:
         if names:
@@ -158,14 +160,16 @@ class RunningState:
             )
 
 
-def running_state(buffers: Callable[[], Sequence[Buffer]], group: Communicator, policy: str) -> RunningState | None:
+def create_running_state(
+    buffers: Callable[[], Sequence[BufferRef]], group: Communicator, policy: str
+) -> RunningState | None:
     """Return the `RunningState` for workers that step together; None if the model has no buffers that need it."""
     if policy != "auto" or group.size == 1 or not any(b.use == "state" for b in buffers()):
         return None
     return RunningState(buffers, group)
 
 
-def _is_real(form: Form) -> bool:
+def _is_real(form: TensorDescription) -> bool:
     dtype: torch.dtype = getattr(torch, form[0])
     return dtype.is_floating_point or dtype.is_complex
 
@@ -174,9 +178,9 @@ def _version(x: Tensor) -> int:
     return -1 if x.is_inference() else tensor_version(x)
 
 
-def _sum(x: Tensor) -> float:
+def _compute_checksum(x: Tensor) -> float:
     """Return a checksum of all elements. Rows have different weights, so that it detects a different order."""
-    real = x.detach() if x.dtype in (torch.float32, torch.float64) else carried(x)
+    real = x.detach() if x.dtype in (torch.float32, torch.float64) else to_wire(x)
     if not real.numel():
         return 0.0
     rows = real.reshape(len(real) if real.dim() else 1, -1).sum(1, dtype=torch.float64)

@@ -7,15 +7,15 @@ from typing import ClassVar, Literal
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import reference_B
-from manyhands.communication.reduction import slices
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.errors import Problem
-from manyhands.interfaces import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
-from manyhands.strategies.common.clipping import clip_, whole_bounds
-from manyhands.strategies.common.step_sync import gather_weights, gradients_together
+from manyhands.interfaces import Batch, PlanContext, Reference, Replica, Strategy, Traffic, Worker
+from manyhands.strategies.common.clipping import clip_, get_full_bounds
+from manyhands.strategies.common.step_sync import compute_gradients_in_lockstep, gather_weights
 
 
-class Slicing(Strategy):
+class SlicedUpdateStrategy(Strategy):
     """Worker p updates slice p of the parameters; then all workers gather all slices."""
 
     paper: ClassVar[Reference] = Reference(
@@ -23,19 +23,21 @@ class Slicing(Strategy):
     )
     identical: ClassVar[bool] = True
     parameters: ClassVar[Literal["common", "own"]] = "common"  # each element is written by one worker only
-    uncompressed: ClassVar[str] = "its workers gather slices of parameters, and compression would change those."
+    no_compression_reason: ClassVar[str] = (
+        "its workers gather slices of parameters, and compression would change those."
+    )
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of an all-gather of slices: (P−1)/P · n elements."""
-        return Traffic(reference_B("all_gather", numel * itemsize, size), size - 1)
+        return Traffic(compute_reference_bytes("all_gather", numel * itemsize, size), size - 1)
 
-    def exact(self, setting: Setting) -> bool:
-        return self.whole_batch or setting.workers == 1
+    def exact(self, setting: PlanContext) -> bool:
+        return self.uses_whole_batch or setting.workers == 1
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        return SlicingWorker(replica, comm, own_batch=not self.whole_batch)
+        return SlicingWorker(replica, comm, own_batch=not self.uses_whole_batch)
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the optimizer works element by element, which updating a slice needs."""
         if setting.workers == 1 or setting.elementwise:
             return []
@@ -57,17 +59,17 @@ class SlicingWorker(Worker):
     def __init__(self, replica: Replica, comm: Communicator, *, own_batch: bool) -> None:
         super().__init__(replica, comm)
         self._own_batch = own_batch
-        self._groups = [comm.over(piece.replicated_over) for piece in replica.pieces]
+        self._groups = [comm.get_axis_group(piece.replicated_over) for piece in replica.pieces]
         self._bounds = [
-            slices(piece.flat.numel(), group.size)[group.rank]
+            compute_slice_bounds(piece.flat.numel(), group.size)[group.rank]
             for piece, group in zip(replica.pieces, self._groups, strict=True)
         ]
 
     def step(self, batch: Batch) -> Tensor:
         replica, own = self.replica, self._own_batch
-        loss, count = gradients_together(replica, self.comm, batch)
+        loss, count = compute_gradients_in_lockstep(replica, self.comm, batch)
         gather_weights(self.comm, loss, count)
-        clip_(replica, self.comm, self._bounds if own else whole_bounds(replica), sliced=own)
+        clip_(replica, self.comm, self._bounds if own else get_full_bounds(replica), sliced=own)
         for piece, group, (lo, hi) in zip(replica.pieces, self._groups, self._bounds, strict=True):
             if not own or (count and batch.count):
                 replica.apply(piece, lo, hi)

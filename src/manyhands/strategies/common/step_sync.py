@@ -20,15 +20,15 @@ from manyhands.errors import NonFiniteLoss
 from manyhands.interfaces import Batch, Replica
 
 
-def gradients_together(replica: Replica, comm: Communicator, batch: Batch) -> tuple[Tensor, float]:
+def compute_gradients_in_lockstep(replica: Replica, comm: Communicator, batch: Batch) -> tuple[Tensor, float]:
     """Call `Replica.gradients`, then synchronize which parameters are in use, for workers in lockstep. Collective."""
     loss, count = replica.gradients(batch)
     if replica.watching:
-        agree_on_unused(replica, comm)
+        sync_used_parameters(replica, comm)
     return loss, count
 
 
-def agree_on_unused(replica: Replica, comm: Communicator) -> None:
+def sync_used_parameters(replica: Replica, comm: Communicator) -> None:
     """Synchronize which parameters are in use among all workers. Collective, counted as ``control``.
 
     Workers that step together call it after `Replica.gradients` while ``replica.watching``: normally only in the first
@@ -37,13 +37,13 @@ def agree_on_unused(replica: Replica, comm: Communicator) -> None:
     """
     replica.watch_every_step()
     reached = replica.reached()
-    with comm.counting("control"):
+    with comm.count_as("control"):
         for i, in_use in reached.items():
-            comm.over(replica.pieces[i].replicated_over).all_reduce(in_use).wait()
+            comm.get_axis_group(replica.pieces[i].replicated_over).all_reduce(in_use).wait()
     replica.settle(reached)
 
 
-def weight_of(loss: Tensor, count: float) -> float:
+def get_mean_weight(loss: Tensor, count: float) -> float:
     """Return this worker's weight in a mean: ``count``, or infinity (a veto) if its loss is not finite."""
     return count if math.isfinite(loss.item()) else math.inf
 
@@ -55,27 +55,27 @@ def gather_weights(comm: Communicator, loss: Tensor, count: float, *, what: str 
     An infinite ``count`` is a veto, too; ``what`` names what was not finite. It returns only after all workers have
     called it, so by then all have finished reading the parameters for this step.
     """
-    weights = weights_of_all(comm, weight_of(loss, count))
+    weights = all_gather_weights(comm, get_mean_weight(loss, count))
     if not all(map(math.isfinite, weights)):
         raise NonFiniteLoss(comm.step, what=what)
     return weights
 
 
-def weights_of_all(comm: Communicator, weight: float) -> list[float]:
+def all_gather_weights(comm: Communicator, weight: float) -> list[float]:
     """Return the ``weight`` of each worker, in rank order. Collective, counted as ``control``."""
     if comm.size == 1:
         return [weight]
-    with comm.counting("control"):
-        weights: list[float] = rows_of_all(torch.tensor([weight], dtype=torch.float64), comm).flatten().tolist()
+    with comm.count_as("control"):
+        weights: list[float] = all_gather_rows(torch.tensor([weight], dtype=torch.float64), comm).flatten().tolist()
     return weights
 
 
-def ranks_over(comm: Communicator, axes: frozenset[str]) -> list[int]:
+def get_group_ranks(comm: Communicator, axes: frozenset[str]) -> list[int]:
     """Return the ranks of ``comm.over(axes)``, in that group's order."""
     return next(ranks for ranks in comm.mesh.groups(axes) if comm.rank in ranks)
 
 
-def rows_of_all(row: Tensor, comm: Communicator) -> Tensor:
+def all_gather_rows(row: Tensor, comm: Communicator) -> Tensor:
     """Return the ``row`` of each rank, in rank order. Rows are equally long, of int64 or float64. Collective."""
     return gather_rows_(torch.zeros(comm.size, row.numel(), dtype=row.dtype), row, comm)
 
@@ -88,15 +88,15 @@ def gather_rows_(rows: Tensor, row: Tensor, comm: Communicator) -> Tensor:
     return rows
 
 
-def values_of_all(value: Any, comm: Communicator) -> list[Any]:
+def all_gather_json(value: Any, comm: Communicator) -> list[Any]:
     """Return the ``value`` of each rank, in rank order. It must fit into JSON. Collective; sends little if all are
     equal.
     """
     text = json.dumps(value).encode()
     digest = int.from_bytes(hashlib.sha256(text).digest()[:8], "little") >> 1
-    if len(set(rows_of_all(torch.tensor([digest]), comm).flatten().tolist())) == 1:
+    if len(set(all_gather_rows(torch.tensor([digest]), comm).flatten().tolist())) == 1:
         return [value] * comm.size
-    lengths = rows_of_all(torch.tensor([len(text)]), comm).flatten().tolist()
+    lengths = all_gather_rows(torch.tensor([len(text)]), comm).flatten().tolist()
     words = text.ljust(-(-max(lengths) // 8) * 8, b"\0")
-    rows = rows_of_all(torch.frombuffer(bytearray(words), dtype=torch.int64), comm)
+    rows = all_gather_rows(torch.frombuffer(bytearray(words), dtype=torch.int64), comm)
     return [json.loads(row.numpy().tobytes()[:n]) for row, n in zip(rows, lengths, strict=True)]

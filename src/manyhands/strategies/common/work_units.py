@@ -21,7 +21,7 @@ from torch import Tensor
 
 
 class WorkUnits:
-    """Tracks which of ``most`` units have been begun and finished; each of ``workers`` begins with its own."""
+    """Tracks which of ``max_units`` units have been begun and finished; each of ``workers`` begins with its own."""
 
     def __init__(
         self,
@@ -32,11 +32,11 @@ class WorkUnits:
         allocate: Callable[[int, torch.dtype], Tensor],
         lock: AbstractContextManager[object],
     ) -> None:
-        self.most, self._workers, self._backups, self._lock = most, workers, backups, lock
+        self.max_units, self._workers, self._backups, self._lock = most, workers, backups, lock
         self._begun = allocate(most, torch.int64).numpy()  # how often each was begun
         self._finished = allocate(most, torch.int64).numpy()
 
-    def own(self, rank: int) -> int:
+    def begin_own(self, rank: int) -> int:
         """Begin this worker's own unit, which others take only when no other is left."""
         with self._lock:
             self._begun[rank] += 1

@@ -10,25 +10,25 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import NEVER, Communicator
+from manyhands.communication.communicator import FAILED_RANK_COUNTER, Communicator
 from manyhands.errors import DeadlineExceeded, PeerLost
-from manyhands.strategies.parameter_server.requests import ANSWER, REQUEST, Ask, header
-from manyhands.strategies.parameter_server.rounds import naming_late_ranks
+from manyhands.strategies.parameter_server.requests import REQUEST_TAG, RESPONSE_TAG, RequestKind, build_header
+from manyhands.strategies.parameter_server.rounds import name_late_ranks
 
 #: Whom a WAIT waits for, if not for a single rank.
 OTHERS, ANY = -1, -2
 
 
-def far_enough(counters: Sequence[int], least: int, of: int, me: int) -> bool:
+def have_counters_reached(counters: Sequence[int], least: int, of: int, me: int) -> bool:
     """Return whether the counters of all ``OTHERS`` than ``me``, of ``ANY`` rank, or of rank ``of`` are at least
     ``least``.
     """
     if of == ANY:
-        return any(least <= c < NEVER for c in counters)
-    return not _late_ranks(counters, least, of, me)
+        return any(least <= c < FAILED_RANK_COUNTER for c in counters)
+    return not _find_late_ranks(counters, least, of, me)
 
 
-def _late_ranks(counters: Sequence[int], least: int, of: int, me: int) -> list[int]:
+def _find_late_ranks(counters: Sequence[int], least: int, of: int, me: int) -> list[int]:
     return [p for p, c in enumerate(counters) if c < least and (p == of if of >= 0 else p != me)]
 
 
@@ -41,7 +41,7 @@ class RemoteBoard:
         self._comm, self._world, self._number = comm, comm.servers, number
 
     def post(self, value: int) -> None:
-        self._ask(header(Ask.POST, self._number, read=value))
+        self._ask(build_header(RequestKind.POST, self._number, read=value))
 
     def read(self) -> list[int]:
         return self._wait(0, OTHERS, "reading a board")
@@ -53,27 +53,27 @@ class RemoteBoard:
         self._wait(least, ANY, doing)
 
     def _ask(self, request: Tensor) -> None:
-        with self._comm.counting("service"):
-            self._world.send(request, self._comm.size, REQUEST).wait()
+        with self._comm.count_as("service"):
+            self._world.send(request, self._comm.size, REQUEST_TAG).wait()
 
     def _wait(self, least: int, whom: int, doing: str) -> list[int]:
         comm = self._comm
-        self._ask(header(Ask.WAIT, self._number, read=least, count=whom))
+        self._ask(build_header(RequestKind.WAIT, self._number, read=least, count=whom))
         counters = self._receive()
-        if far_enough(counters, least, whom, comm.rank):
+        if have_counters_reached(counters, least, whom, comm.rank):
             return counters
         try:
             return self._receive()
         except DeadlineExceeded as e:
-            raise naming_late_ranks(e, _late_ranks(counters, least, whom, comm.rank), doing) from e
+            raise name_late_ranks(e, _find_late_ranks(counters, least, whom, comm.rank), doing) from e
 
     def _receive(self) -> list[int]:
         counters = torch.zeros(self._comm.size, dtype=torch.int64)
-        result: list[int] = self._world.recv(counters, self._comm.size, ANSWER).tensor.tolist()
+        result: list[int] = self._world.recv(counters, self._comm.size, RESPONSE_TAG).tensor.tolist()
         return result
 
 
-class Boards:
+class ServerBoards:
     """The server's side of all boards: the posted counters, and the waiting workers."""
 
     def __init__(self, world: Communicator, workers: int) -> None:
@@ -90,29 +90,31 @@ class Boards:
     def wait(self, worker: int, board: int, least: int, of: int) -> None:
         """Answer with the counters now, so that a timeout can name who is late, and again once they are high enough."""
         self._send_counters(worker, board)
-        if not far_enough(self._counters_of(board), least, of, worker):
+        if not have_counters_reached(self._counters_of(board), least, of, worker):
             self._waiting.append((worker, board, least, of))
 
-    def lose(self, worker: int) -> None:
+    def drop_worker(self, worker: int) -> None:
         """Stop waiting for ``worker``, and drop its own waits."""
         self._lost.add(worker)
         self._waiting = [w for w in self._waiting if w[0] != worker]
         for counters in self._counters.values():
-            counters[worker] = NEVER
+            counters[worker] = FAILED_RANK_COUNTER
         self._answer_waiting_workers()
 
     def _answer_waiting_workers(self) -> None:
-        for waiter in [w for w in self._waiting if far_enough(self._counters_of(w[1]), w[2], w[3], w[0])]:
+        for waiter in [w for w in self._waiting if have_counters_reached(self._counters_of(w[1]), w[2], w[3], w[0])]:
             self._waiting.remove(waiter)
             try:
                 self._send_counters(waiter[0], waiter[1])
             except PeerLost:
-                if not self._world.goes_on_without(waiter[0]):
+                if not self._world.continues_without(waiter[0]):
                     raise
-                # Continue with the others. The server notices the loss when it listens, and then calls `lose`.
+                # Continue with the others. The server notices the loss when it listens, and then calls `drop_worker`.
 
     def _counters_of(self, board: int) -> list[int]:
-        return self._counters.setdefault(board, [NEVER if p in self._lost else 0 for p in range(self._workers)])
+        return self._counters.setdefault(
+            board, [FAILED_RANK_COUNTER if p in self._lost else 0 for p in range(self._workers)]
+        )
 
     def _send_counters(self, worker: int, board: int) -> None:
-        self._world.send(torch.tensor(self._counters_of(board)), worker, ANSWER).wait()
+        self._world.send(torch.tensor(self._counters_of(board)), worker, RESPONSE_TAG).wait()

@@ -4,7 +4,7 @@ Shard j of every flat buffer lies on server j, the rank P + j of ``comm.servers`
 sends its requests to all servers at once and receives the answers in the servers' order, so no two of them can wait for
 each other.
 
-Payload is counted as ``push`` and ``pull``, as in `CommonStore`; the messages that carry it, with their headers, as
+Payload is counted as ``push`` and ``pull``, as in `SharedMemoryStore`; the messages that carry it, with their headers, as
 ``service``. If a server dies, waiting workers raise a `PeerLost` with its rank.
 """
 
@@ -20,28 +20,28 @@ from torch import Tensor
 from manyhands.communication.communicator import Board, Work
 from manyhands.errors import DeadlineExceeded
 from manyhands.interfaces import Parameters
-from manyhands.strategies.common.compressed import layout_of
+from manyhands.strategies.common.compressed import get_buffer_layout
 from manyhands.strategies.parameter_server.remote_board import RemoteBoard
 from manyhands.strategies.parameter_server.requests import (
-    ANSWER,
-    ANSWERED_B,
-    PAYLOAD,
-    REQUEST,
-    Ask,
-    frame,
-    header,
-    json_request,
+    PAYLOAD_TAG,
+    REQUEST_TAG,
+    RESPONSE_HEADER_B,
+    RESPONSE_TAG,
+    RequestKind,
+    allocate_response,
+    build_header,
+    build_json_request,
 )
-from manyhands.strategies.parameter_server.rounds import Outcome, Rounds, late_for_a_round
+from manyhands.strategies.parameter_server.rounds import RoundClient, RoundOutcome, explain_round_timeout
 from manyhands.strategies.parameter_server.shards import Shard
-from manyhands.strategies.parameter_server.store import Store
+from manyhands.strategies.parameter_server.store import ParameterStore
 from manyhands.strategies.robust.aggregation import Aggregation
 
 
-class RemoteStore(Store, Rounds):
-    """A `Store` whose servers are ranks. Rounds are only two more requests to them, so it is its own `Rounds`."""
+class RemoteStore(ParameterStore, RoundClient):
+    """A `ParameterStore` whose servers are ranks. Rounds are only two more requests to them, so it is its own `RoundClient`."""
 
-    def _lay_out(self) -> None:
+    def _allocate_shards(self) -> None:
         comm = self.comm
         assert comm.servers is not None
         self._world = comm.servers
@@ -52,13 +52,13 @@ class RemoteStore(Store, Rounds):
             self._held.setdefault(self._first_server + shard.server, []).append(s)
         #: For each shard its server's rank, and its number there.
         self._places = {s: (rank, i) for rank, numbers in self._held.items() for i, s in enumerate(numbers)}
-        self._frames = [frame(s.hi - s.lo, self.replica.pieces[s.piece].flat.dtype) for s in self.shards]
+        self._frames = [allocate_response(s.hi - s.lo, self.replica.pieces[s.piece].flat.dtype) for s in self.shards]
         comm.barrier()  # all workers have finished with the previous store
         if comm.rank == 0:
             for rank, numbers in self._held.items():
                 shards = [self._describe(self.shards[s]) for s in numbers]
                 description = {"shards": shards, "updates": self.optimizer is not None, "scaled": self.scaled}
-                self._command([rank], *json_request(Ask.OPEN, description))
+                self._command([rank], *build_json_request(RequestKind.OPEN, description))
 
     def _describe(self, shard: Shard) -> dict[str, Any]:
         """Describe a shard, so that a server can hold it, update it, and decode payloads for it."""
@@ -70,91 +70,103 @@ class RemoteStore(Store, Rounds):
             "spans": [(u.lo - shard.lo, u.hi - shard.lo) for u in self.units[shard.units]],
         }
         if rule is not None:
-            description.update(rule=rule.apply.__name__, vectors=rule.vectors, first=self._first_value(shard.piece))
+            description.update(
+                rule=rule.apply.__name__, vectors=rule.vectors, first=self._get_initial_state_value(shard.piece)
+            )
         if self._parcels is not None:
-            description.update(compress=str(self.compressor), shapes=layout_of(piece).shapes, lo=shard.lo, hi=shard.hi)
+            description.update(
+                compress=str(self.compressor), shapes=get_buffer_layout(piece).shapes, lo=shard.lo, hi=shard.hi
+            )
         return description
 
     # -- requests --------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _asking(self) -> Iterator[Callable[..., None]]:
+    def _send_requests(self) -> Iterator[Callable[..., None]]:
         """Yield a function that sends a request; the sends are waited for at the end, after the answers."""
         works: list[Work] = []
 
         def ask(rank: int, request: Tensor, *payload: Tensor) -> None:
-            works.append(self._world.send(request, rank, REQUEST))
-            works.extend(self._world.send(x, rank, PAYLOAD) for x in payload if x.numel())
+            works.append(self._world.send(request, rank, REQUEST_TAG))
+            works.extend(self._world.send(x, rank, PAYLOAD_TAG) for x in payload if x.numel())
 
-        with self.comm.counting("service"):
+        with self.comm.count_as("service"):
             yield ask
             for work in works:
                 work.wait()
 
     def _command(self, ranks: Sequence[int], request: Tensor, *payload: Tensor) -> None:
         """Send a request that returns no values to some servers, and wait until they have done it."""
-        with self._asking() as ask:
+        with self._send_requests() as ask:
             for rank in ranks:
                 ask(rank, request, *payload)
             for rank in ranks:
-                message, beginning, _ = frame(0, torch.uint8)
+                message, beginning, _ = allocate_response(0, torch.uint8)
                 self._receive(rank, message, beginning)
 
     def _receive(self, rank: int, message: Tensor, beginning: Tensor) -> tuple[int, int]:
-        """Receive an answer into a `frame`; return version and lateness."""
-        self._world.recv(message, rank, ANSWER)
+        """Receive an answer into a `allocate_response`; return version and lateness."""
+        self._world.recv(message, rank, RESPONSE_TAG)
         version, late, stopped = beginning.tolist()
         self._stopped |= bool(stopped)
         return int(version), int(late)
 
-    def _answer_of(self, s: int, into: Tensor | None = None) -> tuple[int, int]:
+    def _receive_shard(self, s: int, into: Tensor | None = None) -> tuple[int, int]:
         """Receive version and lateness of shard ``s``, and its values if there is a place to copy them ``into``."""
         message, beginning, values = self._frames[s]
-        version, late = self._receive(self._places[s][0], message[:ANSWERED_B] if into is None else message, beginning)
+        version, late = self._receive(
+            self._places[s][0], message[:RESPONSE_HEADER_B] if into is None else message, beginning
+        )
         if into is not None:
             into.copy_(values)
         return version, late
 
     def _receive_counts(self, rank: int, n: int) -> Tensor:
-        return self._world.recv(torch.zeros(n, dtype=torch.int64), rank, ANSWER).tensor
+        return self._world.recv(torch.zeros(n, dtype=torch.int64), rank, RESPONSE_TAG).tensor
 
-    def _packed(self, payload: Tensor) -> int:
-        """Return the value of ``packed`` in `requests.header`."""
+    def _encode_payload_length(self, payload: Tensor) -> int:
+        """Return the value of ``packed`` in `requests.build_header`."""
         return 0 if self._parcels is None else 1 + payload.numel()
 
-    def _send_parts(self, what: Ask, parts: Sequence[Tensor]) -> None:
+    def _send_parts(self, what: RequestKind, parts: Sequence[Tensor]) -> None:
         """Send a SET or ADD request with one of ``parts`` for each shard."""
-        with self._asking() as ask:
+        with self._send_requests() as ask:
             for s, (rank, i) in self._places.items():
-                ask(rank, header(what, i, packed=self._packed(parts[s]) if what == Ask.ADD else 0), parts[s])
+                ask(
+                    rank,
+                    build_header(
+                        what, i, packed=self._encode_payload_length(parts[s]) if what == RequestKind.ADD else 0
+                    ),
+                    parts[s],
+                )
             for s in self._places:
-                self._answer_of(s)
+                self._receive_shard(s)
 
     def _fetch(self, into: Mapping[int, Tensor]) -> dict[int, int]:
         """Pull the shards for which ``into`` has a place; return their versions."""
         for values in into.values():
-            self.comm.access("pull", values)
-        with self._asking() as ask:
+            self.comm.record_access("pull", values)
+        with self._send_requests() as ask:
             for s in into:
                 rank, i = self._places[s]
-                ask(rank, header(Ask.PULL, i))
-            return {s: self._answer_of(s, values)[0] for s, values in into.items()}
+                ask(rank, build_header(RequestKind.PULL, i))
+            return {s: self._receive_shard(s, values)[0] for s, values in into.items()}
 
     # -- operations of a store -------------------------------------------------------------------------------------
 
     def rebase(self) -> None:
         if self.comm.rank == 0:
-            self._send_parts(Ask.SET, [self._own_values(shard) for shard in self.shards])
+            self._send_parts(RequestKind.SET, [self._get_local_values(shard) for shard in self.shards])
         self.comm.barrier()
 
     def pull(self) -> None:
         # The rows of tables come when they are looked up.
-        dense = {s: self._own_values(self.shards[s]) for s in self._places if not self.shards[s].width}
+        dense = {s: self._get_local_values(self.shards[s]) for s in self._places if not self.shards[s].width}
         for s, version in self._fetch(dense).items():
             self.read[s] = version
 
     def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
-        self.share_what_is_in_use()
+        self.sync_used_parameters()
         in_use = not self.replica.watching
         packed, _ = self._pack(vectors)
         messages: dict[int, list[Tensor]] = {}
@@ -166,19 +178,28 @@ class RemoteStore(Store, Rounds):
                 rows, gradient = self._touched_rows(shard, vectors)
                 if not len(rows):
                     continue
-                messages[s] = [header(Ask.PUSH_ROWS, i, count=len(rows), **about), rows - shard.first_row, gradient]
+                messages[s] = [
+                    build_header(RequestKind.PUSH_ROWS, i, count=len(rows), **about),
+                    rows - shard.first_row,
+                    gradient,
+                ]
             else:
-                messages[s] = [header(Ask.PUSH, i, count=pull, packed=self._packed(packed[s]), **about), packed[s]]
+                messages[s] = [
+                    build_header(
+                        RequestKind.PUSH, i, count=pull, packed=self._encode_payload_length(packed[s]), **about
+                    ),
+                    packed[s],
+                ]
             for payload in messages[s][1:]:
-                self.comm.access("push", payload)
+                self.comm.record_access("push", payload)
             if pull and not shard.width:
-                returned[s] = self._own_values(shard)
-                self.comm.access("pull", returned[s])
-        with self._asking() as ask:
+                returned[s] = self._get_local_values(shard)
+                self.comm.record_access("pull", returned[s])
+        with self._send_requests() as ask:
             for s, request in messages.items():
                 ask(self._places[s][0], *request)
             for s in messages:
-                version, late = self._answer_of(s, returned.get(s))
+                version, late = self._receive_shard(s, returned.get(s))
                 self.staleness[late] += 1
                 if s in returned:
                     self.read[s] = version
@@ -186,92 +207,96 @@ class RemoteStore(Store, Rounds):
     def _look_up(self, i: int, rows: Tensor) -> None:
         piece = self.replica.pieces[i]
         table = piece.flat.view(-1, piece.width)
-        rows_by_shard = {s: rows[shard.among(rows)] for s, shard in enumerate(self.shards) if shard.piece == i}
+        rows_by_shard = {s: rows[shard.find_row_range(rows)] for s, shard in enumerate(self.shards) if shard.piece == i}
         rows_by_shard = {s: own_rows for s, own_rows in rows_by_shard.items() if len(own_rows)}
         for own_rows in rows_by_shard.values():
-            self.comm.access("pull", own_rows)  # the request
-            self.comm.access("pull", table[: len(own_rows)])  # the answer
-        with self._asking() as ask:
+            self.comm.record_access("pull", own_rows)  # the request
+            self.comm.record_access("pull", table[: len(own_rows)])  # the answer
+        with self._send_requests() as ask:
             for s, own_rows in rows_by_shard.items():
                 rank, number = self._places[s]
-                ask(rank, header(Ask.LOOK_UP, number, count=len(own_rows)), own_rows - self.shards[s].first_row)
+                ask(
+                    rank,
+                    build_header(RequestKind.LOOK_UP, number, count=len(own_rows)),
+                    own_rows - self.shards[s].first_row,
+                )
             for s, own_rows in rows_by_shard.items():
-                message, beginning, values = frame(len(own_rows) * piece.width, piece.flat.dtype)
+                message, beginning, values = allocate_response(len(own_rows) * piece.width, piece.flat.dtype)
                 self.read[s], _ = self._receive(self._places[s][0], message, beginning)
                 table[own_rows] = values.view(-1, piece.width).to(table.device)
 
     def add(self, vectors: Sequence[Tensor]) -> None:
         packed, _ = self._pack(vectors)
         for s in self._places:
-            self.comm.access("push", packed[s])
-        self._send_parts(Ask.ADD, packed)
+            self.comm.record_access("push", packed[s])
+        self._send_parts(RequestKind.ADD, packed)
 
-    def _parameters_in(self, *shards: int) -> list[int]:
+    def _list_parameters(self, *shards: int) -> list[int]:
         """Return the parameter of each unit of these shards."""
         return [unit.parameter for s in shards for unit in self.units[self.shards[s].units]]
 
-    def _join_use(self, used: Tensor) -> Tensor:
-        by_server = {rank: self._parameters_in(*numbers) for rank, numbers in self._held.items()}
-        with self._asking() as ask:
+    def _merge_used(self, used: Tensor) -> Tensor:
+        by_server = {rank: self._list_parameters(*numbers) for rank, numbers in self._held.items()}
+        with self._send_requests() as ask:
             for rank, parameters in by_server.items():
-                ask(rank, header(Ask.USE, count=len(parameters)), used[parameters])
+                ask(rank, build_header(RequestKind.USE, count=len(parameters)), used[parameters])
             for rank, parameters in by_server.items():
                 used[parameters] |= self._receive_counts(rank, len(parameters))
         return used
 
     def snapshot(self) -> Parameters:
         agreed = tuple(torch.empty_like(piece.flat) for piece in self.replica.pieces)
-        with self.comm.counting("consensus"):
+        with self.comm.count_as("consensus"):
             self.comm.barrier()
-            self._fetch({s: self.shards[s].of(agreed) for s in self._places})
+            self._fetch({s: self.shards[s].select_from(agreed) for s in self._places})
             self.comm.barrier()
         return agreed
 
     def stop(self, step: int) -> None:
-        self._command(list(self._held), header(Ask.STOP, read=step))
+        self._command(list(self._held), build_header(RequestKind.STOP, read=step))
 
     @property
     def stopped(self) -> bool:
         """Whether a server's response to this worker has reported a stop."""
         return self._stopped
 
-    def board(self) -> Board:
+    def create_board(self) -> Board:
         self._boards += 1
         return RemoteBoard(self.comm, self._boards)
 
     # -- rounds ----------------------------------------------------------------------------------------------------
 
-    def rounds(self, needed: int, rule: Aggregation) -> Rounds:
+    def start_rounds(self, needed: int, rule: Aggregation) -> RoundClient:
         assert len(self._held) == 1, "a round is decided on one server"
         if self.comm.rank == 0:
             settings = {"needed": needed, "workers": self.comm.size, "rule": str(rule)}
-            self._command([self._first_server], *json_request(Ask.ROUNDS, settings))
+            self._command([self._first_server], *build_json_request(RequestKind.ROUNDS, settings))
         self.comm.barrier()
         return self
 
-    def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
-        self.share_what_is_in_use()
+    def submit(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, RoundOutcome]:
+        self.sync_used_parameters()
         number, late = self.read[0], 0
-        gradients = [shard.of(vectors) for shard in self.shards] if weight else []
+        gradients = [shard.select_from(vectors) for shard in self.shards] if weight else []
         for x in gradients:
-            self.comm.access("push", x)
+            self.comm.record_access("push", x)
         for shard in self.shards:
-            self.comm.access("pull", self._own_values(shard))
-        request = header(Ask.BRING, read=number, count=votes, in_use=not self.replica.watching)
-        headers = [header(Ask.BRING, group=self._settings(shard.piece)) for shard in self.shards]
+            self.comm.record_access("pull", self._get_local_values(shard))
+        request = build_header(RequestKind.BRING, read=number, count=votes, in_use=not self.replica.watching)
+        headers = [build_header(RequestKind.BRING, group=self._settings(shard.piece)) for shard in self.shards]
         about = torch.cat([torch.tensor([weight], dtype=torch.float64), *headers])
-        with self._asking() as ask:
+        with self._send_requests() as ask:
             ask(self._first_server, request, about, *gradients)
             last_rounds = self._receive_counts(self._first_server, self.comm.size)
             try:
                 for s, shard in enumerate(self.shards):
-                    self.read[s], late = self._answer_of(s, self._own_values(shard))
+                    self.read[s], late = self._receive_shard(s, self._get_local_values(shard))
             except DeadlineExceeded as e:
-                raise late_for_a_round(e, number, last_rounds.tolist()) from e
-        return max(late, 0), Outcome(max(-late, 0))
+                raise explain_round_timeout(e, number, last_rounds.tolist()) from e
+        return max(late, 0), RoundOutcome(max(-late, 0))
 
-    def aside(self, by: int) -> None:
-        self._command([self._first_server], header(Ask.ASIDE, read=by))
+    def excuse(self, by: int) -> None:
+        self._command([self._first_server], build_header(RequestKind.ASIDE, read=by))
 
     # -- checkpoints: for each shard its version, its units' updates and use, and then its slots --------------------
 
@@ -282,12 +307,12 @@ class RemoteStore(Store, Rounds):
         ]
         versions, updates, used = [0] * len(self.shards), [0] * len(self.units), [0] * self.parameters
         for s, (rank, i) in self._places.items():
-            shard, parameters = self.shards[s], self._parameters_in(s)
-            with self._asking() as ask:
-                ask(rank, header(Ask.KEEP, i))
+            shard, parameters = self.shards[s], self._list_parameters(s)
+            with self._send_requests() as ask:
+                ask(rank, build_header(RequestKind.KEEP, i))
                 counts = self._receive_counts(rank, 1 + 2 * len(parameters))
                 for slot in slots[shard.piece]:
-                    self._world.recv(slot[shard.lo : shard.hi], rank, ANSWER)
+                    self._world.recv(slot[shard.lo : shard.hi], rank, RESPONSE_TAG)
             versions[s] = int(counts[0])
             updates[shard.units], in_use = counts[1:].view(2, -1).tolist()
             for parameter, reached in zip(parameters, in_use, strict=True):
@@ -296,7 +321,7 @@ class RemoteStore(Store, Rounds):
 
     def _load_servers_state(self, state: Mapping[str, Any]) -> None:
         for s, (rank, i) in self._places.items():
-            shard, used = self.shards[s], [state["used"][parameter] for parameter in self._parameters_in(s)]
+            shard, used = self.shards[s], [state["used"][parameter] for parameter in self._list_parameters(s)]
             counts = torch.tensor([state["versions"][s], *state["updates"][shard.units], *used], dtype=torch.int64)
             slots = [slot[shard.lo : shard.hi] for slot in state["slots"][shard.piece]]
-            self._command([rank], header(Ask.RESTORE, i), counts, *slots)
+            self._command([rank], build_header(RequestKind.RESTORE, i), counts, *slots)

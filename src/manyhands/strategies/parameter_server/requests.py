@@ -14,7 +14,7 @@
     STOP       from now on answers ask the workers to synchronize
     LEAVE      this worker sends no more requests
 
-A request is a `header` of float64, which represents every count and hyperparameter exactly, and then the payload that
+A request is a `build_header` of float64, which represents every count and hyperparameter exactly, and then the payload that
 it announces. An answer begins with three numbers: version, lateness, stopped. So do answers to LOOK_UP, but not those
 to USE, KEEP and WAIT. In the answer to BRING the second number is the lateness, or minus the round's outcome.
 """
@@ -29,7 +29,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-REQUEST, PAYLOAD, ANSWER = 1, 2, 3  # tags
+REQUEST_TAG, PAYLOAD_TAG, RESPONSE_TAG = 1, 2, 3  # tags
 #: The entries of a parameter group that the update rules read, except betas. A schedule may change any of them, so they
 #: are sent with each push.
 HYPERPARAMETERS = (
@@ -44,20 +44,20 @@ HYPERPARAMETERS = (
     "decoupled_weight_decay",
 )
 #: Numbers in a header before the hyperparameters.
-FIXED = 6
-HEADER = FIXED + len(HYPERPARAMETERS) + 2
-ANSWERED_B = 3 * 8
+FIXED_HEADER_LENGTH = 6
+HEADER_LENGTH = FIXED_HEADER_LENGTH + len(HYPERPARAMETERS) + 2
+RESPONSE_HEADER_B = 3 * 8
 
 
-class Ask(IntEnum):
+class RequestKind(IntEnum):
     """The kinds of requests."""
 
     LEAVE, OPEN, SET, PULL, PUSH, ADD, USE, KEEP, RESTORE, STOP, POST, WAIT, LOOK_UP, PUSH_ROWS = range(14)
     ROUNDS, BRING, ASIDE = range(14, 17)
 
 
-def header(
-    what: Ask,
+def build_header(
+    what: RequestKind,
     shard: int = 0,
     *,
     read: int = 0,
@@ -82,18 +82,18 @@ def header(
     )
 
 
-def json_request(what: Ask, content: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
+def build_json_request(what: RequestKind, content: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
     """Build the header and JSON payload of an OPEN or ROUNDS request."""
     payload = torch.frombuffer(bytearray(json.dumps(content).encode()), dtype=torch.uint8)
-    return header(what, count=len(payload)), payload
+    return build_header(what, count=len(payload)), payload
 
 
-def frame(numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
+def allocate_response(numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
     """Allocate a response with ``numel`` values; return it as bytes, and views of its three numbers and its values."""
-    message = torch.zeros(ANSWERED_B + numel * dtype.itemsize, dtype=torch.uint8)
-    return message, message[:ANSWERED_B].view(torch.float64), message[ANSWERED_B:].view(dtype)
+    message = torch.zeros(RESPONSE_HEADER_B + numel * dtype.itemsize, dtype=torch.uint8)
+    return message, message[:RESPONSE_HEADER_B].view(torch.float64), message[RESPONSE_HEADER_B:].view(dtype)
 
 
-def group_of(numbers: Sequence[float]) -> dict[str, Any]:
+def parse_parameter_group(numbers: Sequence[float]) -> dict[str, Any]:
     """Return the hyperparameters in a header, as a parameter group."""
     return dict(zip(HYPERPARAMETERS, numbers, strict=False)) | {"betas": tuple(numbers[len(HYPERPARAMETERS) :])}

@@ -7,7 +7,7 @@ workers). The mean is accumulated, which takes one vector; a rule needs all n ve
 not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time
 and, by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
 
-`Round` has the state and the arithmetic. It lies in memory that the caller provides: shared memory under a lock
+`AggregationRound` has the state and the arithmetic. It lies in memory that the caller provides: shared memory under a lock
 (`shared_store`), a window (`window_store`), or a server rank's own memory (`server`).
 """
 
@@ -26,35 +26,35 @@ from manyhands.strategies.robust.aggregation import Aggregation, is_row_finite
 
 #: Indices in ``counts``: how many workers have come, how many of them with a vote, how many with a vector but no vote;
 #: how many workers are excused; and, for the outcomes FEW and SPOILT, the number of the last such round plus 1.
-CAME, VOTES, IDLE, ASIDE, FEW, SPOILT = range(6)
+ARRIVED, VOTES, IDLE, EXCUSED, FEW, SPOILT = range(6)
 
 #: What a waiting worker is doing, for error messages.
 END_OF_A_ROUND = "backup_workers (until the end of the round)"
 
 
-class Outcome(IntEnum):
+class RoundOutcome(IntEnum):
     """A round was APPLIED, or dropped because it had too FEW votes, or was SPOILT by values that are not finite."""
 
     APPLIED, FEW, SPOILT = range(3)
 
 
-class Rounds(ABC):
-    """One worker's interface to rounds; created by `Store.rounds`."""
+class RoundClient(ABC):
+    """One worker's interface to rounds; created by `Store.start_rounds`."""
 
     @abstractmethod
-    def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
+    def submit(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, RoundOutcome]:
         """Send one gradient for each flat buffer to the round whose parameters this worker has, then pull all shards.
 
         Returns how many rounds it was late, and if it was in time (0), the outcome of the round once that has ended.
-        For ``weight`` and ``votes`` see `Round.take`.
+        For ``weight`` and ``votes`` see `AggregationRound.add_vectors`.
         """
 
     @abstractmethod
-    def aside(self, by: int) -> None:
+    def excuse(self, by: int) -> None:
         """Stop rounds from waiting for this worker (``by=1``), or make them wait for it again (``by=-1``)."""
 
 
-class Round:
+class AggregationRound:
     """The current round; it waits for ``needed`` of ``workers``. The caller needs exclusive access to its memory."""
 
     def __init__(
@@ -73,9 +73,9 @@ class Round:
         self.weight = allocate(1, torch.float64)
         self.counts = allocate(6, torch.int64).numpy()
 
-    def take(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
+    def add_vectors(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
         """Add a worker's vectors, none if ``weight`` is 0; ``votes`` is false for a sum over no samples."""
-        self.counts[CAME] += 1
+        self.counts[ARRIVED] += 1
         if not weight:
             return
         so_far, row = float(self.weight), self.row(votes=votes)
@@ -100,20 +100,20 @@ class Round:
             return {0} if self.weight else set()
         return {*range(self.counts[VOTES]), *range(self._needed - self.counts[IDLE], self._needed)}
 
-    def aside(self, by: int) -> None:
+    def excuse(self, by: int) -> None:
         """Change by ``by`` the number of workers that are not waited for."""
-        self.counts[ASIDE] += by
+        self.counts[EXCUSED] += by
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all workers that the round waits for have come."""
-        arrived = int(self.counts[CAME])
-        return arrived > 0 and arrived >= min(self._needed, self._workers - int(self.counts[ASIDE]))
+        arrived = int(self.counts[ARRIVED])
+        return arrived > 0 and arrived >= min(self._needed, self._workers - int(self.counts[EXCUSED]))
 
     def end(self, number: int) -> list[Tensor] | None:
         """End the round and begin the next; return the combined vectors (the round's memory), or None for no update."""
         votes, idle, weight = int(self.counts[VOTES]), int(self.counts[IDLE]), float(self.weight)
-        arrived = int(self.counts[CAME])
+        arrived = int(self.counts[ARRIVED])
         self.counts[: IDLE + 1] = 0
         self.weight.zero_()
         if not weight:
@@ -123,10 +123,10 @@ class Round:
         finite = [p for p in range(votes) if is_row_finite(self.vectors, p)]
         failed = votes - len(finite)
         # Once other workers have finished, faulty ones may be the majority of the rest, and no rule can help.
-        if votes < self._rule.fewest or arrived < self._needed:
+        if votes < self._rule.min_vectors or arrived < self._needed:
             self.counts[FEW] = number + 1
             return None
-        if failed > self._rule.bears(votes):
+        if failed > self._rule.count_tolerated(votes):
             self.counts[SPOILT] = number + 1
             return None
         parts = [rows[finite] if failed else rows[:votes] for rows in self.vectors]
@@ -136,23 +136,23 @@ class Round:
             combined = [(x * votes + other) / (votes + idle) for x, other in zip(combined, empty, strict=True)]
         return combined
 
-    def outcome(self, number: int) -> Outcome:
+    def outcome(self, number: int) -> RoundOutcome:
         """Return the outcome of round ``number``, which has ended; valid until a later round has the same outcome."""
-        for outcome, index in ((Outcome.FEW, FEW), (Outcome.SPOILT, SPOILT)):
+        for outcome, index in ((RoundOutcome.FEW, FEW), (RoundOutcome.SPOILT, SPOILT)):
             if self.counts[index] == number + 1:
                 return outcome
-        return Outcome.APPLIED
+        return RoundOutcome.APPLIED
 
 
-def naming_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
+def name_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
     """Return a copy of the timeout ``e`` that names the ``ranks`` for which the server was waiting."""
     names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
     return DeadlineExceeded(e.rank, names, e.step, e.seconds, doing)
 
 
-def late_for_a_round(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
+def explain_round_timeout(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
     """Return a copy of the timeout ``e`` that names the workers who are late for round ``number``.
 
     ``last_rounds`` has each worker's last round plus 1, or `NEVER` if it is excused.
     """
-    return naming_late_ranks(e, [p for p, last in enumerate(last_rounds) if last <= number], END_OF_A_ROUND)
+    return name_late_ranks(e, [p for p, last in enumerate(last_rounds) if last <= number], END_OF_A_ROUND)

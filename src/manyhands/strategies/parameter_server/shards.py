@@ -17,9 +17,9 @@ from torch import Tensor
 
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.communication.compression.compressor import Compressor
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Traffic
-from manyhands.strategies.common.compressed import layout_for
+from manyhands.strategies.common.compressed import make_layout
 
 
 class Shard(NamedTuple):
@@ -32,7 +32,7 @@ class Shard(NamedTuple):
     server: int  # the number of its server
     width: int  # of the rows of a table; 0: dense
 
-    def of(self, vectors: Sequence[Tensor]) -> Tensor:
+    def select_from(self, vectors: Sequence[Tensor]) -> Tensor:
         """Return this shard's part of ``vectors``, of which there is one for each flat buffer."""
         return vectors[self.piece][self.lo : self.hi]
 
@@ -41,12 +41,12 @@ class Shard(NamedTuple):
         """The row of its table with which the shard begins."""
         return self.lo // self.width
 
-    def among(self, rows: Tensor) -> slice:
+    def find_row_range(self, rows: Tensor) -> slice:
         """Return the range of ``rows``, which are in order, that lies in this shard."""
         return slice(*torch.searchsorted(rows, rows.new_tensor([self.first_row, self.hi // self.width])).tolist())
 
 
-class Unit(NamedTuple):
+class ShardUnit(NamedTuple):
     """The part of one parameter that lies in one shard; it is always updated as a whole."""
 
     lo: int
@@ -54,20 +54,20 @@ class Unit(NamedTuple):
     parameter: int  # counted over all flat buffers
 
 
-class To(Enum):
+class ShardAccess(Enum):
     """The kind of access to a shard: READ values and version, ADD to the values, or UPDATE optimizer state too."""
 
     READ, ADD, UPDATE = range(3)
 
 
-def bounds(numel: int, servers: int, width: int = 0) -> list[tuple[int, int]]:
+def compute_shard_bounds(numel: int, servers: int, width: int = 0) -> list[tuple[int, int]]:
     """Return the bounds of a flat buffer's shards; a table is divided between its rows, and small flat buffers have
     fewer shards.
     """
     if width:
         cuts = [numel // width * s // servers * width for s in range(servers + 1)]
         return [(lo, hi) for lo, hi in itertools.pairwise(cuts) if hi > lo]
-    return [(lo, hi) for lo, hi in slices(numel, servers) if hi > lo]
+    return [(lo, hi) for lo, hi in compute_slice_bounds(numel, servers) if hi > lo]
 
 
 def traffic(
@@ -87,8 +87,8 @@ def traffic(
     if size == 1:
         return Traffic()
     numel = sum(map(math.prod, shapes))
-    shards = bounds(numel, servers)
+    shards = compute_shard_bounds(numel, servers)
     if compressor is None:
         return Traffic(numel * itemsize, len(shards), every)
-    layout = layout_for(shapes, itemsize)
+    layout = make_layout(shapes, itemsize)
     return Traffic(sum(compressor.payload_B(layout.part(lo, hi)) for lo, hi in shards), len(shards), every)

@@ -22,20 +22,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import NEVER, Board
+from manyhands.communication.communicator import FAILED_RANK_COUNTER, Board
 from manyhands.errors import DeadlineExceeded
 from manyhands.interfaces import Parameters
-from manyhands.optim.update_rules import VectorRule
-from manyhands.strategies.parameter_server.rounds import END_OF_A_ROUND, Outcome, Round, Rounds, late_for_a_round
-from manyhands.strategies.parameter_server.shards import Shard, To
-from manyhands.strategies.parameter_server.store import Store
+from manyhands.optim.update_rules import UpdateRule
+from manyhands.strategies.parameter_server.rounds import (
+    END_OF_A_ROUND,
+    AggregationRound,
+    RoundClient,
+    RoundOutcome,
+    explain_round_timeout,
+)
+from manyhands.strategies.parameter_server.shards import Shard, ShardAccess
+from manyhands.strategies.parameter_server.store import ParameterStore
 from manyhands.strategies.robust.aggregation import Aggregation
 
 
-class CommonStore(Store):
+class SharedMemoryStore(ParameterStore):
     """Shards in shared memory, each under a lock."""
 
-    def _lay_out(self) -> None:
+    def _allocate_shards(self) -> None:
         comm, pieces = self.comm, self.replica.pieces
 
         def vector(like: Tensor) -> Tensor:
@@ -43,7 +49,7 @@ class CommonStore(Store):
             return memory.to(like.device) if like.is_cuda else memory  # on a GPU this is the only worker
 
         self.flats = [vector(p.flat) for p in pieces]
-        self._server_values = [s.of(self.flats) for s in self.shards]
+        self._server_values = [s.select_from(self.flats) for s in self.shards]
         self._slots = [
             [vector(p.flat) for _ in range(rule.slots if rule else 0)]
             for p, rule in zip(pieces, self.rules, strict=True)
@@ -54,7 +60,7 @@ class CommonStore(Store):
             for n in (len(self.shards), len(self.units), self.parameters, 1)
         )
         # If accesses to a server are queued anyway, and each operation is a single access, no lock is needed.
-        in_line = comm.serves_in_line and self.optimizer is None
+        in_line = comm.queues_server_accesses and self.optimizer is None
         self._locks = [nullcontext()] * len(self.shards) if in_line else comm.locks(len(self.shards))
         # Workers begin with different shards, so that they rarely wait for the same lock.
         first = comm.rank * len(self.shards) // comm.size
@@ -62,9 +68,9 @@ class CommonStore(Store):
         for i, piece in enumerate(pieces):
             if piece.width:
                 for slot in self._slots[i]:  # Adagrad's squares, also for rows that are first looked up later
-                    slot.fill_(self._first_value(i))
+                    slot.fill_(self._get_initial_state_value(i))
 
-    def _holding(self, s: int, to: To, rows: Tensor | None = None) -> AbstractContextManager[None]:
+    def _lock_shard(self, s: int, to: ShardAccess, rows: Tensor | None = None) -> AbstractContextManager[None]:
         """Acquire exclusive access of kind ``to`` to shard ``s``, or to some ``rows`` of its table."""
         return self._locks[s]
 
@@ -79,26 +85,26 @@ class CommonStore(Store):
             shard = self.shards[s]
             if shard.width:
                 continue  # its rows are pulled when they are looked up
-            own = self._own_values(shard)
-            with self._holding(s, To.READ):
+            own = self._get_local_values(shard)
+            with self._lock_shard(s, ShardAccess.READ):
                 self._read_shard(s, own)
 
     def _read_shard(self, s: int, own: Tensor) -> None:
-        self.comm.access("pull", own, at=self.shards[s].server)
+        self.comm.record_access("pull", own, at=self.shards[s].server)
         own.copy_(self._server_values[s])
         self.read[s] = int(self._versions[s])
 
     def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
-        self.share_what_is_in_use()
+        self.sync_used_parameters()
         payloads, vectors = self._pack(vectors)
         for s in self._order:
             shard = self.shards[s]
             if shard.width:
                 self._push_rows(s, vectors)
                 continue
-            own = self._own_values(shard)
-            with self._holding(s, To.UPDATE):
-                self.comm.access("push", payloads[s], at=shard.server)
+            own = self._get_local_values(shard)
+            with self._lock_shard(s, ShardAccess.UPDATE):
+                self.comm.record_access("push", payloads[s], at=shard.server)
                 late = int(self._versions[s]) - self.read[s]
                 self._update(shard, vectors[shard.piece], late)
                 self._versions[s] += 1
@@ -111,12 +117,12 @@ class CommonStore(Store):
         for s, shard in enumerate(self.shards):
             if shard.piece != i:
                 continue
-            own_rows = rows[shard.among(rows)]
+            own_rows = rows[shard.find_row_range(rows)]
             if len(own_rows):
                 own_table, server_table = (flat.view(-1, piece.width) for flat in (piece.flat, self.flats[i]))
-                with self._holding(s, To.READ, own_rows):
-                    self.comm.access("pull", own_rows, at=shard.server)  # the request
-                    self.comm.access("pull", own_table[: len(own_rows)], at=shard.server)  # the answer
+                with self._lock_shard(s, ShardAccess.READ, own_rows):
+                    self.comm.record_access("pull", own_rows, at=shard.server)  # the request
+                    self.comm.record_access("pull", own_table[: len(own_rows)], at=shard.server)  # the answer
                     own_table[own_rows] = server_table[own_rows]
                     self.read[s] = int(self._versions[s])
 
@@ -126,9 +132,9 @@ class CommonStore(Store):
         own_rows, gradient = self._touched_rows(shard, vectors)
         if not len(own_rows):
             return
-        with self._holding(s, To.UPDATE, own_rows):
-            self.comm.access("push", own_rows, at=shard.server)
-            self.comm.access("push", gradient, at=shard.server)
+        with self._lock_shard(s, ShardAccess.UPDATE, own_rows):
+            self.comm.record_access("push", own_rows, at=shard.server)
+            self.comm.record_access("push", gradient, at=shard.server)
             late = int(self._versions[s]) - self.read[s]
             self._update_rows(shard, own_rows, gradient, late)
             self._versions[s] += 1
@@ -147,22 +153,24 @@ class CommonStore(Store):
         for slot, values in zip(slots, state, strict=True):
             slot[rows] = values
 
-    def rounds(self, needed: int, rule: Aggregation) -> CommonRounds:
+    def start_rounds(self, needed: int, rule: Aggregation) -> SharedMemoryRounds:
         allocate = functools.partial(self.comm.allocate, common=True)
-        return CommonRounds(self, Round(self.replica.pieces, needed, self.comm.size, rule, allocate=allocate))
+        return SharedMemoryRounds(
+            self, AggregationRound(self.replica.pieces, needed, self.comm.size, rule, allocate=allocate)
+        )
 
     @property
     def version(self) -> int:
         """The first shard's version, as this worker last saw it; in rounds it is the number of updates."""
         return int(self._versions[0])
 
-    def finish(self, round: Round) -> bool:
+    def finish(self, round: AggregationRound) -> bool:
         """Apply ``round`` if it is complete; return whether it was. Its number is the shards' version until then."""
-        if not round.complete:
+        if not round.is_complete:
             return False
         vectors = round.end(self.version)
         for s, shard in enumerate(self.shards):
-            with self._holding(s, To.UPDATE):
+            with self._lock_shard(s, ShardAccess.UPDATE):
                 if vectors is not None:
                     self._update(shard, vectors[shard.piece], 0)
                 self._versions[s] += 1
@@ -172,19 +180,19 @@ class CommonStore(Store):
         payloads, sent = self._pack(vectors)
         for s in self._order:
             shard = self.shards[s]
-            change = payloads[s] if sent is vectors else shard.of(sent)
-            with self._holding(s, To.ADD):
-                self.comm.access("push", payloads[s], at=shard.server)
+            change = payloads[s] if sent is vectors else shard.select_from(sent)
+            with self._lock_shard(s, ShardAccess.ADD):
+                self.comm.record_access("push", payloads[s], at=shard.server)
                 self._server_values[s].add_(change)
                 self._versions[s] += 1
 
-    def share_what_is_in_use(self) -> None:
+    def sync_used_parameters(self) -> None:
         if self.replica.watching:
-            super().share_what_is_in_use()
+            super().sync_used_parameters()
         elif not self._used.all():
             self._used[:] = 1
 
-    def _join_use(self, used: Tensor) -> Tensor:
+    def _merge_used(self, used: Tensor) -> Tensor:
         self._used[used.numpy() != 0] = 1  # without a lock, so it must not write zeros
         return torch.from_numpy(self._used)
 
@@ -192,17 +200,17 @@ class CommonStore(Store):
         """Apply the servers' optimizer to the parameters that are in use."""
         rule, group = self._rule_and_group(shard, late)
         flat, slots = self.flats[shard.piece], self._slots[shard.piece]
-        for lo, hi, t in self._runs(shard):
+        for lo, hi, t in self._advance_update_ranges(shard):
             rule.apply(flat[lo:hi], vector[lo:hi], [slot[lo:hi] for slot in slots], t, group)
 
-    def _rule_and_group(self, shard: Shard, late: int) -> tuple[VectorRule, Mapping[str, Any]]:
+    def _rule_and_group(self, shard: Shard, late: int) -> tuple[UpdateRule, Mapping[str, Any]]:
         rule, group = self.rules[shard.piece], self._settings(shard.piece)
         assert rule is not None
         if self.scaled and late:
             group = {**group, "lr": group["lr"] / (1 + late)}
         return rule, group
 
-    def _runs(self, shard: Shard) -> list[tuple[int, int, int]]:
+    def _advance_update_ranges(self, shard: Shard) -> list[tuple[int, int, int]]:
         """Count an update, and return ``(lo, hi, t)`` for each range of used parameters that is updated for the t-th
         time.
         """
@@ -223,13 +231,13 @@ class CommonStore(Store):
         return runs
 
     def snapshot(self) -> Parameters:
-        with self.comm.counting("consensus"):
+        with self.comm.count_as("consensus"):
             self.comm.barrier()
             agreed = tuple(flat.clone() for flat in self.flats)
             self.comm.barrier()
         return agreed
 
-    def board(self) -> Board:
+    def create_board(self) -> Board:
         return self.comm.board()
 
     def stop(self, step: int) -> None:
@@ -254,45 +262,45 @@ class CommonStore(Store):
         return {"versions": self._versions, "updates": self._updates, "used": self._used}
 
 
-class CommonRounds(Rounds):
+class SharedMemoryRounds(RoundClient):
     """Rounds in memory that all workers share: the last worker to come applies the combined gradients."""
 
-    def __init__(self, store: CommonStore, round: Round) -> None:
+    def __init__(self, store: SharedMemoryStore, round: AggregationRound) -> None:
         comm = store.comm
         self._store, self.round = store, round
         (self._lock,) = comm.locks(1)
         self._ended = comm.board()  # for each worker: the last round that it has ended, plus 1
         self._arrived = comm.board()  # the same for rounds that it has come to; for error messages
 
-    def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
+    def submit(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, RoundOutcome]:
         store = self._store
         if weight:
             for x in vectors:
-                store.comm.access("push", x)
+                store.comm.record_access("push", x)
         number = store.read[0]
-        with self._holding(To.UPDATE):
-            store.share_what_is_in_use()
+        with self._lock_round(ShardAccess.UPDATE):
+            store.sync_used_parameters()
             late = store.version - number
             if not late:
-                self.round.take(vectors, weight, votes=votes)
+                self.round.add_vectors(vectors, weight, votes=votes)
                 self._arrived.post(number + 1)
                 self._finish()
         if not late:
             try:
                 self._ended.wait_for_one(number + 1, END_OF_A_ROUND)
             except DeadlineExceeded as e:
-                raise late_for_a_round(e, number, self._arrived.read()) from e
-        with self._holding(To.READ):
+                raise explain_round_timeout(e, number, self._arrived.read()) from e
+        with self._lock_round(ShardAccess.READ):
             store.pull()
             return late, self.round.outcome(number)
 
-    def aside(self, by: int) -> None:
-        with self._holding(To.UPDATE):
-            self._arrived.post(NEVER if by > 0 else 0)
-            self.round.aside(by)
+    def excuse(self, by: int) -> None:
+        with self._lock_round(ShardAccess.UPDATE):
+            self._arrived.post(FAILED_RANK_COUNTER if by > 0 else 0)
+            self.round.excuse(by)
             self._finish()
 
-    def _holding(self, to: To) -> AbstractContextManager[object]:
+    def _lock_round(self, to: ShardAccess) -> AbstractContextManager[object]:
         """Acquire exclusive access to READ or UPDATE the current round; no other worker may change the shards."""
         return self._lock
 

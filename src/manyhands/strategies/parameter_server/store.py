@@ -27,15 +27,15 @@ from torch import Tensor
 from manyhands.communication.communicator import Board, Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.interfaces import Parameters, Replica
-from manyhands.optim.update_rules import VectorRule, rule_of
-from manyhands.strategies.common.compressed import Parcels, layout_of
-from manyhands.strategies.parameter_server.rounds import Rounds
-from manyhands.strategies.parameter_server.shards import Shard, Unit, bounds
+from manyhands.optim.update_rules import UpdateRule, find_server_rule
+from manyhands.strategies.common.compressed import PayloadCodec, get_buffer_layout
+from manyhands.strategies.parameter_server.rounds import RoundClient
+from manyhands.strategies.parameter_server.shards import Shard, ShardUnit, compute_shard_bounds
 from manyhands.strategies.robust.aggregation import Aggregation
 
 
 @dataclass(eq=False, repr=False)
-class Store(ABC):
+class ParameterStore(ABC):
     """One worker's interface to the servers, which divide each flat buffer into ``servers`` shards. Created by all
     workers together.
 
@@ -57,60 +57,60 @@ class Store(ABC):
         #: How many pushes had each staleness.
         self.staleness: Counter[int] = Counter()
         self.shards: list[Shard] = []
-        self.units: list[Unit] = []
+        self.units: list[ShardUnit] = []
         self.parameters = 0
         self._parameters_of: list[slice] = []  # for each flat buffer, the numbers of its parameters
         for i, piece in enumerate(replica.pieces):
             spans = list(piece.spans) or [(0, piece.flat.numel())]
-            for server, (lo, hi) in enumerate(bounds(piece.flat.numel(), self.servers, piece.width)):
+            for server, (lo, hi) in enumerate(compute_shard_bounds(piece.flat.numel(), self.servers, piece.width)):
                 first = len(self.units)
                 for p, (start, stop) in enumerate(spans):
                     if max(lo, start) < min(hi, stop):
-                        self.units.append(Unit(max(lo, start), min(hi, stop), self.parameters + p))
+                        self.units.append(ShardUnit(max(lo, start), min(hi, stop), self.parameters + p))
                 self.shards.append(Shard(i, lo, hi, slice(first, len(self.units)), server, piece.width))
             self._parameters_of.append(slice(self.parameters, self.parameters + len(spans)))
             self.parameters += len(spans)
         self.read = [0] * len(self.shards)  # the version of each shard that this worker has pulled
-        self._parcels: Parcels | None = None
+        self._parcels: PayloadCodec | None = None
         if self.compressor is not None and comm.size > 1:
-            wholes = [layout_of(piece) for piece in replica.pieces]
+            wholes = [get_buffer_layout(piece) for piece in replica.pieces]
             parts = [wholes[s.piece].part(s.lo, s.hi) for s in self.shards]
-            self._parcels = Parcels(replica, comm, self.compressor, parts)
+            self._parcels = PayloadCodec(replica, comm, self.compressor, parts)
         self.rules = [None if self.optimizer is None else self._rule(i) for i in range(len(replica.pieces))]
-        self._lay_out()
+        self._allocate_shards()
         for i, piece in enumerate(replica.pieces):
             if piece.width:
                 replica.before_lookup(i, functools.partial(self._look_up, i))
         self.rebase()
 
     @abstractmethod
-    def _lay_out(self) -> None:
+    def _allocate_shards(self) -> None:
         """Allocate the shards, with the optimizer's initial state. Collective."""
 
     @abstractmethod
     def _look_up(self, i: int, rows: Tensor) -> None:
         """Pull the rows of flat buffer ``i`` that a forward pass is about to look up."""
 
-    def _rule(self, i: int) -> VectorRule:
+    def _rule(self, i: int) -> UpdateRule:
         assert self.optimizer is not None
-        rule = rule_of(self.optimizer, self._group_of(i))
+        rule = find_server_rule(self.optimizer, self._get_group_index(i))
         assert rule is not None, "the plan has been checked"
         return rule
 
-    def _first_value(self, i: int) -> float:
+    def _get_initial_state_value(self, i: int) -> float:
         """Return the initial optimizer state for flat buffer ``i``; Adagrad's squares may begin above 0."""
         return float(self._settings(i).get("initial_accumulator_value", 0.0))
 
-    def _group_of(self, i: int) -> int:
+    def _get_group_index(self, i: int) -> int:
         """Return the optimizer's parameter group of flat buffer ``i``; a server's own optimizer has only one."""
         return self.replica.pieces[i].group if self.optimizer is self.replica.optimizer else 0
 
     def _settings(self, i: int) -> Mapping[str, Any]:
         """Return the optimizer's current settings for flat buffer ``i``."""
         assert self.optimizer is not None
-        return self.optimizer.param_groups[self._group_of(i)]
+        return self.optimizer.param_groups[self._get_group_index(i)]
 
-    def _own_values(self, shard: Shard) -> Tensor:
+    def _get_local_values(self, shard: Shard) -> Tensor:
         """Return this worker's copy of ``shard``."""
         return self.replica.pieces[shard.piece].flat[shard.lo : shard.hi]
 
@@ -118,10 +118,10 @@ class Store(ABC):
         """Return the rows of ``shard`` that the last backward has touched, and their gradients in ``vectors``."""
         rows = self.replica.pieces[shard.piece].rows
         assert rows is not None
-        here = shard.among(rows)
+        here = shard.find_row_range(rows)
         return rows[here], vectors[shard.piece].view(-1, shard.width)[here]
 
-    def share_what_is_in_use(self) -> None:
+    def sync_used_parameters(self) -> None:
         """Mark the parameters that any worker's backward has reached as in use on all workers."""
         if not self.replica.watching:
             return
@@ -129,11 +129,11 @@ class Store(ABC):
         used = torch.ones(self.parameters, dtype=torch.int64)
         for i, flags in reached.items():
             used[self._parameters_of[i]] = flags
-        used = self._join_use(used)
+        used = self._merge_used(used)
         self.replica.settle({i: used[self._parameters_of[i]].float() for i in reached})
 
     @abstractmethod
-    def _join_use(self, used: Tensor) -> Tensor:
+    def _merge_used(self, used: Tensor) -> Tensor:
         """Report which parameters this worker uses (1 or 0 for each), and return which any worker uses."""
 
     def _pack(self, vectors: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[Tensor]]:
@@ -141,9 +141,12 @@ class Store(ABC):
         decode to.
         """
         if self._parcels is None:
-            return [s.of(vectors) for s in self.shards], vectors
+            return [s.select_from(vectors) for s in self.shards], vectors
         sent = [x if piece.width else x.clone() for x, piece in zip(vectors, self.replica.pieces, strict=True)]
-        payloads = [s.of(sent) if s.width else self._parcels.pack_(i, s.of(sent)) for i, s in enumerate(self.shards)]
+        payloads = [
+            s.select_from(sent) if s.width else self._parcels.pack_(i, s.select_from(sent))
+            for i, s in enumerate(self.shards)
+        ]
         return payloads, sent
 
     @abstractmethod
@@ -161,10 +164,10 @@ class Store(ABC):
         """Add ``vectors``, one for each flat buffer, to the servers' parameters."""
 
     @abstractmethod
-    def rounds(self, needed: int, rule: Aggregation) -> Rounds:
+    def start_rounds(self, needed: int, rule: Aggregation) -> RoundClient:
         """Start rounds: from now on ``rule`` joins ``needed`` gradients into one update. Collective.
 
-        All shards must lie on one server, see `rounds`.
+        All shards must lie on one server, see `start_rounds`.
         """
 
     @abstractmethod
@@ -173,7 +176,7 @@ class Store(ABC):
 
     @abstractmethod
     def stop(self, step: int) -> None:
-        """Ask the other workers to call `Worker.meet`, because of an event in ``step``."""
+        """Ask the other workers to call `Worker.synchronize`, because of an event in ``step``."""
 
     @property
     @abstractmethod
@@ -185,7 +188,7 @@ class Store(ABC):
         self.comm = comm
 
     @abstractmethod
-    def board(self) -> Board:
+    def create_board(self) -> Board:
         """Create a board of counters, all 0. Collective."""
 
     @abstractmethod

@@ -13,22 +13,22 @@ from typing import ClassVar, Self
 
 from torch.optim import Optimizer
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.errors import Problem
-from manyhands.interfaces import Exchange, Partners, Replica, Setting, Strategy, Traffic
-from manyhands.strategies.common.compressed import Compressing, compressor_of
-from manyhands.strategies.common.option_checks import check_whole
+from manyhands.interfaces import Exchange, Partners, PlanContext, Replica, Strategy, Traffic
+from manyhands.strategies.common.compressed import CompressibleStrategy, get_compressor
+from manyhands.strategies.common.option_checks import check_integer_option
 from manyhands.strategies.parameter_server import shards
 from manyhands.strategies.parameter_server.remote_store import RemoteStore
-from manyhands.strategies.parameter_server.shared_store import CommonStore
-from manyhands.strategies.parameter_server.store import Store
+from manyhands.strategies.parameter_server.shared_store import SharedMemoryStore
+from manyhands.strategies.parameter_server.store import ParameterStore
 from manyhands.strategies.parameter_server.window_store import WindowStore
 
 
 @dataclass(frozen=True)
-class OnServers(Strategy):
+class ServerStrategy(Strategy):
     """A strategy whose parameters lie on a server, to which workers push and from which they pull."""
 
     @property
@@ -37,7 +37,7 @@ class OnServers(Strategy):
         return 1
 
     @property
-    def sends_at_most(self) -> bool:
+    def traffic_is_upper_bound(self) -> bool:
         """True, because a worker whose share is empty has nothing to push."""
         return True
 
@@ -46,13 +46,13 @@ class OnServers(Strategy):
         one_way = shards.traffic(((numel,),), size, itemsize, self.shards)
         return one_way + one_way
 
-    def exact(self, setting: Setting) -> bool:
+    def exact(self, setting: PlanContext) -> bool:
         return setting.workers == 1
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Check that the transport can have a server, and that servers know the optimizer if they apply it."""
         problems = []
-        if not setting.servers_in_memory and not transport_named(setting.transport).serves:
+        if not setting.servers_in_memory and not get_transport(setting.transport).supports_server_ranks:
             problems.append(
                 Problem(
                     f"{self.name} on transport={setting.transport}",
@@ -60,7 +60,7 @@ class OnServers(Strategy):
                     "Use transport=shared, threads, mpi or gloo.",
                 )
             )
-        if self.servers_update and not setting.served:
+        if self.servers_apply_optimizer and not setting.served:
             problems.append(
                 Problem(
                     f"{self.name} with this optimizer",
@@ -70,20 +70,20 @@ class OnServers(Strategy):
             )
         return problems
 
-    def server_ranks(self, *, in_memory: bool) -> int:
+    def count_server_ranks(self, *, in_memory: bool) -> int:
         """Return one rank for each shard, or none if servers are memory."""
         return 0 if in_memory else self.shards
 
     def open_store(
         self, replica: Replica, comm: Communicator, optimizer: Optimizer | None = None, *, scaled: bool = False
-    ) -> Store:
-        """Create the `Store` that suits ``comm``: on server ranks, in MPI windows, or in shared memory. Collective."""
-        kind = RemoteStore if comm.servers is not None else WindowStore if comm.one_sided else CommonStore
-        return kind(replica, comm, self.shards, optimizer=optimizer, scaled=scaled, compressor=compressor_of(self))
+    ) -> ParameterStore:
+        """Create the `ParameterStore` that suits ``comm``: on server ranks, in MPI windows, or in shared memory. Collective."""
+        kind = RemoteStore if comm.servers is not None else WindowStore if comm.one_sided else SharedMemoryStore
+        return kind(replica, comm, self.shards, optimizer=optimizer, scaled=scaled, compressor=get_compressor(self))
 
 
 @dataclass(frozen=True)
-class OnShards(Compressing, OnServers):
+class ShardedServerStrategy(CompressibleStrategy, ServerStrategy):
     """A strategy with any number of servers, to which each worker pushes at its own pace.
 
     ``servers`` is the number of shards that parameters are divided into, each with its own lock or rank. None means one
@@ -97,9 +97,9 @@ class OnShards(Compressing, OnServers):
     compress: str = field(default="none", kw_only=True)
 
     def __post_init__(self) -> None:
-        self._read_compress()
+        self._normalize_compress()
         if self.servers is not None:
-            check_whole("servers", self.servers, 1, "the number of shards, or None")
+            check_integer_option("servers", self.servers, 1, "the number of shards, or None")
 
     @property
     def shards(self) -> int:
@@ -108,15 +108,15 @@ class OnShards(Compressing, OnServers):
 
     def push_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int, *, every: int = 1) -> Traffic:
         """Return the traffic of one rank that pushes one flat buffer."""
-        return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=compressor_of(self))
+        return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=get_compressor(self))
 
-    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+    def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of a (compressed) push and a pull."""
         return shards.traffic(shapes, size, itemsize, self.shards) + self.push_traffic(shapes, size, itemsize)
 
-    def resolve(self, setting: Setting) -> Self:
+    def resolve(self, setting: PlanContext) -> Self:
         """Set ``servers`` if it is None."""
         if self.servers is not None:
             return self
-        ranks = self.server_ranks(in_memory=setting.servers_in_memory)
+        ranks = self.count_server_ranks(in_memory=setting.servers_in_memory)
         return replace(self, servers=ranks or setting.workers)

@@ -4,11 +4,11 @@
     pull   lock;  get θ and version;  unlock
     push   lock;  get θ, optimizer state and counts;  θ ← u(θ, g);  put them back;  unlock
 
-Shard s and its lock lie with worker s mod P, in a `communicator.Window`; the owner takes no part in the others'
-accesses. The pushing worker does the server's work on a copy, with `CommonStore`'s own code. Of a table with sparse
+Shard s and its lock lie with worker s mod P, in a `communicator.OneSidedWindow`; the owner takes no part in the others'
+accesses. The pushing worker does the server's work on a copy, with `SharedMemoryStore`'s own code. Of a table with sparse
 gradients, only the rows that a batch uses are transferred, with their state, so the table's size does not matter.
 
-Guarantee: as for `CommonStore`, pushes to one shard happen one after the other, and none is lost. Payload is counted as
+Guarantee: as for `SharedMemoryStore`, pushes to one shard happen one after the other, and none is lost. Payload is counted as
 there, as ``push`` and ``pull``. Transfers through windows are counted as ``service``: n elements for a pull and, with a
 state of k vectors, 2 (k + 1) n for a push, plus the counts; nothing for a worker's own shards. For the transfers of
 rounds see `WindowRound`. Words of locks and boards are not counted. Memory: beside its shards, each worker has a
@@ -27,77 +27,77 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Parameters, Piece
 from manyhands.strategies.common.peer_memory import ServiceWindow
-from manyhands.strategies.parameter_server.rounds import Round
-from manyhands.strategies.parameter_server.shards import To
-from manyhands.strategies.parameter_server.shared_store import CommonRounds, CommonStore
+from manyhands.strategies.parameter_server.rounds import AggregationRound
+from manyhands.strategies.parameter_server.shards import ShardAccess
+from manyhands.strategies.parameter_server.shared_store import SharedMemoryRounds, SharedMemoryStore
 from manyhands.strategies.robust.aggregation import Aggregation
 
 WORD_B = 8
 #: Vectors are aligned to cache lines.
-LINE_B = 64
+CACHE_LINE_B = 64
 
 #: A position in a window, and this worker's copy of what lies there.
-Part = tuple[int, Tensor]
+WindowRegion = tuple[int, Tensor]
 
 
-def _lay_after(end: int, copies: Sequence[Tensor]) -> tuple[list[Part], int]:
+def _place_aligned(end: int, copies: Sequence[Tensor]) -> tuple[list[WindowRegion], int]:
     """Place vectors like ``copies`` at aligned offsets after ``end``; return their positions and the new end."""
     parts = []
     for copy in copies:
-        start = -(-end // LINE_B) * LINE_B
+        start = -(-end // CACHE_LINE_B) * CACHE_LINE_B
         parts.append((start, copy))
         end = start + copy.nbytes
     return parts, end
 
 
-class _Place(NamedTuple):
+class _ShardLocation(NamedTuple):
     """The position of each part of a shard in its owner's memory, with this worker's copy of it."""
 
     owner: int
-    version: Part
-    updates: Part
-    values: Part
-    slots: list[Part]
+    version: WindowRegion
+    updates: WindowRegion
+    values: WindowRegion
+    slots: list[WindowRegion]
 
-    def counts(self, to: To) -> list[Part]:
-        return [self.version, self.updates] if to is To.UPDATE else [self.version]
+    def counts(self, to: ShardAccess) -> list[WindowRegion]:
+        return [self.version, self.updates] if to is ShardAccess.UPDATE else [self.version]
 
-    def vectors(self, to: To) -> list[Part]:
-        return [self.values, *self.slots] if to is To.UPDATE else [self.values]
+    def vectors(self, to: ShardAccess) -> list[WindowRegion]:
+        return [self.values, *self.slots] if to is ShardAccess.UPDATE else [self.values]
 
 
-class WindowStore(CommonStore):
-    """A `CommonStore` in which `flats` and counts are copies, not shared memory; see the module docstring."""
+class WindowStore(SharedMemoryStore):
+    """A `SharedMemoryStore` in which `flats` and counts are copies, not shared memory; see the module docstring."""
 
-    def _lay_out(self) -> None:
+    def _allocate_shards(self) -> None:
         """Allocate copies of everything, and a window for the stop word, for use (on rank 0), and for shards."""
-        super()._lay_out()
+        super()._allocate_shards()
         comm = self.comm
         self._stop_word = 0, torch.from_numpy(self._stop)
         self._in_use = WORD_B, torch.zeros(self.parameters, dtype=torch.int64)
         versions, updates = torch.from_numpy(self._versions), torch.from_numpy(self._updates)
         ends = [WORD_B + WORD_B * self.parameters] * comm.size
-        self._places: list[_Place] = []
+        self._places: list[_ShardLocation] = []
         for s, shard in enumerate(self.shards):
             owner = s % comm.size
-            copies = [versions[s : s + 1], updates[shard.units], shard.of(self.flats)]
+            copies = [versions[s : s + 1], updates[shard.units], shard.select_from(self.flats)]
             copies += [slot[shard.lo : shard.hi] for slot in self._slots[shard.piece]]
-            (version, update, values, *slots), ends[owner] = _lay_after(ends[owner], copies)
-            self._places.append(_Place(owner, version, update, values, slots))
+            (version, update, values, *slots), ends[owner] = _place_aligned(ends[owner], copies)
+            self._places.append(_ShardLocation(owner, version, update, values, slots))
         self._window = ServiceWindow(comm, ends[comm.rank])
         for place in self._places:
             if place.owner == comm.rank:
                 self._window.put(comm.rank, *place.slots)
 
     @contextlib.contextmanager
-    def _holding(self, s: int, to: To, rows: Tensor | None = None) -> Iterator[None]:
+    def _lock_shard(self, s: int, to: ShardAccess, rows: Tensor | None = None) -> Iterator[None]:
         shard, place = self.shards[s], self._places[s]
         counts, vectors = place.counts(to), place.vectors(to)
         with self._locks[s]:
             if rows is None:
                 self._window.get(place.owner, *counts, *vectors)
                 yield
-                if to is not To.READ:
+                if to is not ShardAccess.READ:
                     self._window.put(place.owner, *counts, *vectors)
                 return
             width, rows = shard.width, rows - shard.first_row
@@ -111,24 +111,24 @@ class WindowStore(CommonStore):
             for table, received in zip(tables, row_copies, strict=True):
                 table[rows] = received
             yield
-            if to is not To.READ:
+            if to is not ShardAccess.READ:
                 changed = [table[rows] for table in tables]
                 self._window.put(place.owner, *counts, *zip(places, changed, strict=True))
 
-    def share_what_is_in_use(self) -> None:
+    def sync_used_parameters(self) -> None:
         """Read first which parameters others have reached, then add those that only this worker has."""
         _, shared_use = self._in_use
         if not self._used.all():
             self._window.get(0, self._in_use)
             self._used |= shared_use.numpy()
-        super().share_what_is_in_use()
+        super().sync_used_parameters()
         if (self._used > shared_use.numpy()).any():
             with self._locks[0]:
                 self._window.get(0, self._in_use)
                 shared_use |= torch.from_numpy(self._used)
                 self._window.put(0, self._in_use)
 
-    def rounds(self, needed: int, rule: Aggregation) -> WindowRounds:
+    def start_rounds(self, needed: int, rule: Aggregation) -> WindowRounds:
         return WindowRounds(self, WindowRound(self.replica.pieces, needed, rule, self.comm))
 
     def get_version(self) -> None:
@@ -138,16 +138,16 @@ class WindowStore(CommonStore):
     def rebase(self) -> None:
         if self.comm.rank == 0:
             for shard, place in zip(self.shards, self._places, strict=True):
-                place.values[1].copy_(self._own_values(shard))
+                place.values[1].copy_(self._get_local_values(shard))
                 self._window.put(place.owner, place.values)
         self.comm.barrier()
 
     def snapshot(self) -> Parameters:
         """Return all parameters, as `Store.snapshot` does; counted as n elements pulled."""
-        with self.comm.counting("consensus"):
+        with self.comm.count_as("consensus"):
             self.comm.barrier()
             for place in self._places:
-                self.comm.access("pull", place.values[1])
+                self.comm.record_access("pull", place.values[1])
                 self._window.get(place.owner, place.values)
         return super().snapshot()
 
@@ -164,7 +164,7 @@ class WindowStore(CommonStore):
 
     def _servers_state(self) -> dict[str, Any]:
         for place in self._places:
-            self._window.get(place.owner, *place.counts(To.UPDATE), *place.slots)
+            self._window.get(place.owner, *place.counts(ShardAccess.UPDATE), *place.slots)
         self._window.get(0, self._in_use)
         self._used |= self._in_use[1].numpy()
         return super()._servers_state()
@@ -173,12 +173,12 @@ class WindowStore(CommonStore):
         super()._load_servers_state(state)
         self._in_use[1].copy_(torch.from_numpy(self._used))
         for place in self._places:
-            self._window.put(place.owner, *place.counts(To.UPDATE), *place.slots)
+            self._window.put(place.owner, *place.counts(ShardAccess.UPDATE), *place.slots)
         self._window.put(0, self._in_use)
 
 
-class WindowRound(Round):
-    """A `Round` in a window of rank 0; only the vectors that a worker needs are transferred. Collective.
+class WindowRound(AggregationRound):
+    """A `AggregationRound` in a window of rank 0; only the vectors that a worker needs are transferred. Collective.
 
         take   get the counts, for a mean also its value so far;   take g;   put the counts and the changed row
         end    get the rows of the others;   end the round;   put the counts
@@ -191,8 +191,8 @@ class WindowRound(Round):
     def __init__(self, pieces: Sequence[Piece], needed: int, rule: Aggregation, comm: Communicator) -> None:
         super().__init__(pieces, needed, comm.size, rule, allocate=comm.allocate)
         self._valid_rows: set[int] = set()  # rows whose copy here is valid, whatever the window has
-        self._count_parts, end = _lay_after(0, [self.weight, torch.from_numpy(self.counts)])
-        self._matrices, end = _lay_after(end, self.vectors)
+        self._count_parts, end = _place_aligned(0, [self.weight, torch.from_numpy(self.counts)])
+        self._matrices, end = _place_aligned(end, self.vectors)
         self._window = ServiceWindow(comm, end if comm.rank == 0 else 0)
 
     def get_counts(self) -> None:
@@ -204,36 +204,36 @@ class WindowRound(Round):
         """Write the round's counters back to rank 0."""
         self._window.put(0, *self._count_parts)
 
-    def _parts_of(self, numbers: Set[int]) -> list[Part]:
+    def _get_row_regions(self, numbers: Set[int]) -> list[WindowRegion]:
         return [
             (start + row * rows[row].nbytes, rows[row]) for start, rows in self._matrices for row in sorted(numbers)
         ]
 
-    def take(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
+    def add_vectors(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
         """Add a worker's vectors, and write them to rank 0 unless this completes the round."""
         row = {self.row(votes=votes)} if weight else set[int]()
-        self._window.get(0, *self._parts_of(self.rows & row))
-        super().take(vectors, weight, votes=votes)
+        self._window.get(0, *self._get_row_regions(self.rows & row))
+        super().add_vectors(vectors, weight, votes=votes)
         self._valid_rows |= row
-        if not self.complete:
-            self._window.put(0, *self._parts_of(row))
+        if not self.is_complete:
+            self._window.put(0, *self._get_row_regions(row))
 
     def end(self, number: int) -> list[Tensor] | None:
-        self._window.get(0, *self._parts_of(self.rows - self._valid_rows))
+        self._window.get(0, *self._get_row_regions(self.rows - self._valid_rows))
         return super().end(number)
 
 
-class WindowRounds(CommonRounds):
+class WindowRounds(SharedMemoryRounds):
     """Rounds of ``store``, whose workers access each other's memory; the current round lies in rank 0's."""
 
     _store: WindowStore
     round: WindowRound
 
     @contextlib.contextmanager
-    def _holding(self, to: To) -> Iterator[None]:
+    def _lock_round(self, to: ShardAccess) -> Iterator[None]:
         with self._lock:
             self.round.get_counts()
-            if to is To.READ:
+            if to is ShardAccess.READ:
                 yield
                 return
             self._store.get_version()

@@ -10,15 +10,15 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Parameters, Replica
-from manyhands.strategies.common.clipping import clip_own_, whole_bounds
+from manyhands.strategies.common.clipping import clip_local_, get_full_bounds
 from manyhands.strategies.common.independent import UncoupledWorker, copy_all_
-from manyhands.strategies.parameter_server.store import Store
+from manyhands.strategies.parameter_server.store import ParameterStore
 
 
-class ServedWorker(UncoupledWorker):
+class ParameterServerWorker(UncoupledWorker):
     """Computes gradients with the parameters that it has pulled; a subclass says when it pulls and pushes."""
 
-    def __init__(self, replica: Replica, comm: Communicator, store: Store) -> None:
+    def __init__(self, replica: Replica, comm: Communicator, store: ParameterStore) -> None:
         super().__init__(replica, comm)
         self.store = store
 
@@ -27,12 +27,12 @@ class ServedWorker(UncoupledWorker):
 
         If loss or gradient are not finite, all workers stop (`NonFiniteLoss`).
         """
-        loss, usable, nonfinite = self.own_gradient(batch)
+        loss, usable, nonfinite = self.compute_local_gradient(batch)
         if nonfinite:
-            self.diverge(nonfinite)
+            self.stop_on_divergence(nonfinite)
         return loss, usable
 
-    def own_gradient(self, batch: Batch) -> tuple[Tensor, bool, str]:
+    def compute_local_gradient(self, batch: Batch) -> tuple[Tensor, bool, str]:
         """Compute a gradient; return the loss, whether it had samples, and what is not finite: "loss", "gradient" or
         "".
         """
@@ -40,21 +40,21 @@ class ServedWorker(UncoupledWorker):
         replica = self.replica
         # The ranks of a replica must stop together, but one stage's servers may know before another's.
         if replica.any_of_us(self.store.stopped):
-            self.meet()
+            self.synchronize()
         loss, count = replica.gradients(batch)
         usable = bool(count and batch.count)
         if not math.isfinite(loss.item()):
             return loss, usable, "loss"
         if not usable:
             return loss, False, ""
-        replica.add_l2(whole_bounds(replica))
-        return loss, True, "" if clip_own_(replica) else "gradient"
+        replica.add_l2(get_full_bounds(replica))
+        return loss, True, "" if clip_local_(replica) else "gradient"
 
-    def diverge(self, what: str) -> None:
+    def stop_on_divergence(self, what: str) -> None:
         """Stop all workers with `NonFiniteLoss`, because this one's loss or gradient is not finite."""
         self._diverged = self._current_step, what
         self.store.stop(self._current_step)
-        self.meet()
+        self.synchronize()
 
     @property
     def staleness(self) -> Mapping[int, int]:
@@ -70,13 +70,13 @@ class ServedWorker(UncoupledWorker):
         super().regroup(comm)
         self.store.regroup(comm)
 
-    def rebase(self) -> None:
+    def reset_derived_state(self) -> None:
         """Give the replicas' parameters to the servers."""
         self.store.rebase()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the parameters that this worker has pulled, and the servers' state."""
-        return {"steps": self.steps, "pulled": self.copy_of_parameters(), "store": self.store.state_dict()}
+        return {"steps": self.steps, "pulled": self.clone_parameters(), "store": self.store.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the `state_dict` of the same rank. Collective."""
@@ -84,7 +84,7 @@ class ServedWorker(UncoupledWorker):
         copy_all_(self.flats, state["pulled"])
         self.store.load_state_dict(state["store"])
 
-    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+    def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Keep the servers' state, and pull; residuals start at zero."""
         self.steps = state["steps"]
         self.store.load_state_dict({**state["store"], **self.store.residuals()})

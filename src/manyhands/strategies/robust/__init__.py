@@ -8,9 +8,9 @@ is given in the rule's file, or ``backup_workers(aggregate=krum(f=1))``, whose s
 payload of 2n.
 """
 
-from manyhands._internal.registry import Catalogue
+from manyhands._internal.registry import Registry
 
-aggregations = Catalogue(
+aggregations = Registry(
     "aggregation",
     {
         "mean": "manyhands.strategies.robust.mean:Mean",

@@ -16,15 +16,17 @@ from typing import ClassVar, Self
 
 from torch import Tensor
 
-from manyhands._internal.factories import described
+from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import format_description
-from manyhands._internal.registry import Reference, name_of
+from manyhands._internal.registry import Reference, get_registry_name
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import Problem
 from manyhands.interfaces import is_finite
-from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.common.option_checks import check_integer_option
 from manyhands.strategies.robust import aggregations
 
 
+@keep_old_names(bears="count_tolerated", fewest="min_vectors", needs="requirement")
 @dataclass(frozen=True)
 class Aggregation(ABC):
     """A rule that combines the workers' vectors into one. It is stateless, comparable, and its `str` can be parsed
@@ -33,19 +35,19 @@ class Aggregation(ABC):
 
     name: ClassVar[str]
     paper: ClassVar[Reference]
-    #: The condition behind `fewest`, for messages.
-    needs: ClassVar[str] = "n ≥ 1"
+    #: The condition behind `min_vectors`, for messages.
+    requirement: ClassVar[str] = "n ≥ 1"
 
     def __str__(self) -> str:
-        return format_description(name_of(self), self)
+        return format_description(get_registry_name(self), self)
 
     @property
-    def fewest(self) -> int:
+    def min_vectors(self) -> int:
         """How many vectors the rule needs for its guarantee."""
         return 1
 
     @abstractmethod
-    def bears(self, vectors: int) -> int:
+    def count_tolerated(self, vectors: int) -> int:
         """Return how many of ``vectors`` may be arbitrary without moving the result away from the others."""
 
     def without(self, failed: int) -> Self:
@@ -60,15 +62,15 @@ class Aggregation(ABC):
 
 
 @dataclass(frozen=True)
-class ToleratesF(Aggregation):
+class BoundedFaultAggregation(Aggregation):
     """A rule that tolerates ``f`` arbitrary vectors."""
 
     f: int = 1
 
     def __post_init__(self) -> None:
-        check_whole("f", self.f, 0, "the workers whose vectors may be arbitrary")
+        check_integer_option("f", self.f, 0, "the workers whose vectors may be arbitrary")
 
-    def bears(self, vectors: int) -> int:
+    def count_tolerated(self, vectors: int) -> int:
         """Return ``f``, the number of arbitrary vectors that the rule tolerates."""
         return self.f
 
@@ -77,9 +79,9 @@ class ToleratesF(Aggregation):
         return replace(self, f=self.f - failed)
 
 
-def aggregation_from(value: str | Aggregation) -> Aggregation:
+def parse_aggregation(value: str | Aggregation) -> Aggregation:
     """Parse an aggregation rule from text; `str` of the result parses back to an equal rule."""
-    return described("aggregation", value, aggregations, Aggregation, "median")  # type: ignore[type-abstract]
+    return build_from_spec("aggregation", value, aggregations, Aggregation, "median")  # type: ignore[type-abstract]
 
 
 def is_row_finite(parts: Sequence[Tensor], row: int) -> bool:
@@ -87,14 +89,14 @@ def is_row_finite(parts: Sequence[Tensor], row: int) -> bool:
     return all(is_finite(rows[row]) for rows in parts)
 
 
-def too_few(rule: Aggregation, vectors: int, whose: str, cure: str) -> list[Problem]:
+def check_enough_vectors(rule: Aggregation, vectors: int, whose: str, cure: str) -> list[Problem]:
     """Return a problem if ``rule`` needs more than ``vectors``; ``whose`` and ``cure`` complete its message."""
-    if vectors >= rule.fewest:
+    if vectors >= rule.min_vectors:
         return []
     return [
         Problem(
             f"aggregate={rule} with {whose}",
-            f"it needs {rule.needs} vectors, here at least {rule.fewest}.",
+            f"it needs {rule.requirement} vectors, here at least {rule.min_vectors}.",
             f"Use {cure}, a smaller f, or aggregate=median, which needs no f.",
         )
     ]

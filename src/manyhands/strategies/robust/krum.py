@@ -24,11 +24,11 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.registry import Reference
-from manyhands.strategies.common.option_checks import check_whole
-from manyhands.strategies.robust.aggregation import ToleratesF
+from manyhands.strategies.common.option_checks import check_integer_option
+from manyhands.strategies.robust.aggregation import BoundedFaultAggregation
 
 
-def squared_distances(parts: Sequence[Tensor]) -> Tensor:
+def compute_squared_distances(parts: Sequence[Tensor]) -> Tensor:
     """Compute ‖x_p − x_q‖² over all parts, as an ``(n, n)`` float64 matrix on the host with an infinite diagonal.
 
     It uses differences, not ‖x‖² + ‖y‖² − 2x·y, because that loses small distances to cancellation.
@@ -43,20 +43,20 @@ def squared_distances(parts: Sequence[Tensor]) -> Tensor:
     return distances
 
 
-def scores(distances: Tensor, f: int) -> Tensor:
+def compute_scores(distances: Tensor, f: int) -> Tensor:
     """Compute the Krum score of each of n vectors from their squared distances; n ≥ f + 3."""
     neighbours = distances.shape[0] - f - 2
     return distances.sort(dim=1).values[:, :neighbours].sum(dim=1)
 
 
-def best_ranks(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
+def select_best_ranks(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
     """Return the m vectors with the smallest scores, best first; the lower rank wins ties."""
-    ranks: list[int] = torch.argsort(scores(squared_distances(parts), f), stable=True)[:m].tolist()
+    ranks: list[int] = torch.argsort(compute_scores(compute_squared_distances(parts), f), stable=True)[:m].tolist()
     return ranks
 
 
 @dataclass(frozen=True)
-class Krum(ToleratesF):
+class Krum(BoundedFaultAggregation):
     """The vector that lies closest to its n − f − 2 nearest neighbors; tolerates f of at least 2f + 3 workers."""
 
     name: ClassVar[str] = "krum"
@@ -67,15 +67,15 @@ class Krum(ToleratesF):
         "NeurIPS, arXiv:1703.02757",
         survey="VI-A",
     )
-    needs: ClassVar[str] = "n ≥ 2f + 3"
+    requirement: ClassVar[str] = "n ≥ 2f + 3"
 
     @property
-    def fewest(self) -> int:
+    def min_vectors(self) -> int:
         """The minimum number of vectors: 2f + 3, by the paper's theorem."""
         return 2 * self.f + 3
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        (best,) = best_ranks(parts, self.f, 1)
+        (best,) = select_best_ranks(parts, self.f, 1)
         return [rows[best] for rows in parts]
 
 
@@ -86,20 +86,20 @@ class MultiKrum(Krum):
     """
 
     name: ClassVar[str] = "multi_krum"
-    needs: ClassVar[str] = "n ≥ 2f + 3 and n ≥ m + f"
+    requirement: ClassVar[str] = "n ≥ 2f + 3 and n ≥ m + f"
 
     m: int | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.m is not None:
-            check_whole("m", self.m, 1, "the vectors to average, or None for n − f")
+            check_integer_option("m", self.m, 1, "the vectors to average, or None for n − f")
 
     @property
-    def fewest(self) -> int:
+    def min_vectors(self) -> int:
         """The minimum number of vectors: 2f + 3 by the paper's theorem, of which at least m are honest."""
-        return max(super().fewest, (self.m or 0) + self.f)
+        return max(super().min_vectors, (self.m or 0) + self.f)
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        best = best_ranks(parts, self.f, self.m or parts[0].shape[0] - self.f)
+        best = select_best_ranks(parts, self.f, self.m or parts[0].shape[0] - self.f)
         return [rows[best].mean(dim=0) for rows in parts]

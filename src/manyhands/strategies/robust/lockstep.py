@@ -34,7 +34,12 @@ from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, NonFiniteLoss
 from manyhands.interfaces import Batch, Replica, Worker
 from manyhands.strategies.common.clipping import clip_and_update
-from manyhands.strategies.common.step_sync import gather_rows_, gradients_together, rows_of_all, weight_of
+from manyhands.strategies.common.step_sync import (
+    all_gather_rows,
+    compute_gradients_in_lockstep,
+    gather_rows_,
+    get_mean_weight,
+)
 from manyhands.strategies.robust.aggregation import Aggregation, is_row_finite
 
 log = logging.getLogger(__name__)
@@ -45,7 +50,7 @@ class RobustWorker(Worker):
 
     def __init__(self, replica: Replica, comm: Communicator, rule: Aggregation) -> None:
         super().__init__(replica, comm)
-        if any(comm.over(piece.replicated_over).size != comm.size for piece in replica.pieces):
+        if any(comm.get_axis_group(piece.replicated_over).size != comm.size for piece in replica.pieces):
             raise BadInput(
                 f"aggregate={rule} on {comm.mesh}: a rule compares workers' whole vectors, so every worker must hold "
                 f"the whole model. Use mesh data={comm.size}."
@@ -60,19 +65,19 @@ class RobustWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica, rank = self.replica, self.comm.rank
-        loss, count = gradients_together(replica, self.comm, batch)
+        loss, count = compute_gradients_in_lockstep(replica, self.comm, batch)
         # This returns only after all workers have called it, so all have finished reading the rows of the last step.
-        samples, weights = self._gather_counts(batch.count, weight_of(loss, count))
+        samples, weights = self._gather_counts(batch.count, get_mean_weight(loss, count))
         for piece, rows in zip(replica.pieces, self._rows, strict=True):
             gather_rows_(rows, piece.grad, self.comm)
         expected = [p for p, (n, weight) in enumerate(zip(samples, weights, strict=True)) if n and weight]
         failed = [p for p in expected if not (math.isfinite(weights[p]) and is_row_finite(self._rows, p))]
-        if len(expected) < self.rule.fewest:
+        if len(expected) < self.rule.min_vectors:
             self._warn_once(
                 "few",
-                f"only {len(expected)} workers have samples, {self.rule} needs {self.rule.fewest}: nothing is applied",
+                f"only {len(expected)} workers have samples, {self.rule} needs {self.rule.min_vectors}: nothing is applied",
             )
-        elif len(failed) > self.rule.bears(len(expected)):
+        elif len(failed) > self.rule.count_tolerated(len(expected)):
             raise NonFiniteLoss(self.comm.step, what="loss or the gradient")
         else:
             for p in failed:
@@ -90,8 +95,8 @@ class RobustWorker(Worker):
 
     def _gather_counts(self, samples: int, weight: float) -> tuple[list[int], list[float]]:
         """Gather each worker's number of samples, and its weight in a mean (infinite if its loss is not finite)."""
-        with self.comm.counting("control"):
-            counts = rows_of_all(torch.tensor([samples, weight], dtype=torch.float64), self.comm)
+        with self.comm.count_as("control"):
+            counts = all_gather_rows(torch.tensor([samples, weight], dtype=torch.float64), self.comm)
         return counts[:, 0].int().tolist(), counts[:, 1].tolist()
 
     def _warn_once(self, key: int | str, message: str) -> None:

@@ -28,7 +28,7 @@ class Mean(Aggregation):
     name: ClassVar[str] = "mean"
     paper: ClassVar[Reference] = Krum.paper  # Lemma 1: linear rules tolerate none
 
-    def bears(self, vectors: int) -> int:
+    def count_tolerated(self, vectors: int) -> int:
         """Return 0: the mean tolerates no arbitrary vector."""
         return 0
 

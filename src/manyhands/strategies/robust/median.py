@@ -18,12 +18,12 @@ from torch import Tensor
 
 from manyhands._internal.registry import Reference
 from manyhands.strategies.robust.aggregation import Aggregation
-from manyhands.strategies.robust.ordering import ordered
+from manyhands.strategies.robust.ordering import sort_coordinates
 
 
 def median(rows: Tensor) -> Tensor:
     """Return the median of each column of an ``(n, numel)`` matrix."""
-    n, vectors = len(rows), ordered(rows)
+    n, vectors = len(rows), sort_coordinates(rows)
     low, high = vectors[(n - 1) // 2], vectors[n // 2]
     return low if n % 2 else (low + high) / 2
 
@@ -41,7 +41,7 @@ class Median(Aggregation):
         survey="VI-A",
     )
 
-    def bears(self, vectors: int) -> int:
+    def count_tolerated(self, vectors: int) -> int:
         """Return the largest number that is less than half of ``vectors``."""
         return max(0, vectors - 1) // 2
 

@@ -13,12 +13,12 @@ from torch import Tensor
 
 #: The most vectors that are sorted this way. Its cost grows with n², that of a sort per coordinate with n·log n; at
 #: this size it still wins, with 16 ms against 82 ms.
-FEW = 64
+MAX_TRANSPOSITION_VECTORS = 64
 
 
-def ordered(rows: Tensor) -> list[Tensor]:
+def sort_coordinates(rows: Tensor) -> list[Tensor]:
     """Sort ``rows`` (n, numel) coordinate by coordinate: the first vector has the smallest value of each, and so on."""
-    if len(rows) > FEW:
+    if len(rows) > MAX_TRANSPOSITION_VECTORS:
         return list(rows.sort(dim=0).values)
     vectors = list(rows)
     for round_index in range(len(vectors)):

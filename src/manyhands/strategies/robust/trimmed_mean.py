@@ -18,26 +18,26 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.registry import Reference
-from manyhands.strategies.robust.aggregation import ToleratesF
+from manyhands.strategies.robust.aggregation import BoundedFaultAggregation
 from manyhands.strategies.robust.median import Median
-from manyhands.strategies.robust.ordering import ordered
+from manyhands.strategies.robust.ordering import sort_coordinates
 
 
 def trimmed_mean(rows: Tensor, f: int) -> Tensor:
     """Return the mean of each column of an ``(n, numel)`` matrix without its f largest and f smallest; n > 2f."""
-    return torch.stack(ordered(rows)[f : len(rows) - f]).mean(dim=0)
+    return torch.stack(sort_coordinates(rows)[f : len(rows) - f]).mean(dim=0)
 
 
 @dataclass(frozen=True)
-class TrimmedMean(ToleratesF):
+class TrimmedMean(BoundedFaultAggregation):
     """The mean of each coordinate without the f largest and f smallest; tolerates f of at least 2f + 1 workers."""
 
     name: ClassVar[str] = "trimmed_mean"
     paper: ClassVar[Reference] = Median.paper
-    needs: ClassVar[str] = "n ≥ 2f + 1"
+    requirement: ClassVar[str] = "n ≥ 2f + 1"
 
     @property
-    def fewest(self) -> int:
+    def min_vectors(self) -> int:
         """The minimum number of vectors: 2f + 1, so that at least one value is left."""
         return 2 * self.f + 1
 

@@ -4,14 +4,14 @@
                  (with several batches: at the batch with which one process learns best)
     time         seconds of training until the target, interpolated between evaluations
     gain         time of the best single process / time of the plan, run by run, with Student's 95 % interval, widened
-                 for the number of plans that could have been the fastest (`plan_stats.mean_of`)
+                 for the number of plans that could have been the fastest (`plan_stats.estimate_mean`)
     it learns    its final accuracy is at least that of one process, or lower by no more than chance explains (at least
-                 one point, `curves.margin`), or, with three seeds or more, not significantly lower; if the task has a
+                 one point, `curves.compute_accuracy_margin`), or, with three seeds or more, not significantly lower; if the task has a
                  target: every run reached it
 
 The plan with the largest gain wins if its interval lies above 1. With three seeds or more this is an interval over the
 seeds' means; with fewer it is over runs, and each seed's own mean must lie above 1 too. If each plan ran once there is
-no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.NOISY`). Learning is judged by the
+no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.MAX_NOISE_RATIO`). Learning is judged by the
 task's own metric (`primary_metric`). A task without a test set is judged by samples per second; the advice then says
 that learning is unknown.
 
@@ -28,58 +28,64 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from manyhands.studies.analysis import curves, headlines
-from manyhands.studies.analysis.curves import LOSS_SHARE, last, reached_at
+from manyhands.studies.analysis.curves import RELATIVE_LOSS_MARGIN, find_cost_to_target, get_last_finite_value
 from manyhands.studies.analysis.plan_stats import (
-    ALIKE,
-    NOISY,
-    SEEDS,
-    Contender,
-    Ratio,
-    Run,
-    by_seed,
-    by_task,
-    mean_of,
-    ratio,
+    MAX_NOISE_RATIO,
+    MIN_SEEDS,
+    SPEED_TOLERANCE,
+    PairedRatio,
+    PlanStats,
+    RunKey,
+    average_by_seed,
+    estimate_mean,
+    estimate_paired_ratio,
+    group_by_task,
 )
-from manyhands.studies.analysis.primary_metric import IN_POINTS, Scale, final_scale, result_in_words, signed
+from manyhands.studies.analysis.primary_metric import (
+    POINT_METRICS,
+    MetricName,
+    describe_metric_value,
+    select_final_metric,
+    to_score,
+)
 from manyhands.task import DEFAULT_EPOCHS, Task
 
-Learning = Literal["as much", "less", "unknown"]
+LearningOutcome = Literal["as much", "less", "unknown"]
 
 
 @dataclass(frozen=True)
-class Target:
+class LearningTarget:
     """The metric value that a run must reach."""
 
     value: float
-    scale: Scale
+    scale: MetricName
     from_task: bool  # whether the task sets it
     batch: int | None = None  # the batch with which one process learns best
 
     def __str__(self) -> str:
-        return result_in_words(self.value, self.scale)
+        return describe_metric_value(self.value, self.scale)
 
     @property
     def why(self) -> str:
         """An explanation of how the target was chosen."""
         if self.from_task:
             return "the task's target_accuracy"
-        allowance = "one point" if self.scale in IN_POINTS else f"{100 * LOSS_SHARE:.0f} %"
-        sign = "minus" if signed(self.scale, 1) > 0 else "plus"
+        allowance = "one point" if self.scale in POINT_METRICS else f"{100 * RELATIVE_LOSS_MARGIN:.0f} %"
+        sign = "minus" if to_score(self.scale, 1) > 0 else "plus"
         return f"what every run of one process at batch {self.batch} reached at its end, {sign} {allowance}"
 
 
 @dataclass(frozen=True)
-class Judged:
+class PlanAssessment:
     """One plan's results relative to the target and to the best single process."""
 
-    plan: Contender
-    samples: Mapping[Run, float] = field(default_factory=dict)  # until the target, for the runs that reached it
-    seconds: Mapping[Run, float] = field(default_factory=dict)
-    final: Mapping[Run, float] = field(default_factory=dict)  # accuracy or loss at the end
-    learns: Learning = "unknown"
+    plan: PlanStats
+    samples: Mapping[RunKey, float] = field(default_factory=dict)  # until the target, for the runs that reached it
+    seconds: Mapping[RunKey, float] = field(default_factory=dict)
+    final: Mapping[RunKey, float] = field(default_factory=dict)  # accuracy or loss at the end
+    learns: LearningOutcome = "unknown"
     reached: bool = True  # whether every run reached the target, if there is one
-    gain: Ratio | None = None  # in time to the target, or in samples/s without one; None: speeds do not compare
+    gain: PairedRatio | None = None  # in time to the target, or in samples/s without one; None: speeds do not compare
 
     @property
     def mean_final(self) -> float | None:
@@ -87,82 +93,91 @@ class Judged:
         return statistics.fmean(self.final.values()) if self.final else None
 
     @property
-    def quiet_seconds(self) -> Mapping[Run, float]:
+    def undisturbed_seconds(self) -> Mapping[RunKey, float]:
         """``seconds`` without disturbed runs, for means: one such run may take many times as long as the others."""
-        return self.plan.undisturbed(self.seconds)
+        return self.plan.filter_undisturbed(self.seconds)
 
 
 @dataclass(frozen=True)
-class Advice:
+class PlanRecommendation:
     """Which plan to use, and the comparison behind it."""
 
-    target: Target | None
-    scale: Scale | None
-    judged: tuple[Judged, ...]
-    alone: Judged | None  # the best single process
-    fastest: Judged | None = None  # the largest gain among the plans of several workers that learn
-    use: Judged | None = None  # the advised plan: `fastest` or `alone`; None without either
+    target: LearningTarget | None
+    scale: MetricName | None
+    judged: tuple[PlanAssessment, ...]
+    alone: PlanAssessment | None  # the best single process
+    fastest: PlanAssessment | None = None  # the largest gain among the plans of several workers that learn
+    use: PlanAssessment | None = None  # the advised plan: `fastest` or `alone`; None without either
     objection: str = ""  # why the times allow no advice
     unranked: int = 0  # plans set aside because their runs were disturbed
 
 
-def advise(plans: Sequence[Contender]) -> Advice:
+def recommend_plan(plans: Sequence[PlanStats]) -> PlanRecommendation:
     """Choose a plan by the rules in the module docstring."""
-    scale = final_scale(row for plan in plans for row in plan.rows.values())
-    target = _target(plans, scale)
-    finals = (plan.finals(scale) for plan in plans if plan.alone)
+    scale = select_final_metric(row for plan in plans for row in plan.rows.values())
+    target = _choose_target(plans, scale)
+    finals = (plan.get_final_values(scale) for plan in plans if plan.alone)
     singles = [final for final in finals if final and math.isfinite(sum(final.values()))]
-    baseline_finals = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
-    assessments = [_against_target(plan, target, scale) for plan in plans]
+    baseline_finals = max(singles, key=lambda final: to_score(scale, statistics.fmean(final.values())), default={})
+    assessments = [_measure_to_target(plan, target, scale) for plan in plans]
     assessments = [
-        replace(candidate, learns=_learns(candidate, baseline_finals, target, scale)) for candidate in assessments
+        replace(candidate, learns=_classify_learning(candidate, baseline_finals, target, scale))
+        for candidate in assessments
     ]
-    if alone := min(_eligible(assessments, alone=True), key=_quiet_cost, default=None):
-        rivals = len(_eligible(assessments, alone=False))
-        assessments = [replace(candidate, gain=_gain(candidate, alone, rivals)) for candidate in assessments]
-        alone = min(_eligible(assessments, alone=True), key=_quiet_cost)
-    parallel = _eligible(assessments, alone=False)
-    fastest = max(parallel, key=lambda candidate: (not _disturbed(candidate), _rank(candidate)), default=None)
-    if objection := _objection(alone, fastest):
-        return Advice(target, scale, tuple(assessments), alone, objection=objection)
-    unranked = sum(_disturbed(j) for j in (*parallel, *_eligible(assessments, alone=True)) if j is not alone)
-    return Advice(target, scale, tuple(assessments), alone, fastest, _chosen(alone, fastest), unranked=unranked)
+    if alone := min(_filter_eligible(assessments, alone=True), key=_cost_sort_key, default=None):
+        rivals = len(_filter_eligible(assessments, alone=False))
+        assessments = [replace(candidate, gain=_compute_gain(candidate, alone, rivals)) for candidate in assessments]
+        alone = min(_filter_eligible(assessments, alone=True), key=_cost_sort_key)
+    parallel = _filter_eligible(assessments, alone=False)
+    fastest = max(
+        parallel, key=lambda candidate: (not _is_disturbed(candidate), _speed_sort_key(candidate)), default=None
+    )
+    if objection := _find_objection(alone, fastest):
+        return PlanRecommendation(target, scale, tuple(assessments), alone, objection=objection)
+    unranked = sum(_is_disturbed(j) for j in (*parallel, *_filter_eligible(assessments, alone=True)) if j is not alone)
+    return PlanRecommendation(
+        target, scale, tuple(assessments), alone, fastest, _choose_plan(alone, fastest), unranked=unranked
+    )
 
 
-def _disturbed(assessment: Judged) -> bool:
+def _is_disturbed(assessment: PlanAssessment) -> bool:
     return assessment.gain.disturbed if assessment.gain else assessment.plan.disturbed
 
 
-def _quiet_cost(assessment: Judged) -> tuple[bool, float]:
-    return assessment.plan.disturbed, _cost_s(assessment)
+def _cost_sort_key(assessment: PlanAssessment) -> tuple[bool, float]:
+    return assessment.plan.disturbed, _compute_cost_s(assessment)
 
 
-def _objection(alone: Judged | None, fastest: Judged | None) -> str:
+def _find_objection(alone: PlanAssessment | None, fastest: PlanAssessment | None) -> str:
     """Return why the measured times cannot support a recommendation, or an empty string.
 
     Gains from a larger batch or from needing fewer samples may exceed the number of cores.
     """
-    if any(_disturbed(assessment) for assessment in (alone, fastest) if assessment):
-        return headlines.DISTURBED
+    if any(_is_disturbed(assessment) for assessment in (alone, fastest) if assessment):
+        return headlines.DISTURBED_TEXT
     if alone is None or fastest is None:
         return ""
     cores, batches = fastest.plan.cores, max(1.0, fastest.plan.batch / alone.plan.batch)
-    fewer = ratio(alone.samples, fastest.samples)
-    by_steps = headlines.objection(fastest.plan.speed_over(alone.plan), cores, batches)
-    return by_steps or headlines.objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
+    fewer = estimate_paired_ratio(alone.samples, fastest.samples)
+    by_steps = headlines.find_objection(fastest.plan.compute_speed_ratio(alone.plan), cores, batches)
+    return by_steps or headlines.find_objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
 
 
-def _chosen(alone: Judged | None, fastest: Judged | None) -> Judged | None:
+def _choose_plan(alone: PlanAssessment | None, fastest: PlanAssessment | None) -> PlanAssessment | None:
     if alone is None or fastest is None:
         return fastest or alone
     gain = fastest.gain
     if gain is None:
         return alone
-    surely = gain.value >= NOISY if gain.low is None else gain.surely_more and gain.value > 1 + ALIKE
+    surely = (
+        gain.value >= MAX_NOISE_RATIO
+        if gain.low is None
+        else gain.is_significantly_above_one and gain.value > 1 + SPEED_TOLERANCE
+    )
     return fastest if surely else alone
 
 
-def _eligible(assessments: Sequence[Judged], *, alone: bool) -> list[Judged]:
+def _filter_eligible(assessments: Sequence[PlanAssessment], *, alone: bool) -> list[PlanAssessment]:
     """Return the single-process (``alone``) or multi-worker plans that can be recommended."""
     timed = [j for j in assessments if j.plan.alone == alone and not j.plan.oversubscribed and j.plan.step_s > 0]
     return [j for j in timed if j.learns != "less" and j.reached]
@@ -171,95 +186,102 @@ def _eligible(assessments: Sequence[Judged], *, alone: bool) -> list[Judged]:
 # -- the target --------------------------------------------------------------------------------------------------------
 
 
-def _target(contenders: Sequence[Contender], scale: Scale | None) -> Target | None:
+def _choose_target(contenders: Sequence[PlanStats], scale: MetricName | None) -> LearningTarget | None:
     task_target = next((v for plan in contenders if (v := plan.task.get("target_accuracy")) is not None), None)
     if task_target is not None:
-        return Target(float(task_target), "test_accuracy", from_task=True)
+        return LearningTarget(float(task_target), "test_accuracy", from_task=True)
     if scale is None:
         return None
-    groups = by_task(plan for plan in contenders if plan.alone)
+    groups = group_by_task(plan for plan in contenders if plan.alone)
     ends = {
-        group: [last(row.history, scale) for plan in plans for row in plan.rows.values()]
+        group: [get_last_finite_value(row.history, scale) for plan in plans for row in plan.rows.values()]
         for group, plans in groups.items()
     }
     known = {group: [v for v in values if v is not None] for group, values in ends.items() if None not in values}
     if not known:
         return None
-    chosen = max(known, key=lambda group: signed(scale, statistics.fmean(known[group])))
-    return Target(curves.default_target(known[chosen], scale), scale, from_task=False, batch=groups[chosen][0].batch)
+    chosen = max(known, key=lambda group: to_score(scale, statistics.fmean(known[group])))
+    return LearningTarget(
+        curves.compute_default_target(known[chosen], scale), scale, from_task=False, batch=groups[chosen][0].batch
+    )
 
 
-def _against_target(contender: Contender, target: Target | None, scale: Scale | None) -> Judged:
-    final = contender.finals(scale)
+def _measure_to_target(contender: PlanStats, target: LearningTarget | None, scale: MetricName | None) -> PlanAssessment:
+    final = contender.get_final_values(scale)
     if target is None:
-        return Judged(contender, final=final)
+        return PlanAssessment(contender, final=final)
     samples, seconds = {}, {}
     for run, row in contender.rows.items():
-        samples_to_target = reached_at(row.history, target.value, target.scale, "samples")
-        seconds_to_target = reached_at(row.history, target.value, target.scale, "train_s")
+        samples_to_target = find_cost_to_target(row.history, target.value, target.scale, "samples")
+        seconds_to_target = find_cost_to_target(row.history, target.value, target.scale, "train_s")
         if samples_to_target is not None and seconds_to_target is not None:
             samples[run], seconds[run] = samples_to_target, seconds_to_target
-    return Judged(contender, samples, seconds, final, reached=len(samples) == len(contender.rows))
+    return PlanAssessment(contender, samples, seconds, final, reached=len(samples) == len(contender.rows))
 
 
 # -- what is learned ---------------------------------------------------------------------------------------------------
 
 
-def _learns(
-    assessment: Judged, baseline_finals: Mapping[Run, float], target: Target | None, scale: Scale | None
-) -> Learning:
+def _classify_learning(
+    assessment: PlanAssessment,
+    baseline_finals: Mapping[RunKey, float],
+    target: LearningTarget | None,
+    scale: MetricName | None,
+) -> LearningOutcome:
     """Classify a plan's final metric against ``baseline_finals``, the values of the best-learning single process."""
     if target is not None and target.from_task:
         return "as much" if assessment.reached else "less"
     if scale is None or not assessment.final or not baseline_finals:
         return "unknown"
     mean = statistics.fmean(assessment.final.values())
-    if curves.no_worse(
-        mean, statistics.fmean(baseline_finals.values()), scale, curves.tested(assessment.plan.lines[0])
+    if curves.is_no_worse(
+        mean, statistics.fmean(baseline_finals.values()), scale, curves.get_test_set_size(assessment.plan.lines[0])
     ):
         return "as much"
     if not math.isfinite(mean):
         return "less"
-    own, base = by_seed(assessment.final), by_seed(baseline_finals)
+    own, base = average_by_seed(assessment.final), average_by_seed(baseline_finals)
     differences = {(seed, 0): own[seed] - base[seed] for seed in own if seed in base}
-    return "as much" if len(differences) >= SEEDS and mean_of(differences).contains(0.0) else "less"
+    return "as much" if len(differences) >= MIN_SEEDS and estimate_mean(differences).contains(0.0) else "less"
 
 
 # -- speed -------------------------------------------------------------------------------------------------------------
 
 
-def _cost_s(assessment: Judged) -> float:
+def _compute_cost_s(assessment: PlanAssessment) -> float:
     """Return the mean seconds to the target, or seconds per sample if there is no target."""
     return (
-        statistics.fmean(assessment.quiet_seconds.values()) if assessment.seconds else 1 / assessment.plan.samples_per_s
+        statistics.fmean(assessment.undisturbed_seconds.values())
+        if assessment.seconds
+        else 1 / assessment.plan.samples_per_s
     )
 
 
-def _rank(assessment: Judged) -> float:
+def _speed_sort_key(assessment: PlanAssessment) -> float:
     if assessment.gain is not None:
         return assessment.gain.value
     # No gain: no single process reached the target.
-    return -_cost_s(assessment) if assessment.seconds else assessment.plan.samples_per_s
+    return -_compute_cost_s(assessment) if assessment.seconds else assessment.plan.samples_per_s
 
 
-def _gain(assessment: Judged, alone: Judged, rivals: int) -> Ratio | None:
+def _compute_gain(assessment: PlanAssessment, alone: PlanAssessment, rivals: int) -> PairedRatio | None:
     if assessment.plan.oversubscribed or not assessment.reached:
         return None
     if not alone.seconds:  # there is no target
-        return assessment.plan.speed_over(alone.plan, plans=rivals)
-    return assessment.plan.ratio_to(alone.plan, alone.seconds, assessment.seconds, plans=rivals)
+        return assessment.plan.compute_speed_ratio(alone.plan, plans=rivals)
+    return assessment.plan.compute_ratio_to(alone.plan, alone.seconds, assessment.seconds, plans=rivals)
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
 
 #: Fields of a task and of a plan that are options of `manyhands train`, in the order in which they are written.
-_TASK = ("loss", "schedule", "clip", "metrics", "ema", "nonfinite")
-_PLAN = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", "device", "allocator", "engine")
+_TASK_OPTIONS = ("loss", "schedule", "clip", "metrics", "ema", "nonfinite")
+_PLAN_OPTIONS = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", "device", "allocator", "engine")
 #: Fields of a plan that are written whatever their value: for most of them auto is not the default.
-_PLAN_AS_GIVEN = ("compress", "tensor", "pipeline", "fetchers", "shares")
+_VERBATIM_PLAN_OPTIONS = ("compress", "tensor", "pipeline", "fetchers", "shares")
 
 
-def command(stats: Contender) -> str:
+def format_train_command(stats: PlanStats) -> str:
     """Format the ``manyhands train`` command that runs this plan.
 
     It names a seed only if the study has a single one that is not the default.
@@ -267,10 +289,10 @@ def command(stats: Contender) -> str:
     line = stats.lines[0]
     task, plan, default = line.cell.task, line.cell.plan, Task()
     options: dict[str, object] = {key: task.get(key, getattr(default, key)) for key in ("model", "data", "optimizer")}
-    options |= {key: task[key] for key in _TASK if key in task}
+    options |= {key: task[key] for key in _TASK_OPTIONS if key in task}
     options |= {"strategy": line.strategy, "workers": stats.workers, "threads": stats.threads}
-    options |= {key: plan[key] for key in _PLAN if key in plan and plan[key] != "auto"}
-    options |= {key: plan[key] for key in _PLAN_AS_GIVEN if key in plan}
+    options |= {key: plan[key] for key in _PLAN_OPTIONS if key in plan and plan[key] != "auto"}
+    options |= {key: plan[key] for key in _VERBATIM_PLAN_OPTIONS if key in plan}
     if "timeout_s" in plan:
         options["timeout"] = plan["timeout_s"]
     options["batch_size"] = stats.batch

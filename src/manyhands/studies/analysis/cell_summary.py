@@ -29,23 +29,23 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from manyhands._internal.grouping import group_by
-from manyhands.communication.transports import ALONE
+from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.interfaces import Measurement, Spread, StepParts
-from manyhands.reports.formatting import counted
-from manyhands.studies.analysis.primary_metric import Scale, final, final_scale
+from manyhands.reports.formatting import format_count
+from manyhands.studies.analysis.primary_metric import MetricName, get_final_value, select_final_metric
 from manyhands.studies.fits import CannotFit, Estimate, bootstrap, bootstrap_ratio
-from manyhands.studies.grid import PER_WORKER, Cell
+from manyhands.studies.grid import BATCH_PER_WORKER, Cell
 from manyhands.studies.store import Row, Status
 
 _K = TypeVar("_K")
 _Times = TypeVar("_Times", Spread, StepParts)
 
 #: Fields in which a plan may differ from its base: they are what is compared.
-_COMPARED = ("strategy", "workers", "threads", "transport", "mesh", "shard")
+_COMPARED_PLAN_FIELDS = ("strategy", "workers", "threads", "transport", "mesh", "shard")
 
 
 @dataclass(frozen=True)
-class Line:
+class CellSummary:
     """The measurements of one study cell, aggregated over its repeats."""
 
     cell: Cell
@@ -83,11 +83,11 @@ class Line:
     unpredicted: str = ""  # why there is no prediction
     simulated_on: str = ""
     engine: str | None = None  # what computed the gradients, as decided
-    base: Line | None = None
+    base: CellSummary | None = None
     speed_up: float | None = None
     speed_up_interval: Estimate | None = None
-    noise: tuple[Mapping[str, float], ...] = ()  # for a noise cell: a `gradient_noise.Noise` per repeat
-    scale: Scale | None = None  # the primary metric
+    noise: tuple[Mapping[str, float], ...] = ()  # for a noise cell: a `gradient_noise.UpdateNoise` per repeat
+    scale: MetricName | None = None  # the primary metric
     result: float | None = None  # the final value of that metric
 
     @property
@@ -103,7 +103,7 @@ class Line:
     @property
     def samples_per_s(self) -> float | None:
         """Samples per second at the median step."""
-        return _speed(self, self.step_s.median) if self.step_s else None
+        return _compute_throughput(self, self.step_s.median) if self.step_s else None
 
     @property
     def sent_B_per_sample(self) -> float | None:
@@ -129,35 +129,35 @@ class Line:
     @property
     def name(self) -> str:
         """The cell's display name."""
-        return cell_name(self.cell, self.workers, self.threads, self.transport)
+        return format_cell_name(self.cell, self.workers, self.threads, self.transport)
 
 
-def cell_name(cell: Cell, workers: int | None, threads: int | None, transport: str | None) -> str:
+def format_cell_name(cell: Cell, workers: int | None, threads: int | None, transport: str | None) -> str:
     """Format a cell's display name from its strategy and its resolved workers, threads and transport."""
     text = cell.strategy
     if workers is not None:
-        text += f" with {counted(workers, 'worker')}"
+        text += f" with {format_count(workers, 'worker')}"
     if (threads or 1) > 1:
         text += f" of {threads} threads"
-    if transport not in (None, ALONE):
+    if transport not in (None, SINGLE_WORKER):
         text += f" on {transport}"
     return text
 
 
-def summarize(cells: Sequence[Cell], rows: Iterable[Row]) -> tuple[Line, ...]:
+def summarize(cells: Sequence[Cell], rows: Iterable[Row]) -> tuple[CellSummary, ...]:
     """Return one summary per cell that has a row, in the order of ``cells``."""
     by_cell = group_by(rows, lambda row: row.cell)
-    lines = [_line(cell, by_cell[cell.id]) for cell in cells if cell.id in by_cell]
+    lines = [_summarize_cell(cell, by_cell[cell.id]) for cell in cells if cell.id in by_cell]
     trained = [line for line in lines if line.measured is not None and line.cell.measure == "train"]
     bases = group_by((line for line in trained if line.workers == 1 and not line.oversubscribed), _task_key)
     return tuple(_with_speed_up(line, bases.get(_task_key(line), ())) for line in lines)
 
 
-def _line(cell: Cell, rows: list[Row]) -> Line:
+def _summarize_cell(cell: Cell, rows: list[Row]) -> CellSummary:
     done = sorted((r for r in rows if r.status == "done"), key=lambda r: r.repeat)
     unfinished = [r for r in rows if r.status != "done"]
     last = (done or rows)[-1]
-    line = Line(
+    line = CellSummary(
         cell=cell,
         status="done" if done else last.status,
         strategy=cell.strategy,
@@ -182,18 +182,18 @@ def _line(cell: Cell, rows: list[Row]) -> Line:
     if not measured:
         return line
     runs = [m for _, m in measured]
-    scale = final_scale(done)
+    scale = select_final_metric(done)
     return dataclasses.replace(
         line,
         scale=scale,
-        result=_median(final(row, scale) for row in done) if scale else None,
+        result=_median(get_final_value(row, scale) for row in done) if scale else None,
         measured=runs[0],
-        step_s=median_fields([m.step_s for m in runs]),
-        step_interval=_known(bootstrap(m.step_s.median for m in runs)),
+        step_s=compute_field_medians([m.step_s for m in runs]),
+        step_interval=_estimate_or_none(bootstrap(m.step_s.median for m in runs)),
         medians_s=tuple((repeat, m.step_s.median) for repeat, m in measured),
-        parts_s=median_fields([m.step_parts_s for m in runs]),
+        parts_s=compute_field_medians([m.step_parts_s for m in runs]),
         accuracy=_median(m.test_accuracy for m in runs),
-        metrics=_medians([m.metrics for m in runs]),
+        metrics=_compute_metric_medians([m.metrics for m in runs]),
         sent_B_per_step=statistics.median(m.sent_B_per_step for m in runs),
         moved_B_per_step=_median(m.moved_B_per_step for m in runs),
         staleness_mean=_median(m.staleness_mean for m in runs),
@@ -207,56 +207,65 @@ def _line(cell: Cell, rows: list[Row]) -> Line:
     )
 
 
-def _with_speed_up(line: Line, bases: Sequence[Line]) -> Line:
-    base = _base(line, bases)
+def _with_speed_up(line: CellSummary, bases: Sequence[CellSummary]) -> CellSummary:
+    base = _find_baseline(line, bases)
     if base is None or line.oversubscribed:
         return line
     if line.cell.measure == "simulate":  # its costs are medians over the base's runs
         return dataclasses.replace(line, base=base, speed_up=(line.samples_per_s or 0) / (base.samples_per_s or 1))
-    ratio = _known(bootstrap_ratio((_speed(line, own), _speed(base, its)) for own, its in paired_s(line, base)))
+    ratio = _estimate_or_none(
+        bootstrap_ratio(
+            (_compute_throughput(line, own), _compute_throughput(base, its)) for own, its in pair_step_times(line, base)
+        )
+    )
     return dataclasses.replace(line, base=base, speed_up=ratio.value if ratio else None, speed_up_interval=ratio)
 
 
-def _base(line: Line, bases: Sequence[Line]) -> Line | None:
+def _find_baseline(line: CellSummary, bases: Sequence[CellSummary]) -> CellSummary | None:
     if line.measured is None:
         return None
     candidates = [
         other
         for other in bases
-        if PER_WORKER in line.cell.task
+        if BATCH_PER_WORKER in line.cell.task
         or (other.measured is not None and other.measured.global_batch == line.measured.global_batch)
     ]
-    return min(candidates, key=lambda other: _distance(line, other), default=None)
+    return min(candidates, key=lambda other: _compute_plan_distance(line, other), default=None)
 
 
-def _task_key(line: Line) -> frozenset[tuple[str, object]]:
+def _task_key(line: CellSummary) -> frozenset[tuple[str, object]]:
     return frozenset((k, v) for k, v in line.cell.task.items() if k != "batch_size")
 
 
-def _distance(line: Line, other: Line) -> tuple[int, bool, bool, int]:
-    keys = (line.cell.plan.keys() | other.cell.plan.keys()) - set(_COMPARED)
+def _compute_plan_distance(line: CellSummary, other: CellSummary) -> tuple[int, bool, bool, int]:
+    keys = (line.cell.plan.keys() | other.cell.plan.keys()) - set(_COMPARED_PLAN_FIELDS)
     differ = sum(line.cell.plan.get(k) != other.cell.plan.get(k) for k in keys)
-    return differ, other.strategy != line.strategy, family(other) != family(line), other.threads or 1
+    return (
+        differ,
+        other.strategy != line.strategy,
+        get_strategy_name(other) != get_strategy_name(line),
+        other.threads or 1,
+    )
 
 
-def family(line: Line) -> str:
+def get_strategy_name(line: CellSummary) -> str:
     """Return the strategy name without its options."""
     return line.strategy.partition("(")[0]
 
 
-def _speed(line: Line, step_s: float) -> float:
+def _compute_throughput(line: CellSummary, step_s: float) -> float:
     assert line.measured is not None
     return line.measured.global_batch / step_s if step_s > 0 else 0.0
 
 
-def paired_s(line: Line, base: Line) -> list[tuple[float, float]]:
+def pair_step_times(line: CellSummary, base: CellSummary) -> list[tuple[float, float]]:
     """Return the median step times of ``line`` and ``base``, paired by repeat."""
     line_s, base_s = dict(line.medians_s), dict(base.medians_s)
     both = [n for n, step_s in line_s.items() if n in base_s and min(step_s, base_s[n]) > 0]
-    return [(line_s[n], base_s[n]) for n in quiet(both, line.noisy_repeats | base.noisy_repeats)]
+    return [(line_s[n], base_s[n]) for n in prefer_undisturbed(both, line.noisy_repeats | base.noisy_repeats)]
 
 
-def quiet(runs: Sequence[_K], noisy: Collection[_K]) -> list[_K]:
+def prefer_undisturbed(runs: Sequence[_K], noisy: Collection[_K]) -> list[_K]:
     """Return the undisturbed runs if there are at least two, else all runs."""
     undisturbed = [run for run in runs if run not in noisy]
     return undisturbed if len(undisturbed) >= 2 else list(runs)
@@ -270,17 +279,17 @@ def _median(values: Iterable[float | None]) -> float | None:
     return statistics.median(known) if known else None
 
 
-def median_fields(records: Sequence[_Times]) -> _Times:
+def compute_field_medians(records: Sequence[_Times]) -> _Times:
     """Return a record that holds the median of each field."""
     columns = zip(*map(dataclasses.astuple, records), strict=True)
     return type(records[0])(*map(statistics.median, columns))
 
 
-def _medians(tables: Sequence[Mapping[str, float | None]]) -> dict[str, float]:
+def _compute_metric_medians(tables: Sequence[Mapping[str, float | None]]) -> dict[str, float]:
     """Return the median of each metric that appears in any of the tables."""
     medians = {name: _median(metrics.get(name) for metrics in tables) for metrics in tables for name in metrics}
     return {name: value for name, value in medians.items() if value is not None}
 
 
-def _known(estimate: Estimate | CannotFit) -> Estimate | None:
+def _estimate_or_none(estimate: Estimate | CannotFit) -> Estimate | None:
     return estimate if isinstance(estimate, Estimate) else None

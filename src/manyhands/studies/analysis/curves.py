@@ -11,72 +11,72 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from manyhands.simulation.scaling.target import Target
-from manyhands.studies.analysis.cell_summary import Line
+from manyhands.simulation.scaling.target import MetricTarget
+from manyhands.studies.analysis.cell_summary import CellSummary
 from manyhands.studies.analysis.primary_metric import (
     ACCURACY,
-    IN_POINTS,
     LOSS,
-    SHARES,
-    Scale,
-    own_scale,
-    signed,
-    value_in,
+    POINT_METRICS,
+    PROPORTION_METRICS,
+    MetricName,
+    find_task_metric,
+    get_record_value,
+    to_score,
 )
 from manyhands.studies.store import Row
 
 #: The x axis of a learning curve.
-Cost = Literal["samples", "train_s"]
+CostAxis = Literal["samples", "train_s"]
 
 History = Sequence[Mapping[str, Any]]
 
-#: Accuracies closer than this count as equal; a small test set needs a larger margin, see `margin`.
-POINT = 0.01
+#: Accuracies closer than this count as equal; a small test set needs a larger margin, see `compute_accuracy_margin`.
+MIN_ACCURACY_MARGIN = 0.01
 #: Test set sizes of the built-in data sets, which measurements do not record.
-TESTED = {"digits": 360, "mnist": 10_000}
+TEST_SET_SIZES = {"digits": 360, "mnist": 10_000}
 #: Test losses and other metrics closer than this fraction count as equal. Our estimate, from the spread between seeds.
-LOSS_SHARE = 0.02
+RELATIVE_LOSS_MARGIN = 0.02
 
 
-def default_target(finals: Sequence[float], scale: Scale) -> float:
-    """Return a target that all these runs reach: the worst final value, relaxed by one point or `LOSS_SHARE`."""
-    worst = min(finals, key=lambda value: signed(scale, value))
-    return worst - signed(scale, POINT if scale in IN_POINTS else LOSS_SHARE * abs(worst))
+def compute_default_target(finals: Sequence[float], scale: MetricName) -> float:
+    """Return a target that all these runs reach: the worst final value, relaxed by one point or `RELATIVE_LOSS_MARGIN`."""
+    worst = min(finals, key=lambda value: to_score(scale, value))
+    return worst - to_score(scale, MIN_ACCURACY_MARGIN if scale in POINT_METRICS else RELATIVE_LOSS_MARGIN * abs(worst))
 
 
-def points(history: History, scale: Scale, cost: Cost) -> list[tuple[float, float]]:
+def extract_curve(history: History, scale: MetricName, cost: CostAxis) -> list[tuple[float, float]]:
     """Return the (cost, value) pairs of all evaluation records that have both."""
-    pairs = ((record.get(cost), value_in(record, scale)) for record in history)
+    pairs = ((record.get(cost), get_record_value(record, scale)) for record in history)
     return [(float(x), float(y)) for x, y in pairs if x is not None and y is not None]
 
 
-def reached_at(history: History, target: float, scale: Scale, cost: Cost) -> float | None:
+def find_cost_to_target(history: History, target: float, scale: MetricName, cost: CostAxis) -> float | None:
     """Return the samples or seconds at which a run first reached the target, or None."""
-    return crossing(points(history, scale, cost), target, scale)
+    return find_crossing(extract_curve(history, scale, cost), target, scale)
 
 
-def crossing(curve: Iterable[tuple[float, float]], target: float, scale: Scale) -> float | None:
+def find_crossing(curve: Iterable[tuple[float, float]], target: float, scale: MetricName) -> float | None:
     """Return the cost at which a curve of (cost, value) points first reaches the target, or None."""
-    return Target(scale, target, higher=signed(scale, 1.0) > 0).find_crossing(curve)
+    return MetricTarget(scale, target, higher=to_score(scale, 1.0) > 0).find_crossing(curve)
 
 
-def last(history: History, scale: Scale) -> float | None:
+def get_last_finite_value(history: History, scale: MetricName) -> float | None:
     """Return the metric at the last evaluation, or None if it is missing or not finite."""
-    values = [y for _, y in points(history, scale, "samples")]
+    values = [y for _, y in extract_curve(history, scale, "samples")]
     return values[-1] if values and math.isfinite(values[-1]) else None
 
 
-def scale_of(rows: Iterable[Row]) -> Scale | None:
+def select_curve_metric(rows: Iterable[Row]) -> MetricName | None:
     """Select the first of the task's metric, accuracy and test loss for which every evaluated run has a curve."""
     evaluated = [row for row in rows if row.history]
-    for scale in (own_scale(evaluated[0]), ACCURACY, LOSS) if evaluated else ():
-        if scale and all(points(row.history, scale, "samples") for row in evaluated):
+    for scale in (find_task_metric(evaluated[0]), ACCURACY, LOSS) if evaluated else ():
+        if scale and all(extract_curve(row.history, scale, "samples") for row in evaluated):
             return scale
     return None
 
 
 @dataclass(frozen=True)
-class Learned:
+class MeanCurvePoint:
     """One point of a learning curve averaged over runs."""
 
     samples: float
@@ -87,14 +87,14 @@ class Learned:
     runs: int
 
 
-def mean_curve(histories: Sequence[History], scale: Scale) -> tuple[Learned, ...]:
+def compute_mean_curve(histories: Sequence[History], scale: MetricName) -> tuple[MeanCurvePoint, ...]:
     """Average the learning curves at each step at which every run was evaluated."""
     by_step: dict[int, list[Mapping[str, Any]]] = {}
     for history in histories:
-        for record in {r["step"]: r for r in history if value_in(r, scale) is not None}.values():
-            by_step.setdefault(record["step"], []).append({**record, "value": value_in(record, scale)})
+        for record in {r["step"]: r for r in history if get_record_value(r, scale) is not None}.values():
+            by_step.setdefault(record["step"], []).append({**record, "value": get_record_value(record, scale)})
     return tuple(
-        Learned(
+        MeanCurvePoint(
             statistics.fmean(r["samples"] for r in records),
             statistics.fmean(r["train_s"] for r in records),
             statistics.fmean(r["value"] for r in records),
@@ -107,32 +107,32 @@ def mean_curve(histories: Sequence[History], scale: Scale) -> tuple[Learned, ...
     )
 
 
-def tested(line: Line) -> int | None:
+def get_test_set_size(line: CellSummary) -> int | None:
     """Return the number of samples in the test set, if known."""
-    return TESTED.get(line.measured.data.partition("(")[0]) if line.measured is not None else None
+    return TEST_SET_SIZES.get(line.measured.data.partition("(")[0]) if line.measured is not None else None
 
 
-def margin(a: float, b: float, samples: int | None) -> float:
+def compute_accuracy_margin(a: float, b: float, samples: int | None) -> float:
     """Return the largest accuracy difference attributable to chance: two standard errors, and at least one point.
 
     The error is that of a difference of two independent proportions: an upper bound, as both use the same test set.
     For 360 samples and 95 % it is 3.2 points.
     """
     if samples is None:
-        return POINT
-    return max(POINT, 2 * math.sqrt(sum(share * (1 - share) for share in (a, b)) / samples))
+        return MIN_ACCURACY_MARGIN
+    return max(MIN_ACCURACY_MARGIN, 2 * math.sqrt(sum(share * (1 - share) for share in (a, b)) / samples))
 
 
-def alike(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
+def is_within_noise(a: float, b: float, scale: MetricName, samples: int | None = None) -> bool:
     """Return whether two metric values differ by no more than chance, on a test set of size ``samples``."""
-    bound = POINT if scale in IN_POINTS else LOSS_SHARE * max(abs(a), abs(b))
+    bound = MIN_ACCURACY_MARGIN if scale in POINT_METRICS else RELATIVE_LOSS_MARGIN * max(abs(a), abs(b))
     if not math.isfinite(a - b):
         return False
-    if scale in SHARES and 0 <= min(a, b) <= max(a, b) <= 1:
-        bound = margin(a, b, samples)
+    if scale in PROPORTION_METRICS and 0 <= min(a, b) <= max(a, b) <= 1:
+        bound = compute_accuracy_margin(a, b, samples)
     return abs(a - b) <= bound * (1 + 1e-9)  # rounding: 0.95 − 0.94 > 0.01
 
 
-def no_worse(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
+def is_no_worse(a: float, b: float, scale: MetricName, samples: int | None = None) -> bool:
     """Return whether ``a`` is at least as good as ``b``, up to chance; False if ``a`` is NaN."""
-    return not math.isnan(a) and (signed(scale, a) >= signed(scale, b) or alike(a, b, scale, samples))
+    return not math.isnan(a) and (to_score(scale, a) >= to_score(scale, b) or is_within_noise(a, b, scale, samples))

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from manyhands.reports.formatting import counted
-from manyhands.studies.analysis.plan_stats import ALIKE, Contender, Ratio
+from manyhands.reports.formatting import format_count
+from manyhands.studies.analysis.plan_stats import SPEED_TOLERANCE, PairedRatio, PlanStats
 
-DISTURBED = "other work on the machine disturbed the runs"
-AGAIN = "Measure again on a quiet machine (--again)."
+DISTURBED_TEXT = "other work on the machine disturbed the runs"
+MEASURE_AGAIN_TEXT = "Measure again on a quiet machine (--again)."
 
 
-def objection(speed: Ratio | None, cores: int, explained: float = 1.0) -> str:
+def find_objection(speed: PairedRatio | None, cores: int, explained: float = 1.0) -> str:
     """Return why a speed ratio is unreliable, or an empty string.
 
     ``explained`` is the factor of the ratio that does not come from additional cores, such as a larger batch.
@@ -24,27 +24,27 @@ def objection(speed: Ratio | None, cores: int, explained: float = 1.0) -> str:
     if speed is None:
         return ""
     if speed.disturbed:
-        return DISTURBED
-    if speed.value / speed.drift[0] > cores * explained * (1 + ALIKE):
-        return f"a plan seems faster than {counted(cores, 'core')} can explain, so one process was probably slowed down"
+        return DISTURBED_TEXT
+    if speed.value / speed.drift[0] > cores * explained * (1 + SPEED_TOLERANCE):
+        return f"a plan seems faster than {format_count(cores, 'core')} can explain, so one process was probably slowed down"
     return ""
 
 
-def times(gain: Ratio, cores: int, *, interval: bool = True, remark: str = "") -> str:
+def format_speed_ratio(gain: PairedRatio, cores: int, *, interval: bool = True, remark: str = "") -> str:
     """Format a reliable speed ratio with its interval, capping all values at the number of cores."""
     if round(gain.value, 2) > cores:
         return f"{gain.low:.2f} to {cores}×" if interval and gain.low and gain.low < cores else f"up to {cores}×"
-    ends = gain.range_text(lambda end: f"{min(end, cores):.2f}") if interval else ""
+    ends = gain.format_range(lambda end: f"{min(end, cores):.2f}") if interval else ""
     return f"{gain.value:.2f}×" + (f" [{ends}{remark}]" if ends else "")
 
 
-def unranked(plans: int) -> str:
+def describe_unranked(plans: int) -> str:
     """Return a sentence stating how many disturbed plans were not ranked, or an empty string."""
-    return f" Not ranked, as other work disturbed the runs: {counted(plans, 'plan')}." if plans else ""
+    return f" Not ranked, as other work disturbed the runs: {format_count(plans, 'plan')}." if plans else ""
 
 
-def title(
-    finding: str, subject: str, named: Sequence[Contender], speed_up: float = 1.0, ratios: Sequence[Ratio] = ()
+def choose_title(
+    finding: str, subject: str, named: Sequence[PlanStats], speed_up: float = 1.0, ratios: Sequence[PairedRatio] = ()
 ) -> str:
     """Return ``finding`` as a chart title, or the neutral ``subject`` if the times of the ``named`` plans are
     unreliable.
@@ -54,5 +54,5 @@ def title(
     if any(plan.disturbed for plan in named) or any(ratio.disturbed for ratio in ratios):
         return f"{subject}, from disturbed runs"
     if round(speed_up, 2) > named[0].cores:
-        return f"{subject}; ratios above the {counted(named[0].cores, 'core')} are doubtful"
+        return f"{subject}; ratios above the {format_count(named[0].cores, 'core')} are doubtful"
     return finding

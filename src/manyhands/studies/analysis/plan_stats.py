@@ -1,6 +1,6 @@
 """Statistics of one plan on one task over all its seeds and repeats, and paired comparisons between plans.
 
-Each seed is a separate cell of a study. `Contender` joins the cells that differ only in the seed, so that it has seeds
+Each seed is a separate cell of a study. `PlanStats` joins the cells that differ only in the seed, so that it has seeds
 × repeats runs. Two plans are compared in pairs of runs of the same seed and round, so that neither the seed nor drift
 in the machine's speed distorts the ratio.
 """
@@ -13,42 +13,42 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from manyhands._internal.grouping import by_key, group_by, varying_keys
-from manyhands._internal.statistics import student_mean
+from manyhands._internal.grouping import find_varying_keys, group_by, group_pairs
+from manyhands._internal.statistics import estimate_student_mean
 from manyhands.interfaces import StepParts
-from manyhands.reports.formatting import counted
-from manyhands.studies.analysis.cell_summary import Line, median_fields, quiet
-from manyhands.studies.analysis.primary_metric import ACCURACY, Scale, final
+from manyhands.reports.formatting import format_count
+from manyhands.studies.analysis.cell_summary import CellSummary, compute_field_medians, prefer_undisturbed
+from manyhands.studies.analysis.primary_metric import ACCURACY, MetricName, get_final_value
 from manyhands.studies.fits import Estimate
-from manyhands.studies.grid import PER_WORKER
+from manyhands.studies.grid import BATCH_PER_WORKER
 from manyhands.studies.store import Row
 
 #: Identifies one run of a plan: its seed and its round.
-Run = tuple[int, int]
+RunKey = tuple[int, int]
 _V = TypeVar("_V")
 
 #: With this many seeds, intervals are over their means. With two, Student's t is 12.7: too wide to show anything.
-SEEDS = 3
+MIN_SEEDS = 3
 
 #: Fields of a plan that have their own rule in a name.
 _ALWAYS_NAMED = ("strategy", "workers", "threads", "transport", "mesh")
 
 #: An interval whose ends differ by more than this factor is useless.
-WIDE = 10
+MAX_INTERVAL_RATIO = 10
 
 
 #: A ratio this close to 1 is no difference on an ordinary machine.
-ALIKE = 0.03
+SPEED_TOLERANCE = 0.03
 #: Slowest over fastest median step of runs of one plan: on an ordinary machine it stays below this.
-NOISY = 1.25
+MAX_NOISE_RATIO = 1.25
 
 
 @dataclass(frozen=True)
-class Contender:
+class PlanStats:
     """The finished runs (at least one) of one plan on one task, over all seeds and repeats."""
 
-    lines: tuple[Line, ...]
-    rows: Mapping[Run, Row] = field(repr=False)
+    lines: tuple[CellSummary, ...]
+    rows: Mapping[RunKey, Row] = field(repr=False)
     name: str = ""  # for sentences and charts, unique in its study
     short: str = ""  # the same without the task, for charts of one task
     group: str = ""  # the name of its task, empty if the study has only one
@@ -107,7 +107,7 @@ class Contender:
     @property
     def parts_s(self) -> StepParts:
         """The parts of a step, medians over seeds."""
-        return median_fields([line.parts_s for line in self.lines if line.parts_s is not None])
+        return compute_field_medians([line.parts_s for line in self.lines if line.parts_s is not None])
 
     @property
     def sent_B_per_step(self) -> float:
@@ -120,13 +120,15 @@ class Contender:
         return max(m.peak_memory_B for m in (r.measurement for r in self.rows.values()) if m is not None)
 
     @property
-    def accuracies(self) -> dict[Run, float]:
+    def accuracies(self) -> dict[RunKey, float]:
         """Final accuracy of each run; empty if the task has no accuracy."""
-        return self.finals(ACCURACY)
+        return self.get_final_values(ACCURACY)
 
-    def finals(self, scale: Scale | None) -> dict[Run, float]:
+    def get_final_values(self, scale: MetricName | None) -> dict[RunKey, float]:
         """Return the final value of the metric for each run that has one."""
-        return {run: value for run, row in self.rows.items() if scale and (value := final(row, scale)) is not None}
+        return {
+            run: value for run, row in self.rows.items() if scale and (value := get_final_value(row, scale)) is not None
+        }
 
     @property
     def cores(self) -> int:
@@ -134,35 +136,39 @@ class Contender:
         return self.lines[0].cores
 
     @property
-    def speeds(self) -> dict[Run, float]:
+    def speeds(self) -> dict[RunKey, float]:
         """Samples per second of each run, at its median step."""
         measured = {run: row.measurement for run, row in self.rows.items() if row.measurement is not None}
         return {run: m.global_batch / m.step_s.median for run, m in measured.items() if m.step_s.median > 0}
 
-    def speed_over(self, base: Contender, *, plans: int = 1) -> Ratio | None:
-        """Estimate this plan's throughput relative to ``base``; see `ratio`."""
-        return self.ratio_to(base, self.speeds, base.speeds, plans=plans)
+    def compute_speed_ratio(self, base: PlanStats, *, plans: int = 1) -> PairedRatio | None:
+        """Estimate this plan's throughput relative to ``base``; see `estimate_paired_ratio`."""
+        return self.compute_ratio_to(base, self.speeds, base.speeds, plans=plans)
 
-    def ratio_to(
-        self, base: Contender, of: Mapping[Run, float], to: Mapping[Run, float], *, plans: int
-    ) -> Ratio | None:
+    def compute_ratio_to(
+        self, base: PlanStats, of: Mapping[RunKey, float], to: Mapping[RunKey, float], *, plans: int
+    ) -> PairedRatio | None:
         """Estimate a speed-up over ``base`` as ``of`` / ``to``, allowing for disturbances in both plans' runs."""
-        slowed = None if self is base else (self.slowed, base.slowed)
-        return ratio(of, to, noisy=self.noisy | base.noisy, plans=plans, slowed=slowed)
+        slowed = None if self is base else (self.slowdowns, base.slowdowns)
+        return estimate_paired_ratio(of, to, noisy=self.noisy | base.noisy, plans=plans, slowed=slowed)
 
     @property
-    def slowed(self) -> dict[Run, float]:
-        """The machine's slowdown factor around each run for which it exceeds `NOISY`."""
-        return {run: row.disturbance for run, row in self.rows.items() if row.disturbance and row.disturbance > NOISY}
+    def slowdowns(self) -> dict[RunKey, float]:
+        """The machine's slowdown factor around each run for which it exceeds `MAX_NOISE_RATIO`."""
+        return {
+            run: row.disturbance
+            for run, row in self.rows.items()
+            if row.disturbance and row.disturbance > MAX_NOISE_RATIO
+        }
 
     @property
-    def noisy(self) -> frozenset[Run]:
+    def noisy(self) -> frozenset[RunKey]:
         """Runs that other work disturbed."""
         return frozenset(run for run, row in self.rows.items() if row.noisy)
 
-    def undisturbed(self, values: Mapping[Run, _V]) -> dict[Run, _V]:
+    def filter_undisturbed(self, values: Mapping[RunKey, _V]) -> dict[RunKey, _V]:
         """Return the values of undisturbed runs, or all values if fewer than two would remain."""
-        return {run: values[run] for run in quiet(list(values), self.noisy)}
+        return {run: values[run] for run in prefer_undisturbed(list(values), self.noisy)}
 
     @property
     def disturbed(self) -> bool:
@@ -175,29 +181,29 @@ class Contender:
         return sum(line.failures for line in self.lines)
 
 
-def contenders(lines: Sequence[Line], rows: Iterable[Row]) -> tuple[Contender, ...]:
+def collect_plan_stats(lines: Sequence[CellSummary], rows: Iterable[Row]) -> tuple[PlanStats, ...]:
     """Merge the cell summaries that differ only in the seed, in order; skip those without a finished run."""
     trained = [row for row in rows if row.status == "done" and row.measurement is not None and row.measure == "train"]
     by_cell = group_by(sorted(trained, key=lambda row: row.repeat), lambda row: row.cell)
     measured = [line for line in lines if line.measured is not None and line.cell.id in by_cell]
     joined = []
     for group in group_by(measured, lambda line: line.cell.plan_key).values():
-        runs = {(_seed(line), row.repeat): row for line in group for row in by_cell[line.cell.id]}
-        joined.append(Contender(tuple(group), runs))
-    return _with_names(joined)
+        runs = {(_get_seed(line), row.repeat): row for line in group for row in by_cell[line.cell.id]}
+        joined.append(PlanStats(tuple(group), runs))
+    return _assign_names(joined)
 
 
-def _seed(line: Line) -> int:
+def _get_seed(line: CellSummary) -> int:
     seed = line.cell.task.get("seed", 0)
     return seed if isinstance(seed, int) else 0
 
 
-def by_task(plans: Iterable[Contender]) -> dict[str, list[Contender]]:
+def group_by_task(plans: Iterable[PlanStats]) -> dict[str, list[PlanStats]]:
     """Group plans by the name of their task."""
     return group_by(plans, lambda plan: plan.group)
 
 
-def of_each_strategy(plans: Sequence[Contender], key: Callable[[Contender], Any]) -> list[Contender]:
+def select_best_per_strategy(plans: Sequence[PlanStats], key: Callable[[PlanStats], Any]) -> list[PlanStats]:
     """Return the best single-process plan by ``key``, followed by the best plan of each strategy."""
     kinds = group_by(plans, lambda plan: "" if plan.alone else plan.strategy)
     return [max(kinds[kind], key=key) for kind in sorted(kinds, key=bool)]
@@ -206,44 +212,44 @@ def of_each_strategy(plans: Sequence[Contender], key: Callable[[Contender], Any]
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
-def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
+def _assign_names(plans: Sequence[PlanStats]) -> tuple[PlanStats, ...]:
     """Give every plan the shortest name that distinguishes it from the others."""
-    task_keys = varying_keys([plan.task for plan in plans])
-    plan_keys = [k for k in varying_keys([plan.lines[0].cell.plan for plan in plans]) if k not in _ALWAYS_NAMED]
+    task_keys = find_varying_keys([plan.task for plan in plans])
+    plan_keys = [k for k in find_varying_keys([plan.lines[0].cell.plan for plan in plans]) if k not in _ALWAYS_NAMED]
     single_strategies = {plan.strategy for plan in plans if plan.alone}
     threads = {plan.threads for plan in plans if not plan.alone}
-    transports = by_key((plan.strategy, plan.transport) for plan in plans if not plan.alone)
-    meshes = by_key(((plan.strategy, plan.workers), plan.lines[0].cell.plan.get("mesh")) for plan in plans)
+    transports = group_pairs((plan.strategy, plan.transport) for plan in plans if not plan.alone)
+    meshes = group_pairs(((plan.strategy, plan.workers), plan.lines[0].cell.plan.get("mesh")) for plan in plans)
     named = []
     for plan in plans:
-        short = f"{plan.strategy} with {counted(plan.workers, 'worker')}"
+        short = f"{plan.strategy} with {format_count(plan.workers, 'worker')}"
         if plan.alone and len(single_strategies) == 1:
-            short = f"one process with {counted(plan.threads, 'thread')}"
+            short = f"one process with {format_count(plan.threads, 'thread')}"
         elif len(threads) > 1 or (plan.alone and plan.threads > 1):
-            short += f" of {counted(plan.threads, 'thread')}"
+            short += f" of {format_count(plan.threads, 'thread')}"
         if not plan.alone and len(set(transports[plan.strategy])) > 1:
             short += f" on {plan.transport}"
         table = plan.lines[0].cell.plan
         keys = [*plan_keys, "mesh"] if len(set(meshes[plan.strategy, plan.workers])) > 1 else plan_keys
         options = "".join(f", {k}={table[k]}" for k in keys if k in table)
         short += options
-        group = ", ".join(_setting_text(k, plan.task.get(k)) for k in task_keys)
-        name = f"{short} at {group}" if task_keys in (["batch_size"], [PER_WORKER]) else f"{short} ({group})"
-        named.append(Contender(plan.lines, plan.rows, name if group else short, short, group, options))
+        group = ", ".join(_format_setting(k, plan.task.get(k)) for k in task_keys)
+        name = f"{short} at {group}" if task_keys in (["batch_size"], [BATCH_PER_WORKER]) else f"{short} ({group})"
+        named.append(PlanStats(plan.lines, plan.rows, name if group else short, short, group, options))
     return tuple(named)
 
 
-def _setting_text(key: str, value: Any) -> str:
+def _format_setting(key: str, value: Any) -> str:
     if key == "batch_size":
         return f"batch {value}"
-    return f"{value} samples a worker" if key == PER_WORKER else f"{key.replace('_', ' ')} {value}"
+    return f"{value} samples a worker" if key == BATCH_PER_WORKER else f"{key.replace('_', ' ')} {value}"
 
 
 # -- ratios ------------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Ratio(Estimate):
+class PairedRatio(Estimate):
     """The ratio of a measurement between two plans, estimated from paired runs."""
 
     pairs: int = 0  # number of pairs of runs
@@ -255,55 +261,57 @@ class Ratio(Estimate):
     def over(self) -> str:
         """What the interval is taken over: seeds, or pairs of runs."""
         return (
-            counted(len(self.seeds), "seed") if len(self.seeds) >= SEEDS else f"{counted(self.pairs, 'pair')} of runs"
+            format_count(len(self.seeds), "seed")
+            if len(self.seeds) >= MIN_SEEDS
+            else f"{format_count(self.pairs, 'pair')} of runs"
         )
 
     @property
-    def surely_more(self) -> bool:
-        """Whether the interval lies above 1; with fewer than `SEEDS` seeds each seed's mean must lie above 1 too."""
-        seeds_agree = len(self.seeds) >= SEEDS or all(mean > 1 for mean in self.seeds.values())
+    def is_significantly_above_one(self) -> bool:
+        """Whether the interval lies above 1; with fewer than `MIN_SEEDS` seeds each seed's mean must lie above 1 too."""
+        seeds_agree = len(self.seeds) >= MIN_SEEDS or all(mean > 1 for mean in self.seeds.values())
         return self.low is not None and self.low > 1 and seeds_agree
 
 
-def useless(estimate: Estimate) -> bool:
+def is_too_wide(estimate: Estimate) -> bool:
     """Return whether the interval of a positive estimate is too wide to be informative."""
-    return estimate.low is not None and estimate.high is not None and estimate.high > WIDE * estimate.low
+    return estimate.low is not None and estimate.high is not None and estimate.high > MAX_INTERVAL_RATIO * estimate.low
 
 
-def ratio(
-    of: Mapping[Run, float],
-    to: Mapping[Run, float],
+def estimate_paired_ratio(
+    of: Mapping[RunKey, float],
+    to: Mapping[RunKey, float],
     *,
-    noisy: Collection[Run] = (),
+    noisy: Collection[RunKey] = (),
     plans: int = 1,
-    slowed: tuple[Mapping[Run, float], Mapping[Run, float]] | None = None,
-) -> Ratio | None:
+    slowed: tuple[Mapping[RunKey, float], Mapping[RunKey, float]] | None = None,
+) -> PairedRatio | None:
     """Estimate the geometric mean of ``of`` / ``to`` over common runs, with Student's 95 % interval; None without any.
 
-    The interval is computed on logarithms (see `mean_of`), so that a ratio and its inverse agree. ``noisy`` runs are
+    The interval is computed on logarithms (see `estimate_mean`), so that a ratio and its inverse agree. ``noisy`` runs are
     left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
 
-    ``slowed``: `Contender.slowed` of a plan and its base. A base that may have run at half speed may have doubled the
+    ``slowed``: `PlanStats.slowdowns` of a plan and its base. A base that may have run at half speed may have doubled the
     ratio, however well the runs agree. The interval reaches at least that far, in logarithms divided by √pairs. One
-    pair gets this range alone, widened by `NOISY`.
+    pair gets this range alone, widened by `MAX_NOISE_RATIO`.
     """
     both = [run for run in of if run in to and of[run] > 0 and to[run] > 0]
-    logs = {run: math.log(of[run] / to[run]) for run in quiet(both, noisy)}
+    logs = {run: math.log(of[run] / to[run]) for run in prefer_undisturbed(both, noisy)}
     if not logs:
         return None
-    estimate = mean_of(logs, plans=plans).map(math.exp)
-    seeds = {seed: math.exp(mean) for seed, mean in by_seed(logs).items()}
+    estimate = estimate_mean(logs, plans=plans).map(math.exp)
+    seeds = {seed: math.exp(mean) for seed, mean in average_by_seed(logs).items()}
     up, down = (
         math.exp(sum(math.log(side.get(run, 1.0)) for run in logs) / len(logs) ** 1.5) for side in slowed or ({}, {})
     )
     value, low, high = estimate.value, estimate.low, estimate.high
     if max(up, down) > 1:
-        low, high = estimate.ends or (value / down / NOISY, value * up * NOISY)
+        low, high = estimate.ends or (value / down / MAX_NOISE_RATIO, value * up * MAX_NOISE_RATIO)
         low, high = min(low, value / down), max(high, value * up)
-    return Ratio(value, low, high, len(logs), seeds, any(run in noisy for run in logs), (down, up))
+    return PairedRatio(value, low, high, len(logs), seeds, any(run in noisy for run in logs), (down, up))
 
 
-def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:
+def estimate_mean(values: Mapping[RunKey, float], *, plans: int = 1) -> Estimate:
     """Estimate the mean with Student's 95 % interval. A single value has no interval.
 
     With three seeds or more the interval is over the seeds' means. With fewer it is over runs, and runs of one seed
@@ -312,17 +320,19 @@ def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:
     If the plan was picked as the best of m ``plans``, the interval has 1 − 0.05/m instead of 95 % (Bonferroni), so that
     all m hold together.
     """
-    seeds = by_seed(values)
-    return student_mean(list(seeds.values() if len(seeds) >= SEEDS else values.values()), 1 - 0.025 / max(plans, 1))
+    seeds = average_by_seed(values)
+    return estimate_student_mean(
+        list(seeds.values() if len(seeds) >= MIN_SEEDS else values.values()), 1 - 0.025 / max(plans, 1)
+    )
 
 
-def geometric_mean(values: Mapping[Run, float]) -> Estimate | None:
+def estimate_geometric_mean(values: Mapping[RunKey, float]) -> Estimate | None:
     """Return the geometric mean of times or counts with its interval; values of 0 are left out."""
     logs = {run: math.log(value) for run, value in values.items() if value > 0}
-    return mean_of(logs).map(math.exp) if logs else None
+    return estimate_mean(logs).map(math.exp) if logs else None
 
 
-def by_seed(values: Mapping[Run, float]) -> dict[int, float]:
+def average_by_seed(values: Mapping[RunKey, float]) -> dict[int, float]:
     """Return the mean of each seed's runs."""
-    seeds = by_key((seed, value) for (seed, _), value in values.items())
+    seeds = group_pairs((seed, value) for (seed, _), value in values.items())
     return {seed: statistics.fmean(runs) for seed, runs in seeds.items()}

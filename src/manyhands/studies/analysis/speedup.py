@@ -2,7 +2,7 @@
 
     time       seconds of training until the target, interpolated between evaluations; geometric mean over runs
     speed-up   time of the baseline / time of the plan, for each pair of runs of one seed and round; geometric mean
-               with Student's 95 % interval (`plan_stats.ratio`)
+               with Student's 95 % interval (`plan_stats.estimate_paired_ratio`)
 
 The baseline is the study's first plan. Plans differ in their engine, so a speed-up may exceed the number of cores.
 `manyhands.studies.analysis.advice` chooses the target.
@@ -16,19 +16,25 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from manyhands.plan.engines import EAGER
-from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
-from manyhands.reports.formatting import NONE, counted, in_ms, seconds
+from manyhands.reports.document import Analysis, AnalysisTable, Chart, Point, Series
+from manyhands.reports.formatting import MISSING_VALUE, format_count, format_ms, format_seconds
 from manyhands.studies.analysis import charts, headlines, sentences
-from manyhands.studies.analysis.advice import Judged, Target, advise, command
-from manyhands.studies.analysis.cell_summary import Line
-from manyhands.studies.analysis.curves import points
-from manyhands.studies.analysis.plan_stats import Contender, Ratio, contenders, geometric_mean, useless
-from manyhands.studies.analysis.primary_metric import axis_of, name_of, value_text
+from manyhands.studies.analysis.advice import LearningTarget, PlanAssessment, format_train_command, recommend_plan
+from manyhands.studies.analysis.cell_summary import CellSummary
+from manyhands.studies.analysis.curves import extract_curve
+from manyhands.studies.analysis.plan_stats import (
+    PairedRatio,
+    PlanStats,
+    collect_plan_stats,
+    estimate_geometric_mean,
+    is_too_wide,
+)
+from manyhands.studies.analysis.primary_metric import format_metric_name, format_metric_value, get_metric_axis
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import Study
-from manyhands.studies.report.provenance import subject
+from manyhands.studies.report.provenance import describe_task
 from manyhands.studies.runner import simulated_cells
-from manyhands.studies.runner.resolved_cells import plan_labels
+from manyhands.studies.runner.resolved_cells import get_plan_labels
 from manyhands.studies.store import Row
 
 
@@ -36,22 +42,22 @@ from manyhands.studies.store import Row
 class PlanResult:
     """A plan's runs, its time to the target and its speed-up; either is None where the runs do not give it."""
 
-    runs: Judged
+    runs: PlanAssessment
     time_s: Estimate | None
-    speedup: Ratio | None = None
+    speedup: PairedRatio | None = None
 
     @property
-    def plan(self) -> Contender:
+    def plan(self) -> PlanStats:
         """The plan, with its rows."""
         return self.runs.plan
 
 
-def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
+def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
     """Compare each plan's time to the target with that of the study's first plan."""
     trained = [line for line in lines if line.cell.measure == "train"]
-    labels = plan_labels(study.cells())
-    plans = [_rename(plan, labels) for plan in contenders(trained, rows)]
-    advice = advise(plans)
+    labels = get_plan_labels(study.cells())
+    plans = [_rename(plan, labels) for plan in collect_plan_stats(trained, rows)]
+    advice = recommend_plan(plans)
     target = advice.target
     results = [PlanResult(runs, _mean_time_s(runs)) for runs in advice.judged]
     baseline = next((r for r in results if r.plan.lines[0].cell.plan_key == study.cells()[0].plan_key), None)
@@ -59,42 +65,47 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         reason = (
             "the baseline was not measured" if baseline is None else "the task has no test set to reach a target on"
         )
-        summary = (f"No speed-up can be given: {reason}.", *sentences.wrong(trained))
-        return Analysis(summary, (*charts.throughput(plans), *charts.parts(plans)))
+        summary = (f"No speed-up can be given: {reason}.", *sentences.describe_failures(trained))
+        return Analysis(summary, (*charts.plot_throughput(plans), *charts.plot_step_breakdown(plans)))
     results = [r if r is baseline else _add_speedup(r, baseline) for r in results]
     best = _find_best(results)
     headline = _describe_best(best, results, baseline, target)
-    caveats = [*sentences.wrong(trained), *_list_caveats(study, trained, results)]
+    caveats = [*sentences.describe_failures(trained), *_list_caveats(study, trained, results)]
     return Analysis(
-        (headline, *caveats, *sentences.limits(best.plan if best else None), *sentences.trust(trained))[:5],
+        (
+            headline,
+            *caveats,
+            *sentences.describe_bottleneck(best.plan if best else None),
+            *sentences.describe_reliability(trained),
+        )[:5],
         (
             *_plot_curves(results, target),
             *_plot_times(results, target),
-            *charts.parts(plans),
-            *simulated_cells.simulated_charts(lines),
+            *charts.plot_step_breakdown(plans),
+            *simulated_cells.plot_simulated_speed_ups(lines),
         ),
-        command=command(best.plan) if best and best.speedup and best.speedup.value > 1 else "",
-        notes=(f"Target: {target}, {target.why}.", *simulated_cells.simulated_sentences(lines)),
+        command=format_train_command(best.plan) if best and best.speedup and best.speedup.value > 1 else "",
+        notes=(f"Target: {target}, {target.why}.", *simulated_cells.describe_simulations(lines)),
         tables=(_build_table(results, baseline, target, rows),),
         brief=(headline, *caveats[:2]),
         plan_names=tuple(result.plan.name for result in results if result is not baseline),
     )
 
 
-def _rename(plan: Contender, labels: dict[str, str]) -> Contender:
+def _rename(plan: PlanStats, labels: dict[str, str]) -> PlanStats:
     label = labels.get(plan.lines[0].cell.plan_key)
     return plan if label is None else dataclasses.replace(plan, name=label, short=label)
 
 
-def _mean_time_s(runs: Judged) -> Estimate | None:
+def _mean_time_s(runs: PlanAssessment) -> Estimate | None:
     """Average the time to the target only if every run reached it: the others would be the slowest."""
-    return geometric_mean(runs.quiet_seconds) if runs.reached and not runs.plan.oversubscribed else None
+    return estimate_geometric_mean(runs.undisturbed_seconds) if runs.reached and not runs.plan.oversubscribed else None
 
 
 def _add_speedup(result: PlanResult, baseline: PlanResult) -> PlanResult:
     if result.time_s is None or baseline.time_s is None:
         return result
-    speedup = result.plan.ratio_to(baseline.plan, baseline.runs.seconds, result.runs.seconds, plans=1)
+    speedup = result.plan.compute_ratio_to(baseline.plan, baseline.runs.seconds, result.runs.seconds, plans=1)
     return dataclasses.replace(result, speedup=speedup)
 
 
@@ -107,22 +118,24 @@ def _find_best(results: Sequence[PlanResult]) -> PlanResult | None:
 # -- sentences ---------------------------------------------------------------------------------------------------------
 
 
-def _describe_best(best: PlanResult | None, results: Sequence[PlanResult], baseline: PlanResult, target: Target) -> str:
+def _describe_best(
+    best: PlanResult | None, results: Sequence[PlanResult], baseline: PlanResult, target: LearningTarget
+) -> str:
     if not baseline.runs.reached:
         return f"No speed-up can be given: {baseline.plan.name} did not reach {target} in every run."
     if best is None or best.speedup is None:
         if baseline.plan.noisy:
-            return f"No speed-up can be given: {headlines.DISTURBED}."
+            return f"No speed-up can be given: {headlines.DISTURBED_TEXT}."
         return f"No speed-up can be given: no other plan has undisturbed runs that all reached {target}."
     name = "PyTorch" if baseline.plan.lines[0].engine == EAGER and baseline.plan.alone else "the baseline"
     text = f"reaches {target} {_format_speedup(best.speedup)} as fast as {name}"
     verdict = "Fastest" if best.speedup.value > 1 else "No plan is faster"
     if any(r.speedup and r.speedup.value > best.speedup.value for r in results):
-        verdict += f" over {counted(best.speedup.pairs, 'run')}"
+        verdict += f" over {format_count(best.speedup.pairs, 'run')}"
     return f"{verdict}: {best.plan.name} {text}."
 
 
-def _list_caveats(study: Study, lines: Sequence[Line], results: Sequence[PlanResult]) -> list[str]:
+def _list_caveats(study: Study, lines: Sequence[CellSummary], results: Sequence[PlanResult]) -> list[str]:
     caveats = []
     planned = {cell.plan_key for cell in study.cells() if cell.measure == "train"}
     if missing := planned - {line.cell.plan_key for line in lines}:
@@ -135,83 +148,85 @@ def _list_caveats(study: Study, lines: Sequence[Line], results: Sequence[PlanRes
     return caveats
 
 
-def _format_speedup(speedup: Ratio) -> str:
+def _format_speedup(speedup: PairedRatio) -> str:
     if speedup.disturbed:
         return f"{speedup.value:.1f}× [disturbed]"
-    interval = "?" if useless(speedup) else speedup.range_text("{:.1f}".format)
+    interval = "?" if is_too_wide(speedup) else speedup.format_range("{:.1f}".format)
     return f"{speedup.value:.1f}×" + (f" [{interval}]" if interval else "")
 
 
 # -- the table ---------------------------------------------------------------------------------------------------------
 
 
-def _build_table(results: Sequence[PlanResult], baseline: PlanResult, target: Target, rows: Sequence[Row]) -> Listing:
-    head = ("plan", "workers", "engine", name_of(target.scale), "time", "speed-up", "step, ms", "predicted")
+def _build_table(
+    results: Sequence[PlanResult], baseline: PlanResult, target: LearningTarget, rows: Sequence[Row]
+) -> AnalysisTable:
+    head = ("plan", "workers", "engine", format_metric_name(target.scale), "time", "speed-up", "step, ms", "predicted")
     body = tuple(_build_row(result, target, is_baseline=result is baseline) for result in results)
     counts = sorted({len(result.plan.rows) for result in results})
-    runs = counted(counts[0], "run") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} runs"
-    task = f"{subject(rows)}, " if subject(rows) else ""
-    title = f"Training time to {target}: {task}{counted(baseline.plan.cores, 'core')}, {runs} per plan"
+    runs = format_count(counts[0], "run") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} runs"
+    task = f"{describe_task(rows)}, " if describe_task(rows) else ""
+    title = f"Training time to {target}: {task}{format_count(baseline.plan.cores, 'core')}, {runs} per plan"
     note = (
-        f"The baseline is {baseline.plan.name} with {counted(baseline.plan.threads, 'thread')}. Time: seconds of "
+        f"The baseline is {baseline.plan.name} with {format_count(baseline.plan.threads, 'thread')}. Time: seconds of "
         "training until the target, without start-up and evaluations; the geometric mean over runs. Speed-up: the "
         "baseline's time over the plan's, with Student's 95 % interval over pairs of runs of one seed and round. Each "
         "interval is that plan's own, so plans whose intervals overlap may change places. [?]: the runs differ too "
         "much for an interval. Step: the measured median. Predicted: the same step, predicted before the first run."
     )
-    return Listing(title, head, body, note)
+    return AnalysisTable(title, head, body, note)
 
 
-def _build_row(result: PlanResult, target: Target, *, is_baseline: bool) -> tuple[str, ...]:
+def _build_row(result: PlanResult, target: LearningTarget, *, is_baseline: bool) -> tuple[str, ...]:
     plan, final = result.plan, result.runs.mean_final
     predicted_s = next((line.predicted_step_s for line in plan.lines if line.predicted_step_s is not None), None)
     if result.time_s is not None:
-        time = seconds(result.time_s.value)
+        time = format_seconds(result.time_s.value)
     else:
         time = "too few cores" if result.runs.reached else f"missed in {len(plan.rows) - len(result.runs.seconds)}"
     return (
         plan.name,
         str(plan.workers),
-        plan.lines[0].engine or NONE,
-        NONE if final is None else value_text(final, target.scale),
+        plan.lines[0].engine or MISSING_VALUE,
+        MISSING_VALUE if final is None else format_metric_value(final, target.scale),
         time,
-        "baseline" if is_baseline else NONE if result.speedup is None else _format_speedup(result.speedup),
-        in_ms(plan.step_s),
-        NONE if predicted_s is None else in_ms(predicted_s),
+        "baseline" if is_baseline else MISSING_VALUE if result.speedup is None else _format_speedup(result.speedup),
+        format_ms(plan.step_s),
+        MISSING_VALUE if predicted_s is None else format_ms(predicted_s),
     )
 
 
 # -- charts ------------------------------------------------------------------------------------------------------------
 
 
-def _plot_curves(results: Sequence[PlanResult], target: Target) -> tuple[Chart, ...]:
+def _plot_curves(results: Sequence[PlanResult], target: LearningTarget) -> tuple[Chart, ...]:
     """Plot one run of each plan: runs end at different steps, so their mean would stop short of the target."""
-    axis, unit = axis_of(target.scale)
+    axis, unit = get_metric_axis(target.scale)
     series = []
     for result in results:
-        curve = points(_find_median_run(result).history, target.scale, "train_s")
+        curve = extract_curve(_find_median_run(result).history, target.scale, "train_s")
         if curve and not result.plan.oversubscribed:
             series.append(Series(result.plan.name, tuple(Point(x, unit * y) for x, y in curve)))
     if not series:
         return ()
     end_s = max(float(s.points[-1].x) for s in series)
     series.append(Series("target", (Point(0.0, unit * target.value), Point(end_s, unit * target.value)), "ideal"))
-    name = name_of(target.scale)
+    name = format_metric_name(target.scale)
     note = "Each line is the plan's run with the median time to the target. The clock stops during evaluations."
-    title = charts.titled(f"{name} over training time")
-    return (Chart(charts.slug(name, "over time"), title, "training, s", axis, tuple(series), note=note),)
+    title = charts.format_title(f"{name} over training time")
+    return (Chart(charts.slugify(name, "over time"), title, "training, s", axis, tuple(series), note=note),)
 
 
 def _find_median_run(result: PlanResult) -> Row:
-    times_s = result.runs.quiet_seconds
+    times_s = result.runs.undisturbed_seconds
     if not times_s:
         return next(iter(result.plan.rows.values()))
     median_s = statistics.median_high(times_s.values())
     return next(result.plan.rows[run] for run, time_s in times_s.items() if time_s == median_s)
 
 
-def _plot_times(results: Sequence[PlanResult], target: Target) -> tuple[Chart, ...]:
-    times_s = {r.plan.name: Estimate(t.value) if useless(t) else t for r in results if (t := r.time_s)}
+def _plot_times(results: Sequence[PlanResult], target: LearningTarget) -> tuple[Chart, ...]:
+    times_s = {r.plan.name: Estimate(t.value) if is_too_wide(t) else t for r in results if (t := r.time_s)}
     bars = sorted((Point.at(name, time_s) for name, time_s in times_s.items()), key=lambda point: point.y)
     if len(bars) < 2:
         return ()

@@ -13,7 +13,7 @@ A fit never raises because of its data: it returns a `CannotFit`, which says wha
 - Each law needs one more distinct worker count or batch than it has unknowns, since a curve through every point does
   not test the law.
 - A law is rejected if it does not follow the data: its typical error exceeds a stated factor, or the mean of the data
-  would describe them better (`manyhands.studies.fits.points.follows`).
+  would describe them better (`manyhands.studies.fits.points.check_fit`).
 
 Example:
 
@@ -33,7 +33,7 @@ Sources:
     Student, The probable error of a mean, Biometrika 6(1), 1908.
 """
 
-from manyhands._internal.statistics import CannotFit, Estimate, bootstrap, bootstrap_ratio, student_t
+from manyhands._internal.statistics import CannotFit, Estimate, bootstrap, bootstrap_ratio, compute_t_quantile
 from manyhands.studies.fits.noise import NoiseScale, noise_scale
 from manyhands.studies.fits.scaling import SerialFraction, amdahl, gustafson
 from manyhands.studies.fits.straight import PowerLaw, SlopeFit, power_law, slope
@@ -50,10 +50,10 @@ __all__ = [
     "amdahl",
     "bootstrap",
     "bootstrap_ratio",
+    "compute_t_quantile",
     "gustafson",
     "noise_scale",
     "power_law",
     "slope",
-    "student_t",
     "usl",
 ]

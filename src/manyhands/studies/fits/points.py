@@ -22,25 +22,25 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands._internal.grouping import by_key
-from manyhands._internal.statistics import Array, CannotFit, portions, short, student_t
-from manyhands.reports.formatting import counted, rounded_percent
+from manyhands._internal.grouping import group_pairs
+from manyhands._internal.statistics import Array, CannotFit, compute_t_quantile, format_three_digits, split_draws
+from manyhands.reports.formatting import format_count, format_rounded_percent
 
 #: A law is rejected if its typical error exceeds this factor. Our estimate: speeds on an ordinary machine repeat to
 #: 5 or 10 %, and their means better.
-FAR = 1.25
+MAX_ERROR_FACTOR = 1.25
 #: The same for noise: steps to a target and norms of gradients vary more than times do. Our estimate.
-FAR_FOR_NOISE = 1.5
+MAX_NOISE_ERROR_FACTOR = 1.5
 #: Within this factor a law is accepted whatever its R²: if nothing varies, R² compares noise with noise.
-CLOSE = 1.05
+NEGLIGIBLE_ERROR_FACTOR = 1.05
 #: The 97.5 % quantile of the normal distribution.
-_NORMAL = 1.959964
+_NORMAL_QUANTILE = 1.959964
 #: A relative difference below this is rounding.
-ROUNDING = 1e-9
+ROUNDING_TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True)
-class Groups:
+class GroupedPoints:
     """Measurements ``y`` grouped by their ``x``, in ascending order of ``x``."""
 
     x: Array
@@ -56,20 +56,20 @@ class Groups:
         """The number of measurements in each group."""
         return np.array([values.size for values in self.y], dtype=np.float64)
 
-    def redrawn(self, draws: int) -> Array | None:
+    def bootstrap_means(self, draws: int) -> Array | None:
         """Return bootstrapped means for each draw and x, or None if any x has only one measurement."""
         if any(values.size < 2 for values in self.y):
             return None
         rng = np.random.default_rng(0)
-        drawn = np.stack([_means(values, draws, rng) for values in self.y], axis=-1)
+        drawn = np.stack([_resample_means(values, draws, rng) for values in self.y], axis=-1)
         freedom = sum(values.size - 1 for values in self.y)
-        widened = self.means + student_t(freedom) / _NORMAL * (drawn - self.means)
+        widened = self.means + compute_t_quantile(freedom) / _NORMAL_QUANTILE * (drawn - self.means)
         return np.maximum(widened, self.means / 10)  # all values are above 0, and so are their means
 
 
-def _means(cases: Array, draws: int, rng: np.random.Generator) -> Array:
+def _resample_means(cases: Array, draws: int, rng: np.random.Generator) -> Array:
     n = cases.size
-    return np.concatenate([cases[rng.integers(0, n, (rows, n - 1))].mean(-1) for rows in portions(draws, n)])
+    return np.concatenate([cases[rng.integers(0, n, (rows, n - 1))].mean(-1) for rows in split_draws(draws, n)])
 
 
 def group_points(
@@ -82,7 +82,7 @@ def group_points(
     least: float = 0.0,
     beyond: float = 0.0,
     measure: Callable[[float], float] = float,
-) -> Groups | CannotFit:
+) -> GroupedPoints | CannotFit:
     """Group the points by ascending x, or report why they do not suffice.
 
     ``x`` and ``y`` are the names of one value each; ``least`` is the smallest possible x; only points with x above
@@ -96,33 +96,37 @@ def group_points(
     small = [a for a, _ in pairs if a < least]
     if small:
         return CannotFit(law, f"each {x} must be at least {least:g}, and {small[0]:g} is among them.")
-    by_x = by_key((a, measure(b)) for a, b in sorted(pairs) if a > beyond)
+    by_x = group_pairs((a, measure(b)) for a, b in sorted(pairs) if a > beyond)
     if len(by_x) <= unknowns:
         above = f" above {beyond:g}" if beyond else ""
         known = ", ".join(f"{number:g}" for number in by_x)
-        needed = counted(unknowns + 1, f"distinct {x}")
+        needed = format_count(unknowns + 1, f"distinct {x}")
         present = f"{'is' if len(by_x) == 1 else 'are'} {len(by_x)} ({known})" if by_x else "is none"
-        return CannotFit(law, f"{needed}{above} are needed for {counted(unknowns, 'unknown')}, and there {present}.")
-    return Groups(np.array(list(by_x)), tuple(np.array(number) for number in by_x.values()))
+        return CannotFit(
+            law, f"{needed}{above} are needed for {format_count(unknowns, 'unknown')}, and there {present}."
+        )
+    return GroupedPoints(np.array(list(by_x)), tuple(np.array(number) for number in by_x.values()))
 
 
-def follows(law: str, groups: Groups, fitted: Array, *, x: str, far: float = FAR) -> float | CannotFit:
+def check_fit(
+    law: str, groups: GroupedPoints, fitted: Array, *, x: str, far: float = MAX_ERROR_FACTOR
+) -> float | CannotFit:
     """Return the typical relative error of ``fitted``, or a `CannotFit` if it is too large to accept the law.
 
     It is the root mean square of log(fitted/measured), which is the same for a quantity and its inverse. If it exceeds
-    ``CLOSE``, the law must also have R² ≥ 0 on this scale: describe the data better than one number does.
+    ``NEGLIGIBLE_ERROR_FACTOR``, the law must also have R² ≥ 0 on this scale: describe the data better than one number does.
     """
     measured, weights = np.log(groups.means), groups.counts / groups.counts.sum()
     deviations = np.log(fitted) - measured
     unexplained = float(weights @ deviations**2)
     total = float(weights @ (measured - weights @ measured) ** 2)
     miss = math.exp(math.sqrt(unexplained)) - 1
-    if miss <= CLOSE - 1 or (miss <= far - 1 and unexplained <= total):
+    if miss <= NEGLIGIBLE_ERROR_FACTOR - 1 or (miss <= far - 1 and unexplained <= total):
         return miss
     worst = int(np.argmax(np.abs(deviations)))
     factor = math.exp(abs(float(deviations[worst])))
     return CannotFit(
         law,
-        f"the data do not follow it; the nearest curve misses by {rounded_percent(miss)} typically and by a factor of "
-        f"{short(factor)} at {x} {groups.x[worst]:g}.",
+        f"the data do not follow it; the nearest curve misses by {format_rounded_percent(miss)} typically and by a factor of "
+        f"{format_three_digits(factor)} at {x} {groups.x[worst]:g}.",
     )

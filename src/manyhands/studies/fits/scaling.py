@@ -15,9 +15,16 @@ from typing import Any
 
 import numpy as np
 
-from manyhands._internal.statistics import DRAWS, Array, CannotFit, Estimate, interval, short
-from manyhands.reports.formatting import rounded_percent
-from manyhands.studies.fits.points import FAR, follows, group_points
+from manyhands._internal.statistics import (
+    NUM_BOOTSTRAP_DRAWS,
+    Array,
+    CannotFit,
+    Estimate,
+    compute_percentile_interval,
+    format_three_digits,
+)
+from manyhands.reports.formatting import format_rounded_percent
+from manyhands.studies.fits.points import MAX_ERROR_FACTOR, check_fit, group_points
 
 _AMDAHL, _GUSTAFSON = "Amdahl's law", "Gustafson's law"
 
@@ -37,10 +44,10 @@ class SerialFraction:
         if self.law == _GUSTAFSON:
             consequence = f"each further worker adds {1 - s:.2f} of one"
         else:
-            consequence = f"more workers gain at most {short(1 / s)}×" if s else "no limit is in sight"
+            consequence = f"more workers gain at most {format_three_digits(1 / s)}×" if s else "no limit is in sight"
         return (
             f"{self.law} explains the speed-ups with {self.workers[0]:g} to {self.workers[-1]:g} workers by a serial "
-            f"fraction of {self.serial}, off by {rounded_percent(self.miss)} typically; {consequence}."
+            f"fraction of {self.serial}, off by {format_rounded_percent(self.miss)} typically; {consequence}."
         )
 
 
@@ -53,7 +60,7 @@ def amdahl(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
 
         amdahl([(2, 1.6), (4, 2.3)]).serial.value    # 0.25
     """
-    return _fraction(_AMDAHL, points, lambda v: 1 / v, lambda p: p**0)
+    return _fit_serial_fraction(_AMDAHL, points, lambda v: 1 / v, lambda p: p**0)
 
 
 def gustafson(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
@@ -66,10 +73,10 @@ def gustafson(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotF
 
         gustafson([(2, 1.9), (4, 3.7)]).serial.value    # 0.1
     """
-    return _fraction(_GUSTAFSON, points, lambda v: v, lambda p: p**-2)
+    return _fit_serial_fraction(_GUSTAFSON, points, lambda v: v, lambda p: p**-2)
 
 
-def _fraction(
+def _fit_serial_fraction(
     law: str, points: Iterable[tuple[float, float]], form: Callable[[Any], Any], weight: Callable[[Array], Array]
 ) -> SerialFraction | CannotFit:
     """Fit f(S) = f(p) + s (1 − f(p)): Amdahl's law has f(v) = 1/v, Gustafson's f(v) = v."""
@@ -78,22 +85,22 @@ def _fraction(
     if isinstance(groups, CannotFit):
         return groups
     alone = np.mean([speed_up for workers, speed_up in points if workers == 1] or [1.0])
-    if not 1 / FAR <= alone <= FAR:
+    if not 1 / MAX_ERROR_FACTOR <= alone <= MAX_ERROR_FACTOR:
         return CannotFit(
             law, f"the speed-up of one worker must be near 1, as speed-ups are over one worker, and it is {alone:.3g}."
         )
     divided, weights = form(groups.x), groups.counts * weight(groups.x)
-    value = float(_serial(groups.means, divided, weights))
+    value = float(_solve_serial_fraction(groups.means, divided, weights))
     fitted = divided + value * (1 - divided)
-    miss = follows(law, groups, fitted, x="worker count")
+    miss = check_fit(law, groups, fitted, x="worker count")
     if isinstance(miss, CannotFit):
         return miss
-    drawn = groups.redrawn(DRAWS)
-    spread = None if drawn is None else _serial(drawn, divided, weights)
-    return SerialFraction(law, interval(value, spread), tuple(groups.x.tolist()), miss)
+    drawn = groups.bootstrap_means(NUM_BOOTSTRAP_DRAWS)
+    spread = None if drawn is None else _solve_serial_fraction(drawn, divided, weights)
+    return SerialFraction(law, compute_percentile_interval(value, spread), tuple(groups.x.tolist()), miss)
 
 
-def _serial(means: Array, divided: Array, weights: Array) -> Array:
+def _solve_serial_fraction(means: Array, divided: Array, weights: Array) -> Array:
     """Solve for the serial fraction along the last axis, clipped to [0, 1]."""
     lost = 1 - divided
     return np.clip((means - divided) @ (weights * lost) / (weights @ lost**2), 0.0, 1.0)

@@ -16,12 +16,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands._internal.statistics import CannotFit, Estimate, student_t
-from manyhands.studies.fits.points import follows, group_points
+from manyhands._internal.statistics import CannotFit, Estimate, compute_t_quantile
+from manyhands.studies.fits.points import check_fit, group_points
 
 _SLOPE, _POWER = "A slope", "A power law"
 #: A power law may miss by a factor of 2, as variances of few repeats vary: those of ten normal values by 47 %, √(2/9).
-_FAR = 2.0
+_MAX_ERROR_FACTOR = 2.0
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ def slope(points: Iterable[tuple[float, float]]) -> SlopeFit | CannotFit:
     intercept = float(y.mean() - value * x.mean())
     residuals = y - y.mean() - value * unit * offsets
     freedom = len(ordered) - 2
-    half = student_t(freedom) * math.sqrt(float(residuals @ residuals / freedom / (offsets @ offsets))) / unit
+    half = compute_t_quantile(freedom) * math.sqrt(float(residuals @ residuals / freedom / (offsets @ offsets))) / unit
     return SlopeFit(Estimate(value, value - half, value + half), intercept, len(ordered))
 
 
@@ -84,7 +84,7 @@ def power_law(points: Iterable[tuple[float, float]]) -> PowerLaw | CannotFit:
     if isinstance(line, CannotFit):
         return CannotFit(_POWER, line.reason)
     fitted = np.exp(line.intercept + line.slope.value * np.log(groups.x))
-    miss = follows(_POWER, groups, fitted, x="x", far=_FAR)
+    miss = check_fit(_POWER, groups, fitted, x="x", far=_MAX_ERROR_FACTOR)
     if isinstance(miss, CannotFit):
         return miss
     return PowerLaw(line.slope, math.exp(line.intercept), line.points, miss)

@@ -15,13 +15,20 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands._internal.statistics import DRAWS, Array, CannotFit, Estimate, interval, short
-from manyhands.reports.formatting import rounded_percent
-from manyhands.studies.fits.points import ROUNDING, follows, group_points
+from manyhands._internal.statistics import (
+    NUM_BOOTSTRAP_DRAWS,
+    Array,
+    CannotFit,
+    Estimate,
+    compute_percentile_interval,
+    format_three_digits,
+)
+from manyhands.reports.formatting import format_rounded_percent
+from manyhands.studies.fits.points import ROUNDING_TOLERANCE, check_fit, group_points
 
 _LAW = "The universal scalability law"
 #: The limit for Gauss-Newton, which needs some ten rounds; later ones gain no more than rounding.
-_ROUNDS = 60
+_MAX_ITERATIONS = 60
 
 
 @dataclass(frozen=True)
@@ -46,11 +53,11 @@ class UniversalFit:
         return (
             f"By the universal scalability law, contention {self.contention} and coherency {self.coherency} explain "
             f"the throughput with {self.workers[0]:g} to {self.workers[-1]:g} workers, off by "
-            f"{rounded_percent(self.miss)} typically; one worker alone does {short(self.alone.value)}, and {peak}."
+            f"{format_rounded_percent(self.miss)} typically; one worker alone does {format_three_digits(self.alone.value)}, and {peak}."
         )
 
 
-def usl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) -> UniversalFit | CannotFit:
+def usl(points: Iterable[tuple[float, float]], *, draws: int = NUM_BOOTSTRAP_DRAWS) -> UniversalFit | CannotFit:
     """Fit the universal scalability law to (workers, throughput) points; a worker count may occur several times.
 
     Least squares in X by Gauss-Newton with Marquardt's damping, λ > 0, σ ≥ 0, κ ≥ 0; from the start where the law is
@@ -61,24 +68,24 @@ def usl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) -> Univers
     if isinstance(groups, CannotFit):
         return groups
     best = _least_squares(groups.x, groups.means[None, :], groups.counts)
-    miss = follows(_LAW, groups, _throughput(best, groups.x)[0], x="worker count")
+    miss = check_fit(_LAW, groups, _compute_throughput(best, groups.x)[0], x="worker count")
     if isinstance(miss, CannotFit):
         return miss
-    means = groups.redrawn(draws)
+    means = groups.bootstrap_means(draws)
     drawn = None if means is None else _least_squares(groups.x, means, groups.counts)
     alone, contention, coherency = (
-        interval(float(best[0, i]), None if drawn is None else drawn[:, i]) for i in range(3)
+        compute_percentile_interval(float(best[0, i]), None if drawn is None else drawn[:, i]) for i in range(3)
     )
-    peak = interval(float(_peak(best)[0]), None if drawn is None else _peak(drawn))
+    peak = compute_percentile_interval(float(_compute_peak(best)[0]), None if drawn is None else _compute_peak(drawn))
     return UniversalFit(alone, contention, coherency, peak, tuple(groups.x.tolist()), miss)
 
 
-def _throughput(parameters: Array, p: Array) -> Array:
+def _compute_throughput(parameters: Array, p: Array) -> Array:
     λ, σ, κ = (parameters[..., i, None] for i in range(3))
     return np.asarray(λ * p / (1 + σ * (p - 1) + κ * p * (p - 1)))
 
 
-def _peak(parameters: Array) -> Array:
+def _compute_peak(parameters: Array) -> Array:
     """Return the worker count of peak throughput, where 1 − σ = κ p². It is at least 1, and infinite if κ = 0 and σ <
     1.
     """
@@ -91,12 +98,12 @@ def _least_squares(p: Array, x: Array, counts: Array) -> Array:
     """Fit (λ, σ, κ) to each row of throughputs ``x``, weighted by ``counts``."""
     unit = x.max(axis=-1, keepdims=True)
     x = x / unit
-    parameters = _start(p, x, counts)
-    cost = _cost(parameters, p, x, counts)
+    parameters = _guess_parameters(p, x, counts)
+    cost = _compute_squared_error(parameters, p, x, counts)
     damping = np.full(len(x), 1e-3)
-    for _ in range(_ROUNDS):
-        trial = _step(parameters, p, x, counts, damping)
-        after = _cost(trial, p, x, counts)
+    for _ in range(_MAX_ITERATIONS):
+        trial = _gauss_newton_step(parameters, p, x, counts, damping)
+        after = _compute_squared_error(trial, p, x, counts)
         better = after < cost
         parameters = np.where(better[:, None], trial, parameters)
         cost = np.where(better, after, cost)
@@ -105,11 +112,11 @@ def _least_squares(p: Array, x: Array, counts: Array) -> Array:
             break
     parameters[:, 0] *= unit[:, 0]
     reach = p[-1] - 1
-    parameters[:, 1:] *= parameters[:, 1:] * np.array([reach, reach * p[-1]]) > ROUNDING
+    parameters[:, 1:] *= parameters[:, 1:] * np.array([reach, reach * p[-1]]) > ROUNDING_TOLERANCE
     return parameters
 
 
-def _start(p: Array, x: Array, counts: Array) -> Array:
+def _guess_parameters(p: Array, x: Array, counts: Array) -> Array:
     """Return initial values from the linear form of p/X, with weights X²/p that turn its residuals into those of X."""
     columns = np.stack([np.ones_like(p), p - 1, p * (p - 1)], axis=-1)
     size = columns.max(axis=0)
@@ -121,13 +128,13 @@ def _start(p: Array, x: Array, counts: Array) -> Array:
     return np.stack([λ, np.maximum(b * λ, 0), np.maximum(c * λ, 0)], axis=-1)
 
 
-def _cost(parameters: Array, p: Array, x: Array, counts: Array) -> Array:
-    return np.asarray((x - _throughput(parameters, p)) ** 2 @ counts)
+def _compute_squared_error(parameters: Array, p: Array, x: Array, counts: Array) -> Array:
+    return np.asarray((x - _compute_throughput(parameters, p)) ** 2 @ counts)
 
 
-def _step(parameters: Array, p: Array, x: Array, counts: Array, damping: Array) -> Array:
+def _gauss_newton_step(parameters: Array, p: Array, x: Array, counts: Array, damping: Array) -> Array:
     """Take one damped Gauss-Newton step; a parameter at 0 that would become negative stays at 0."""
-    fitted = _throughput(parameters, p)
+    fitted = _compute_throughput(parameters, p)
     by_σ = -(fitted**2) * (p - 1) / (parameters[:, :1] * p)
     jacobian = np.stack([fitted / parameters[:, :1], by_σ, by_σ * p], axis=-1)
     downhill = np.einsum("dki,dk->di", jacobian, (x - fitted) * counts)

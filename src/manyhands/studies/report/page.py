@@ -19,12 +19,12 @@ from manyhands.reports.document import (
     Sentences,
     SideBySide,
 )
-from manyhands.reports.formatting import counted
+from manyhands.reports.formatting import format_count
 from manyhands.reports.html import Page, PageFrame, render_page
 from manyhands.reports.table import Table
 from manyhands.studies.grid import Study
 from manyhands.studies.report import provenance
-from manyhands.studies.report.cell_table import listed
+from manyhands.studies.report.cell_table import convert_listing
 from manyhands.studies.store import Row
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def render_report(result: StudyResult, command: str) -> Page:
         Section("Summary", list(_build_summary(result, command)), anchor="summary"),
         Section("Claims", analysis.verdicts, anchor="claims"),
         Section("Figures", analysis.charts, anchor="figures"),
-        Section("Tables", [listed(listing) for listing in analysis.tables], anchor="tables"),
+        Section("Tables", [convert_listing(listing) for listing in analysis.tables], anchor="tables"),
         Section("Every cell", _build_cells(result.drawn), anchor="table"),
         Section("Further findings", [Sentences(analysis.notes)] if analysis.notes else [], anchor="notes"),
         Section("Failed and refused runs", list(_group_failures(result.study, result.rows)), anchor="troubles"),
@@ -60,15 +60,17 @@ def render_report(result: StudyResult, command: str) -> Page:
 
 def _build_frame(result: StudyResult) -> PageFrame:
     name = result.study.name
-    subject = provenance.subject(result.rows)
+    subject = provenance.describe_task(result.rows)
     cells = len(result.study.cells())
     fraction = "" if len(result.summary) == cells else f"{len(result.summary):,} of "
-    scope = f"{fraction}{counted(cells, 'cell')}, {counted(len(result.rows), 'run')}"
+    scope = f"{fraction}{format_count(cells, 'cell')}, {format_count(len(result.rows), 'run')}"
     return PageFrame(
         window_title=f"{name} · manyhands study",
         label=f"manyhands study · {name}" if subject else "manyhands study",
         title=f"Training {subject} in parallel" if subject else name,
-        subtitle=" · ".join(filter(None, [provenance.machine(result.rows), scope, provenance.span(result.rows)])),
+        subtitle=" · ".join(
+            filter(None, [provenance.describe_machine(result.rows), scope, provenance.format_time_span(result.rows)])
+        ),
         footer=_FOOTER,
     )
 
@@ -99,15 +101,15 @@ def _build_cells(table: Table) -> list[Element]:
 
 def _build_method(result: StudyResult, command: str) -> list[Element]:
     study = result.study
-    settings = [Definitions(provenance.design(study), "Design")]
-    settings += [Definitions(factors, name) for name, factors in provenance.grids(study)]
+    settings = [Definitions(provenance.describe_design(study), "Design")]
+    settings += [Definitions(factors, name) for name, factors in provenance.describe_grids(study)]
     for title, options in (("Every task", study.task), ("Every plan", study.plan)):
         if options:
             settings.append(Definitions([(name, str(value)) for name, value in options.items()], title))
     return [
         SideBySide(settings),
-        Definitions(provenance.circumstances(result.rows, command), "Circumstances"),
-        Collapsed("What the columns mean", [Definitions(provenance.COLUMNS)]),
+        Definitions(provenance.describe_environment(result.rows, command), "Circumstances"),
+        Collapsed("What the columns mean", [Definitions(provenance.COLUMN_DESCRIPTIONS)]),
     ]
 
 

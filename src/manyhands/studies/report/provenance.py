@@ -7,15 +7,15 @@ import math
 import statistics
 from collections.abc import Iterable, Sequence
 
-from manyhands._internal.grouping import by_key
-from manyhands.reports.formatting import counted
-from manyhands.studies.grid import Grid, Study
+from manyhands._internal.grouping import group_pairs
+from manyhands.reports.formatting import format_count
+from manyhands.studies.grid import FactorGrid, Study
 from manyhands.studies.store import Row
 
 Facts = tuple[tuple[str, str], ...]
 
 #: Explains the columns of the table (see `manyhands.studies.analysis.cell_summary`).
-COLUMNS: Facts = (
+COLUMN_DESCRIPTIONS: Facts = (
     (
         "step ms [p10 … p90]",
         "Time of an optimizer step: the median over repeats of each run's median, tenth and ninetieth percentile. "
@@ -41,19 +41,19 @@ COLUMNS: Facts = (
 )
 
 
-def subject(rows: Sequence[Row]) -> str:
+def describe_task(rows: Sequence[Row]) -> str:
     """Describe what was trained, e.g. ``cnn on mnist``; return an empty string if the rows differ."""
     measured = [row.measurement for row in rows if row.measurement is not None]
     tasks = {f"{m.model.partition('(')[0]} on {m.data.partition('(')[0]}" for m in measured}
     return tasks.pop() if len(tasks) == 1 else ""
 
 
-def machine(rows: Sequence[Row]) -> str:
+def describe_machine(rows: Sequence[Row]) -> str:
     """Describe the core count and the processor."""
-    return _all(f"{counted(row.cores, 'core')} of {row.processor}" for row in rows)
+    return _join_unique(f"{format_count(row.cores, 'core')} of {row.processor}" for row in rows)
 
 
-def design(study: Study) -> Facts:
+def describe_design(study: Study) -> Facts:
     """Describe the number of cells and repeats, the evaluation interval and the time limit."""
     cells = study.cells()
     when = {"end": "at the end", "epoch": "after every epoch", "never": "never"}
@@ -69,13 +69,15 @@ def design(study: Study) -> Facts:
     return tuple(head)
 
 
-def grids(study: Study) -> tuple[tuple[str, Facts], ...]:
+def describe_grids(study: Study) -> tuple[tuple[str, Facts], ...]:
     """Describe the factors of each grid; grids with the same name are merged, as in analyses."""
-    named = by_key((f"Grid: {grid.name}" if grid.name else f"Grid {i}", grid) for i, grid in enumerate(study.grids, 1))
-    return tuple((name, _grid_facts(study, group)) for name, group in named.items())
+    named = group_pairs(
+        (f"Grid: {grid.name}" if grid.name else f"Grid {i}", grid) for i, grid in enumerate(study.grids, 1)
+    )
+    return tuple((name, _describe_grid(study, group)) for name, group in named.items())
 
 
-def _grid_facts(study: Study, same_name: Sequence[Grid]) -> Facts:
+def _describe_grid(study: Study, same_name: Sequence[FactorGrid]) -> Facts:
     values: dict[str, dict[str, None]] = {}
     for grid in same_name:
         for factor, factor_values in grid.factors.items():
@@ -86,37 +88,37 @@ def _grid_facts(study: Study, same_name: Sequence[Grid]) -> Facts:
     facts.append(("cells", f"{cells:,}{remark}"))
     repeats = dict.fromkeys(str(study.repeats if grid.repeats is None else grid.repeats) for grid in same_name)
     if list(repeats) != [str(study.repeats)]:
-        facts.append(("repeats", _all(repeats)))
+        facts.append(("repeats", _join_unique(repeats)))
     if any(grid.measure != "train" for grid in same_name):
-        facts.append(("measures", _all(grid.measure for grid in same_name)))
+        facts.append(("measures", _join_unique(grid.measure for grid in same_name)))
     return tuple(facts)
 
 
-def circumstances(rows: Sequence[Row], command: str) -> Facts:
+def describe_environment(rows: Sequence[Row], command: str) -> Facts:
     """Describe the command, machine, versions and time, listing all values where rows differ."""
     measured = [row.measurement for row in rows if row.measurement is not None]
-    versions = by_key(pair for m in measured for pair in m.versions.items())
+    versions = group_pairs(pair for m in measured for pair in m.versions.items())
     facts = {
         "command": command,
-        "machine": _all(f"{row.host}, {row.processor}, {row.cores} cores" for row in rows),
-        "device": _all(m.device for m in measured),
-        "engine": _all(row.engine for row in rows if row.engine is not None),
-        "data": _all(m.data for m in measured),
-        "parameters": _all(f"{m.parameters:,}" for m in measured),
-        "versions": ", ".join(f"{name} {_all(numbers)}" for name, numbers in versions.items()),
-        "measured": span(rows),
-        "runs": runs(rows),
-        "load average before a run": _between([row.load_average for row in rows]),
-        "disturbance": disturbance(rows),
+        "machine": _join_unique(f"{row.host}, {row.processor}, {row.cores} cores" for row in rows),
+        "device": _join_unique(m.device for m in measured),
+        "engine": _join_unique(row.engine for row in rows if row.engine is not None),
+        "data": _join_unique(m.data for m in measured),
+        "parameters": _join_unique(f"{m.parameters:,}" for m in measured),
+        "versions": ", ".join(f"{name} {_join_unique(numbers)}" for name, numbers in versions.items()),
+        "measured": format_time_span(rows),
+        "runs": describe_runs(rows),
+        "load average before a run": _format_range([row.load_average for row in rows]),
+        "disturbance": describe_disturbance(rows),
     }
     return tuple((name, text) for name, text in facts.items() if text)
 
 
-def span(rows: Sequence[Row]) -> str:
+def format_time_span(rows: Sequence[Row]) -> str:
     """Format the time span from the start of the first run to the start of the last."""
     if not rows:
         return ""
-    first, last = (_clock(f(row.started_at for row in rows)) for f in (min, max))
+    first, last = (_format_timestamp(f(row.started_at for row in rows)) for f in (min, max))
     if first == last:
         return first
     if first.endswith(" UTC") and first[:10] == last[:10]:
@@ -124,33 +126,33 @@ def span(rows: Sequence[Row]) -> str:
     return f"{first} … {last}"
 
 
-def _clock(iso: str) -> str:
+def _format_timestamp(iso: str) -> str:
     """Format an ISO timestamp such as 2030-01-01T10:20:30+00:00 without its seconds."""
     day, _, time = iso.partition("T")
     return f"{day} {time[:5]} UTC" if iso.endswith("+00:00") and len(time) >= 5 else iso
 
 
-def runs(rows: Sequence[Row]) -> str:
+def describe_runs(rows: Sequence[Row]) -> str:
     """Describe the number of runs by status and their total time."""
     if not rows:
         return "none"
     counts = {status: sum(row.status == status for row in rows) for status in ("done", "failed", "refused")}
     text = ", ".join(f"{count:,} {status}" for status, count in counts.items() if count)
-    return f"{text}; {_duration(sum(row.seconds for row in rows))} in all"
+    return f"{text}; {_format_duration(sum(row.seconds for row in rows))} in all"
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     if seconds < 90:
         return f"{seconds:.0f} s"
     minutes = round(seconds / 60)
     return f"{minutes} min" if minutes < 100 else f"{minutes // 60} h {minutes % 60} min"
 
 
-def _between(values: Sequence[float]) -> str:
+def _format_range(values: Sequence[float]) -> str:
     return f"{min(values):.1f} … {max(values):.1f}" if values else ""
 
 
-def disturbance(rows: Sequence[Row]) -> str:
+def describe_disturbance(rows: Sequence[Row]) -> str:
     """Describe the background load that the calibration loop detected around the runs."""
     factors = [row.disturbance for row in rows if row.disturbance is not None]
     if not factors:
@@ -163,5 +165,5 @@ def disturbance(rows: Sequence[Row]) -> str:
     return f"{text}, {again} {'was' if again == 1 else 'were'} measured again" if again else text
 
 
-def _all(values: Iterable[str]) -> str:
+def _join_unique(values: Iterable[str]) -> str:
     return " and ".join(dict.fromkeys(values))

@@ -25,52 +25,52 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands import api
-from manyhands._internal.grouping import by_key, group_by
+from manyhands._internal.grouping import group_by, group_pairs
 from manyhands._internal.host import cpus
-from manyhands._internal.host.cpus import load_average
-from manyhands.communication.transports import ALONE
+from manyhands._internal.host.cpus import get_load_average
+from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.smoke_job import SUM_RANKS
-from manyhands.launch.worker_group import team
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.plan import Plan
-from manyhands.reports.formatting import counted
-from manyhands.simulation.costs.compute import StepCost
+from manyhands.reports.formatting import format_count
+from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.studies.grid import Cell, Study
 from manyhands.studies.runner import gradient_noise, simulated_cells
-from manyhands.studies.runner.budget import Budget
-from manyhands.studies.runner.resolved_cells import Planned, decide, names
-from manyhands.studies.runner.rounds import Rounds, order
+from manyhands.studies.runner.budget import StudyBudget
+from manyhands.studies.runner.resolved_cells import ResolvedCell, format_cell_names, resolve_cell
+from manyhands.studies.runner.rounds import RoundLimiter, iter_runs
 from manyhands.training.sampling.sampler import steps_per_epoch
 
 #: A short training ends after this time or number of steps.
-SECONDS = 0.25
-STEPS = 20
+PROBE_SECONDS = 0.25
+PROBE_STEPS = 20
 #: Time to simulate a cell: it builds the model and times steps for a quarter of a second.
-SIMULATED_S = 1.0
+SIMULATED_CELL_S = 1.0
 #: Fields of a plan on which the step of one process depends.
-_OF_A_STEP = ("threads", "precision", "micro_batches", "device", "engine")
+_STEP_PLAN_FIELDS = ("threads", "precision", "micro_batches", "device", "engine")
 
-ASSUMED = (
+ASSUMPTIONS_TEXT = (
     "This assumes that communication takes no time, that cores do not slow each other down, and that no run is "
     "repeated."
 )
 
 
 @dataclass(frozen=True)
-class Timing:
+class ProbeTiming:
     """The times of one kind of step in one process."""
 
     samples: int  # in the training data
     prepare_s: float
-    step: StepCost  # its ``compute`` is the whole step, with the update
+    step: ComputeCost  # its ``compute`` is the whole step, with the update
     evaluate_s: float  # the whole test set
 
 
 @dataclass(frozen=True)
-class Expected:
+class CellEstimate:
     """A cell and the expected time of one run; None if it is rejected or could not be timed."""
 
-    planned: Planned
+    planned: ResolvedCell
     seconds: float | None = None
     refused: str = ""
     untimed: str = ""  # why there is no time
@@ -88,11 +88,11 @@ class Expected:
 
 
 @dataclass(frozen=True)
-class DryRun:
+class StudyEstimate:
     """The runs that a study would perform, and their estimated duration."""
 
     study: Study
-    cells: tuple[Expected, ...]
+    cells: tuple[CellEstimate, ...]
     runs: int  # runs to do within the limit
     left_out: int  # runs that would end after the limit
     done: int  # runs that have a finished row
@@ -117,7 +117,7 @@ class DryRun:
             "seconds": self.seconds,
             "minutes": self.seconds / 60,
             "first_round_s": self.first_round_s,
-            "assumed": ASSUMED,
+            "assumed": ASSUMPTIONS_TEXT,
             "cores": self.cores,
             "load_average": self.load_average,
             "cells": [
@@ -138,8 +138,8 @@ class DryRun:
 
     def lines(self) -> list[str]:
         """Format one line per cell, grouped by grid, followed by the total."""
-        lines = [f"Study {self.study.name}: {counted(len(self.cells), 'cell')}"]
-        cell_names = names([expected.planned for expected in self.cells])
+        lines = [f"Study {self.study.name}: {format_count(len(self.cells), 'cell')}"]
+        cell_names = format_cell_names([expected.planned for expected in self.cells])
         grids = group_by(self.cells, lambda expected: (expected.cell.grids or ("",))[0])
         for name, cells in grids.items():
             width = max(len(cell_names[expected.cell.id]) for expected in cells)
@@ -149,38 +149,38 @@ class DryRun:
         untimed = sum(bool(expected.untimed) for expected in self.cells)
         limit = f"the study's limit of {self.study.budget_s or self.study.limit_s or 0:g} s"
         notes = {
-            f"{counted(refused, 'cell')} refused, for the reason beside the name.": refused,
-            f"{counted(self.done, 'run')} done already.": self.done,
-            f"{counted(self.left_out, 'run')} left out, as they would end after {limit}.": self.left_out,
-            f"The first round alone takes {_duration(self.first_round_s)}, longer than {limit}: every plan is measured "
+            f"{format_count(refused, 'cell')} refused, for the reason beside the name.": refused,
+            f"{format_count(self.done, 'run')} done already.": self.done,
+            f"{format_count(self.left_out, 'run')} left out, as they would end after {limit}.": self.left_out,
+            f"The first round alone takes {_format_duration(self.first_round_s)}, longer than {limit}: every plan is measured "
             "once, whatever the limit.": not self.study.budget_s and 0 < (self.study.limit_s or 0) < self.first_round_s,
-            f"{counted(untimed, 'cell')} could not be timed and counted as 0 s.": untimed,
-            f"The machine is busy: load average {self.load_average:.1f} on {counted(self.cores, 'core')}. Disturbed "
+            f"{format_count(untimed, 'cell')} could not be timed and counted as 0 s.": untimed,
+            f"The machine is busy: load average {self.load_average:.1f} on {format_count(self.cores, 'core')}. Disturbed "
             "runs are repeated, so the study may take twice as long.": self.load_average > self.cores,
         }
-        total = f"{counted(self.runs, 'run')}, {_duration(self.seconds)} on this machine."
-        return [*lines, "", total, *(note for note, applies in notes.items() if applies), ASSUMED]
+        total = f"{format_count(self.runs, 'run')}, {_format_duration(self.seconds)} on this machine."
+        return [*lines, "", total, *(note for note, applies in notes.items() if applies), ASSUMPTIONS_TEXT]
 
 
-def estimate(
+def estimate_study(
     study: Study, *, data_dir: str | os.PathLike[str] | None = None, done: Collection[tuple[str, int]] = ()
-) -> DryRun:
+) -> StudyEstimate:
     """Estimate the runs of ``study``; ``done`` has the (cell, repeat) that need not run again."""
     decided = [
-        decide(cell, simulated_cells.cluster_of(study.cluster) if cell.measure == "simulate" else None)
+        resolve_cell(cell, simulated_cells.load_cluster(study.cluster) if cell.measure == "simulate" else None)
         for cell in study.cells()
     ]
-    timings = _Timings([plan for plan in decided if not plan.refused and plan.cell.measure != "simulate"], data_dir)
-    cells = tuple(_expected(plan, timings) for plan in decided)
+    timings = _ProbeCache([plan for plan in decided if not plan.refused and plan.cell.measure != "simulate"], data_dir)
+    cells = tuple(_estimate_cell(plan, timings) for plan in decided)
     seconds = {expected.cell.id: expected.seconds or 0.0 for expected in cells}
-    all_runs = list(order([expected.cell for expected in cells if not expected.refused]))
+    all_runs = list(iter_runs([expected.cell for expected in cells if not expected.refused]))
     todo = [(repeat, cell) for repeat, cell in all_runs if (cell.id, repeat) not in done]
     clock = timings.first_start_s if todo else 0.0
-    rounds, runs, first_round_s = Rounds(None if study.budget_s else study.limit_s, lambda: clock), 0, 0.0
+    rounds, runs, first_round_s = RoundLimiter(None if study.budget_s else study.limit_s, lambda: clock), 0, 0.0
     chosen: Iterable[tuple[int, Cell]] = todo
     if study.budget_s:
         simulated = [run for run in todo if run[1].measure == "simulate"]
-        budget = Budget(study.budget_s - clock, lambda: clock)
+        budget = StudyBudget(study.budget_s - clock, lambda: clock)
         chosen = itertools.chain(budget.runs([run for run in todo if run not in simulated]), simulated)
     for repeat, cell in chosen:
         if not rounds.may_run(repeat):
@@ -190,43 +190,45 @@ def estimate(
         if repeat == todo[0][0]:
             first_round_s = clock
     left_out, n_done = len(todo) - runs, len(all_runs) - len(todo)
-    return DryRun(study, cells, runs, left_out, n_done, clock, first_round_s, cpus.cores(), load_average())
+    return StudyEstimate(
+        study, cells, runs, left_out, n_done, clock, first_round_s, cpus.count_usable_cores(), get_load_average()
+    )
 
 
-def _expected(planned: Planned, timings: _Timings) -> Expected:
+def _estimate_cell(planned: ResolvedCell, timings: _ProbeCache) -> CellEstimate:
     if planned.refused:
-        return Expected(planned, refused=planned.refused)
+        return CellEstimate(planned, refused=planned.refused)
     if planned.cell.measure == "simulate":
-        return Expected(planned, SIMULATED_S)
+        return CellEstimate(planned, SIMULATED_CELL_S)
     try:
-        return Expected(planned, timings.run_s(planned))
+        return CellEstimate(planned, timings.run_s(planned))
     except BadInput as e:
-        return Expected(planned, refused=str(e))
+        return CellEstimate(planned, refused=str(e))
     except Exception as e:  # a model that fails does not stop the study, nor its estimate
-        return Expected(planned, untimed=f"{type(e).__name__}: {e}")
+        return CellEstimate(planned, untimed=f"{type(e).__name__}: {e}")
 
 
-class _Timings:
+class _ProbeCache:
     """A cache of measured times: one per kind of step, and the worker start-up time of each transport."""
 
-    def __init__(self, cells: Sequence[Planned], data_dir: str | os.PathLike[str] | None) -> None:
+    def __init__(self, cells: Sequence[ResolvedCell], data_dir: str | os.PathLike[str] | None) -> None:
         self._data_dir = data_dir
-        self._shares = by_key((_kind(cell), cell.share()) for cell in cells)
-        self._timings: dict[tuple[Any, ...], Timing | Exception] = {}
+        self._shares = group_pairs((_probe_key(cell), cell.get_local_batch_size()) for cell in cells)
+        self._timings: dict[tuple[Any, ...], ProbeTiming | Exception] = {}
         self._starts: dict[str, tuple[int, float]] = {}  # by transport: workers, and seconds to start them
         self.first_start_s = 0.0  # once per study: starting the processes that fork workers
         plans = [cell.plan for cell in cells if cell.plan and cell.plan.workers > 1 and cell.cell.measure == "train"]
-        for transport, workers in by_key((plan.transport, plan.workers) for plan in plans).items():
-            first, second = (_start_s(transport, min(workers)) for _ in range(2))
+        for transport, workers in group_pairs((plan.transport, plan.workers) for plan in plans).items():
+            first, second = (_time_worker_start(transport, min(workers)) for _ in range(2))
             self._starts[transport] = min(workers), second
             self.first_start_s += max(0.0, first - second)
 
-    def of(self, planned: Planned) -> Timing:
+    def get_timing(self, planned: ResolvedCell) -> ProbeTiming:
         """Return the timing of this cell's kind of step; re-raise the model's error if timing failed."""
-        kind = _kind(planned)
+        kind = _probe_key(planned)
         if kind not in self._timings:
             try:
-                self._timings[kind] = _timed(planned, sorted(set(self._shares[kind])), self._data_dir)
+                self._timings[kind] = _run_probes(planned, sorted(set(self._shares[kind])), self._data_dir)
             except Exception as e:
                 self._timings[kind] = e
         timing = self._timings[kind]
@@ -234,14 +236,14 @@ class _Timings:
             raise timing
         return timing
 
-    def run_s(self, planned: Planned) -> float:
+    def run_s(self, planned: ResolvedCell) -> float:
         """Estimate the seconds of one run by the formula in the module docstring."""
-        task, plan = planned.decided()
-        timing, workers, cores = self.of(planned), plan.workers, cpus.cores()
-        step_s: float = timing.step.compute(planned.share())
+        task, plan = planned.get_task_and_plan()
+        timing, workers, cores = self.get_timing(planned), plan.workers, cpus.count_usable_cores()
+        step_s: float = timing.step.compute(planned.get_local_batch_size())
         if planned.cell.measure == "noise":
             # Workers compute one after the other. The training before it is short and shared by many cells: left out.
-            return workers * (gradient_noise.DRAWS * step_s + timing.prepare_s)
+            return workers * (gradient_noise.NUM_DRAWS * step_s + timing.prepare_s)
         per_epoch = steps_per_epoch(timing.samples, task.batch_size)
         steps = task.steps if task.steps is not None else (task.length["epochs"] or 1) * per_epoch
         trained_s = steps * step_s * max(1.0, workers * plan.threads / cores)
@@ -259,29 +261,47 @@ class _Timings:
         )
 
 
-def _kind(planned: Planned) -> tuple[Any, ...]:
+def _probe_key(planned: ResolvedCell) -> tuple[Any, ...]:
     """Return the settings, other than the local batch size, that determine a single-process step time."""
-    task, plan = planned.decided()
+    task, plan = planned.get_task_and_plan()
     loss, optimizer = (str(part).partition("(")[0] for part in (task.loss, task.optimizer))
-    return task.model, task.data, loss, optimizer, task.clip is None, *(getattr(plan, name) for name in _OF_A_STEP)
+    return (
+        task.model,
+        task.data,
+        loss,
+        optimizer,
+        task.clip is None,
+        *(getattr(plan, name) for name in _STEP_PLAN_FIELDS),
+    )
 
 
-def _start_s(transport: str, workers: int) -> float:
+def _time_worker_start(transport: str, workers: int) -> float:
     """Time the start of the workers; return 0 if it fails, as the study's runs will report the reason."""
     start_time = time.perf_counter()
     try:
-        with team(transport, workers, threads=1) as group:
+        with start_worker_group(transport, workers, threads=1) as group:
             group.run(SUM_RANKS)
     except ManyhandsError:
         return 0.0
     return time.perf_counter() - start_time
 
 
-def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[str] | None) -> Timing:
+def _run_probes(planned: ResolvedCell, shares: Sequence[int], data_dir: str | os.PathLike[str] | None) -> ProbeTiming:
     """Time two short single-worker runs: with the smallest local batch, and with the largest plus an evaluation."""
-    task, plan = planned.decided()
-    single = Plan(workers=1, transport=ALONE, allocator="plain", **{name: getattr(plan, name) for name in _OF_A_STEP})
-    limits: Any = {"steps": STEPS, "epochs": None, "seconds": SECONDS, "target_accuracy": None, "schedule": None}
+    task, plan = planned.get_task_and_plan()
+    single = Plan(
+        workers=1,
+        transport=SINGLE_WORKER,
+        allocator="plain",
+        **{name: getattr(plan, name) for name in _STEP_PLAN_FIELDS},
+    )
+    limits: Any = {
+        "steps": PROBE_STEPS,
+        "epochs": None,
+        "seconds": PROBE_SECONDS,
+        "target_accuracy": None,
+        "schedule": None,
+    }
     step_s: dict[int, float] = {}
     others_s = []
     samples = 0
@@ -296,8 +316,10 @@ def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[
         )
         samples = round(summary.steps * summary.global_batch / summary.epochs)
     prepare_s, with_evaluation_s = others_s
-    return Timing(samples, max(0.0, prepare_s), StepCost.from_points(step_s), max(0.0, with_evaluation_s - prepare_s))
+    return ProbeTiming(
+        samples, max(0.0, prepare_s), ComputeCost.from_points(step_s), max(0.0, with_evaluation_s - prepare_s)
+    )
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"about {seconds / 60:.1f} minutes" if seconds >= 6 else "a few seconds"

@@ -10,7 +10,7 @@ the task, so that it works for every strategy. If workers average, tr Cov u = tr
 sample's gradient and the global batch B (McCandlish et al. 2018, arXiv:1812.06162, appendix A.1).
 
 The parameters are those after the task's own steps or epochs of plain training on one worker, with the task's optimizer
-and schedule. That training always uses batches of `PLACE_BATCH`, so that cells of every batch and number of workers are
+and schedule. That training always uses batches of `PRETRAIN_BATCH_SIZE`, so that cells of every batch and number of workers are
 measured with the same parameters.
 
 Approximations:
@@ -35,30 +35,30 @@ import torch
 from torch import Tensor
 
 from manyhands import api, models
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.records import JsonRecord
-from manyhands.communication.transports import ALONE, SIMULATED
+from manyhands.communication.transports import SIMULATED, SINGLE_WORKER
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, Kept, load_state
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
+from manyhands.interfaces import Batch, BufferSnapshot, load_state
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
 from manyhands.plan import Plan
 from manyhands.task import Task
 from manyhands.training.evaluation.evaluator import to_device
-from manyhands.training.run import Options, Run, device_of
-from manyhands.training.setup import prepare
+from manyhands.training.run import RunOptions, RunState, get_device
+from manyhands.training.setup import prepare_run
 
 #: Number of batches. The variance then has a standard error of 18 % if it lies in one direction, and less if it is
 #: spread over several.
-DRAWS = 64
+NUM_DRAWS = 64
 #: Batch size of the training that precedes the measurement.
-PLACE_BATCH = 100
+PRETRAIN_BATCH_SIZE = 100
 
 JOB = f"{__name__}:job"
 
 
 @dataclass(frozen=True)
-class Noise(JsonRecord):
+class UpdateNoise(JsonRecord):
     """The measured noise; squares are in the unit of the squared gradient, summed over all parameters."""
 
     batch: int  # samples of one step, over all workers
@@ -70,21 +70,23 @@ class Noise(JsonRecord):
     variance: float  # unbiased
 
 
-def measure(task: Task, plan: Plan, *, draws: int = DRAWS, data_dir: str | os.PathLike[str] | None = None) -> Noise:
+def measure(
+    task: Task, plan: Plan, *, draws: int = NUM_DRAWS, data_dir: str | os.PathLike[str] | None = None
+) -> UpdateNoise:
     """Measure the noise of ``plan``'s update after the training that ``task`` describes.
 
     Raises `BadInput` if the plan is not valid, and for a live model, which all ranks would share.
     """
-    if not is_whole(draws, 2):
-        raise BadInput(f"draws={draws!r}: a variance needs an integer of at least 2 draws. E.g. draws={DRAWS}.")
+    if not is_int_at_least(draws, 2):
+        raise BadInput(f"draws={draws!r}: a variance needs an integer of at least 2 draws. E.g. draws={NUM_DRAWS}.")
     if isinstance(task.model, torch.nn.Module):
         raise BadInput(
             "the noise of a live model cannot be measured, as every worker builds its own. Name a factory, e.g. "
             "my_pkg.module:factory."
         )
-    decided = api.resolved(task, plan).plan
+    decided = api.resolve_for_machine(task, plan).plan
     folder = None if data_dir is None else os.fspath(data_dir)
-    parameters = _place(task, folder)
+    parameters = _get_pretrained_state(task, folder)
 
     def model(inputs: tuple[int, ...] | None = None, classes: int | None = None) -> torch.nn.Module:
         module = models.build(task.model, inputs=inputs, classes=classes)
@@ -95,42 +97,44 @@ def measure(task: Task, plan: Plan, *, draws: int = DRAWS, data_dir: str | os.Pa
         task, model=model, optimizer="sgd(lr=1.0)", schedule=None, clip=None, seconds=None, target_accuracy=None
     )
     simulated = dataclasses.replace(decided, transport=SIMULATED, device="cpu")
-    with team(SIMULATED, decided.workers, threads=decided.threads, live=(measured, simulated)) as group:
+    with start_worker_group(SIMULATED, decided.workers, threads=decided.threads, live=(measured, simulated)) as group:
         noise = group.run(JOB, draws, folder)[0]
-    assert isinstance(noise, Noise)
+    assert isinstance(noise, UpdateNoise)
     return noise
 
 
-def _place(task: Task, data_dir: str | None) -> Mapping[str, Tensor]:
-    training = dataclasses.replace(task, batch_size=PLACE_BATCH, seconds=None, target_accuracy=None)
+def _get_pretrained_state(task: Task, data_dir: str | None) -> Mapping[str, Tensor]:
+    training = dataclasses.replace(task, batch_size=PRETRAIN_BATCH_SIZE, seconds=None, target_accuracy=None)
     fields = tuple((f.name, getattr(training, f.name)) for f in dataclasses.fields(training))
     hashable = all(value is None or isinstance(value, str | int | float) for _, value in fields)
-    return (_trained if hashable else _trained.__wrapped__)(fields, data_dir)
+    return (_pretrain if hashable else _pretrain.__wrapped__)(fields, data_dir)
 
 
 @functools.lru_cache(maxsize=1)  # consecutive cells of a grid differ only in the plan
-def _trained(fields: tuple[tuple[str, Any], ...], data_dir: str | None) -> Mapping[str, Tensor]:
-    alone = Plan(workers=1, threads=1, transport=ALONE, device="cpu")  # one thread, for the same parameters everywhere
+def _pretrain(fields: tuple[tuple[str, Any], ...], data_dir: str | None) -> Mapping[str, Tensor]:
+    alone = Plan(
+        workers=1, threads=1, transport=SINGLE_WORKER, device="cpu"
+    )  # one thread, for the same parameters everywhere
     return api.train(Task(**dict(fields)), alone, data_dir=data_dir, evaluate="never", progress=False).state
 
 
-def job(member: Member, draws: int, data_dir: str | None) -> Noise | None:
+def job(member: WorkerContext, draws: int, data_dir: str | None) -> UpdateNoise | None:
     """Measure the update noise on one rank; only rank 0 returns the result."""
     task, plan = member.live
-    run = prepare(member, task, plan, Options(data_dir=data_dir, evaluate="never", progress=False))
+    run = prepare_run(member, task, plan, RunOptions(data_dir=data_dir, evaluate="never", progress=False))
     comm, full = run.comm, min(run.sampler.batch_size, run.sampler.n)
     parameters = [piece.flat.clone() for piece in run.replica.pieces]
-    buffers = Kept()
-    buffers.take(run.replica.places)
-    moments = Moments(sum(flat.numel() for flat in parameters))
+    buffers = BufferSnapshot()
+    buffers.capture(run.replica.places)
+    moments = RunningMoments(sum(flat.numel() for flat in parameters))
     for share in run.sampler.batches(steps=sys.maxsize):
         if share.global_count != full:  # a short last batch of an epoch
             continue
         _restore(run, parameters, buffers)
         comm.step = share.before.step
-        inputs, target = to_device(run.splits.train.rows(share.indices), device_of(plan, comm))
+        inputs, target = to_device(run.splits.train.rows(share.indices), get_device(plan, comm))
         run.worker.step(Batch(inputs, target, len(share.indices)))
-        with comm.counting("consensus"):
+        with comm.count_as("consensus"):
             updated = run.worker.consensus()
         moments.add(torch.cat([a.double() - b.double() for a, b in zip(parameters, updated, strict=True)]).cpu())
         if moments.count == draws:
@@ -139,7 +143,7 @@ def job(member: Member, draws: int, data_dir: str | None) -> Noise | None:
     if comm.rank != 0:
         return None
     variance = moments.variance
-    return Noise(
+    return UpdateNoise(
         batch=full,
         workers=comm.size,
         draws=draws,
@@ -150,20 +154,20 @@ def job(member: Member, draws: int, data_dir: str | None) -> Noise | None:
     )
 
 
-def _restore(run: Run, parameters: list[Tensor], buffers: Kept) -> None:
+def _restore(run: RunState, parameters: list[Tensor], buffers: BufferSnapshot) -> None:
     """Reset all ranks to the saved parameters. Shared memory is written once, while no rank computes."""
     comm = run.comm
-    with comm.counting("control"):
+    with comm.count_as("control"):
         comm.barrier()
         for piece, flat in zip(run.replica.pieces, parameters, strict=True):
             if comm.rank == 0 or not comm.is_common(piece.flat):
                 piece.flat.copy_(flat)
-        buffers.put_back()
+        buffers.restore()
         comm.barrier()
-        run.worker.rebase()
+        run.worker.reset_derived_state()
 
 
-class Moments:
+class RunningMoments:
     """Mean and total variance of a stream of vectors, in float64 (Welford 1962, Technometrics 4(3))."""
 
     def __init__(self, numel: int) -> None:

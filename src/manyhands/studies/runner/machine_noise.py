@@ -5,7 +5,7 @@
 
 Each is the worse of the values before and after the run. Contention is 1 on a free core of any speed and 2 on a core
 shared with one busy process. A virtual machine can halve its speed without any contention; this only widens the
-intervals of ratios (`plan_stats.ratio`). A run with contention beyond `BOUND` or disturbance beyond `SLOWEST` is
+intervals of ratios (`plan_stats.estimate_paired_ratio`). A run with contention beyond `MAX_CONTENTION` or disturbance beyond `MAX_DISTURBANCE` is
 repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The fastest loop
 is kept in the study's folder, so that a continued study compares with the same one.
 
@@ -29,52 +29,52 @@ import torch
 
 from manyhands._internal import timing
 from manyhands._internal.host import cpus
-from manyhands._internal.host.quota import own_quota
+from manyhands._internal.host.quota import get_cpu_quota
 
 #: A run beyond this contention is disturbed: halfway between a free core and a shared one.
-BOUND = 1.5
+MAX_CONTENTION = 1.5
 #: So is one beyond this disturbance. An idle virtual machine of 2 cores was seen to change its speed by a factor of 2.
-SLOWEST = 3.0
+MAX_DISTURBANCE = 3.0
 #: Contention counts if this many loops in a row show it: the run's own workers need a moment to end.
-LOOKS = 4
+CONTENTION_CHECKS = 4
 #: One product of this size takes some 0.35 ms at 10^11 operations a second; torch releases the GIL meanwhile.
-SIZE, PRODUCTS = 256, 10
+MATRIX_SIZE, MATMULS_PER_SAMPLE = 256, 10
 #: The loop's time is the median of this many stretches, so that one interruption by the system does not count.
-STRETCHES = 5
+SAMPLES_PER_LOOP = 5
 #: Loops at the start of a study, so that the first run has a quick one to compare with.
-FIRST = 5
+INITIAL_LOOPS = 5
 
 
-def watched_cores() -> int:
+def count_monitored_cores() -> int:
     """Return the number of cores that this process may use continuously.
 
     A quota is rounded down: a part of a core would be stopped now and then, which looks like noise.
     """
-    return max(1, min(cpus.cores(), int(own_quota() or cpus.cores())))
+    return max(1, min(cpus.count_usable_cores(), int(get_cpu_quota() or cpus.count_usable_cores())))
 
 
-def loop_s() -> float:
+def time_calibration_loop() -> float:
     """Time a fixed workload on all cores at once, and return the seconds of the slowest core."""
-    return max(seconds for seconds, _ in _loops())
+    return max(seconds for seconds, _ in _run_loop_on_all_cores())
 
 
-def contention() -> float:
+def measure_contention() -> float:
     """Measure wall time divided by CPU time on the most contended core, with all cores busy."""
     least = math.inf
-    for _ in range(LOOKS):
-        least = min(least, max(ratio for _, ratio in _loops()))
-        if least <= BOUND:
+    for _ in range(CONTENTION_CHECKS):
+        least = min(least, max(ratio for _, ratio in _run_loop_on_all_cores()))
+        if least <= MAX_CONTENTION:
             break
     return least
 
 
-def _loops() -> list[tuple[float, float]]:
+def _run_loop_on_all_cores() -> list[tuple[float, float]]:
     """Run the calibration loop on all cores at once, and return (seconds, contention) for each."""
-    cores = watched_cores()
+    cores = count_monitored_cores()
     allowed = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
     results = [(0.0, 1.0)] * cores
     ready = threading.Barrier(cores)
-    factor = torch.full((SIZE, SIZE), 1.0 / SIZE)
+    factor = torch.full((MATRIX_SIZE, MATRIX_SIZE), 1.0 / MATRIX_SIZE)
 
     def work(core: int) -> None:
         if len(allowed) == cores:  # new threads may start on one core, and would take each other for other work
@@ -85,12 +85,14 @@ def _loops() -> list[tuple[float, float]]:
         multiply()
         ready.wait()
         processor_start_s = time.thread_time()
-        stretches = [PRODUCTS * timing.time_call(multiply, PRODUCTS) for _ in range(STRETCHES)]
+        stretches = [
+            MATMULS_PER_SAMPLE * timing.time_call(multiply, MATMULS_PER_SAMPLE) for _ in range(SAMPLES_PER_LOOP)
+        ]
         processor_s = time.thread_time() - processor_start_s
         results[core] = statistics.median(stretches), sum(stretches) / processor_s if processor_s else 1.0
 
     workers = [threading.Thread(target=work, args=(core,), daemon=True) for core in range(cores)]
-    with timing.threads(1):  # restores torch's setting afterwards
+    with timing.use_torch_threads(1):  # restores torch's setting afterwards
         for worker in workers:
             worker.start()
         for worker in workers:
@@ -98,13 +100,13 @@ def _loops() -> list[tuple[float, float]]:
     return results
 
 
-class Calibration:
+class NoiseMonitor:
     """A monitor of background load around a study's runs; ``quickest_s`` is the fastest loop time before a resume."""
 
     def __init__(self, loop: Callable[[], float] | None = None, *, quickest_s: float | None = None) -> None:
-        self._speed = timing.HostSpeed(loop or loop_s)
+        self._speed = timing.HostSpeed(loop or time_calibration_loop)
         self._earlier_quickest_s = math.inf if quickest_s is None else quickest_s
-        self.last_s = min(self._speed.measure() for _ in range(FIRST))
+        self.last_s = min(self._speed.measure() for _ in range(INITIAL_LOOPS))
         self._last_contention = math.inf
         self.contention = 1.0  # of the run that ended last
 
@@ -113,16 +115,16 @@ class Calibration:
         """The study's fastest loop so far."""
         return min(self._speed.fastest_s, self._earlier_quickest_s)
 
-    def begins(self) -> None:
+    def begin_run(self) -> None:
         """Measure the load before a run, reusing the last measurement unless it was disturbed."""
-        if self.last_s > BOUND * self.quickest_s:
+        if self.last_s > MAX_CONTENTION * self.quickest_s:
             self.last_s = self._speed.measure()
-        if self._last_contention > BOUND:
-            self._last_contention = contention()
+        if self._last_contention > MAX_CONTENTION:
+            self._last_contention = measure_contention()
 
-    def ends(self) -> float:
+    def end_run(self) -> float:
         """Measure the load after a run, and return the slower of the two surrounding loops relative to the fastest."""
-        after = contention()
+        after = measure_contention()
         self.contention, self._last_contention = max(self._last_contention, after), after
         before = self.last_s
         self.last_s = self._speed.measure()

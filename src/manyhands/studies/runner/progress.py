@@ -18,7 +18,7 @@ from manyhands.errors import escape_controls
 from manyhands.studies.store import Row
 
 
-class TimeLeft:
+class RemainingTimeEstimator:
     """Estimates the time left: a run takes as long as its cell took so far, or as the mean cell if it is new."""
 
     def __init__(
@@ -30,15 +30,15 @@ class TimeLeft:
         self._began = clock()
         self._end = math.inf if most_s is None else self._began + most_s
 
-    def starts(self) -> None:
+    def begin_run(self) -> None:
         """Record the start of a run."""
         self._began = self._clock()
 
-    def ends(self, cell: str) -> None:
+    def end_run(self, cell: str) -> None:
         """Record the end of a run of ``cell``, including any retry."""
         self._took.setdefault(cell, []).append(self._clock() - self._began)
         self._left[cell] -= 1
-        self.starts()
+        self.begin_run()
 
     def seconds(self) -> float | None:
         """Estimate the seconds until all runs have ended; return None until the first one has."""
@@ -50,10 +50,10 @@ class TimeLeft:
         return max(0.0, min(self._began + total, self._end) - self._clock())
 
 
-class _Left(ProgressColumn):
+class _RemainingTimeColumn(ProgressColumn):
     max_refresh = 0.5
 
-    def __init__(self, left: TimeLeft) -> None:
+    def __init__(self, left: RemainingTimeEstimator) -> None:
         self._seconds = left.seconds
         super().__init__()
 
@@ -68,7 +68,7 @@ class StudyProgress:
 
     def __init__(self, cells: Sequence[str], console: Console | None, most_s: float | None = None) -> None:
         self._runs, self._ended, self._failed = len(cells), 0, 0
-        self._left = TimeLeft(cells, most_s=most_s)
+        self._left = RemainingTimeEstimator(cells, most_s=most_s)
         self._console = console
         self._bar: Bar | None = None
         if console is not None and console.is_terminal and not console.is_dumb_terminal:
@@ -76,30 +76,30 @@ class StudyProgress:
                 BarColumn(bar_width=20),
                 MofNCompleteColumn(),
                 TimeElapsedColumn(),
-                _Left(self._left),
+                _RemainingTimeColumn(self._left),
                 TextColumn("{task.description}", markup=False),
                 console=console,
                 transient=True,
             )
             self._bar.add_task("", total=self._runs)
 
-    def starts(self, name: str) -> None:
+    def begin_run(self, name: str) -> None:
         """Show that the run ``name`` has started."""
-        self._left.starts()
+        self._left.begin_run()
         if self._bar is not None:
             failed = f"{self._failed} failed · " if self._failed else ""
             self._bar.update(self._bar.task_ids[0], description=escape_controls(failed + name))
 
-    def ends(self, name: str, row: Row) -> None:
+    def end_run(self, name: str, row: Row) -> None:
         """Show that the run ``name`` has ended with the result ``row``."""
-        self._left.ends(row.cell)
+        self._left.end_run(row.cell)
         self._ended += 1
         self._failed += row.status == "failed"
         if self._bar is not None:
             self._bar.update(self._bar.task_ids[0], completed=self._ended)
         elif self._console is not None:
             width = len(str(self._runs))
-            line = f"[{self._ended:{width}}/{self._runs}] {name}: {_outcome(row)}"
+            line = f"[{self._ended:{width}}/{self._runs}] {name}: {_describe_outcome(row)}"
             self._console.print(Text(escape_controls(line)), soft_wrap=True)
 
     def __enter__(self) -> StudyProgress:
@@ -112,7 +112,7 @@ class StudyProgress:
             self._bar.stop()
 
 
-def _outcome(row: Row) -> str:
+def _describe_outcome(row: Row) -> str:
     duration = f"({row.seconds:.1f} s)"
     if row.noise is not None:
         return f"variance of the update {row.noise['variance']:.3g} {duration}"

@@ -17,11 +17,11 @@ from manyhands import api
 from manyhands._internal.grouping import group_by
 from manyhands.cluster import Cluster
 from manyhands.errors import BadInput
-from manyhands.plan import Decided
+from manyhands.plan import ResolvedPlan
 from manyhands.reports.document import Chart, Point, Series
-from manyhands.reports.formatting import counted, rounded_percent
-from manyhands.studies.analysis.cell_summary import Line, cell_name
-from manyhands.studies.analysis.charts import MOST_CURVES
+from manyhands.reports.formatting import format_count, format_rounded_percent
+from manyhands.studies.analysis.cell_summary import CellSummary, format_cell_name
+from manyhands.studies.analysis.charts import MAX_CURVES
 from manyhands.studies.grid import Cell
 from manyhands.studies.store import Row
 from manyhands.task import Task
@@ -31,70 +31,70 @@ ALWAYS_NAMED = ("plan.strategy", "plan.workers", "plan.threads", "plan.transport
 
 
 @dataclass(frozen=True)
-class Planned:
+class ResolvedCell:
     """A cell with its resolved task and plan, or the reason why it was rejected."""
 
     cell: Cell
     task: Task | None = None
-    plan: Decided | None = None
+    plan: ResolvedPlan | None = None
     refused: str = ""
 
-    def decided(self) -> tuple[Task, Decided]:
+    def get_task_and_plan(self) -> tuple[Task, ResolvedPlan]:
         """Return the resolved task and plan; raise `BadInput` if the cell was rejected."""
         if self.task is None or self.plan is None:
             raise BadInput(self.refused)
         return self.task, self.plan
 
-    def share(self) -> int:
+    def get_local_batch_size(self) -> int:
         """Return the largest number of samples that one worker processes per step."""
-        task, plan = self.decided()
-        return task.batch_size if plan.strategy.whole_batch else -(-task.batch_size // plan.workers)
+        task, plan = self.get_task_and_plan()
+        return task.batch_size if plan.strategy.uses_whole_batch else -(-task.batch_size // plan.workers)
 
 
-def decide(cell: Cell, cluster: Cluster | None = None) -> Planned:
+def resolve_cell(cell: Cell, cluster: Cluster | None = None) -> ResolvedCell:
     """Resolve every ``auto`` setting of a cell, for this machine or for the simulated ``cluster``."""
     try:
         task, plan = cell.make()
-        nodes = None if cluster is None else cluster.nodes_for(plan.workers or 1)
-        return Planned(cell, task, api.resolved(task, plan, nodes=nodes).plan)
+        nodes = None if cluster is None else cluster.count_nodes(plan.workers or 1)
+        return ResolvedCell(cell, task, api.resolve_for_machine(task, plan, nodes=nodes).plan)
     except BadInput as e:
-        return Planned(cell, refused=str(e))
+        return ResolvedCell(cell, refused=str(e))
 
 
-def names(cells: Sequence[Planned]) -> dict[str, str]:
+def format_cell_names(cells: Sequence[ResolvedCell]) -> dict[str, str]:
     """Return display names by cell id, made of each cell's plan and the other factors that vary in its grid."""
     grids = group_by(cells, lambda plan: plan.cell.grids[:1])
-    varying = {name: _varying(grid) for name, grid in grids.items()}
-    labels = plan_labels([plan.cell for plan in cells])
+    varying = {name: _find_varying_factors(grid) for name, grid in grids.items()}
+    labels = get_plan_labels([plan.cell for plan in cells])
     return {
-        plan.cell.id: _name(plan, varying[name], labels.get(plan.cell.plan_key))
+        plan.cell.id: _format_name(plan, varying[name], labels.get(plan.cell.plan_key))
         for name, grid in grids.items()
         for plan in grid
     }
 
 
-def plan_labels(cells: Sequence[Cell]) -> dict[str, str]:
+def get_plan_labels(cells: Sequence[Cell]) -> dict[str, str]:
     """Return the grids' names by `Cell.plan_key` if every plan has a named grid to itself, else nothing."""
     labels = {cell.plan_key: cell.grids[0] if cell.grids else "" for cell in cells if cell.measure == "train"}
     return labels if all(labels.values()) and len(set(labels.values())) == len(labels) > 1 else {}
 
 
-def _name(planned_cell: Planned, varying: Sequence[str], label: str | None) -> str:
+def _format_name(planned_cell: ResolvedCell, varying: Sequence[str], label: str | None) -> str:
     cell, plan = planned_cell.cell, planned_cell.plan
     placement = (plan.workers, plan.threads, plan.transport) if plan else (None, None, None)
-    parts = [label or cell_name(cell, *placement)]
+    parts = [label or format_cell_name(cell, *placement)]
     named_factors = ALWAYS_NAMED if plan else ALWAYS_NAMED[:1]
     values = {factor: cell.value(factor) for factor in varying if factor not in named_factors}
     parts += [f"{factor.partition('.')[2]}={value}" for factor, value in values.items() if value is not None]
     return ", ".join(parts + ([cell.measure] if cell.measure != "train" else []))
 
 
-def _varying(cells: Sequence[Planned]) -> list[str]:
+def _find_varying_factors(cells: Sequence[ResolvedCell]) -> list[str]:
     factors = dict.fromkeys(factor for plan in cells for factor in plan.cell.factors)
     return [factor for factor in factors if len({plan.cell.value(factor) for plan in cells}) > 1]
 
 
-def stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, dict[str, Any]]:
+def get_stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, dict[str, Any]]:
     """Return the prediction fields of the rows of these cells that have one, by `Cell.plan_key`."""
     keys = {cell.id: cell.plan_key for cell in cells}
     return {
@@ -104,16 +104,18 @@ def stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, 
     }
 
 
-def predict_step(planned: Planned, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
+def predict_step(planned: ResolvedCell, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
     """Predict a cell's step on this machine; return the fields of `Row` that hold the result, or the reason."""
     try:
-        prediction = api.predict(*planned.decided(), compute="measured", memory=False, fresh=True, data_dir=data_dir)
+        prediction = api.predict(
+            *planned.get_task_and_plan(), compute="measured", memory=False, fresh=True, data_dir=data_dir
+        )
     except Exception as e:
         return {"unpredicted": str(e) or type(e).__name__}
     return {"predicted_step_s": prediction.summary.step_s.median, "prediction_error": prediction.error}
 
 
-def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
+def describe_predictions(lines: Sequence[CellSummary]) -> tuple[str, ...]:
     """Describe the prediction errors, and the cells that could not be predicted."""
     known = [line for line in lines if line.prediction_off is not None]
     sentences = []
@@ -121,26 +123,28 @@ def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
         errors = [abs(line.prediction_off or 0.0) for line in known]
         worst = max(known, key=lambda line: abs(line.prediction_off or 0.0))
         inside = sum(error <= (line.prediction_error or 0.0) for error, line in zip(errors, known, strict=True))
-        mean = rounded_percent(sum(errors) / len(errors))
-        text = f"Steps of {counted(len(known), 'plan')} were predicted with a mean error of {mean}"
+        mean = format_rounded_percent(sum(errors) / len(errors))
+        text = f"Steps of {format_count(len(known), 'plan')} were predicted with a mean error of {mean}"
         if len(known) > 1:
-            middle, most = rounded_percent(statistics.median(errors)), rounded_percent(max(errors))
+            middle, most = format_rounded_percent(statistics.median(errors)), format_rounded_percent(max(errors))
             text += f", median {middle}, {most} at most ({worst.name})"
         sentences.append(f"{text}; {inside} of them within the error bar.")
     missing = [line for line in lines if line.unpredicted]
     if missing:
         first = missing[0].unpredicted.strip().splitlines()[0].rstrip(".")
-        sentences.append(f"{counted(len(missing), 'plan')} could not be predicted ({missing[0].name}: {first}).")
+        sentences.append(f"{format_count(len(missing), 'plan')} could not be predicted ({missing[0].name}: {first}).")
     return tuple(sentences)
 
 
-def _short(line: Line) -> str:
+def _format_short_name(line: CellSummary) -> str:
     if line.workers == 1:
-        return f"one process with {counted(line.threads or 1, 'thread')}"
-    return cell_name(line.cell, line.workers, line.threads, line.transport if "transport" in line.cell.plan else None)
+        return f"one process with {format_count(line.threads or 1, 'thread')}"
+    return format_cell_name(
+        line.cell, line.workers, line.threads, line.transport if "transport" in line.cell.plan else None
+    )
 
 
-def _prediction_dots(lines: Mapping[str, Line], title: str) -> Chart:
+def _plot_prediction_ratios(lines: Mapping[str, CellSummary], title: str) -> Chart:
     """Plot predicted over measured step time with one row per plan, for more strategies than a legend can show."""
     ratios = sorted(
         (1 + (line.prediction_off or 0.0), line.prediction_error or 0.0, name) for name, line in lines.items()
@@ -152,10 +156,10 @@ def _prediction_dots(lines: Mapping[str, Line], title: str) -> Chart:
     return Chart("predicted-against-measured", title, *axes, (dots, ideal), "points", note=note)
 
 
-def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
+def plot_predictions(lines: Sequence[CellSummary]) -> tuple[Chart, ...]:
     """Plot predicted against measured step time, with one series per strategy or named plan and the diagonal."""
     series: dict[str, list[Point]] = {}
-    labels = plan_labels([line.cell for line in lines])
+    labels = get_plan_labels([line.cell for line in lines])
     for line in lines:
         if line.prediction_off is None or line.step_s is None or line.predicted_step_s is None:
             continue
@@ -168,12 +172,16 @@ def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
     values = [value for points in series.values() for p in points for value in (float(p.x), p.y)]
     ends = (min(values), max(values))
     errors = [abs(line.prediction_off) for line in lines if line.prediction_off is not None]
-    title = f"Predictions are off by {rounded_percent(sum(errors) / len(errors))} on average"
+    title = f"Predictions are off by {format_rounded_percent(sum(errors) / len(errors))} on average"
     if any(2 * line.noisy >= line.repeats for line in lines if line.prediction_off is not None):
         title = "Predicted and measured steps, with disturbed runs"
-    known = {labels.get(line.cell.plan_key) or _short(line): line for line in lines if line.prediction_off is not None}
-    if len(series) > MOST_CURVES and len(known) == len(errors):
-        return (_prediction_dots(known, title),)
+    known = {
+        labels.get(line.cell.plan_key) or _format_short_name(line): line
+        for line in lines
+        if line.prediction_off is not None
+    }
+    if len(series) > MAX_CURVES and len(known) == len(errors):
+        return (_plot_prediction_ratios(known, title),)
     ideal = Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal")
     shown = (*(Series(name, tuple(points)) for name, points in series.items()), ideal)
     note = (

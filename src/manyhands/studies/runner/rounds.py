@@ -22,27 +22,33 @@ from typing import Any
 from rich.console import Console
 
 from manyhands import api
-from manyhands._internal.grouping import by_key
-from manyhands._internal.host.processor import processor
+from manyhands._internal.grouping import group_pairs
+from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.number_checks import is_positive
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.studies.grid import Cell, Study, Value
-from manyhands.studies.lookup import find
-from manyhands.studies.result import StudyResult, command, report_s, result_of, write_page
+from manyhands.studies.lookup import find_study
+from manyhands.studies.result import StudyResult, build_result, estimate_report_s, format_resume_command, write_page
 from manyhands.studies.runner import simulated_cells
-from manyhands.studies.runner.budget import Budget, OutOfTime
-from manyhands.studies.runner.machine_noise import Calibration, watched_cores
+from manyhands.studies.runner.budget import OutOfTime, StudyBudget
+from manyhands.studies.runner.machine_noise import NoiseMonitor, count_monitored_cores
 from manyhands.studies.runner.progress import StudyProgress
-from manyhands.studies.runner.resolved_cells import Planned, decide, names, predict_step, stored_predictions
-from manyhands.studies.runner.single_run import Runner
-from manyhands.studies.store import Row, Rows, finished
+from manyhands.studies.runner.resolved_cells import (
+    ResolvedCell,
+    format_cell_names,
+    get_stored_predictions,
+    predict_step,
+    resolve_cell,
+)
+from manyhands.studies.runner.single_run import CellRunner
+from manyhands.studies.store import Row, RowStore, find_finished_runs
 from manyhands.task import Task
 
 log = logging.getLogger(__name__)
 
 #: The default folder of studies; each start gets a folder in it.
-FOLDER = "studies-out"
+DEFAULT_OUTPUT_DIR = "studies-out"
 
 
 def run(
@@ -85,7 +91,7 @@ def run(
     folder cannot be written.
     """
     began = time.monotonic() - spent_s
-    study = asked(
+    study = resolve_study(
         name_or_file,
         workers=workers,
         repeats=repeats,
@@ -101,36 +107,38 @@ def run(
             f'trace for study {study.name}: a trace is a file in the folder of its run, and keep = "{study.keep}" '
             'keeps none. Set keep = "runs" in [study], or trace one plan: manyhands train --trace FILE.json.'
         )
-    launched = environment.launched()
+    launched = environment.detect_launcher()
     if launched is not None and launched.size > 1:
         raise BadInput(
             f"a study cannot run under {launched.launcher}: it starts the workers of each plan itself. Run it without "
             "a launcher; `manyhands train` can run under one."
         )
-    folder = _folder(study, out)
-    with Rows(folder, study) as rows:
+    folder = _choose_folder(study, out)
+    with RowStore(folder, study) as rows:
         try:
-            with _without_repeated_notes():
-                _measure(
+            with _deduplicate_logs():
+                _run_cells(
                     rows,
-                    Runner(study, folder, data_dir, trace),
+                    CellRunner(study, folder, data_dir, trace),
                     again=again,
                     console=console,
                     predicts=predict,
                     began=began,
                 )
-            for row in simulated_cells.rows(study, rows.all(), data_dir=data_dir):
+            for row in simulated_cells.simulate_rows(study, rows.all(), data_dir=data_dir):
                 rows.add(row)
         except KeyboardInterrupt:
-            write_page(result_of(study, folder, rows.all()))
-            log.warning("the rows so far are kept in %s. To continue: %s", folder, command(folder, data_dir))
+            write_page(build_result(study, folder, rows.all()))
+            log.warning(
+                "the rows so far are kept in %s. To continue: %s", folder, format_resume_command(folder, data_dir)
+            )
             raise
-        result = dataclasses.replace(result_of(study, folder, rows.all()), data_dir=data_dir)
+        result = dataclasses.replace(build_result(study, folder, rows.all()), data_dir=data_dir)
         write_page(result)
     return result
 
 
-def asked(
+def resolve_study(
     name_or_file: str | os.PathLike[str] | Study | None = None,
     *,
     workers: int | None = None,
@@ -143,13 +151,13 @@ def asked(
     data_dir: str | os.PathLike[str] | None = None,
 ) -> Study:
     """Return the study that `run` would execute with these arguments."""
-    study = find(name_or_file, workers=workers, quick=quick, task=task, data_dir=data_dir)
+    study = find_study(name_or_file, workers=workers, quick=quick, task=task, data_dir=data_dir)
     if budget_s is not None:
         if not is_positive(budget_s):
             raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --budget 300.")
         study = dataclasses.replace(study, budget_s=budget_s, limit_s=None)
     if simulate is not None:
-        study = simulated_cells.extended(study, simulate, "" if cluster is None else os.fspath(cluster))
+        study = simulated_cells.add_simulated_cells(study, simulate, "" if cluster is None else os.fspath(cluster))
     elif cluster is not None:
         raise BadInput(
             f"cluster={os.fspath(cluster)!r} without simulate: it is where simulated workers run. Give "
@@ -158,7 +166,7 @@ def asked(
     return study if repeats is None else dataclasses.replace(study, repeats=repeats)
 
 
-class Rounds:
+class RoundLimiter:
     """A time limit on rounds of repeats: the first always runs, and later ones only if they would end in time.
 
     A round is expected to take as long as the longest so far. Rounds always finish: all cells are measured
@@ -184,35 +192,37 @@ class Rounds:
         return True
 
 
-def order(cells: Sequence[Cell]) -> Iterator[tuple[int, Cell]]:
+def iter_runs(cells: Sequence[Cell]) -> Iterator[tuple[int, Cell]]:
     """Yield (repeat, cell) pairs in execution order: every cell once, then again those with more repeats."""
     most = max((cell.repeats for cell in cells), default=0)
     return ((repeat, cell) for repeat in range(1, most + 1) for cell in cells if repeat <= cell.repeats)
 
 
-def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None, predicts: bool, began: float) -> None:
+def _run_cells(
+    rows: RowStore, runner: CellRunner, *, again: bool, console: Console | None, predicts: bool, began: float
+) -> None:
     """Check every cell, then predict and run those that are valid and have no finished row."""
     cells = [cell for cell in runner.study.cells() if cell.measure != "simulate"]
-    decided = {cell.id: decide(cell) for cell in cells}
+    decided = {cell.id: resolve_cell(cell) for cell in cells}
     if refused := [runner.train(plan, 1) for plan in decided.values() if plan.refused]:
         rows.add(*refused)
-    plan_names = names(list(decided.values()))
+    plan_names = format_cell_names(list(decided.values()))
     earlier_rows = [] if again else [row for row in rows.all() if row.cell in decided]
-    measured, done = rows.done(), finished(earlier_rows, cells)
-    runs = order([cell for cell in cells if not decided[cell.id].refused])
+    measured, done = rows.done(), find_finished_runs(earlier_rows, cells)
+    runs = iter_runs([cell for cell in cells if not decided[cell.id].refused])
     remaining = [(repeat, cell) for repeat, cell in runs if (cell.id, repeat) not in done]
     if not remaining:
         return
-    predicted = stored_predictions(cells, earlier_rows) if predicts else {}
-    data_before = by_key((_data_name(row), row.measurement.data) for row in earlier_rows if row.measurement)
-    calibration_key = f"calibration loop on {watched_cores()} cores of {processor()}, s"
-    calibration = Calibration(quickest_s=rows.recall(calibration_key))
+    predicted = get_stored_predictions(cells, earlier_rows) if predicts else {}
+    data_before = group_pairs((_get_data_name(row), row.measurement.data) for row in earlier_rows if row.measurement)
+    calibration_key = f"calibration loop on {count_monitored_cores()} cores of {get_processor_name()}, s"
+    calibration = NoiseMonitor(quickest_s=rows.load_value(calibration_key))
     budget_s = runner.study.budget_s
-    rounds = Rounds(None if budget_s else runner.study.limit_s)
+    rounds = RoundLimiter(None if budget_s else runner.study.limit_s)
     left_s = None
     if budget_s is not None:
-        left_s = budget_s - min(report_s(runner.study.analysis), budget_s / 3) - (time.monotonic() - began)
-    budget = Budget(left_s)
+        left_s = budget_s - min(estimate_report_s(runner.study.analysis), budget_s / 3) - (time.monotonic() - began)
+    budget = StudyBudget(left_s)
     with StudyProgress([cell.id for _, cell in remaining], console, left_s) as progress:
         for repeat, cell in budget.runs(remaining) if budget_s else remaining:
             if not rounds.may_run(repeat):
@@ -220,11 +230,11 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                     "repeat %d would end after the study's limit of %g s and is left out. To measure it too: %s",
                     repeat,
                     runner.study.limit_s,
-                    command(rows.folder, runner.data_dir),
+                    format_resume_command(rows.folder, runner.data_dir),
                 )
                 break
             run_name = f"{plan_names[cell.id]}, repeat {repeat}"
-            progress.starts(run_name)
+            progress.begin_run(run_name)
             planned = runner.with_data(decided[cell.id])
             if predicts and cell.measure == "train" and cell.timed and cell.plan_key not in predicted:
                 predicted[cell.plan_key] = _predict_within_budget(planned, runner, budget)
@@ -234,22 +244,22 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                 log.warning("%s was stopped: it took too much of the study's budget.", run_name)
                 continue
             row = dataclasses.replace(row, **predicted.get(cell.plan_key, {}))
-            _check_data(row, data_before.get(_data_name(row), ()), rows.folder)
+            _check_data(row, data_before.get(_get_data_name(row), ()), rows.folder)
             rows.add(row)
-            rows.remember(calibration_key, calibration.quickest_s)
-            progress.ends(run_name, row)
+            rows.store_value(calibration_key, calibration.quickest_s)
+            progress.end_run(run_name, row)
             if row.status != "done" and (row.cell, row.repeat) in measured:
                 log.warning("%s %s, and its earlier measurement is kept: %s", run_name, row.status, row.reason)
 
 
-def _predict_within_budget(planned: Planned, runner: Runner, budget: Budget) -> dict[str, Any]:
+def _predict_within_budget(planned: ResolvedCell, runner: CellRunner, budget: StudyBudget) -> dict[str, Any]:
     if not budget.allows_extra("prediction", budget.expected_s(planned.cell)):
         return {"unpredicted": "the study's budget had no time for it"}
     with budget.extra("prediction"):
         return predict_step(planned, data_dir=runner.data_dir)
 
 
-def _data_name(row: Row) -> str:
+def _get_data_name(row: Row) -> str:
     return str(row.task.get("data", Task().data))
 
 
@@ -257,22 +267,22 @@ def _check_data(row: Row, data_before: Sequence[str], folder: Path) -> None:
     """Reject a row whose data differs from earlier rows of the same name: ``auto`` may resolve to MNIST or digits."""
     if row.measurement is not None and (others := sorted(set(data_before) - {row.measurement.data})):
         raise BadInput(
-            f"data={_data_name(row)} is {row.measurement.data} now, but the rows in {folder} were measured on "
+            f"data={_get_data_name(row)} is {row.measurement.data} now, but the rows in {folder} were measured on "
             f"{' and '.join(others)}, so they cannot be compared. Give the folder of {others[0]} (--data-dir), repeat "
             "all runs (--again), or choose another folder with out= (--out)."
         )
 
 
-def _folder(study: Study, out: str | os.PathLike[str] | None) -> Path:
+def _choose_folder(study: Study, out: str | os.PathLike[str] | None) -> Path:
     """Return ``out``, or else a new timestamped folder, so that rows of an earlier invocation are not reused."""
     if out is not None:
         return Path(out)
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", study.name).strip("-.") or "study"
-    return Path(FOLDER) / f"{name}-{datetime.now().strftime('%Y%m%d-%H%M%S')}"
+    return Path(DEFAULT_OUTPUT_DIR) / f"{name}-{datetime.now().strftime('%Y%m%d-%H%M%S')}"
 
 
 @contextlib.contextmanager
-def _without_repeated_notes() -> Iterator[None]:
+def _deduplicate_logs() -> Iterator[None]:
     """Log each note that `api.train` makes about a plan once for the study, not for each run."""
     logged: set[str] = set()
 

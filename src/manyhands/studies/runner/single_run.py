@@ -19,34 +19,34 @@ from typing import Any
 
 from manyhands import api
 from manyhands._internal.host import cpus
-from manyhands._internal.host.processor import processor
-from manyhands.communication.transports import ALONE
+from manyhands._internal.host.processor import get_processor_name
+from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loading import preload
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO
-from manyhands.studies.analysis.primary_metric import directions
+from manyhands.studies.analysis.primary_metric import get_metric_directions
 from manyhands.studies.grid import Study
 from manyhands.studies.runner import gradient_noise
-from manyhands.studies.runner.budget import Budget, OutOfTime
-from manyhands.studies.runner.machine_noise import BOUND, SLOWEST, Calibration
-from manyhands.studies.runner.resolved_cells import Planned
-from manyhands.studies.store import Row, lost
+from manyhands.studies.runner.budget import OutOfTime, StudyBudget
+from manyhands.studies.runner.machine_noise import MAX_CONTENTION, MAX_DISTURBANCE, NoiseMonitor
+from manyhands.studies.runner.resolved_cells import ResolvedCell
+from manyhands.studies.store import Row, make_write_error
 
 log = logging.getLogger(__name__)
 
-RUNS = "runs"
+RUNS_DIR = "runs"
 #: The file in a run's folder that records what each worker did when.
-TRACE = "trace.json"
+TRACE_FILE = "trace.json"
 
 #: The plan as a run finally decided it, and the fields of `Row` that it measured.
-Outcome = tuple[Plan, dict[str, Any]]
+CellOutcome = tuple[Plan, dict[str, Any]]
 
 
-def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned], Outcome]) -> Row:
+def record_run(study: Study, planned: ResolvedCell, repeat: int, work: Callable[[ResolvedCell], CellOutcome]) -> Row:
     """Call ``work`` for a cell and return its row, with status ``done``, ``refused`` (bad input) or ``failed``."""
     started_at = datetime.now(UTC).isoformat(timespec="seconds")
-    load = cpus.load_average()
+    load = cpus.get_load_average()
     start_s = time.monotonic()
     plan: Plan | None = planned.plan
     try:
@@ -67,9 +67,9 @@ def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned]
         threads=plan.threads if plan else None,
         transport=plan.transport if plan else None,
         engine=plan.engine if plan and plan.engine != AUTO else None,  # auto: no run has decided it
-        cores=cpus.cores(),
+        cores=cpus.count_usable_cores(),
         host=socket.gethostname(),
-        processor=processor(),
+        processor=get_processor_name(),
         started_at=started_at,
         seconds=time.monotonic() - start_s,
         load_average=load,
@@ -79,7 +79,7 @@ def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned]
 
 
 @dataclass(frozen=True)
-class Runner:
+class CellRunner:
     """Runs the cells of one study."""
 
     study: Study
@@ -88,7 +88,7 @@ class Runner:
     trace: bool
     _data: dict[str, str] = dataclasses.field(default_factory=dict, init=False, repr=False)
 
-    def with_data(self, planned: Planned) -> Planned:
+    def with_data(self, planned: ResolvedCell) -> ResolvedCell:
         """Return the cell with its data loaded; successive cells of the same data share it."""
         if planned.task is None or not isinstance(planned.task.data, str):
             return planned
@@ -101,28 +101,30 @@ class Runner:
                 return planned
         return dataclasses.replace(planned, task=dataclasses.replace(planned.task, data=self._data[spec]))
 
-    def run(self, planned: Planned, repeat: int, calibration: Calibration, budget: Budget | None = None) -> Row:
+    def run(
+        self, planned: ResolvedCell, repeat: int, calibration: NoiseMonitor, budget: StudyBudget | None = None
+    ) -> Row:
         """Run a cell between two calibrations. After a disturbance, run it again and keep the less disturbed row.
 
         Runs whose times are not used, and measurements of noise, are not calibrated. A second attempt needs time in the
         ``budget``. Raises `OutOfTime` if the budget ended the run.
         """
-        budget = budget or Budget(None)
+        budget = budget or StudyBudget(None)
         if planned.cell.measure == "noise":
-            return record(self.study, planned, repeat, self._measure_noise)
+            return record_run(self.study, planned, repeat, self._measure_noise)
 
         def once(out: Path | None) -> Row:
-            calibration.begins()
+            calibration.begin_run()
             # Threads that wait for each other on busy cores can be many times slower than any run before. Only one
             # process is watched: a callback would make several workers synchronize, and change their times.
-            _, plan = planned.decided()
-            watched = plan.workers == 1 and plan.threads > 1 and plan.transport == ALONE
+            _, plan = planned.get_task_and_plan()
+            watched = plan.workers == 1 and plan.threads > 1 and plan.transport == SINGLE_WORKER
             deadline = budget.deadline(planned.cell) if watched else None
             row = self.train(planned, repeat, out, [deadline] if deadline else [])
             if deadline and deadline.passed():
                 raise OutOfTime
-            row = dataclasses.replace(row, disturbance=calibration.ends(), contention=calibration.contention)
-            return dataclasses.replace(row, noisy=row.status == "done" and _disturbance(row) > 1)
+            row = dataclasses.replace(row, disturbance=calibration.end_run(), contention=calibration.contention)
+            return dataclasses.replace(row, noisy=row.status == "done" and _compute_disturbance_score(row) > 1)
 
         run_folder = RunFolder(self.folder, f"{planned.cell.id}-{repeat}") if self.study.keep == "runs" else None
         out = run_folder.begin() if run_folder else None
@@ -131,21 +133,21 @@ class Runner:
             return first
         attempts = [first]
         with budget.extra("retry"), contextlib.suppress(OutOfTime):
-            attempts.append(once(run_folder.again() if run_folder else None))
+            attempts.append(once(run_folder.begin_retry() if run_folder else None))
         done = [row for row in attempts if row.status == "done"]
-        better = min(done, key=_disturbance)
+        better = min(done, key=_compute_disturbance_score)
         if run_folder:
             run_folder.keep(first=better is first)
         return dataclasses.replace(better, attempts=2)
 
-    def train(self, planned: Planned, repeat: int, out: Path | None = None, callbacks: Sequence[Any] = ()) -> Row:
+    def train(self, planned: ResolvedCell, repeat: int, out: Path | None = None, callbacks: Sequence[Any] = ()) -> Row:
         """Train once. A cell that is rejected gives its row at once."""
-        return record(self.study, planned, repeat, functools.partial(self._train, out=out, callbacks=callbacks))
+        return record_run(self.study, planned, repeat, functools.partial(self._train, out=out, callbacks=callbacks))
 
-    def _train(self, planned: Planned, out: Path | None, callbacks: Sequence[Any]) -> Outcome:
+    def _train(self, planned: ResolvedCell, out: Path | None, callbacks: Sequence[Any]) -> CellOutcome:
         try:
             result = api.train(
-                *planned.decided(),
+                *planned.get_task_and_plan(),
                 out=out,
                 data_dir=self.data_dir,
                 evaluate=planned.cell.evaluate,
@@ -153,22 +155,24 @@ class Runner:
                 keep=1,
                 progress=False,
                 callbacks=callbacks,
-                trace=out / TRACE if self.trace and out is not None else None,
+                trace=out / TRACE_FILE if self.trace and out is not None else None,
             )
         except api.LastCheckpointNotWritten as e:
             log.warning("%s", e)
             result = e.result
-        higher = directions(planned.decided()[0].metrics, result.summary.metrics if result.summary else ())
+        higher = get_metric_directions(
+            planned.get_task_and_plan()[0].metrics, result.summary.metrics if result.summary else ()
+        )
         return result.plan, {"measurement": result.summary, "history": result.history, "higher_is_better": higher}
 
-    def _measure_noise(self, planned: Planned) -> Outcome:
-        task, plan = planned.decided()
+    def _measure_noise(self, planned: ResolvedCell) -> CellOutcome:
+        task, plan = planned.get_task_and_plan()
         return plan, {"noise": gradient_noise.measure(task, plan, data_dir=self.data_dir).as_dict()}
 
 
-def _disturbance(row: Row) -> float:
+def _compute_disturbance_score(row: Row) -> float:
     """Return the larger of contention and disturbance, each divided by its limit."""
-    return max((row.contention or 0.0) / BOUND, (row.disturbance or 0.0) / SLOWEST)
+    return max((row.contention or 0.0) / MAX_CONTENTION, (row.disturbance or 0.0) / MAX_DISTURBANCE)
 
 
 @dataclass(frozen=True)
@@ -181,11 +185,11 @@ class RunFolder:
     @property
     def path(self) -> Path:
         """The folder that `train` writes to."""
-        return self.study / RUNS / self.name
+        return self.study / RUNS_DIR / self.name
 
     @property
     def _first(self) -> Path:
-        return self.study / RUNS / f".{self.name}-first"
+        return self.study / RUNS_DIR / f".{self.name}-first"
 
     def begin(self) -> Path:
         """Return the folder, emptied of what an earlier or interrupted run left."""
@@ -196,7 +200,7 @@ class RunFolder:
             self.path.mkdir(parents=True)
         return self.path
 
-    def again(self) -> Path:
+    def begin_retry(self) -> Path:
         """Set the first attempt aside and return an empty folder for the second."""
         with self._writable():
             self.path.rename(self._first)
@@ -217,4 +221,4 @@ class RunFolder:
         try:
             yield
         except OSError as e:
-            raise lost(self.study, e) from e
+            raise make_write_error(self.study, e) from e

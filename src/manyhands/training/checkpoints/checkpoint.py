@@ -40,22 +40,33 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from manyhands._internal.state_tree import RESERVED, decode, encode
+from manyhands._internal.state_tree import RESERVED_TENSOR_NAME, decode, encode
 from manyhands.errors import BadInput, DamagedFile, ManyhandsError
-from manyhands.training.checkpoints.tensor_file import FileSum, check_storable, read_sum, write_bytes, write_tensors
+from manyhands.training.checkpoints.tensor_file import (
+    FileChecksum,
+    check_storable,
+    compute_checksum,
+    write_bytes,
+    write_tensors,
+)
 
 logger = logging.getLogger(__name__)
 
-MODEL, STATE, STRUCTURE, MANIFEST = "model.safetensors", "state.safetensors", "state.json", "manifest.json"
-EMA = "ema.safetensors"
+MODEL_FILE, STATE_FILE, STRUCTURE_FILE, MANIFEST_FILE = (
+    "model.safetensors",
+    "state.safetensors",
+    "state.json",
+    "manifest.json",
+)
+EMA_FILE = "ema.safetensors"
 FORMAT, VERSION = "manyhands checkpoint", 1
 
 #: ``.replaced`` exists only between the two renames that put a new checkpoint in an old one's place.
-_CANDIDATE = re.compile(r"step-(\d{8,})(\.replaced)?")
-_LEFTOVER = re.compile(r"\.(writing|removing)-.*")
-_PLAIN_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*")
+_FOLDER_PATTERN = re.compile(r"step-(\d{8,})(\.replaced)?")
+_LEFTOVER_PATTERN = re.compile(r"\.(writing|removing)-.*")
+_FILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*")
 #: Far more than any manifest of ours (under 1 kB), and still cheap to read.
-_MANIFEST_LIMIT_B = 1 << 20
+_MAX_MANIFEST_B = 1 << 20
 
 
 class CheckpointNotWritten(ManyhandsError):
@@ -97,28 +108,28 @@ def save(
             f"Checkpoint at step={step} with keep={keep}: steps count from 0, and at least 1 checkpoint is kept."
         )
     folder = Path(folder)
-    stored, aliases = _without_aliases(model)
+    stored, aliases = _deduplicate_tensors(model)
     structure, tensors = encode(state)
     check_storable(stored)
     check_storable(tensors)
-    document = _json({"names": list(model), "aliases": aliases, "state": structure})
-    target = folder / _name(step)
+    document = _encode_json({"names": list(model), "aliases": aliases, "state": structure})
+    target = folder / _format_folder_name(step)
     writing = folder / f".writing-{target.name}-{uuid.uuid4().hex[:8]}"
     try:
-        _make(folder)
+        _make_folder(folder)
         _remove_leftovers(folder)
         writing.mkdir()
         files = {
-            MODEL: write_tensors(writing / MODEL, stored),
-            STATE: write_tensors(writing / STATE, tensors),
-            STRUCTURE: write_bytes(writing / STRUCTURE, [memoryview(document)]),
+            MODEL_FILE: write_tensors(writing / MODEL_FILE, stored),
+            STATE_FILE: write_tensors(writing / STATE_FILE, tensors),
+            STRUCTURE_FILE: write_bytes(writing / STRUCTURE_FILE, [memoryview(document)]),
         }
         if ema is not None:
-            files[EMA] = write_tensors(writing / EMA, {name: ema[name] for name in stored})
-        write_bytes(writing / MANIFEST, [memoryview(_manifest(step, files))])
-        _sync(writing)
+            files[EMA_FILE] = write_tensors(writing / EMA_FILE, {name: ema[name] for name in stored})
+        write_bytes(writing / MANIFEST_FILE, [memoryview(_encode_manifest(step, files))])
+        _fsync_folder(writing)
         _verify(writing, step)
-        _put_in_place(writing, target)
+        _rename_into_place(writing, target)
     except (OSError, DamagedFile) as e:
         reason = (e.strerror or str(e)) if isinstance(e, OSError) else f"reading it back failed: {e}"
         raise CheckpointNotWritten(
@@ -134,7 +145,7 @@ def save(
 
 def check_model_storable(model: torch.nn.Module) -> None:
     """Raise the `BadInput` that `save` would raise for the model's state or for one of its buffers."""
-    check_storable(_without_aliases(model.state_dict())[0])
+    check_storable(_deduplicate_tensors(model.state_dict())[0])
     check_storable(dict(model.named_buffers()))
 
 
@@ -142,7 +153,7 @@ def load_newest(folder: Path) -> Checkpoint:
     """Load the newest checkpoint in ``folder`` that matches its manifest; damaged ones are skipped and named."""
     folder = Path(folder)
     skipped: list[tuple[Path, str]] = []
-    for _, path in _candidates(folder):
+    for _, path in _list_checkpoints(folder):
         try:
             checkpoint = load(path)
         except DamagedFile as e:
@@ -159,15 +170,15 @@ def load_newest(folder: Path) -> Checkpoint:
     )
 
 
-def path_of(folder: Path, step: int) -> Path:
+def get_checkpoint_path(folder: Path, step: int) -> Path:
     """Return the folder of a step's checkpoint."""
-    return folder / _name(step)
+    return folder / _format_folder_name(step)
 
 
-def manifest_sum(path: Path) -> str:
+def hash_manifest(path: Path) -> str:
     """Return the SHA-256 of a checkpoint's manifest, which identifies it since that lists all other hashes."""
     try:
-        return read_sum(path / MANIFEST).sha256
+        return compute_checksum(path / MANIFEST_FILE).sha256
     except OSError as e:
         raise DamagedFile(f"{path}: cannot be read: {e.strerror or e}") from e
 
@@ -175,36 +186,36 @@ def manifest_sum(path: Path) -> str:
 def read_state_keys(path: Path) -> set[str] | None:
     """Return the top-level keys of a checkpoint's state without verifying it; None if they cannot be read."""
     try:
-        _regular_size(path, STRUCTURE)
-        return set(json.loads((path / STRUCTURE).read_bytes())["state"])
+        _get_regular_file_size(path, STRUCTURE_FILE)
+        return set(json.loads((path / STRUCTURE_FILE).read_bytes())["state"])
     except (OSError, DamagedFile, ValueError, LookupError, TypeError, RecursionError):
         return None
 
 
-def load_same(path: Path, manifest: str) -> Checkpoint:
-    """Load the checkpoint in ``path`` after checking that its `manifest_sum` equals the one that rank 0 computed."""
-    if manifest_sum(path) != manifest:
+def load_matching(path: Path, manifest: str) -> Checkpoint:
+    """Load the checkpoint in ``path`` after checking that its `hash_manifest` equals the one that rank 0 computed."""
+    if hash_manifest(path) != manifest:
         raise DamagedFile(f"{path}: differs from what rank 0 reads there. All ranks have to use the same folder")
     return load(path)
 
 
 def load(path: Path) -> Checkpoint:
     """Verify and load the checkpoint in the folder ``path``; raise `DamagedFile` if it is corrupt."""
-    match = _CANDIDATE.fullmatch(path.name)
+    match = _FOLDER_PATTERN.fullmatch(path.name)
     if match is None:
         raise BadInput(f"{path} is no checkpoint: checkpoints are folders with names like step-00000123.")
     step = int(match[1])
     try:
         _verify(path, step)
-        document = json.loads((path / STRUCTURE).read_bytes())
+        document = json.loads((path / STRUCTURE_FILE).read_bytes())
         # The library maps the file; a copy stays what was verified, even if the file changes later.
-        stored = {name: tensor.clone() for name, tensor in load_file(path / MODEL).items()}
-        tensors = {name: tensor.clone() for name, tensor in load_file(path / STATE).items()}
+        stored = {name: tensor.clone() for name, tensor in load_file(path / MODEL_FILE).items()}
+        tensors = {name: tensor.clone() for name, tensor in load_file(path / STATE_FILE).items()}
         aliases = document["aliases"]
         model = {name: stored[aliases.get(name, name)] for name in document["names"]}
         ema = None
-        if EMA in _read_manifest(path, step):
-            averaged = load_file(path / EMA)
+        if EMA_FILE in _read_manifest(path, step):
+            averaged = load_file(path / EMA_FILE)
             ema = {name: averaged[aliases.get(name, name)].clone() for name in document["names"]}
         return Checkpoint(step, model, decode(document["state"], tensors), path, ema=ema)
     except OSError as e:
@@ -213,19 +224,21 @@ def load(path: Path) -> Checkpoint:
         raise DamagedFile(f"{path}: does not have the form of a checkpoint: {type(e).__name__}: {e}") from e
 
 
-def _without_aliases(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
+def _deduplicate_tensors(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return the distinct tensors of a state dict, and a map from each tied name to the name that is stored."""
     stored: dict[str, Tensor] = {}
     aliases: dict[str, str] = {}
     first_names: dict[Any, str] = {}
     for name, tensor in model.items():
-        if not isinstance(tensor, Tensor) or name == RESERVED:
+        if not isinstance(tensor, Tensor) or name == RESERVED_TENSOR_NAME:
             raise BadInput(
                 f"Model entry {name!r} is a {type(tensor).__name__}: a model is stored as named tensors. Extra state "
                 "belongs with the training state."
             )
         memory = (
-            (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device) if _dense(tensor) else name
+            (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device)
+            if _has_address(tensor)
+            else name
         )
         if first_names.setdefault(memory, name) == name:
             stored[name] = tensor
@@ -234,25 +247,25 @@ def _without_aliases(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[
     return stored, aliases
 
 
-def _dense(tensor: Tensor) -> bool:
+def _has_address(tensor: Tensor) -> bool:
     """Return whether a tensor's address identifies it; other tensors are either empty or rejected later."""
     return tensor.layout is torch.strided and not tensor.is_meta and tensor.numel() > 0
 
 
-def _name(step: int) -> str:
+def _format_folder_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
-def _json(value: Any) -> bytes:
+def _encode_json(value: Any) -> bytes:
     try:
         return json.dumps(value, allow_nan=False, indent=1).encode()
     except (ValueError, RecursionError) as e:
         raise BadInput(f"The state cannot be written as JSON: {e}") from e
 
 
-def _manifest(step: int, files: Mapping[str, FileSum]) -> bytes:
+def _encode_manifest(step: int, files: Mapping[str, FileChecksum]) -> bytes:
     sums = {name: asdict(files[name]) for name in sorted(files)}
-    return _json({"format": FORMAT, "version": VERSION, "step": step, "files": sums})
+    return _encode_json({"format": FORMAT, "version": VERSION, "step": step, "files": sums})
 
 
 def _verify(path: Path, step: int) -> None:
@@ -260,42 +273,42 @@ def _verify(path: Path, step: int) -> None:
     if not stat.S_ISDIR(path.lstat().st_mode):
         raise DamagedFile(f"{path}: is a link or a file, not a folder")
     for name, expected in _read_manifest(path, step).items():
-        size_B = _regular_size(path, name)
+        size_B = _get_regular_file_size(path, name)
         if size_B != expected.size_B:
             raise DamagedFile(f"{path}: {name} holds {size_B} bytes, but its manifest says {expected.size_B}")
-        if read_sum(path / name) != expected:
+        if compute_checksum(path / name) != expected:
             raise DamagedFile(f"{path}: {name} does not match the SHA-256 in its manifest")
 
 
-def _read_manifest(path: Path, step: int) -> dict[str, FileSum]:
+def _read_manifest(path: Path, step: int) -> dict[str, FileChecksum]:
     """Return the files that a manifest lists. It must re-encode to the same bytes, to detect flipped bits."""
-    if _regular_size(path, MANIFEST) > _MANIFEST_LIMIT_B:
-        raise DamagedFile(f"{path}: {MANIFEST} is too large to be a manifest")
-    raw = (path / MANIFEST).read_bytes()
+    if _get_regular_file_size(path, MANIFEST_FILE) > _MAX_MANIFEST_B:
+        raise DamagedFile(f"{path}: {MANIFEST_FILE} is too large to be a manifest")
+    raw = (path / MANIFEST_FILE).read_bytes()
     try:
         content = json.loads(raw)
-        files = {name: FileSum(**entry) for name, entry in content["files"].items()}
+        files = {name: FileChecksum(**entry) for name, entry in content["files"].items()}
         written_at, version = content["step"], content["version"]
-        canonical = _manifest(written_at, files) == raw
+        canonical = _encode_manifest(written_at, files) == raw
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, BadInput) as e:
-        raise DamagedFile(f"{path}: {MANIFEST} cannot be read") from e
+        raise DamagedFile(f"{path}: {MANIFEST_FILE} cannot be read") from e
     if isinstance(version, int) and version > VERSION:
         raise DamagedFile(
             f"{path}: has version {version}; this manyhands reads up to {VERSION}, so a newer manyhands is needed"
         )
     if not canonical:
-        raise DamagedFile(f"{path}: {MANIFEST} was changed after it was written")
+        raise DamagedFile(f"{path}: {MANIFEST_FILE} was changed after it was written")
     if written_at != step:
-        raise DamagedFile(f"{path}: {MANIFEST} belongs to step {written_at}")
+        raise DamagedFile(f"{path}: {MANIFEST_FILE} belongs to step {written_at}")
     for name in files:
-        if not _PLAIN_NAME.fullmatch(name):
-            raise DamagedFile(f"{path}: {MANIFEST} names {name!r}, which is not a plain file name")
-    if absent := {MODEL, STATE, STRUCTURE} - files.keys():
-        raise DamagedFile(f"{path}: {MANIFEST} does not name {', '.join(sorted(absent))}")
+        if not _FILE_NAME_PATTERN.fullmatch(name):
+            raise DamagedFile(f"{path}: {MANIFEST_FILE} names {name!r}, which is not a plain file name")
+    if absent := {MODEL_FILE, STATE_FILE, STRUCTURE_FILE} - files.keys():
+        raise DamagedFile(f"{path}: {MANIFEST_FILE} does not name {', '.join(sorted(absent))}")
     return files
 
 
-def _regular_size(path: Path, name: str) -> int:
+def _get_regular_file_size(path: Path, name: str) -> int:
     try:
         status = (path / name).lstat()
     except FileNotFoundError:
@@ -305,33 +318,33 @@ def _regular_size(path: Path, name: str) -> int:
     return status.st_size
 
 
-def _candidates(folder: Path) -> list[tuple[int, Path]]:
+def _list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
     """Return checkpoints by step, newest first; of one step, the one in place before the one being replaced."""
     entries = []
     for path in folder.iterdir() if folder.is_dir() else ():
-        match = _CANDIDATE.fullmatch(path.name)
-        if match and path.name.startswith(_name(int(match[1]))):
+        match = _FOLDER_PATTERN.fullmatch(path.name)
+        if match and path.name.startswith(_format_folder_name(int(match[1]))):
             entries.append((int(match[1]), match[2] is None, path))
     return [(step, path) for step, _, path in sorted(entries, reverse=True)]
 
 
-def _put_in_place(writing: Path, target: Path) -> None:
+def _rename_into_place(writing: Path, target: Path) -> None:
     if not os.path.lexists(target):
         writing.rename(target)
-        _sync(target.parent)
+        _fsync_folder(target.parent)
         return
     # A folder cannot be renamed onto a full one. Between the two renames the old one still counts as a checkpoint.
     replaced = target.with_name(target.name + ".replaced")
     _discard(replaced)
     target.rename(replaced)
     writing.rename(target)
-    _sync(target.parent)
+    _fsync_folder(target.parent)
     _discard(replaced)
 
 
 def _prune(folder: Path, step: int, keep: int, best: int | None) -> None:
     """Remove checkpoints up to ``step``, except the best and the newest ``keep``; later ones are another attempt's."""
-    candidates = [(saved_step, path) for saved_step, path in _candidates(folder) if saved_step <= step]
+    candidates = [(saved_step, path) for saved_step, path in _list_checkpoints(folder) if saved_step <= step]
     for path in [path for saved_step, path in candidates[keep:] if saved_step != best]:
         try:
             _discard(path)
@@ -342,7 +355,7 @@ def _prune(folder: Path, step: int, keep: int, best: int | None) -> None:
 def _remove_leftovers(folder: Path) -> None:
     """Remove what a crashed run was writing or removing."""
     for path in folder.iterdir():
-        if _LEFTOVER.fullmatch(path.name):
+        if _LEFTOVER_PATTERN.fullmatch(path.name):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
             else:
@@ -361,13 +374,13 @@ def _discard(path: Path) -> None:
     shutil.rmtree(removing)
 
 
-def _make(folder: Path) -> None:
+def _make_folder(folder: Path) -> None:
     if not folder.is_dir():
         folder.mkdir(parents=True, exist_ok=True)
-        _sync(folder.parent)
+        _fsync_folder(folder.parent)
 
 
-def _sync(folder: Path) -> None:
+def _fsync_folder(folder: Path) -> None:
     if sys.platform == "win32":  # it cannot open a folder
         return
     descriptor = os.open(folder, os.O_RDONLY)

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from manyhands._internal.registry import module_of
+from manyhands._internal.registry import get_module_name
 from manyhands.errors import BadInput
-from manyhands.task import Task, described
+from manyhands.task import Task, format_spec
 from manyhands.training.sampling.sampler import Cursor
 
 #: Options that decide which state an optimizer keeps (torch 2.13: Adam, AdamW, RMSprop). SGD's momentum does not count:
@@ -28,11 +28,11 @@ _LENGTH_NAMES = ("T_max", "total_steps")
 _MAIN_MODULE = re.compile(r"__(?:mp_)?main__([.:])")
 
 
-def origin(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, data: str) -> dict[str, Any]:
+def describe_run(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, data: str) -> dict[str, Any]:
     """Return what must not change between a run and its continuation, as plain values."""
     return {
-        "optimizer": optimizer_name(optimizer),
-        "schedule": None if task.schedule is None else described(task.schedule),
+        "optimizer": format_optimizer_name(optimizer),
+        "schedule": None if task.schedule is None else format_spec(task.schedule),
         "length": None
         if schedule is None
         else next((getattr(schedule, k) for k in _LENGTH_NAMES if hasattr(schedule, k)), None),
@@ -43,15 +43,15 @@ def origin(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, data: str
     }
 
 
-def optimizer_name(optimizer: Optimizer) -> str:
+def format_optimizer_name(optimizer: Optimizer) -> str:
     """Return an optimizer's class, and the options that decide which state it keeps."""
     optimizer_class = type(optimizer)
-    name = f"{module_of(optimizer_class)}.{optimizer_class.__qualname__}"
+    name = f"{get_module_name(optimizer_class)}.{optimizer_class.__qualname__}"
     options = [k for k in _STATE_OPTIONS if any(group.get(k) for group in optimizer.param_groups)]
     return f"{name} with {' and '.join(options)}" if options and optimizer_class.__name__ != "SGD" else name
 
 
-def _same(saved: Any, now: Any) -> bool:
+def _is_same_name(saved: Any, now: Any) -> bool:
     """Return whether a saved and a current setting name the same object.
 
     What a script defines is ``__main__:name`` to itself and ``script:name`` to others; in older checkpoints it is
@@ -77,14 +77,14 @@ def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cur
         reject(
             "a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {alternative}"
         )
-    if not _same(saved["optimizer"], now["optimizer"]):
+    if not _is_same_name(saved["optimizer"], now["optimizer"]):
         reject(
             "optimizer",
             "optimizer",
             "one optimizer cannot use the state of another.",
             f"Resume with the old one, {alternative}",
         )
-    if not _same(saved["schedule"], now["schedule"]):
+    if not _is_same_name(saved["schedule"], now["schedule"]):
         reject(
             "schedule",
             "schedule",
@@ -117,36 +117,41 @@ def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cur
 
 
 #: A tensor, or the shape and dtype of one.
-Signature = Tensor | tuple[Sequence[int], torch.dtype]
+TensorSignature = Tensor | tuple[Sequence[int], torch.dtype]
 
 #: Limits that make the table of differences fit a terminal, together with the message around it.
-ROWS, NAME_WIDTH = 20, 60
+MAX_TABLE_ROWS, MAX_NAME_WIDTH = 20, 60
 
 
-def difference_table(expected: Mapping[str, Signature], found: Mapping[str, Signature]) -> str | None:
+def format_differences(expected: Mapping[str, TensorSignature], found: Mapping[str, TensorSignature]) -> str | None:
     """Return a table of up to 20 tensors that are missing, extra or of another shape or dtype; None if none is.
 
     >>> print(difference_table({"fc.weight": ((10, 50), torch.float32)}, {"fc.weight": ((10, 20), torch.float32)}))
     tensor     this model        checkpoint
     fc.weight  float32 [10, 50]  float32 [10, 20]
     """
-    model = {name: _signature_text(signature) for name, signature in expected.items()}
-    saved = {name: _signature_text(signature) for name, signature in found.items()}
+    model = {name: _format_signature(signature) for name, signature in expected.items()}
+    saved = {name: _format_signature(signature) for name, signature in found.items()}
     names = [*model, *(name for name in saved if name not in model)]
     rows = [(name, model.get(name, "-"), saved.get(name, "-")) for name in names if model.get(name) != saved.get(name)]
     if not rows:
         return None
-    table = [("tensor", "this model", "checkpoint"), *((_shortened(name), a, b) for name, a, b in rows[:ROWS])]
+    table = [
+        ("tensor", "this model", "checkpoint"),
+        *((_shorten_name(name), a, b) for name, a, b in rows[:MAX_TABLE_ROWS]),
+    ]
     name_width, our_width = (max(len(row[i]) for row in table) for i in (0, 1))
     lines = [f"{name:<{name_width}}  {a:<{our_width}}  {b}" for name, a, b in table]
-    if len(rows) > ROWS:
-        lines.append(f"… and {len(rows) - ROWS} more")
+    if len(rows) > MAX_TABLE_ROWS:
+        lines.append(f"… and {len(rows) - MAX_TABLE_ROWS} more")
     return "\n".join(lines)
 
 
-def check_same_model(expected: Mapping[str, Signature], found: Mapping[str, Signature], *, source: object) -> None:
+def check_same_model(
+    expected: Mapping[str, TensorSignature], found: Mapping[str, TensorSignature], *, source: object
+) -> None:
     """Raise `BadInput` with the table, unless the checkpoint at ``source`` holds exactly the ``expected`` tensors."""
-    table = difference_table(expected, found)
+    table = format_differences(expected, found)
     if table is not None:
         raise BadInput(
             f"The checkpoint {source} belongs to another model: names, shapes and dtypes have to agree.\n{table}\n"
@@ -154,10 +159,10 @@ def check_same_model(expected: Mapping[str, Signature], found: Mapping[str, Sign
         )
 
 
-def _signature_text(signature: Signature) -> str:
+def _format_signature(signature: TensorSignature) -> str:
     shape, dtype = (signature.shape, signature.dtype) if isinstance(signature, Tensor) else signature
     return f"{dtype}".removeprefix("torch.") + f" {list(shape)}"
 
 
-def _shortened(name: str) -> str:
-    return name if len(name) <= NAME_WIDTH else f"{name[: NAME_WIDTH // 2 - 1]}…{name[-NAME_WIDTH // 2 :]}"
+def _shorten_name(name: str) -> str:
+    return name if len(name) <= MAX_NAME_WIDTH else f"{name[: MAX_NAME_WIDTH // 2 - 1]}…{name[-MAX_NAME_WIDTH // 2 :]}"

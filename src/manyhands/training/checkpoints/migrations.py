@@ -19,14 +19,14 @@ from typing import Any
 
 from manyhands._internal import files
 from manyhands._internal.grammar import format_description, format_value
-from manyhands._internal.number_checks import is_whole
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
 from manyhands.plan.defaults import (
     ROLES,
     Defaults,
-    Key,
+    OptionKey,
     fill_defaults,
     format_defaults,
     iter_options,
@@ -40,15 +40,15 @@ from manyhands.training.checkpoints.schema import StrategyEntries
 FORMAT = 3
 
 #: The defaults that held up to and including a format. Fields of `Plan` have the role and name ``plan``.
-OLDER_DEFAULTS: dict[int, dict[Key, Any]] = {
+OLDER_DEFAULTS: dict[int, dict[OptionKey, Any]] = {
     1: {
-        Key("plan", "plan", "buffers"): "average",
-        Key("strategy", "elastic", "centre_first"): False,
-        Key("compress", "strom", "threshold"): 0.001,
-        Key("compress", "strom_adaptive", "threshold"): 0.001,
-        Key("compress", "two_bit", "threshold"): 0.5,
-        Key("compress", "random_k", "ratio"): 0.01,
-        Key("compress", "dgc", "ratio"): 0.001,
+        OptionKey("plan", "plan", "buffers"): "average",
+        OptionKey("strategy", "elastic", "centre_first"): False,
+        OptionKey("compress", "strom", "threshold"): 0.001,
+        OptionKey("compress", "strom_adaptive", "threshold"): 0.001,
+        OptionKey("compress", "two_bit", "threshold"): 0.5,
+        OptionKey("compress", "random_k", "ratio"): 0.01,
+        OptionKey("compress", "dgc", "ratio"): 0.001,
     },
 }
 
@@ -62,7 +62,7 @@ class RestoredPlan(Plan):
 
 def check_format(number: object, source: Path) -> None:
     """Raise `BadInput` unless this version can read format ``number``."""
-    if not isinstance(number, int) or not is_whole(number, 1):
+    if not isinstance(number, int) or not is_int_at_least(number, 1):
         raise BadInput(f"{source}: format is {number!r}, and must be an integer from 1 to {FORMAT}.")
     if number > FORMAT:
         raise BadInput(
@@ -70,7 +70,7 @@ def check_format(number: object, source: Path) -> None:
         )
 
 
-def _older_defaults(number: int) -> dict[Key, Any]:
+def _get_older_defaults(number: int) -> dict[OptionKey, Any]:
     newest_first = sorted((last for last in OLDER_DEFAULTS if last >= number), reverse=True)
     return {key: value for last in newest_first for key, value in OLDER_DEFAULTS[last].items()}
 
@@ -78,14 +78,16 @@ def _older_defaults(number: int) -> dict[Key, Any]:
 # -- plan.toml ---------------------------------------------------------------------------------------------------------
 
 
-def collect_defaults(tables: Mapping[str, Any], inherited: Defaults) -> dict[Key, Any]:
+def collect_defaults(tables: Mapping[str, Any], inherited: Defaults) -> dict[OptionKey, Any]:
     """Return the value of everything that ``[task]``, ``[plan]`` and ``[asked]`` leave out.
 
     Defaults ``inherited`` from before a resume stay while they are in use, so that the next resume finds them, too.
     """
     asked = tables["asked"]
     plan_defaults = Plan().as_table()
-    options = [(Key("plan", "plan", name), value, name in asked) for name, value in (plan_defaults | asked).items()]
+    options = [
+        (OptionKey("plan", "plan", name), value, name in asked) for name, value in (plan_defaults | asked).items()
+    ]
     for table in (tables["task"], tables["plan"], plan_defaults | asked):
         options += iter_options(table)
     in_use = {key: value for key, value, _ in options if key in inherited and _is_inherited(value, inherited[key])}
@@ -96,7 +98,7 @@ def _is_inherited(value: Any, default: Any) -> bool:
     return format_value(value) == format_value(default)
 
 
-def migrate(tables: Mapping[str, Any], source: Path) -> tuple[dict[str, Any], dict[Key, Any]]:
+def migrate(tables: Mapping[str, Any], source: Path) -> tuple[dict[str, Any], dict[OptionKey, Any]]:
     """Return the tables of a TOML file in the current format, and the defaults of the run that wrote it.
 
     A file without ``[asked]`` and ``format`` was written by hand; the current defaults apply to it.
@@ -112,13 +114,13 @@ def migrate(tables: Mapping[str, Any], source: Path) -> tuple[dict[str, Any], di
     if "asked" not in tables:
         return tables, recorded
     plan = tables.get("plan", {})
-    older = _older_defaults(number or (2 if "shares" in plan else 1))
+    older = _get_older_defaults(number or (2 if "shares" in plan else 1))
     tables["plan"] = {"engine": EAGER} | plan  # the only engine of runs that name none
     left_out = collect_defaults({"task": {}} | tables, {})
     return tables, {key: value for key, value in older.items() if key in left_out} | recorded
 
 
-def read_run(folder: Path) -> tuple[dict[str, Any], dict[Key, Any]]:
+def read_run(folder: Path) -> tuple[dict[str, Any], dict[OptionKey, Any]]:
     """Read and `migrate` a run's ``plan.toml``; return empty tables and defaults if it cannot be read."""
     file = folder / "plan.toml"
     try:
@@ -179,23 +181,23 @@ def describe_strategy(strategy: Strategy) -> StrategyEntries:
     return {"format": FORMAT, "strategy": str(strategy), "defaults": format_defaults(left_out)}
 
 
-def stored_strategies(state: Mapping[str, Any]) -> list[str]:
+def list_stored_strategies(state: Mapping[str, Any]) -> list[str]:
     """Return the spec of the strategy that wrote a checkpoint; without a format number, one per possible format."""
     # In older checkpoints workers call the main script ``__mp_main__``.
     table = {"strategy": state["strategy"].replace("__mp_main__:", "__main__:")}
     recorded = parse_defaults(state.get("defaults", {}))
     numbers = [state["format"]] if "format" in state else [1, 2]
-    return [fill_defaults(table, _older_defaults(number) | recorded)["strategy"] for number in numbers]
+    return [fill_defaults(table, _get_older_defaults(number) | recorded)["strategy"] for number in numbers]
 
 
 def is_same_strategy(state: Mapping[str, Any], strategy: Strategy) -> bool:
     """Return whether a checkpoint was written by ``strategy``, with the same value for every option."""
     # In older checkpoints a user's own strategy has only its short name.
     names = {_normalize(str(strategy)), _normalize(format_description(strategy.name, strategy))}
-    return any(_normalize(text) in names for text in stored_strategies(state))
+    return any(_normalize(text) in names for text in list_stored_strategies(state))
 
 
-def _normalize(strategy: str) -> tuple[str, frozenset[tuple[Key, str]]]:
+def _normalize(strategy: str) -> tuple[str, frozenset[tuple[OptionKey, str]]]:
     """Return a strategy's spec in a form that does not depend on which options it names, or in which order."""
     options = list(iter_options({"strategy": strategy}))
     if not options:

@@ -16,21 +16,21 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.communication import transport_named
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
-from manyhands.interfaces import Block, Buffer, Replica, StateSlice, Strategy, Worker
+from manyhands.interfaces import Block, BufferRef, Replica, StateSlice, Strategy, Worker
 from manyhands.launch.transfer.messages import message_type
-from manyhands.models.loss_terms import added
+from manyhands.models.loss_terms import merge_term_sums
 from manyhands.training.checkpoints import checkpoint, migrations
 from manyhands.training.checkpoints.schema import CommonState, RankState
-from manyhands.training.checkpoints.whole_model import block_of, described, differs
-from manyhands.training.json_collectives import first_decides, gather
-from manyhands.training.run import replicas
-from manyhands.training.sampling.sampler import worker_seed
+from manyhands.training.checkpoints.whole_model import decode_block, encode_block, is_sharded_over_data
+from manyhands.training.json_collectives import decide_on_rank_zero, gather
+from manyhands.training.run import get_replica_group
+from manyhands.training.sampling.sampler import derive_worker_seed
 
 #: `StateSlice.lo` and `StateSlice.hi` of state that belongs to a parameter as a whole, such as Adam's step count.
-_WHOLE = -1
+_WHOLE_PARAMETER = -1
 
 
 @message_type
@@ -56,15 +56,15 @@ def load_on_all_ranks(
         if (loaded := load()) is None:
             return None
         skipped = [(str(path), reason) for path, reason in loaded.skipped]
-        return CheckpointChoice(str(loaded.path), checkpoint.manifest_sum(loaded.path), skipped)
+        return CheckpointChoice(str(loaded.path), checkpoint.hash_manifest(loaded.path), skipped)
 
-    choice: CheckpointChoice | None = first_decides(comm, choose)
+    choice: CheckpointChoice | None = decide_on_rank_zero(comm, choose)
     if choice is None:
         return None
     if loaded is None:
         path = Path(choice.path) if own_folder is None else own_folder / Path(choice.path).name
         skipped = tuple((Path(damaged), reason) for damaged, reason in choice.skipped)
-        loaded = replace(checkpoint.load_same(path, choice.manifest_sum), skipped=skipped)
+        loaded = replace(checkpoint.load_matching(path, choice.manifest_sum), skipped=skipped)
     migrations.check_format(loaded.state.get("format", 1), loaded.path)
     return loaded
 
@@ -81,10 +81,10 @@ def collect(
     """Return the state on rank 0, None elsewhere; ``since`` is this rank's loss since the last record. Collective."""
     replica = worker.replica
     # If all workers hold the same state, rank 0's is enough.
-    holds = replicas(comm).rank == 0 or not (strategy.identical and strategy.parameters == "own")
-    optimizer = whole_optimizer_state(replica, comm, holds=holds)
+    holds = get_replica_group(comm).rank == 0 or not (strategy.identical and strategy.parameters == "own")
+    optimizer = gather_optimizer_state(replica, comm, holds=holds)
     own: RankState = {
-        "generators": random_state.capture(device, own_process=own_process(comm)),
+        "generators": random_state.capture(device, own_process=has_own_process(comm)),
         "buffers": {b.name: x.clone() for b in replica.places if (x := b.tensor) is not None},
         "strategy": worker.state_dict(),
         "format": replica.format_state(),
@@ -99,23 +99,23 @@ def collect(
         **migrations.describe_strategy(strategy),
         "optimizer": optimizer,
         "schedule": None if schedule is None else schedule.state_dict(),
-        "groups": None if schedule is None else [hyperparameters(g) for g in schedule.optimizer.param_groups],
+        "groups": None if schedule is None else [get_hyperparameters(g) for g in schedule.optimizer.param_groups],
         "ranks": all_ranks,
     }
 
 
-def own_process(comm: Communicator) -> bool:
+def has_own_process(comm: Communicator) -> bool:
     """Return whether this rank is a separate process, and so does not share Python's and NumPy's generators."""
-    return transport_named(comm.transport).own_process()
+    return get_transport(comm.transport).has_process_per_worker()
 
 
-def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
+def get_hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of a parameter group that a schedule may change but does not store in its own state."""
     return {k: v for k, v in group.items() if k != "params" and isinstance(v, Tensor | tuple | bool | int | float)}
 
 
-def put_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
-    """Restore the `hyperparameters` of each parameter group."""
+def set_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Restore the `get_hyperparameters` of each parameter group."""
     for group, saved in zip(optimizer.param_groups, groups, strict=True):
         for key, value in saved.items():
             if isinstance(group.get(key), Tensor):
@@ -124,28 +124,28 @@ def put_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mappi
                 group[key] = value
 
 
-def whole_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool = True) -> list[list[Any]]:
-    """Gather the full optimizer state on rank 0, in the form of `assemble`. Collective.
+def gather_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool = True) -> list[list[Any]]:
+    """Gather the full optimizer state on rank 0, in the form of `assemble_slices`. Collective.
 
     Pass ``holds=False`` on ranks whose state is only a replica of another rank's.
     """
-    own = [s for s in replica.optimizer_state() if holds or differs(s.parameter, replica.blocks)]
-    own_blocks = {name: described(block) for name, block in replica.blocks.items()}
+    own = [s for s in replica.optimizer_state() if holds or is_sharded_over_data(s.parameter, replica.blocks)]
+    own_blocks = {name: encode_block(block) for name, block in replica.blocks.items()}
     slices = []
     for rank_slices, blocks in (
         gather(comm, [[[s.parameter, s.key, s.lo, s.hi, s.values] for s in own], own_blocks]) or ()
     ):
-        blocks = {name: block_of(block) for name, block in blocks.items()}
+        blocks = {name: decode_block(block) for name, block in blocks.items()}
         slices += [(StateSlice(*s), blocks) for s in rank_slices]
-    return assemble(slices)
+    return assemble_slices(slices)
 
 
-def own_optimizer_state(whole: Sequence[Sequence[Any]], blocks: Mapping[str, Block]) -> list[StateSlice]:
-    """Return this rank's shard of the result of `whole_optimizer_state`."""
-    return [_slice(name, key, values, blocks) for name, key, values in whole]
+def shard_optimizer_state(whole: Sequence[Sequence[Any]], blocks: Mapping[str, Block]) -> list[StateSlice]:
+    """Return this rank's shard of the result of `gather_optimizer_state`."""
+    return [_take_local_slice(name, key, values, blocks) for name, key, values in whole]
 
 
-def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[list[Any]]:
+def assemble_slices(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[list[Any]]:
     """Join slices into full state tensors, ``[parameter, key, values]``; of duplicate slices the first is used.
 
     Each slice is paired with its rank's blocks, because offsets in a sharded parameter are relative to the shard.
@@ -153,7 +153,7 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
     whole: dict[tuple[str, str], Tensor] = {}
     parts: dict[tuple[str, str], list[tuple[StateSlice, Block | None]]] = {}
     for s, blocks in slices:
-        if s.lo == _WHOLE:
+        if s.lo == _WHOLE_PARAMETER:
             whole.setdefault((s.parameter, s.key), s.values)
         else:
             parts.setdefault((s.parameter, s.key), []).append((s, blocks.get(s.parameter)))
@@ -167,22 +167,22 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
             if block is None:
                 values[s.lo : s.hi] = s.values.reshape(-1)
             else:  # copies are left out
-                places = block.places()[s.lo : min(s.hi, block.own)]
+                places = block.compute_flat_indices()[s.lo : min(s.hi, block.owned_numel)]
                 values[places] = s.values.reshape(-1)[: len(places)].cpu()
         whole[name] = values
     return [[parameter, key, values] for (parameter, key), values in whole.items()]
 
 
-def _slice(parameter: str, key: str, values: Tensor, blocks: Mapping[str, Block]) -> StateSlice:
+def _take_local_slice(parameter: str, key: str, values: Tensor, blocks: Mapping[str, Block]) -> StateSlice:
     """Return this rank's shard of a full state tensor."""
     if not values.dim():
-        return StateSlice(parameter, key, _WHOLE, _WHOLE, values)
+        return StateSlice(parameter, key, _WHOLE_PARAMETER, _WHOLE_PARAMETER, values)
     if parameter in blocks:
-        values = values.view(-1)[blocks[parameter].places()]
+        values = values.view(-1)[blocks[parameter].compute_flat_indices()]
     return StateSlice(parameter, key, 0, values.numel(), values)
 
 
-def _put_buffers(places: Sequence[Buffer], saved: Mapping[str, Tensor] | Sequence[Tensor], device: str) -> None:
+def _restore_buffers(places: Sequence[BufferRef], saved: Mapping[str, Tensor] | Sequence[Tensor], device: str) -> None:
     """Restore buffers by name; older checkpoints have a list of them, in the order of ``places``."""
     if not isinstance(saved, Mapping):
         saved = dict(zip((b.name for b in places if b.tensor is not None), saved, strict=True))
@@ -199,15 +199,15 @@ def restore(
     Returns this rank's loss since the last record.
     """
     replica = worker.replica
-    replica.load_optimizer_state(own_optimizer_state(state["optimizer"], replica.blocks))
+    replica.load_optimizer_state(shard_optimizer_state(state["optimizer"], replica.blocks))
     if schedule is not None and state["schedule"] is not None:
         schedule.load_state_dict(state["schedule"])
-        put_hyperparameters(schedule.optimizer, state["groups"] or [])
+        set_hyperparameters(schedule.optimizer, state["groups"] or [])
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
     if same_mesh and migrations.is_same_strategy(state, strategy):
         own = state["ranks"][comm.rank]
-        random_state.restore(own["generators"], device, own_process=own_process(comm))
-        _put_buffers(replica.places, own["buffers"], device)
+        random_state.restore(own["generators"], device, own_process=has_own_process(comm))
+        _restore_buffers(replica.places, own["buffers"], device)
         worker.load_state_dict(own["strategy"])
         replica.load_format_state(own.get("format", {}))
     if same_mesh:
@@ -215,7 +215,7 @@ def restore(
     if comm.rank > 0:
         return []
     all_ranks = [rank_state["since"] for rank_state in state["ranks"]]
-    terms = added([named for _, _, *more in all_ranks for named in more])
+    terms = merge_term_sums([named for _, _, *more in all_ranks for named in more])
     return [sum(total for total, *_ in all_ranks), sum(counted for _, counted, *_ in all_ranks), terms]
 
 
@@ -224,9 +224,9 @@ def restore_after_join(state: CommonState, worker: Worker, comm: Communicator, *
     is_new = comm.rank >= state["workers"]
     own = state["ranks"][0 if is_new else comm.rank]
     if is_new:  # by the step, because an earlier worker may have had this rank
-        random_state.seed_all(worker_seed(seed, comm.rank, step), own_process=own_process(comm))
+        random_state.seed_all(derive_worker_seed(seed, comm.rank, step), own_process=has_own_process(comm))
     else:
-        random_state.restore(own["generators"], "cpu", own_process=own_process(comm))
-        _put_buffers(worker.replica.places, own["buffers"], "cpu")
+        random_state.restore(own["generators"], "cpu", own_process=has_own_process(comm))
+        _restore_buffers(worker.replica.places, own["buffers"], "cpu")
         worker.replica.load_format_state(own.get("format", {}))
-    worker.take_over(own["strategy"], is_new=is_new)
+    worker.restore_after_join(own["strategy"], is_new=is_new)

@@ -11,33 +11,33 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.files import replacing
+from manyhands._internal.files import open_atomic
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.strategies.common import buffers as buffer_policy
 from manyhands.training.checkpoints import checkpoint, run_state
-from manyhands.training.checkpoints.compatibility import Signature, check_same_model, check_same_run, origin
+from manyhands.training.checkpoints.compatibility import TensorSignature, check_same_model, check_same_run, describe_run
 from manyhands.training.checkpoints.schema import TrainEntries, TrainState, is_from_user_loop
-from manyhands.training.checkpoints.whole_model import averaged_model, part, together
+from manyhands.training.checkpoints.whole_model import gather_ema_state_dict, gather_state_dict, take_local_shard
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.run import ResumePoint, Run, device_of, replicas
+from manyhands.training.run import ResumePoint, RunState, get_device, get_replica_group
 from manyhands.training.sampling.sampler import Cursor
 
 log = logging.getLogger(__name__)
 
 
-def keep_plan(run: Run) -> None:
+def save_plan(run: RunState) -> None:
     """Write ``plan.toml`` on rank 0. Call it after validation, so that a rejected resume changes no file."""
     if run.comm.rank != 0 or run.options.out is None or not run.options.described:
         return
     out = Path(run.options.out)
     try:
-        with replacing(out / "plan.toml") as file:
+        with open_atomic(out / "plan.toml") as file:
             file.write(run.options.described)
     except OSError as e:
         raise BadInput(f"{out} cannot be written ({e.strerror or e}). Choose another folder with out= (--out).") from e
 
 
-def resume(run: Run) -> None:
+def resume(run: RunState) -> None:
     """Resume from the newest good checkpoint in the run's folder. Collective: rank 0 chooses it, all ranks read it."""
     assert run.options.out is not None
     comm, folder = run.comm, Path(run.options.out) / "checkpoints"
@@ -47,17 +47,17 @@ def resume(run: Run) -> None:
         raise BadInput(
             f"The checkpoint {loaded.path} belongs to a script's own loop, whose optimizer and position in the data "
             "mh.train cannot continue. Continue it with worker.load(), or start a new run from its weights: call "
-            f"safetensors.torch.load_model(model, {str(loaded.path / checkpoint.MODEL)!r}), and train "
+            f"safetensors.torch.load_model(model, {str(loaded.path / checkpoint.MODEL_FILE)!r}), and train "
             "Task(model=model) in another folder."
         )
     if "origin" not in loaded.state:
         raise BadInput(f"The checkpoint {loaded.path} was written by an older manyhands; this one cannot resume it.")
     own_state, blocks = run.setup.model.state_dict(), run.replica.blocks
     buffers = {b.name: b for b in run.replica.places}
-    check_same_model(_expected_shapes(loaded.model, run), loaded.model, source=loaded.path)
+    check_same_model(_get_expected_shapes(loaded.model, run), loaded.model, source=loaded.path)
     saved: TrainState = loaded.state
     cursor = Cursor(*saved["cursor"])
-    check_same_run(saved["origin"], _origin(run), cursor, source=loaded.path)
+    check_same_run(saved["origin"], _describe_origin(run), cursor, source=loaded.path)
     # Memory that several workers share needs one writer. If the model is split, all ranks write, and the same values.
     writes = comm.rank == 0 or blocks or not any(comm.is_common(p.flat) for p in run.replica.pieces)
     averaged = None if run.setup.average is None else loaded.ema or loaded.model
@@ -66,7 +66,7 @@ def resume(run: Run) -> None:
             with torch.no_grad():
                 for key, value in own_state.items():
                     if key not in buffers:
-                        value.copy_(part(values[key], key, blocks))
+                        value.copy_(take_local_shard(values[key], key, blocks))
         if run.setup.average is not None and values is averaged:
             comm.barrier()
             run.setup.average.take(comm, begun=loaded.ema is not None)
@@ -77,18 +77,18 @@ def resume(run: Run) -> None:
         if extra is not None:  # `state_dict` gives a copy of it
             module.set_extra_state(extra)
     comm.barrier()
-    device = device_of(run.plan, comm)
+    device = get_device(run.plan, comm)
     for key, buffer in buffers.items():
         if key in loaded.model:
-            buffer.put(part(loaded.model[key], key, blocks).to(device))
-    run.worker.rebase()
+            buffer.put(take_local_shard(loaded.model[key], key, blocks).to(device))
+    run.worker.reset_derived_state()
     since = run_state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
     if run.options.handover is not None and saved["workers"] < comm.size:
         run_state.restore_after_join(saved, run.worker, comm, seed=run.task.seed, step=cursor.step)
     run.progress.cursor = cursor
     run.progress.history = list(saved["history"])
     run.timing.trained_s = saved["trained_s"]
-    run.sampler.take_up(saved.get("place"))
+    run.sampler.restore_position(saved.get("place"))
     run.progress.cut_short = saved["cut_short"]
     run.progress.skipped = saved.get("skipped", 0)
     if run.replica.loss_scale is not None and "loss_scale" in saved:
@@ -96,23 +96,25 @@ def resume(run: Run) -> None:
     if run.progress.cut_short and not run.finished:
         run.progress.history.pop()  # the epoch goes on, and so do its sums
         run.progress.cut_short = False
-    run.progress.since.begin(*since)
+    run.progress.running_loss.begin(*since)
     run.checkpoints.resumed = ResumePoint(cursor.step, str(loaded.path), [reason for _, reason in loaded.skipped])
     comm.barrier()
 
 
-def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
+def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
     """Write a checkpoint of the consensus on rank 0; collective. Return its folder, or None if it was not written."""
     if run.options.out is None:
         return None
     strategy, best = run.plan.strategy, run.best_due if run.options.keep_best is not None else None
     run.replica.rest()
     parameters = run.worker.consensus()
-    synced_buffers = buffer_policy.agree(run.replica.places, replicas(run.comm), run.plan.buffers)  # type: ignore[arg-type]
+    synced_buffers = buffer_policy.synchronize_buffers(
+        run.replica.places, get_replica_group(run.comm), run.plan.buffers
+    )  # type: ignore[arg-type]
     entries = TrainEntries(
-        origin=_origin(run),
+        origin=_describe_origin(run),
         cursor=list(cursor),
-        place=run.sampler.place(cursor),
+        place=run.sampler.get_position(cursor),
         history=list(run.progress.history),
         trained_s=run.timing.trained_s,
         cut_short=run.progress.cut_short,
@@ -120,18 +122,18 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     )
     if run.replica.loss_scale is not None:
         entries["loss_scale"] = run.replica.loss_scale.state()
-    device = device_of(run.plan, run.comm)
+    device = get_device(run.plan, run.comm)
     collected = run_state.collect(
-        run.worker, strategy, run.comm, run.schedule, device=device, since=run.progress.since.state()
+        run.worker, strategy, run.comm, run.schedule, device=device, since=run.progress.running_loss.state()
     )
-    averaged = averaged_model(run, synced_buffers)
-    with run.replica.using(parameters, synced_buffers) as model:
-        values = together(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
+    averaged = gather_ema_state_dict(run, synced_buffers)
+    with run.replica.use_parameters(parameters, synced_buffers) as model:
+        values = gather_state_dict(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
         if collected is None or values is None:
             run.comm.barrier()
             return None
         try:
-            if lost := folder_lost(run):  # writing would create it again, with half a run in it
+            if lost := describe_missing_folder(run):  # writing would create it again, with half a run in it
                 raise checkpoint.CheckpointNotWritten(lost)
             path = checkpoint.save(
                 Path(run.options.out) / "checkpoints",
@@ -142,7 +144,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
                 keep=run.options.keep,
                 best=None if best is None else best.step,
             )
-            _point_to_best(run)
+            _link_best_checkpoint(run)
         except checkpoint.CheckpointNotWritten as e:
             run.checkpoints.write_error = str(e)
             log.warning("%s", e)
@@ -152,17 +154,17 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     run.checkpoints.write_error = ""
     metrics.event("checkpoint", step=cursor.step, path=str(path))
     if run.callbacks:
-        run.callbacks.tell("on_checkpoint", step=cursor.step, lr=run.lr, checkpoint=path)
+        run.callbacks.notify("on_checkpoint", step=cursor.step, lr=run.lr, checkpoint=path)
     run.comm.barrier()
     return str(path)
 
 
-def _point_to_best(run: Run) -> None:
+def _link_best_checkpoint(run: RunState) -> None:
     """Make ``best`` in the run's folder a link to the checkpoint of the best evaluation."""
     if run.options.keep_best is None or run.options.out is None or run.best is None:
         return
     out = Path(run.options.out)
-    best_folder, new_link = checkpoint.path_of(out / "checkpoints", run.best.step), out / ".best-new"
+    best_folder, new_link = checkpoint.get_checkpoint_path(out / "checkpoints", run.best.step), out / ".best-new"
     if not best_folder.is_dir():  # the run began without keep_best
         return
     try:
@@ -173,23 +175,23 @@ def _point_to_best(run: Run) -> None:
         log.warning("the link %s to %s cannot be created: %s", out / "best", best_folder, e.strerror or e)
 
 
-def folder_lost(run: Run) -> str:
+def describe_missing_folder(run: RunState) -> str:
     """Return an error message if the run's folder no longer exists, else an empty string."""
     out = run.options.out
     return "" if out is None or os.path.isdir(out) else f"The run's folder {out} was removed or renamed during the run."
 
 
-def _expected_shapes(stored: Mapping[str, torch.Tensor], run: Run) -> dict[str, Signature]:
+def _get_expected_shapes(stored: Mapping[str, torch.Tensor], run: RunState) -> dict[str, TensorSignature]:
     """Return the shapes of the user's ``state_dict``; buffers that training creates or lengthens may have any shape."""
     any_shape = {b.name for b in run.replica.places if b.use == "state" and b.name not in run.replica.blocks}
     return run.setup.shapes | {name: (x.shape, x.dtype) for name, x in stored.items() if name in any_shape}
 
 
-def _origin(run: Run) -> dict[str, Any]:
-    return origin(run.task, run.replica.optimizer, run.schedule, n=run.sampler.n, data=run.splits.name)
+def _describe_origin(run: RunState) -> dict[str, Any]:
+    return describe_run(run.task, run.replica.optimizer, run.schedule, n=run.sampler.n, data=run.splits.name)
 
 
-def newest(run: Run) -> str | None:
+def find_newest_checkpoint(run: RunState) -> str | None:
     """Return the folder of the newest checkpoint."""
     if run.options.out is None:
         return None
@@ -197,7 +199,7 @@ def newest(run: Run) -> str | None:
     return str(folders[-1]) if folders else None
 
 
-def newest_finite(run: Run) -> str | None:
+def find_newest_finite_checkpoint(run: RunState) -> str | None:
     """Return the folder of the newest undamaged checkpoint whose parameters are all finite."""
     if run.options.out is None:
         return None

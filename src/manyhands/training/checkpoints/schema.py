@@ -23,7 +23,7 @@ class RankState(TypedDict):
     buffers: dict[str, Tensor]  # older checkpoints have a list
     strategy: dict[str, Any]  # `Worker.state_dict`
     format: NotRequired[dict[str, Any]]  # of a simulated number format
-    since: list[Any]  # the loss since the last record (`Since.state`)
+    since: list[Any]  # the loss since the last record (`RunningLoss.state`)
 
 
 class StrategyEntries(TypedDict):
@@ -48,7 +48,7 @@ class CommonState(StrategyEntries):
 class TrainEntries(TypedDict):
     """The entries that only checkpoints of `mh.train` have."""
 
-    origin: dict[str, Any]  # which run this is (`compatibility.origin`)
+    origin: dict[str, Any]  # which run this is (`compatibility.describe_run`)
     cursor: list[int]  # the fields of the sampler's `Cursor`
     place: NotRequired[Any]  # in a stream
     history: list[dict[str, Any]]
@@ -65,7 +65,7 @@ class TrainState(CommonState, TrainEntries):
 class OptimizerEntries(TypedDict):
     """The entries that a user's loop adds for each optimizer."""
 
-    kind: str  # `compatibility.optimizer_name`
+    kind: str  # `compatibility.format_optimizer_name`
     options: list[dict[str, Any]]  # the hyperparameters of each parameter group
     steps: int
 
@@ -81,7 +81,7 @@ class UserLoopEntries(TypedDict):
     loaders: list[dict[str, Any]]
     others: list[Any]  # schedulers and other prepared objects
     values: dict[str, Any]  # the keyword arguments of `worker.save`
-    draws_alike: NotRequired[bool]  # `RandomStreams.are_alike`
+    draws_alike: NotRequired[bool]  # `RandomStreams.are_identical`
 
 
 class UserLoopState(UserOptimizerState):

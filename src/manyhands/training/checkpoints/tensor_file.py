@@ -46,7 +46,7 @@ CHUNK_B = 1 << 20
 
 
 @dataclass(frozen=True)
-class FileSum:
+class FileChecksum:
     """The size and hash that a file must have."""
 
     size_B: int
@@ -64,7 +64,7 @@ def check_storable(tensors: Mapping[str, Tensor]) -> None:
             raise BadInput(f"Tensor {name!r} is {where}: a checkpoint holds dense tensors with values.")
 
 
-def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileSum:
+def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileChecksum:
     """Write and sync ``tensors``, which have passed `check_storable`; return the checksum of the intended bytes."""
     # Widest dtype first keeps every tensor aligned, as the library's own writer does.
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
@@ -77,10 +77,10 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileSum:
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     start = len(text).to_bytes(8, "little") + text
-    return write_bytes(path, [memoryview(start), *(_bytes(tensors[name]) for name in names)])
+    return write_bytes(path, [memoryview(start), *(_view_as_bytes(tensors[name]) for name in names)])
 
 
-def write_bytes(path: Path, parts: Iterable[memoryview]) -> FileSum:
+def write_bytes(path: Path, parts: Iterable[memoryview]) -> FileChecksum:
     """Write ``parts`` end to end into the new file ``path`` and force it to disk."""
     digest, size_B = hashlib.sha256(), 0
     with open(path, "xb", buffering=CHUNK_B) as file:
@@ -92,10 +92,10 @@ def write_bytes(path: Path, parts: Iterable[memoryview]) -> FileSum:
                 size_B += len(chunk)
         file.flush()
         os.fsync(file.fileno())
-    return FileSum(size_B, digest.hexdigest())
+    return FileChecksum(size_B, digest.hexdigest())
 
 
-def read_sum(path: Path) -> FileSum:
+def compute_checksum(path: Path) -> FileChecksum:
     """Return the size and SHA-256 of the regular file ``path``, without following a symbolic link."""
     digest, size_B = hashlib.sha256(), 0
     descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0))
@@ -103,9 +103,9 @@ def read_sum(path: Path) -> FileSum:
         while chunk := file.read(CHUNK_B):
             digest.update(chunk)
             size_B += len(chunk)
-    return FileSum(size_B, digest.hexdigest())
+    return FileChecksum(size_B, digest.hexdigest())
 
 
-def _bytes(tensor: Tensor) -> memoryview:
+def _view_as_bytes(tensor: Tensor) -> memoryview:
     plain = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
     return plain.reshape(-1).view(torch.uint8).numpy().data

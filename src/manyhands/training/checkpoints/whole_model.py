@@ -10,10 +10,10 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
 from manyhands.training.json_collectives import gather
-from manyhands.training.run import Run, replicas
+from manyhands.training.run import RunState, get_replica_group
 
 
-def together(
+def gather_state_dict(
     local_state: Mapping[str, Tensor], blocks: Mapping[str, Block], whole: Iterable[str], comm: Communicator
 ) -> dict[str, Tensor] | None:
     """Return the full model's ``state_dict`` on rank 0, None elsewhere. Collective, counted as ``consensus``.
@@ -23,11 +23,13 @@ def together(
     """
     if not blocks and all(comm.mesh[axis] == 1 for axis in comm.mesh if axis != "data"):
         return {name: value.detach().cpu() for name, value in local_state.items()} if comm.rank == 0 else None
-    is_first_replica = replicas(comm).rank == 0
+    is_first_replica = get_replica_group(comm).rank == 0
     sent = {
-        name: value.detach().cpu() for name, value in local_state.items() if is_first_replica or differs(name, blocks)
+        name: value.detach().cpu()
+        for name, value in local_state.items()
+        if is_first_replica or is_sharded_over_data(name, blocks)
     }
-    all_ranks = gather(comm, [sent, {name: described(block) for name, block in blocks.items()}])
+    all_ranks = gather(comm, [sent, {name: encode_block(block) for name, block in blocks.items()}])
     if all_ranks is None:
         return None
     result: dict[str, Tensor] = {}
@@ -38,40 +40,40 @@ def together(
                 continue
             if name not in result:
                 result[name] = torch.zeros(rank_blocks[name][0], dtype=value.dtype)
-            block_of(rank_blocks[name]).put(value, result[name])
+            decode_block(rank_blocks[name]).put(value, result[name])
     # A parameter with several names has one block for all of them, and becomes one tensor again.
     first_names = {id(block): name for name, block in reversed(list(blocks.items()))}
     return {name: result[first_names[id(blocks[name])] if name in blocks else name] for name in whole}
 
 
-def averaged_model(run: Run, buffers: Sequence[Tensor]) -> dict[str, Tensor] | None:
+def gather_ema_state_dict(run: RunState, buffers: Sequence[Tensor]) -> dict[str, Tensor] | None:
     """Return the averaged weights' ``state_dict`` on rank 0; None elsewhere or without an average. Collective."""
     if run.setup.average is None:
         return None
-    with run.setup.average.shown(run.comm, buffers) as model:
-        values = together(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
+    with run.setup.average.use_averaged_weights(run.comm, buffers) as model:
+        values = gather_state_dict(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
         return None if values is None else {name: value.clone() for name, value in values.items()}
 
 
-def differs(name: str, blocks: Mapping[str, Block]) -> bool:
+def is_sharded_over_data(name: str, blocks: Mapping[str, Block]) -> bool:
     """Return whether the tensor ``name`` is sharded along the data axis."""
     return name in blocks and blocks[name].axis == "data"
 
 
-def part(whole: Tensor, name: str, blocks: Mapping[str, Block]) -> Tensor:
+def take_local_shard(whole: Tensor, name: str, blocks: Mapping[str, Block]) -> Tensor:
     """Return this rank's shard of the full tensor ``name``."""
     return blocks[name].take(whole) if name in blocks else whole
 
 
-def described(block: Block) -> list[object]:
+def encode_block(block: Block) -> list[object]:
     """Encode a block as nested lists that can be sent as JSON."""
     sides = (block.ranges, block.copies)
     plain_sides = ([[dim, [list(bounds) for bounds in ranges]] for dim, ranges in side] for side in sides)
     return [list(block.shape), list(block.order), *plain_sides]
 
 
-def block_of(encoded: list[object]) -> Block:
-    """Decode a block that was encoded by `described`."""
+def decode_block(encoded: list[object]) -> Block:
+    """Decode a block that was encoded by `encode_block`."""
     shape, order, *sides = encoded
     ranges = (tuple((dim, tuple((lo, hi) for lo, hi in bounds)) for dim, bounds in side) for side in sides)  # type: ignore[attr-defined]
     return Block(tuple(shape), *ranges, order=tuple(order))  # type: ignore[arg-type]

@@ -12,13 +12,13 @@ from manyhands.launch.transfer.messages import message_type
 from manyhands.models.metrics import Metric, higher_is_better
 
 #: Metrics that every evaluation has, and whether higher is better.
-OWN = {"test_loss": False, "test_accuracy": True}
+BUILTIN_METRICS = {"test_loss": False, "test_accuracy": True}
 #: Suffix of the metrics of the averaged weights.
-EMA = "_ema"
+EMA_SUFFIX = "_ema"
 
 
 @message_type
-class Best(NamedTuple):
+class BestEvaluation(NamedTuple):
     """The best evaluation of a run according to one metric."""
 
     name: str
@@ -27,29 +27,31 @@ class Best(NamedTuple):
     since: int  # evaluations after it, none of them better
 
 
-def best_of(history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[str, Metric]) -> Best | None:
+def find_best_evaluation(
+    history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[str, Metric]
+) -> BestEvaluation | None:
     """Return the earliest record with the best value of the metric ``name``; None if no record has it."""
-    higher = more_is_better(name, metrics)
-    best: Best | None = None
+    higher = is_higher_better(name, metrics)
+    best: BestEvaluation | None = None
     for i, record in enumerate(history):
-        if (value := figure_in(record, name)) is None:
+        if (value := get_metric_value(record, name)) is None:
             continue
         if best is None or (value > best.value if higher else value < best.value):
-            best = Best(name, value, record["step"], len(history) - 1 - i)
+            best = BestEvaluation(name, value, record["step"], len(history) - 1 - i)
     return best
 
 
-def figure_in(record: Mapping[str, Any], name: str) -> float | None:
+def get_metric_value(record: Mapping[str, Any], name: str) -> float | None:
     """Return the metric ``name`` of an evaluation record; None if it is missing or NaN."""
-    value = record.get(name) if name in OWN else record.get("metrics", {}).get(name)
+    value = record.get(name) if name in BUILTIN_METRICS else record.get("metrics", {}).get(name)
     return None if value is None or value != value else float(value)
 
 
-def more_is_better(name: str, metrics: Mapping[str, Metric]) -> bool:
+def is_higher_better(name: str, metrics: Mapping[str, Metric]) -> bool:
     """Return whether a higher value of the metric ``name`` is better."""
-    name = name.removesuffix(EMA)
-    if name in OWN or f"test_{name}" in OWN:
-        return OWN.get(name, f"test_{name}" != "test_loss")
+    name = name.removesuffix(EMA_SUFFIX)
+    if name in BUILTIN_METRICS or f"test_{name}" in BUILTIN_METRICS:
+        return BUILTIN_METRICS.get(name, f"test_{name}" != "test_loss")
     # An object that computes several metrics, such as torchmetrics' collection, knows the metric behind each.
     collections = (dict(metric.items()) for metric in metrics.values() if hasattr(metric, "items"))
     inner = (collection[name] for collection in collections if name in collection)

@@ -12,29 +12,29 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tree_map
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
-from manyhands.models.accuracy import Answers, Uses, share_of, way_of
-from manyhands.models.loss_counts import counter, loss_among, weight_of
-from manyhands.models.loss_terms import Terms
-from manyhands.replica.passes import arguments
-from manyhands.training.evaluation.metric_sums import Figures
-from manyhands.training.sampling.sampler import evaluation_shares
+from manyhands.models.accuracy import AccuracyCounter, LossUsageRecorder, compute_accuracy, infer_target_format
+from manyhands.models.loss_counts import compute_loss_weight, extract_loss, make_loss_weight_fn
+from manyhands.models.loss_terms import LossTerms
+from manyhands.replica.passes import get_model_arguments
+from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.sampling.sampler import split_evaluation_set
 
 #: Maximum samples per forward pass: large enough for full speed, small enough for the cache and for memory.
-CHUNK = 500
+MAX_CHUNK_SIZE = 500
 #: Minimum samples per forward pass: fewer would be slow for small models, and without a backward pass a few more
 #: than in a step cost little.
-FEWEST = 64
+MIN_CHUNK_SIZE = 64
 #: Why most tasks without an accuracy have none.
-NO_CLASSES = "the targets are numbers to approximate, not classes"
+NO_CLASSES_REASON = "the targets are numbers to approximate, not classes"
 
 
-def chunk_of(samples: int) -> int:
+def choose_chunk_size(samples: int) -> int:
     """Return the samples per forward pass of an evaluation: as many as a worker has in a step, within limits.
 
     So an evaluation needs no more memory than a step. In passes of 500, the process of a small GPT grew from 390 to 570
     to 650 MB.
     """
-    return min(max(samples, FEWEST), CHUNK)
+    return min(max(samples, MIN_CHUNK_SIZE), MAX_CHUNK_SIZE)
 
 
 def evaluate(
@@ -44,21 +44,21 @@ def evaluate(
     comm: Communicator,
     *,
     device: str = "cpu",
-    chunk: int = CHUNK,
-    figures: Figures | None = None,
+    chunk: int = MAX_CHUNK_SIZE,
+    figures: MetricAccumulator | None = None,
 ) -> tuple[float | None, float | None]:
-    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what does not exist (see `Answers`). Collective.
+    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what does not exist (see `AccuracyCounter`). Collective.
 
     Each worker evaluates a contiguous share; sums and counts are added, counted as ``consensus``. All workers call the
     model equally often, because they may hold parts of it and compute together: a worker that has no sample left takes
     another's and does not count it. ``chunk``: samples per forward pass, the same on all workers. ``figures`` are
     computed in the same passes.
     """
-    bounds = evaluation_shares(len(data), comm.size)
+    bounds = split_evaluation_set(len(data), comm.size)
     (first, last), (lo, hi) = bounds[0], bounds[comm.rank]
     total = count = 0.0
-    uses = Uses()
-    answers, counts = Answers(uses), counter(loss, model)
+    uses = LossUsageRecorder()
+    answers, counts = AccuracyCounter(uses), make_loss_weight_fn(loss, model)
     was_training = model.training
     model.eval()
     try:
@@ -68,18 +68,20 @@ def evaluate(
                 has_samples = len(indices) > 0
                 inputs, target = data.rows(indices if has_samples else torch.tensor([0]))
                 inputs, target = to_device(inputs, device), to_device(target, device)
-                outputs = model(*arguments(inputs, target, loss))
+                outputs = model(*get_model_arguments(inputs, target, loss))
                 if loss is None:  # the model does not show its answers
-                    outputs, result = None, loss_of_models_own(outputs)
+                    outputs, result = None, extract_model_loss(outputs)
                 if figures is not None:
-                    figures.show(outputs, target, len(indices), comm)
+                    figures.update_stateful(outputs, target, len(indices), comm)
                 if not has_samples:
                     continue
                 if loss is not None:
                     with contextlib.nullcontext() if offset else uses:  # it is enough to watch the loss once
                         result = loss(outputs, target)
                 if is_loss(result):
-                    part, n = _sum(result, len(indices), weight_of(counts, inputs, target, len(indices)))
+                    part, n = _get_loss_sum_and_count(
+                        result, len(indices), compute_loss_weight(counts, inputs, target, len(indices))
+                    )
                     total, count = total + part, count + n
                 ways = answers.add(outputs, target)
                 if figures is not None:
@@ -87,19 +89,19 @@ def evaluate(
     finally:
         model.train(was_training)
     sums = torch.cat([torch.tensor([total, count], dtype=torch.float64), answers.sums])
-    with comm.counting("consensus"):
+    with comm.count_as("consensus"):
         comm.all_reduce(sums).wait()
     total, count, *answered = sums.tolist()
     if figures is not None:
-        figures.finish(way_of(answered), comm)
-    return share_of(answered), total / count if count else None
+        figures.finish(infer_target_format(answered), comm)
+    return compute_accuracy(answered), total / count if count else None
 
 
-def loss_of_models_own(outputs: Any) -> Any:
+def extract_model_loss(outputs: Any) -> Any:
     """Return the loss in a model's output, with its terms added up; output without a loss is returned as it is."""
-    loss = loss_among(outputs)
+    loss = extract_loss(outputs)
     terms = isinstance(loss, Mapping) and loss and all(isinstance(t, Tensor) and not t.dim() for t in loss.values())
-    return Terms().joined(loss, None) if terms else loss
+    return LossTerms().sum_terms(loss, None) if terms else loss
 
 
 def is_loss(result: Any) -> bool:
@@ -107,7 +109,7 @@ def is_loss(result: Any) -> bool:
     return result.dim() == 0 if isinstance(result, Tensor) else isinstance(result, tuple) and len(result) == 2
 
 
-def _sum(result: Any, samples: int, weight: float) -> tuple[float, float]:
+def _get_loss_sum_and_count(result: Any, samples: int, weight: float) -> tuple[float, float]:
     if isinstance(result, Tensor):
         return float(result) * weight if weight else 0.0, weight
     total, count = result
@@ -122,9 +124,9 @@ def to_device(tree: Any, device: str) -> Any:
     return tree_map(lambda t: t.to(device) if isinstance(t, Tensor) else t, tree)
 
 
-def never_reached(target_accuracy: float, why: str) -> str:
+def format_unreachable_target(target_accuracy: float, why: str) -> str:
     """Return the warning about a target accuracy that no evaluation can reach."""
-    cure = "; patience= (--patience) ends it when its test loss no longer falls" if why == NO_CLASSES else ""
+    cure = "; patience= (--patience) ends it when its test loss no longer falls" if why == NO_CLASSES_REASON else ""
     return (
         f"target_accuracy={target_accuracy} does not end this run: it has no accuracy, because {why}. It continues "
         f"to its full length{cure}."

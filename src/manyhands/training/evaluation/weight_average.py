@@ -20,13 +20,13 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Piece
 from manyhands.replica.data_replica import DataReplica
 
 
 @dataclass(frozen=True)
-class _Part:
+class _BufferAverage:
     """The moving average of one flat parameter buffer."""
 
     piece: Piece
@@ -35,11 +35,11 @@ class _Part:
 
     def bounds(self, comm: Communicator) -> tuple[int, int]:
         """Return the range that this worker averages; in common memory only this worker writes it."""
-        holders, numel = comm.over(self.piece.replicated_over), self.average.numel()
-        return slices(numel, holders.size)[holders.rank] if self.divided else (0, numel)
+        holders, numel = comm.get_axis_group(self.piece.replicated_over), self.average.numel()
+        return compute_slice_bounds(numel, holders.size)[holders.rank] if self.divided else (0, numel)
 
 
-class Average:
+class WeightAverage:
     """The exponential moving average of ``replica``'s parameters. Creating it is collective.
 
     ``identical`` means that all workers have the same parameters after every step.
@@ -51,12 +51,12 @@ class Average:
         self._begun = False
         self._parts = []
         for piece in replica.pieces:
-            flat, holders = piece.flat, comm.over(piece.replicated_over)
+            flat, holders = piece.flat, comm.get_axis_group(piece.replicated_over)
             divided = identical or holders.is_common(flat)
             # Half precision would lose a change by a thousandth.
             dtype = torch.float32 if flat.dtype in (torch.float16, torch.bfloat16) else flat.dtype
             memory = replica._allocate(holders, flat.numel(), dtype, flat.device, common=divided)
-            self._parts.append(_Part(piece, memory, divided))
+            self._parts.append(_BufferAverage(piece, memory, divided))
         self.take(comm, begun=False)
 
     @torch.no_grad()
@@ -82,35 +82,37 @@ class Average:
         self._begun = begun
 
     @contextlib.contextmanager
-    def shown(self, comm: Communicator, buffers: Sequence[Tensor]) -> Iterator[nn.Module]:
+    def use_averaged_weights(self, comm: Communicator, buffers: Sequence[Tensor]) -> Iterator[nn.Module]:
         """Yield the model with the averaged parameters swapped in. Collective, counted as ``consensus``."""
-        with comm.counting("consensus"), torch.no_grad():
-            averages = [self._whole_average(part, comm) for part in self._parts]
+        with comm.count_as("consensus"), torch.no_grad():
+            averages = [self._gather_average(part, comm) for part in self._parts]
             changed: list[tuple[Tensor, Tensor]] = []
             for i, part in enumerate(self._parts):
                 flat = part.piece.flat
-                if comm.over(part.piece.replicated_over).is_common(flat):  # each writes its slice, while nobody reads
+                if comm.get_axis_group(part.piece.replicated_over).is_common(
+                    flat
+                ):  # each writes its slice, while nobody reads
                     lo, hi = part.bounds(comm)
                     changed.append((flat[lo:hi], averages[i][lo:hi]))
                     averages[i] = flat
             originals = [(flat, flat.clone()) for flat, _ in changed]
-            self._copy_together(comm, changed)
+            self._copy_between_barriers(comm, changed)
         try:
-            with self._replica.using(averages, buffers) as model:
+            with self._replica.use_parameters(averages, buffers) as model:
                 yield model
         finally:
-            with comm.counting("consensus"), torch.no_grad():
-                self._copy_together(comm, originals)
+            with comm.count_as("consensus"), torch.no_grad():
+                self._copy_between_barriers(comm, originals)
 
-    def _copy_together(self, comm: Communicator, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def _copy_between_barriers(self, comm: Communicator, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         comm.barrier()
         for flat, values in pairs:
             flat.copy_(values)
         comm.barrier()
 
-    def _whole_average(self, part: _Part, comm: Communicator) -> Tensor:
+    def _gather_average(self, part: _BufferAverage, comm: Communicator) -> Tensor:
         """Return the full moving average of one flat buffer. Collective."""
-        holders = comm.over(part.piece.replicated_over)
+        holders = comm.get_axis_group(part.piece.replicated_over)
         if part.divided:
             holders.all_gather(part.average).wait()
             return part.average

@@ -6,10 +6,10 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import foreach_copy_
-from manyhands.interfaces import Kept, takes
+from manyhands.interfaces import BufferSnapshot, can_copy_into
 
 
-class KeptOnDevice(Kept):
+class DeviceBufferSnapshot(BufferSnapshot):
     """A snapshot of buffers in one flat tensor per dtype, so that the kernel count does not grow with the model."""
 
     def __init__(self) -> None:
@@ -27,9 +27,9 @@ class KeptOnDevice(Kept):
             return
         tensors = [b.holder.get(b.key) for b in self._buffers]
         checked = self._statistics and self._packed is self._values
-        if not checked and not all(map(_is_ordinary, tensors, self._values)):
+        if not checked and not all(map(_can_restore_on_device, tensors, self._values)):
             if failed.item():
-                self.put_back()
+                self.restore()
             return
         with torch.no_grad():
             if self._packed is not self._values:
@@ -48,17 +48,17 @@ class KeptOnDevice(Kept):
             values = [self._values[i] for i in members]
             before = torch.cat([x.reshape(-1) for x in values])
             after = torch.empty_like(before)
-            for i, view in zip(members, _views(before, values), strict=True):
+            for i, view in zip(members, _split_into_views(before, values), strict=True):
                 self._values[i] = view
-            self._vectors.append((members, before, after, _views(after, values)))
+            self._vectors.append((members, before, after, _split_into_views(after, values)))
 
 
-def _is_ordinary(x: Tensor | None, copy: Tensor) -> bool:
+def _can_restore_on_device(x: Tensor | None, copy: Tensor) -> bool:
     if x is None or x.requires_grad or x.layout is not torch.strided or x.is_quantized:
         return False
-    return x.is_cuda and copy.is_cuda and takes(x, copy)
+    return x.is_cuda and copy.is_cuda and can_copy_into(x, copy)
 
 
-def _views(vector: Tensor, templates: list[Tensor]) -> list[Tensor]:
+def _split_into_views(vector: Tensor, templates: list[Tensor]) -> list[Tensor]:
     parts = vector.split_with_sizes([x.numel() for x in templates])
     return [part.view(x.shape).detach() for part, x in zip(parts, templates, strict=True)]

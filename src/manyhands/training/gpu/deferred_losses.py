@@ -1,7 +1,7 @@
 """Track the steps that are queued on a GPU and whose losses the host has not read yet.
 
 Losses and flags stay on the device. One copy brings them to the host about twice a second, and before anything that
-depends on them. A fatal step is thus detected late, but the `Guard` has left the model unchanged, and cursor and
+depends on them. A fatal step is thus detected late, but the `StepGuard` has left the model unchanged, and cursor and
 schedule are rolled back, so the error and the checkpoint are those of that step.
 """
 
@@ -16,47 +16,47 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import BadInput, NonFiniteLoss
-from manyhands.interfaces.guard import Guard
-from manyhands.plan.partitioning import cut_of
+from manyhands.interfaces.guard import StepGuard
+from manyhands.plan.partitioning import build_cut
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.common.gpu_step import GuardedWorker, can_guard
 from manyhands.training import nonfinite
-from manyhands.training.gpu.buffer_rollback import KeptOnDevice
+from manyhands.training.gpu.buffer_rollback import DeviceBufferSnapshot
 from manyhands.training.logging.progress import BAR_EVERY_S
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.logging.step_log import GROWTH
-from manyhands.training.logging.step_timer import STEP_TIMES, Cost
-from manyhands.training.run import Run
-from manyhands.training.sampling.sampler import Share
-from manyhands.training.sampling.to_gpu import is_plain
+from manyhands.training.logging.step_log import MAX_INTERVAL_GROWTH
+from manyhands.training.logging.step_timer import MAX_STEP_TIMES, StepTimer
+from manyhands.training.run import RunState
+from manyhands.training.sampling.sampler import BatchShare
+from manyhands.training.sampling.to_gpu import is_tensor_backed
 
 #: The target time between two reads, and the maximum number of steps between them.
-EVERY_S, LONGEST = BAR_EVERY_S, 1024
+READ_INTERVAL_S, MAX_UNREAD_STEPS = BAR_EVERY_S, 1024
 
 
-class Outcome(NamedTuple):
+class StepOutcome(NamedTuple):
     """The result of a step, as reported to the progress bar, the log and callbacks."""
 
-    share: Share
+    share: BatchShare
     loss: float  # this worker's; NaN if the step was skipped
     counted: float
     step_s: float
 
 
-class _Unread(NamedTuple):
-    share: Share
+class _UnreadStep(NamedTuple):
+    share: BatchShare
     counted: float
     report: Tensor
     place: Any  # of a stream, before the step
     suspects: Tensor | None  # only of samples that cannot be fetched again
 
 
-def backlog_of(run: Run, metrics: MetricsLog, cost: Cost) -> Backlog | None:
+def create_backlog(run: RunState, metrics: MetricsLog, cost: StepTimer) -> LossBacklog | None:
     """Wrap the run's worker in a guard and return a backlog; None if the host has to check the loss of each step."""
     plan, replica = run.plan, run.replica
     if plan.device != "cuda" or plan.precision == "flexpoint" or not can_guard(plan.strategy, run.comm.size):
         return None
-    whole = type(replica) is DataReplica and not cut_of(plan).divides
+    whole = type(replica) is DataReplica and not build_cut(plan).is_partitioned
     if not whole or any(piece.flat.dtype not in (torch.float32, torch.float64) for piece in replica.pieces):
         if replica.loss_scale is not None:
             raise BadInput(
@@ -64,40 +64,40 @@ def backlog_of(run: Run, metrics: MetricsLog, cost: Cost) -> Backlog | None:
                 "Use model.float(), or precision=bfloat16."
             )
         return None
-    skips = nonfinite.MOST if run.task.nonfinite == "skip" else 0
-    guard = Guard(replica.pieces[0].flat.device, skips, replica.loss_scale)
-    run.worker = GuardedWorker(replica, run.worker.comm, guard, fused=replica.obey(guard))
-    return Backlog(run, guard, metrics, cost)
+    skips = nonfinite.MAX_CONSECUTIVE_SKIPS if run.task.nonfinite == "skip" else 0
+    guard = StepGuard(replica.pieces[0].flat.device, skips, replica.loss_scale)
+    run.worker = GuardedWorker(replica, run.worker.comm, guard, fused=replica.attach_guard(guard))
+    return LossBacklog(run, guard, metrics, cost)
 
 
-class Backlog:
+class LossBacklog:
     """The steps of one rank whose losses are still on the GPU; all ranks read them after the same steps."""
 
-    def __init__(self, run: Run, guard: Guard, metrics: MetricsLog, cost: Cost) -> None:
+    def __init__(self, run: RunState, guard: StepGuard, metrics: MetricsLog, cost: StepTimer) -> None:
         self._run = run
         self._guard = guard
         self._metrics = metrics
         self._cost = cost
         self.failed = guard.failed
-        self.buffers = KeptOnDevice()
-        self._unread: list[_Unread] = []
+        self.buffers = DeviceBufferSnapshot()
+        self._unread: list[_UnreadStep] = []
         self._length = 1  # at which the next reading is due
-        self._refetches = is_plain(run.splits.train)
-        self._mark()
+        self._refetches = is_tensor_backed(run.splits.train)
+        self._snapshot_state()
 
     @property
     def due(self) -> bool:
         """Whether it is time to `read`."""
         return len(self._unread) >= self._length
 
-    def add(self, share: Share, inputs: Any, target: Any) -> None:
+    def add(self, share: BatchShare, inputs: Any, target: Any) -> None:
         """Add the step that the worker has just taken."""
         self.buffers.put_back_if(self.failed)
-        suspects = None if self._refetches else nonfinite.suspects(share, inputs, target)
-        place = self._run.sampler.place(share.before)
-        self._unread.append(_Unread(share, self._run.counted(share), self._guard.report, place, suspects))
+        suspects = None if self._refetches else nonfinite.find_nonfinite_samples(share, inputs, target)
+        place = self._run.sampler.get_position(share.before)
+        self._unread.append(_UnreadStep(share, self._run.get_loss_weight(share), self._guard.report, place, suspects))
 
-    def read(self) -> Outcome | None:
+    def read(self) -> StepOutcome | None:
         """Wait for the GPU, add the unread steps to the run's metrics, and return the last one, if any. Collective.
 
         Raises `NonFiniteLoss` for a step that ends the run.
@@ -107,46 +107,51 @@ class Backlog:
         run, start = self._run, time.perf_counter()
         steps, self._unread = self._unread, []
         reports = torch.stack([step.report for step in steps]).tolist()
-        step_s = self._spread(time.perf_counter() - start, len(steps))
+        step_s = self._average_step_times(time.perf_counter() - start, len(steps))
         for k, (step, (loss, all_losses, failed)) in enumerate(zip(steps, reports, strict=True)):
             if failed:
                 self._skip_or_stop(step, k, what="gradient" if math.isfinite(all_losses) else "loss")
             else:
-                run.progress.since.add(loss, step.counted)
+                run.progress.running_loss.add(loss, step.counted)
                 run.progress.skipped_in_a_row = 0
         if len(steps) >= self._length:
             self._choose_length(step_s)
-        self._mark()
-        return Outcome(step.share, math.nan if failed else loss, 0.0 if failed else step.counted, step_s)
+        self._snapshot_state()
+        return StepOutcome(step.share, math.nan if failed else loss, 0.0 if failed else step.counted, step_s)
 
-    def _spread(self, waited_s: float, steps: int) -> float:
+    def _average_step_times(self, waited_s: float, steps: int) -> float:
         """Record the mean time for each of the steps and return it, since the host has only timed their launch."""
         run, times = self._run, self._cost.times
         run.timing.trained_s += waited_s
         run.replica.compute_s += waited_s
         step_s = (run.timing.trained_s - self._trained_s) / steps
-        if len(times) < STEP_TIMES:
+        if len(times) < MAX_STEP_TIMES:
             times[-steps:] = [step_s] * steps
         return step_s
 
     def _choose_length(self, step_s: float) -> None:
         """Choose by rank 0's clock when to read next."""
-        length = torch.tensor([max(1, int(min(EVERY_S / step_s, GROWTH * self._length, LONGEST)))])
-        with self._run.comm.counting("control"):
+        length = torch.tensor(
+            [max(1, int(min(READ_INTERVAL_S / step_s, MAX_INTERVAL_GROWTH * self._length, MAX_UNREAD_STEPS)))]
+        )
+        with self._run.comm.count_as("control"):
             self._run.comm.broadcast(length).wait()
         self._length = int(length)
 
-    def _skip_or_stop(self, step: _Unread, earlier: int, *, what: str) -> None:
+    def _skip_or_stop(self, step: _UnreadStep, earlier: int, *, what: str) -> None:
         """Handle a failed step, which ``earlier`` unread ones precede."""
         run, share, suspects = self._run, step.share, step.suspects
         if self._refetches:
-            suspects = nonfinite.suspects(share, *run.splits.train.rows(share.indices))
-        samples, error = nonfinite.blamed(run, share, suspects), NonFiniteLoss(share.before.step, what=what)
+            suspects = nonfinite.find_nonfinite_samples(share, *run.splits.train.rows(share.indices))
+        samples, error = (
+            nonfinite.gather_nonfinite_indices(run, share, suspects),
+            NonFiniteLoss(share.before.step, what=what),
+        )
         if nonfinite.may_skip(run, error):
-            nonfinite.skip(run, share.before.step, samples, self._metrics)
+            nonfinite.record_skipped_step(run, share.before.step, samples, self._metrics)
             return
         run.progress.cursor, run.comm.step = share.before, share.before.step
-        run.sampler.take_up(step.place)
+        run.sampler.restore_position(step.place)
         if run.schedule is not None:
             state, groups = self._schedule
             run.schedule.load_state_dict(state)
@@ -154,10 +159,10 @@ class Backlog:
                 group.update(options)
             for _ in range(earlier):
                 run.schedule.step()
-        error.samples = nonfinite.blame_text(samples)
+        error.samples = nonfinite.format_nonfinite_samples(samples)
         raise error
 
-    def _mark(self) -> None:
+    def _snapshot_state(self) -> None:
         """Save the training time and the schedule's state before the first unread step."""
         self._trained_s, schedule = self._run.timing.trained_s, self._run.schedule
         if schedule is not None:

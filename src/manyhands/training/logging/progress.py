@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 #: Seconds between drawings of the bar, and between lines where there is none.
 BAR_EVERY_S, LINE_EVERY_S = 0.5, 5.0
 #: The shown speed is the mean over this many drawings: the last 5 s of a bar.
-WINDOW = 10
+SPEED_WINDOW = 10
 
 
 class Progress:
@@ -45,7 +45,7 @@ class Progress:
         self._epochs = epochs
         self._first = first_step
         self._began = time.monotonic()
-        self._marks = deque([(self._began, first_step, 0)], maxlen=WINDOW)
+        self._marks = deque([(self._began, first_step, 0)], maxlen=SPEED_WINDOW)
         self._last: tuple[int, int, int, SupportsFloat] | None = None
         self._console = console or Console(stderr=True)
         self._bar: Bar | None = None
@@ -53,7 +53,7 @@ class Progress:
         if rank == 0:
             if self._console.is_terminal and not self._console.is_dumb_terminal:
                 self._every_s = BAR_EVERY_S
-                self._bar = _bar(self._console, total_steps or None, first_step)
+                self._bar = _start_bar(self._console, total_steps or None, first_step)
             self._next = self._began + self._every_s
 
     def update(self, step: int, epoch: int, samples: int, loss: SupportsFloat) -> None:
@@ -70,7 +70,7 @@ class Progress:
         if self._next == math.inf:
             return
         self._next = math.inf
-        self._guarded(self._finish)
+        self._call_ignoring_io_errors(self._finish)
 
     def __enter__(self) -> Progress:
         return self
@@ -80,9 +80,9 @@ class Progress:
 
     def _draw(self) -> None:
         self._next = time.monotonic() + self._every_s
-        self._guarded(self._show)
+        self._call_ignoring_io_errors(self._show)
 
-    def _guarded(self, show: Callable[[], None]) -> None:
+    def _call_ignoring_io_errors(self, show: Callable[[], None]) -> None:
         try:
             show()
         except (OSError, ValueError) as e:  # a closed pipe or file; nobody reads it any more
@@ -98,10 +98,10 @@ class Progress:
         self._marks.append((now, step, samples))
         elapsed_s = max(now - then, 1e-9)
         left_s = (self._total - step) * elapsed_s / max(step - step_then, 1e-9)
-        state = self._state(step, epoch, float(loss), (samples - samples_then) / elapsed_s)
-        text = f"{state}  {_clock(left_s)} left" if self._total and step > step_then else state
+        state = self._format_status(step, epoch, float(loss), (samples - samples_then) / elapsed_s)
+        text = f"{state}  {_format_duration(left_s)} left" if self._total and step > step_then else state
         if self._bar is None:
-            self._line(text)
+            self._print_line(text)
         else:
             self._bar.update(self._bar.task_ids[0], completed=step, description=text, refresh=True)
 
@@ -111,20 +111,22 @@ class Progress:
         if self._last is not None:
             step, epoch, samples, loss = self._last
             elapsed_s = max(time.monotonic() - self._began, 1e-9)
-            self._line(f"{self._state(step, epoch, float(loss), samples / elapsed_s)}  {_clock(elapsed_s)} taken")
+            self._print_line(
+                f"{self._format_status(step, epoch, float(loss), samples / elapsed_s)}  {_format_duration(elapsed_s)} taken"
+            )
 
-    def _state(self, step: int, epoch: int, loss: float, samples_per_s: float) -> str:
+    def _format_status(self, step: int, epoch: int, loss: float, samples_per_s: float) -> str:
         of_epochs = "" if self._epochs is None else f"/{self._epochs}"
         of_steps = f"/{self._total:,}" if self._total else ""  # 0: unknown
         position = f"epoch {epoch + 1}{of_epochs}  step {step:,}{of_steps}"
         return f"{position}  loss {loss:.4g}  {samples_per_s:,.0f} samples/s"
 
-    def _line(self, text: str) -> None:
+    def _print_line(self, text: str) -> None:
         self._console.file.write(text + "\n")
         self._console.file.flush()
 
 
-def _bar(console: Console, total_steps: int | None, first_step: int) -> Bar:
+def _start_bar(console: Console, total_steps: int | None, first_step: int) -> Bar:
     # No refreshing thread beside the workers, and the user's own standard output stays where it is.
     bar = Bar(
         BarColumn(bar_width=20),
@@ -140,7 +142,7 @@ def _bar(console: Console, total_steps: int | None, first_step: int) -> Bar:
     return bar
 
 
-def _clock(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     minutes, rest = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}"

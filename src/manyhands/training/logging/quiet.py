@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 
 @contextlib.contextmanager
-def without_warnings() -> Iterator[None]:
+def suppress_warnings() -> Iterator[None]:
     """Log only the library's errors within the block, so that trials do not repeat the warnings of the real run."""
     logger = logging.getLogger("manyhands")
     level = logger.level

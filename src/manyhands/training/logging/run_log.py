@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, SupportsFloat
 
-from manyhands._internal.files import parse_json, read, replacing
+from manyhands._internal.files import open_atomic, parse_json, read
 from manyhands.errors import BadInput
 
 logger = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ METRICS, EVENTS, SUMMARY, TENSORBOARD = "metrics.jsonl", "events.jsonl", "summar
 #: Short enough that `tail -f` is worth watching, long enough that 10,000 steps a second cost two writes.
 FLUSH_EVERY_S = 0.5
 #: Lines kept while a disk is full: some 20 MB at 200 bytes each.
-PENDING_LIMIT = 100_000
+MAX_PENDING_LINES = 100_000
 #: One point costs TensorBoard's writer some 50 µs, and the page shows about 1,000 of a curve.
 POINT_EVERY_S = 0.1
 
@@ -75,12 +75,12 @@ class MetricsLog:
         self._sinks: list[Sink] = []
         if rank == 0:
             try:
-                files = JsonFiles(Path(folder), resumed_step=resumed_step)
+                files = JsonFileSink(Path(folder), resumed_step=resumed_step)
             except OSError as e:
                 raise BadInput(
                     f"The run's folder {folder} cannot be written: {e.strerror or e}. Choose another with --out."
                 ) from e
-            self._sinks = [files, *(_tensorboard(Path(folder), resumed_step) if tensorboard else ()), *more]
+            self._sinks = [files, *(_open_tensorboard(Path(folder), resumed_step) if tensorboard else ()), *more]
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
         """Record the metrics of one step."""
@@ -124,7 +124,7 @@ class MetricsLog:
         self._sinks = working
 
 
-class JsonFiles:
+class JsonFileSink:
     """The sink that writes the JSON files in the run's folder."""
 
     def __init__(self, folder: Path, *, resumed_step: int | None) -> None:
@@ -133,13 +133,13 @@ class JsonFiles:
         if resumed_step is None:
             (folder / METRICS).unlink(missing_ok=True)
         else:
-            forget_after(folder / METRICS, resumed_step)
-        self._metrics, self._events = _Lines(folder / METRICS), _Lines(folder / EVENTS)
+            drop_lines_after(folder / METRICS, resumed_step)
+        self._metrics, self._events = _LineWriter(folder / METRICS), _LineWriter(folder / EVENTS)
         self._flushed_at = time.monotonic()
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
         """Add a line; lines are written out every `FLUSH_EVERY_S`."""
-        self._metrics.add(json_text({"step": step, **values}))
+        self._metrics.add(format_json({"step": step, **values}))
         now = time.monotonic()
         if now - self._flushed_at >= FLUSH_EVERY_S:
             self._flushed_at = now
@@ -148,7 +148,7 @@ class JsonFiles:
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
         """Write a line at once, after the metrics that led up to it."""
         self._metrics.flush()
-        self._events.add(json_text({"time_s": round(time.time(), 3), "event": kind, **values}))
+        self._events.add(format_json({"time_s": round(time.time(), 3), "event": kind, **values}))
         self._events.flush()
 
     def summary(self, values: Mapping[str, Any]) -> None:
@@ -162,7 +162,7 @@ class JsonFiles:
         self._events.close()
 
 
-class TensorBoard:
+class TensorBoardSink:
     """The sink that writes numbers as scalars, and events and the summary as text, to ``tensorboard/``.
 
     Each metric has at most one point every `POINT_EVERY_S`; ``metrics.jsonl`` has them all.
@@ -187,30 +187,30 @@ class TensorBoard:
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
         """Add the event as text at its step; an evaluation's metrics also become points of their curves."""
-        if scalars := evaluated(kind, values):
+        if scalars := get_event_metrics(kind, values):
             self.metrics(values["step"], scalars)
-        self._writer.add_text("events", f"{kind}: {json_text(values)}", self._step)
+        self._writer.add_text("events", f"{kind}: {format_json(values)}", self._step)
         self._writer.flush()
 
     def summary(self, values: Mapping[str, Any]) -> None:
         """Add the summary as text at the last step."""
-        self._writer.add_text("summary", json_text(values), self._step)
+        self._writer.add_text("summary", format_json(values), self._step)
 
     def close(self) -> None:
         """Write out what is pending."""
         self._writer.close()
 
 
-def _tensorboard(folder: Path, resumed_step: int | None) -> Iterator[Sink]:
+def _open_tensorboard(folder: Path, resumed_step: int | None) -> Iterator[Sink]:
     if importlib.util.find_spec("tensorboard") is None:
         return
     try:
-        yield TensorBoard(folder / TENSORBOARD, resumed_step=resumed_step)
+        yield TensorBoardSink(folder / TENSORBOARD, resumed_step=resumed_step)
     except Exception as e:  # an installation that does not import, a folder that cannot be written
         logger.warning("TensorBoard cannot be used; training continues: %s", e)
 
 
-def evaluated(kind: str, values: Mapping[str, Any]) -> dict[str, float]:
+def get_event_metrics(kind: str, values: Mapping[str, Any]) -> dict[str, float]:
     """Return the losses and accuracy of an evaluation's event, unless ``metrics.jsonl`` has a line of them."""
     if kind not in ("epoch", "record", "evaluated"):
         return {}
@@ -221,7 +221,7 @@ def evaluated(kind: str, values: Mapping[str, Any]) -> dict[str, float]:
     return {name: values[name] for name in names if values.get(name) is not None}
 
 
-class _Lines:
+class _LineWriter:
     """Appends whole lines to a file: one write for many, and never half a line left behind."""
 
     def __init__(self, path: Path) -> None:
@@ -233,10 +233,12 @@ class _Lines:
 
     def add(self, line: str) -> None:
         self._pending.append(line)
-        if len(self._pending) > PENDING_LIMIT:
-            del self._pending[: PENDING_LIMIT // 2]
+        if len(self._pending) > MAX_PENDING_LINES:
+            del self._pending[: MAX_PENDING_LINES // 2]
             logger.warning(
-                "%s could not be written for a long time: its oldest %d lines are lost", self._path, PENDING_LIMIT // 2
+                "%s could not be written for a long time: its oldest %d lines are lost",
+                self._path,
+                MAX_PENDING_LINES // 2,
             )
 
     def flush(self) -> None:
@@ -266,15 +268,15 @@ class _Lines:
             logger.warning("%s could not be written: its last %d lines are lost", self._path, len(self._pending))
 
 
-def forget_after(path: Path, step: int) -> None:
+def drop_lines_after(path: Path, step: int) -> None:
     """Drop the lines of ``path`` about steps after ``step``, and a last line that a crash truncated."""
     if not path.exists():
         return
-    with open(path, encoding="utf-8", errors="replace") as old, replacing(path) as new:
-        new.writelines(line for line in old if line.endswith("\n") and _step_of(line) <= step)
+    with open(path, encoding="utf-8", errors="replace") as old, open_atomic(path) as new:
+        new.writelines(line for line in old if line.endswith("\n") and _parse_step(line) <= step)
 
 
-def _step_of(line: str) -> float:
+def _parse_step(line: str) -> float:
     try:
         return float(parse_json(line)["step"])
     except (ValueError, LookupError, TypeError):
@@ -284,8 +286,8 @@ def _step_of(line: str) -> float:
 def write_summary(folder: Path, values: Mapping[str, Any]) -> Path:
     """Write ``summary.json`` atomically, and return its path."""
     path = folder / SUMMARY
-    with replacing(path) as file:
-        file.write(json_text(values, indent=2) + "\n")
+    with open_atomic(path) as file:
+        file.write(format_json(values, indent=2) + "\n")
     return path
 
 
@@ -298,34 +300,34 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
     return values if isinstance(values, dict) else None
 
 
-def json_text(values: Mapping[str, Any], *, indent: int | None = None) -> str:
+def format_json(values: Mapping[str, Any], *, indent: int | None = None) -> str:
     """Return ``values`` as valid JSON; a number that is not finite becomes null and is named under ``nonfinite``.
 
     >>> json_text({"step": 3, "loss": float("nan"), "lr": 0.1})
     '{"step": 3, "loss": null, "lr": 0.1, "nonfinite": {"loss": "nan"}}'
     """
     try:
-        return json.dumps(values, allow_nan=False, indent=indent, default=_plain)
+        return json.dumps(values, allow_nan=False, indent=indent, default=_to_json_value)
     except ValueError:
         nonfinite: dict[str, str] = {}
-        finite = {key: _finite(value, key, nonfinite) for key, value in values.items()}
-        return json.dumps({**finite, "nonfinite": nonfinite}, allow_nan=False, indent=indent, default=_plain)
+        finite = {key: _replace_nonfinite(value, key, nonfinite) for key, value in values.items()}
+        return json.dumps({**finite, "nonfinite": nonfinite}, allow_nan=False, indent=indent, default=_to_json_value)
 
 
-def _finite(value: Any, path: str, nonfinite: dict[str, str]) -> Any:
+def _replace_nonfinite(value: Any, path: str, nonfinite: dict[str, str]) -> Any:
     if isinstance(value, Mapping):
-        return {key: _finite(item, f"{path}.{key}", nonfinite) for key, item in value.items()}
+        return {key: _replace_nonfinite(item, f"{path}.{key}", nonfinite) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(item, f"{path}.{i}", nonfinite) for i, item in enumerate(value)]
+        return [_replace_nonfinite(item, f"{path}.{i}", nonfinite) for i, item in enumerate(value)]
     if not isinstance(value, str | int | float | None):
-        value = _plain(value)
+        value = _to_json_value(value)
     if isinstance(value, float) and not math.isfinite(value):
         nonfinite[path] = repr(float(value))
         return None
     return value
 
 
-def _plain(value: Any) -> float | str:
+def _to_json_value(value: Any) -> float | str:
     """Return a 0-dim tensor or a NumPy scalar as a number, and anything else (a path, a strategy …) as text."""
     try:
         return float(value) if isinstance(value, SupportsFloat) else str(value)

@@ -11,20 +11,20 @@ import time
 import torch
 
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.logging.step_timer import Cost
-from manyhands.training.run import Run
-from manyhands.training.sampling.sampler import Share
+from manyhands.training.logging.step_timer import StepTimer
+from manyhands.training.run import RunState
+from manyhands.training.sampling.sampler import BatchShare
 
 #: The shortest time between two lines, so that a run of 10,000 steps a second is not slowed by its own log.
-EVERY_S = 0.1
+MIN_LOG_INTERVAL_S = 0.1
 #: The steps until the next line may grow by this factor, as the first steps are slower than those that follow.
-GROWTH = 4
+MAX_INTERVAL_GROWTH = 4
 
 
 class StepLog:
     """Writes lines of ``metrics.jsonl``, and finds the loss that callbacks are given."""
 
-    def __init__(self, run: Run, metrics: MetricsLog, cost: Cost) -> None:
+    def __init__(self, run: RunState, metrics: MetricsLog, cost: StepTimer) -> None:
         strategy = run.plan.strategy
         self._run = run
         self._metrics = metrics
@@ -33,35 +33,35 @@ class StepLog:
         self._has_folder = run.options.out is not None
         self._next_step, self._wait = run.progress.cursor.step + 1, 1
         self._logged_step = run.progress.cursor.step
-        self._logged_at = cost.began - EVERY_S  # the first step has a line, however short the run
+        self._logged_at = cost.began - MIN_LOG_INTERVAL_S  # the first step has a line, however short the run
         self._seen, self._trained_s = 0, run.timing.trained_s
 
-    def add(self, loss: float, counted: float, share: Share, *, step_s: float) -> float:
+    def add(self, loss: float, counted: float, share: BatchShare, *, step_s: float) -> float:
         """Add a step, whose loss on this worker counts as ``counted``; return the loss that callbacks are given.
 
         Collective if workers exchange in every step and a line or a callback is due.
         """
         run, step, now = self._run, self._run.progress.cursor.step, time.perf_counter()
         if not self._in_step:
-            due = self._has_folder and now >= self._logged_at + EVERY_S
+            due = self._has_folder and now >= self._logged_at + MIN_LOG_INTERVAL_S
         else:
             due = self._has_folder and step >= self._next_step
-            if due or run.callbacks.meet_at(step):
-                loss = self._whole_batch_loss(loss, counted, share.global_count, now)
+            if due or run.callbacks.needs_sync_at(step):
+                loss = self._reduce_batch_loss(loss, counted, share.global_count, now)
         if due:
             self._write(loss, epoch=share.before.epoch, step_s=step_s, now=now)
         return loss
 
-    def _whole_batch_loss(self, loss: float, counted: float, batch: int, now: float) -> float:
+    def _reduce_batch_loss(self, loss: float, counted: float, batch: int, now: float) -> float:
         """Return the loss of the whole batch, and learn from worker 0 when the next line is due."""
-        run, summed = self._run, self._run.progress.since.sums
+        run, summed = self._run, self._run.progress.running_loss.sums
         steps = run.progress.cursor.step - self._logged_step
-        wait = int(EVERY_S * steps / max(now - self._logged_at, 1e-9))
-        wait = min(max(wait, 1), GROWTH * self._wait) if run.comm.rank == 0 else 0
+        wait = int(MIN_LOG_INTERVAL_S * steps / max(now - self._logged_at, 1e-9))
+        wait = min(max(wait, 1), MAX_INTERVAL_GROWTH * self._wait) if run.comm.rank == 0 else 0
         sums = torch.tensor(
             [(loss if summed else loss * counted) if counted else 0.0, counted, wait], dtype=torch.float64
         )
-        with run.comm.counting("control"):
+        with run.comm.count_as("control"):
             run.comm.all_reduce(sums).wait()
         total, samples, wait = sums.tolist()
         if run.progress.cursor.step >= self._next_step:
@@ -77,7 +77,7 @@ class StepLog:
             "lr": run.lr,
             "step_s": step_s,
             "samples_per_s": (cost.seen - self._seen) / (run.timing.trained_s - self._trained_s),
-            **cost.compressing(run),
+            **cost.take_compression_metrics(run),
         }
         self._metrics.metrics(run.progress.cursor.step, values)
         self._logged_step, self._logged_at = run.progress.cursor.step, now

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from manyhands.errors import BadInput
 
 #: The maximum number of spans in a file; no viewer opens a larger one (100 bytes each).
-MOST = 1_000_000
+MAX_SPANS = 1_000_000
 #: What a worker may be doing, each with one of the viewer's colors.
-COLOURS = {
+SPAN_COLORS = {
     "compute": "good",
     "update": "olive",
     "fetch": "yellow",  # a step's wait for its samples
@@ -28,7 +28,7 @@ COLOURS = {
 }
 
 
-class Span(NamedTuple):
+class TraceSpan(NamedTuple):
     """An interval, in seconds, that a worker spent on one activity."""
 
     rank: int
@@ -40,14 +40,19 @@ class Span(NamedTuple):
 
 
 def write(
-    file: Path, spans: Iterable[Span], workers: Iterable[int], *, title: str = "", said: Mapping[str, Any] | None = None
+    file: Path,
+    spans: Iterable[TraceSpan],
+    workers: Iterable[int],
+    *,
+    title: str = "",
+    said: Mapping[str, Any] | None = None,
 ) -> None:
     """Write a trace file, with ``said`` as its metadata. Raises `BadInput` if it cannot be written."""
     try:
         with open(file, "w", encoding="utf-8") as out:
             out.write('{"displayTimeUnit": "ms",\n"otherData": ' + json.dumps(dict(said or {})))
             out.write(',\n"traceEvents": [\n')
-            for i, event in enumerate(_events(spans, workers, title)):
+            for i, event in enumerate(_iter_events(spans, workers, title)):
                 out.write((",\n" if i else "") + json.dumps(event))
             out.write("\n]}\n")
     except OSError as e:
@@ -66,7 +71,7 @@ def check_writable(file: Path) -> None:
         raise BadInput(f"--trace {file} cannot be written: {e.strerror or e}. Name another file.") from None
 
 
-def _events(spans: Iterable[Span], workers: Iterable[int], title: str) -> Iterator[dict[str, Any]]:
+def _iter_events(spans: Iterable[TraceSpan], workers: Iterable[int], title: str) -> Iterator[dict[str, Any]]:
     if title:
         yield {"ph": "M", "pid": 0, "name": "process_name", "args": {"name": title}}
     for rank in workers:
@@ -78,7 +83,7 @@ def _events(spans: Iterable[Span], workers: Iterable[int], title: str) -> Iterat
             "tid": span.rank,
             "name": span.name if span.kind != "wait" else f"wait: {span.name}",
             "cat": span.kind,
-            "cname": COLOURS[span.kind],
+            "cname": SPAN_COLORS[span.kind],
             "ts": span.begun * 1e6,
             "dur": (span.ended - span.begun) * 1e6,
             "args": {"step": span.step},

@@ -4,7 +4,7 @@ A run measures anyway how long its operations take and wait, and how long it com
 of these measurements into a span, on any transport. A run without a trace has no recorder and no cost. A span costs
 about a microsecond (benchmarks/tracing.py).
 
-    communicate, wait       from `Counters`; an operation's wait is drawn first, as only the sum is known
+    communicate, wait       from `CommCounters`; an operation's wait is drawn first, as only the sum is known
     compute, update         the replica's `gradients` and `apply`; of a pipeline its actions, named as in a schedule
     strategy                the rest of a step: a strategy's own arithmetic, a server's work in shared memory
     fetch                   how long a step waits for its samples
@@ -28,14 +28,14 @@ from typing import Any
 
 import torch
 
-from manyhands.communication.counting import Context, Counters, Tally
+from manyhands.communication.counting import CommContext, CommCounters, OperationCount
 from manyhands.launch.transfer.messages import message_type
 from manyhands.training.json_collectives import gather
-from manyhands.training.logging.trace import MOST, Span, write
-from manyhands.training.run import Run
+from manyhands.training.logging.trace import MAX_SPANS, TraceSpan, write
+from manyhands.training.run import RunState
 
 #: ``(begun, ended, …)``
-Timed = tuple[Any, ...]
+RawSpan = tuple[Any, ...]
 
 _clock = time.perf_counter
 
@@ -59,28 +59,28 @@ class WorkerSpans:
     steps: torch.Tensor
 
 
-class Recorder:
+class TraceRecorder:
     """Records up to ``most`` spans of one worker; each takes about 150 bytes."""
 
-    def __init__(self, context: Context, most: int) -> None:
+    def __init__(self, context: CommContext, most: int) -> None:
         self.left_out = 0
         self.began = 0.0
-        self.doing = ""  # the current operation
+        self.current_operation = ""  # the current operation
         #: (begun, ended, kind, name, step); tuples in a list, as compact storage would take longer than a span may.
         self.spans: list[tuple[float, float, str, str, int | None]] = []
         self._context, self._most = context, most
 
     @classmethod
-    def of(cls, run: Run) -> Recorder:
+    def attach(cls, run: RunState) -> TraceRecorder:
         """Start recording a run that is about to take its first step. Collective."""
         comm, replica = run.comm, run.replica
-        self = cls(comm.context, MOST // comm.size)
-        with comm.counting("control"):
+        self = cls(comm.context, MAX_SPANS // comm.size)
+        with comm.count_as("control"):
             comm.barrier()
         self.began = _clock()
-        comm.context.counters = _Watched(self, comm.counters)
+        comm.context.counters = _TracingCounters(self, comm.counters)
         if replica.pipeline is not None:
-            replica.pipeline.observe = lambda action, begun, ended: self.add("compute", str(action), begun, ended)
+            replica.pipeline.on_action = lambda action, begun, ended: self.add("compute", str(action), begun, ended)
         replica.observe = lambda kind, begun: self.add(kind, kind, begun, _clock())
         return self
 
@@ -92,7 +92,7 @@ class Recorder:
             self.left_out += 1
 
     @contextlib.contextmanager
-    def during(self, kind: str) -> Iterator[None]:
+    def record_span(self, kind: str) -> Iterator[None]:
         """Record the block as a span of ``kind``; spans recorded within it take precedence."""
         begun = _clock()
         try:
@@ -100,17 +100,17 @@ class Recorder:
         finally:
             self.add(kind, kind, begun, _clock())
 
-    def write(self, run: Run, file: Path) -> str:
+    def write(self, run: RunState, file: Path) -> str:
         """Write all workers' spans into ``file``, by rank 0; return why that failed, or an empty text. Collective.
 
         Its messages are counted as ``consensus``.
         """
-        own_spans = list(flat(self.spans))
+        own_spans = list(flatten_spans(self.spans))
         names = list(dict.fromkeys((kind, name) for _, _, kind, name, _ in own_spans))
         places = {name: i for i, name in enumerate(names)}
         own = WorkerSpans(
             rank=run.membership.ranks[run.comm.rank],
-            host=_host(),
+            host=_get_host_id(),
             began=self.began,
             left_out=self.left_out,
             names=names,
@@ -122,7 +122,7 @@ class Recorder:
         if workers is None:
             return ""
         first = workers[0]
-        shift = {worker.rank: _clock_shift_s(worker, first) for worker in workers}
+        shift = {worker.rank: _compute_clock_shift_s(worker, first) for worker in workers}
         start = min(worker.began + shift[worker.rank] for worker in workers)
         remote = [worker.rank for worker in workers if worker.host != first.host]
         remarks = {
@@ -134,22 +134,22 @@ class Recorder:
         plan, comm = run.plan, run.comm
         title = f"{plan.strategy}, {comm.size} worker{'s' * (comm.size > 1)} on {comm.transport}"
         try:
-            spans = (span for worker in workers for span in _spans(worker, shift[worker.rank] - start))
+            spans = (span for worker in workers for span in _iter_spans(worker, shift[worker.rank] - start))
             write(file, spans, (worker.rank for worker in workers), title=title, said=remarks)
         except Exception as e:  # the trained model is worth more than its trace
             return str(e)
         return ""
 
 
-class _Watched(Counters):
+class _TracingCounters(CommCounters):
     """Counters that record each added duration as a span that ends at the time of the addition."""
 
-    def __init__(self, recorder: Recorder, before: Counters) -> None:
+    def __init__(self, recorder: TraceRecorder, before: CommCounters) -> None:
         self._recorder = recorder
         self._wait_s, self._communicate_s = before.wait_s, before.communicate_s
         for name in vars(before).keys() - {"wait_s", "communicate_s"}:
             setattr(self, name, getattr(before, name))
-        self.tallies = defaultdict(lambda: _Operations(recorder))
+        self.tallies = defaultdict(lambda: _TracingTallies(recorder))
         for purpose, tallies in before.tallies.items():
             self.tallies[purpose].update(tallies)
 
@@ -162,7 +162,7 @@ class _Watched(Counters):
         spent_s, self._wait_s = value - self._wait_s, value
         if spent_s > 0:
             ended, recorder = _clock(), self._recorder
-            recorder.add("wait", recorder.doing or "others", ended - spent_s, ended)
+            recorder.add("wait", recorder.current_operation or "others", ended - spent_s, ended)
 
     @property
     def communicate_s(self) -> float:
@@ -178,32 +178,32 @@ class _Watched(Counters):
             _, _, kind, name, step = spans[-1]
             spans[-1] = begun - (spans[-1][1] - spans[-1][0]), begun, kind, name, step
         if spent_s > 0:
-            recorder.add("communicate", recorder.doing or "communicate", begun, ended)
-        recorder.doing = ""
+            recorder.add("communicate", recorder.current_operation or "communicate", begun, ended)
+        recorder.current_operation = ""
 
 
-class _Operations(defaultdict[str, Tally]):
+class _TracingTallies(defaultdict[str, OperationCount]):
     """Tallies by operation; looking one up marks that operation as the recorder's current one."""
 
-    def __init__(self, recorder: Recorder) -> None:
-        super().__init__(Tally)
+    def __init__(self, recorder: TraceRecorder) -> None:
+        super().__init__(OperationCount)
         self._recorder = recorder
 
-    def __getitem__(self, operation: str) -> Tally:
-        self._recorder.doing = operation
+    def __getitem__(self, operation: str) -> OperationCount:
+        self._recorder.current_operation = operation
         return super().__getitem__(operation)
 
 
-def flat(spans: Iterable[Timed]) -> Iterator[Timed]:
+def flatten_spans(spans: Iterable[RawSpan]) -> Iterator[RawSpan]:
     """Yield the spans ``(begun, ended, …)`` of one worker without overlap: an inner span splits the outer one.
 
     >>> list(flat([(2.0, 3.0, "wait"), (1.0, 5.0, "compute")]))
     [(1.0, 2.0, 'compute'), (2.0, 3.0, 'wait'), (3.0, 5.0, 'compute')]
     """
-    open_spans: list[Timed] = []  # spans under way, the innermost last
+    open_spans: list[RawSpan] = []  # spans under way, the innermost last
     position = -math.inf
 
-    def until(time: float) -> Iterator[Timed]:
+    def until(time: float) -> Iterator[RawSpan]:
         """Yield the parts of the open spans that lie before ``time``."""
         nonlocal position
         while open_spans and position < time:
@@ -223,15 +223,15 @@ def flat(spans: Iterable[Timed]) -> Iterator[Timed]:
     yield from until(math.inf)
 
 
-def _spans(worker: WorkerSpans, shift_s: float) -> Iterator[Span]:
+def _iter_spans(worker: WorkerSpans, shift_s: float) -> Iterator[TraceSpan]:
     """Yield a worker's spans, in seconds from the run's first step."""
     rows = zip(worker.times.tolist(), worker.name_indices.tolist(), worker.steps.tolist(), strict=True)
     for (begun, ended), name_index, step in rows:
         kind, name = worker.names[name_index]
-        yield Span(worker.rank, kind, name, begun + shift_s, ended + shift_s, None if step == _NO_STEP else step)
+        yield TraceSpan(worker.rank, kind, name, begun + shift_s, ended + shift_s, None if step == _NO_STEP else step)
 
 
-def _host() -> str:
+def _get_host_id() -> str:
     """Return an id of this host, whose processes share one clock."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
@@ -239,6 +239,6 @@ def _host() -> str:
         return platform.node()
 
 
-def _clock_shift_s(worker: WorkerSpans, first: WorkerSpans) -> float:
+def _compute_clock_shift_s(worker: WorkerSpans, first: WorkerSpans) -> float:
     """Return the difference between a worker's clock and the first worker's."""
     return 0.0 if worker.host == first.host else float(first.began - worker.began)

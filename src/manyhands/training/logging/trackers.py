@@ -3,7 +3,7 @@
 TensorBoard's files lie in the run's folder. The clients of Weights & Biases and MLflow are set up as always, by their
 own commands and variables (``WANDB_PROJECT``, ``WANDB_MODE=offline``, ``MLFLOW_TRACKING_URI`` …). They talk to servers,
 so each works on a thread of its own: no step waits for them, and one that fails is dropped with a warning.
-``trackers.json`` in the run's folder has their ids of the run, so that a resume continues the same record.
+``create_tracker_sinks.json`` in the run's folder has their ids of the run, so that a resume continues the same record.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal.files import parse_json, read, replacing
+from manyhands._internal.files import open_atomic, parse_json, read
 from manyhands.errors import BadInput, UnknownName
-from manyhands.training.logging.run_log import Scalar, Sink, evaluated, json_text
+from manyhands.training.logging.run_log import Scalar, Sink, format_json, get_event_metrics
 
 TENSORBOARD, WANDB, MLFLOW, NONE = "tensorboard", "wandb", "mlflow", "none"
-NAMES = (TENSORBOARD, WANDB, MLFLOW)
-IDS = "trackers.json"
+TRACKER_NAMES = (TENSORBOARD, WANDB, MLFLOW)
+IDS_FILE = "trackers.json"
 
 #: How long a run waits at its end for a tracker to take the remaining records.
-PATIENCE_S = 30.0
+CLOSE_TIMEOUT_S = 30.0
 #: How often metrics are sent to MLflow's server, and how many at once: a request takes milliseconds.
-SEND_EVERY_S, SEND_MOST = 2.0, 1000
+SEND_EVERY_S, MAX_METRICS_PER_REQUEST = 2.0, 1000
 
 
-def named(log: str | Sequence[str] | None, *, kept: bool) -> list[str] | None:
+def parse_trackers(log: str | Sequence[str] | None, *, kept: bool) -> list[str] | None:
     """Parse ``log`` into tracker names and check that they are installed; ``kept`` means the run has a folder."""
     if log is None:
         return None
     names = [name.strip() for name in log.split(",")] if isinstance(log, str) else list(log)
     names = [name for name in names if name and name != NONE]
     for name in names:
-        if name not in NAMES:
-            raise UnknownName("tracker", str(name), (*NAMES, NONE))
+        if name not in TRACKER_NAMES:
+            raise UnknownName("tracker", str(name), (*TRACKER_NAMES, NONE))
         if importlib.util.find_spec(name) is None:
             package = "mlflow-skinny" if name == MLFLOW else name  # MLflow's client without its server
             raise BadInput(f"log={name}: its client is not installed. Install it with: pip install {package}")
@@ -57,13 +57,17 @@ def named(log: str | Sequence[str] | None, *, kept: bool) -> list[str] | None:
     return list(dict.fromkeys(names))
 
 
-def trackers(names: Sequence[str], folder: Path, *, resumed: bool, about: Mapping[str, Any]) -> list[Sink]:
+def create_tracker_sinks(names: Sequence[str], folder: Path, *, resumed: bool, about: Mapping[str, Any]) -> list[Sink]:
     """Return sinks for the trackers that talk to servers. ``about``: the task and the plan, as tables."""
-    makers: dict[str, Callable[..., Sink]] = {WANDB: WeightsAndBiases, MLFLOW: MLflow}
-    return [Beside(name, functools.partial(makers[name], folder, resumed, about)) for name in names if name in makers]
+    makers: dict[str, Callable[..., Sink]] = {WANDB: WandbSink, MLFLOW: MLflowSink}
+    return [
+        BackgroundSink(name, functools.partial(makers[name], folder, resumed, about))
+        for name in names
+        if name in makers
+    ]
 
 
-class Beside:
+class BackgroundSink:
     """A sink that creates and calls another sink on a background thread."""
 
     def __init__(self, name: str, make: Callable[[], Sink]) -> None:
@@ -97,17 +101,17 @@ class Beside:
         self._put(lambda sink: sink.summary(values))
 
     def close(self) -> None:
-        """Wait until the remaining records are taken, for `PATIENCE_S` at most."""
+        """Wait until the remaining records are taken, for `CLOSE_TIMEOUT_S` at most."""
         self._calls.put(None)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
-            raise TimeoutError(f"{self._name} has not accepted all records within {PATIENCE_S:.0f} s")
+            raise TimeoutError(f"{self._name} has not accepted all records within {CLOSE_TIMEOUT_S:.0f} s")
         if self._error is not None:
             error, self._error = self._error, None
             raise RuntimeError(f"{self._name}: {type(error).__name__}: {error}") from error
 
 
-class WeightsAndBiases:
+class WandbSink:
     """The sink for Weights & Biases: logs metrics and the summary, with task and plan as the run's config."""
 
     def __init__(self, folder: Path, resumed: bool, about: Mapping[str, Any]) -> None:
@@ -116,7 +120,7 @@ class WeightsAndBiases:
         self._failed = False
         self._run: Any = wandb.init(
             dir=None if "WANDB_DIR" in os.environ else str(folder),  # an argument would override the variable
-            id=_stored_id(folder, WANDB, resumed),
+            id=_load_id(folder, WANDB, resumed),
             name=None if "WANDB_NAME" in os.environ else folder.resolve().name,
             config=dict(about),
             resume=None if "WANDB_RESUME" in os.environ and not resumed else "allow",
@@ -134,19 +138,19 @@ class WeightsAndBiases:
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
         """Remember a failure; log an evaluation's metrics as points of their curves."""
         self._failed = self._failed or kind == "failed"
-        if scalars := evaluated(kind, values):
+        if scalars := get_event_metrics(kind, values):
             self.metrics(values["step"], scalars)
 
     def summary(self, values: Mapping[str, Any]) -> None:
         """Set the run's summary, in plain values."""
-        self._run.summary.update(json.loads(json_text(values)))
+        self._run.summary.update(json.loads(format_json(values)))
 
     def close(self) -> None:
         """Send the remaining records, and end the run as finished or failed."""
         self._run.finish(exit_code=int(self._failed))
 
 
-class MLflow:
+class MLflowSink:
     """The sink for MLflow: logs metrics, the summary at the last step, and task and plan as parameters."""
 
     def __init__(self, folder: Path, resumed: bool, about: Mapping[str, Any]) -> None:
@@ -156,17 +160,17 @@ class MLflow:
         self._client, self._metric = MlflowClient(), Metric
         self._waiting: list[Any] = []
         self._sent_at, self._step, self._failed = time.monotonic(), 0, False
-        known_id = _stored_id(folder, MLFLOW, resumed)
+        known_id = _load_id(folder, MLFLOW, resumed)
         if known_id is not None:
             self._client.update_run(known_id, status="RUNNING")
             self._run = known_id
             return
-        run = self._client.create_run(self._experiment(), run_name=folder.resolve().name)
+        run = self._client.create_run(self._get_experiment_id(), run_name=folder.resolve().name)
         self._run = _store_id(folder, MLFLOW, run.info.run_id)
-        parameters = [Param(_name(name), str(value)[:500]) for name, value in _flat(about)]
+        parameters = [Param(_sanitize_name(name), str(value)[:500]) for name, value in _flatten(about)]
         self._client.log_batch(self._run, params=parameters[:100])
 
-    def _experiment(self) -> str:
+    def _get_experiment_id(self) -> str:
         """Return the id of the experiment that MLflow's own variables name, or of its default."""
         name = os.environ.get("MLFLOW_EXPERIMENT_NAME")
         if name is None:
@@ -178,25 +182,25 @@ class MLflow:
         """Buffer the numeric values, and send them in batches."""
         self._step, now_ms = step, int(time.time() * 1000)
         numbers = [(name, value) for name, value in values.items() if isinstance(value, int | float)]
-        self._waiting += [self._metric(_name(name), float(value), now_ms, step) for name, value in numbers]
-        if time.monotonic() - self._sent_at >= SEND_EVERY_S or len(self._waiting) >= SEND_MOST:
+        self._waiting += [self._metric(_sanitize_name(name), float(value), now_ms, step) for name, value in numbers]
+        if time.monotonic() - self._sent_at >= SEND_EVERY_S or len(self._waiting) >= MAX_METRICS_PER_REQUEST:
             self._send()
 
     def _send(self) -> None:
         self._sent_at = time.monotonic()
         while self._waiting:
-            self._client.log_batch(self._run, metrics=self._waiting[:SEND_MOST])
-            del self._waiting[:SEND_MOST]
+            self._client.log_batch(self._run, metrics=self._waiting[:MAX_METRICS_PER_REQUEST])
+            del self._waiting[:MAX_METRICS_PER_REQUEST]
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
         """Remember a failure; log an evaluation's metrics as points of their curves."""
         self._failed = self._failed or kind == "failed"
-        if scalars := evaluated(kind, values):
+        if scalars := get_event_metrics(kind, values):
             self.metrics(values["step"], scalars)
 
     def summary(self, values: Mapping[str, Any]) -> None:
         """Log the summary as metrics of the last step."""
-        self.metrics(self._step, {f"summary.{name}": value for name, value in _flat(values)})
+        self.metrics(self._step, {f"summary.{name}": value for name, value in _flatten(values)})
 
     def close(self) -> None:
         """Send the remaining records, and end the run as finished or failed."""
@@ -204,30 +208,30 @@ class MLflow:
         self._client.set_terminated(self._run, status="FAILED" if self._failed else "FINISHED")
 
 
-def _name(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     """Return ``name`` with only the characters that MLflow accepts."""
     return re.sub(r"[^\w\-. /]", "_", name)
 
 
-def _flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in values.items():
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{name}.")
+            yield from _flatten(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
 
 
-def _stored_ids(folder: Path) -> dict[str, str]:
+def _load_ids(folder: Path) -> dict[str, str]:
     with contextlib.suppress(OSError, ValueError):
-        ids = parse_json(read(folder / IDS))
+        ids = parse_json(read(folder / IDS_FILE))
         if isinstance(ids, dict):
             return ids
     return {}
 
 
-def _stored_id(folder: Path, tracker: str, resumed: bool) -> str | None:
+def _load_id(folder: Path, tracker: str, resumed: bool) -> str | None:
     """Return a tracker's id of the run that is resumed."""
-    return _stored_ids(folder).get(tracker) if resumed else None
+    return _load_ids(folder).get(tracker) if resumed else None
 
 
 _IDS_LOCK = threading.Lock()  # trackers start at the same time, on threads
@@ -235,7 +239,7 @@ _IDS_LOCK = threading.Lock()  # trackers start at the same time, on threads
 
 def _store_id(folder: Path, tracker: str, name: str) -> str:
     with _IDS_LOCK:
-        ids = _stored_ids(folder) | {tracker: name}
-        with replacing(folder / IDS) as file:
+        ids = _load_ids(folder) | {tracker: name}
+        with open_atomic(folder / IDS_FILE) as file:
             file.write(json.dumps(ids))
     return name

@@ -25,19 +25,19 @@ from torch import Tensor
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from manyhands.communication.communicator import Communicator
-from manyhands.data.dataset import Arrays, Collated, tensors
-from manyhands.data.loaders.random_state import seed_pythons
-from manyhands.data.stream import Stream
-from manyhands.strategies.common.step_sync import values_of_all
+from manyhands.data.dataset import Arrays, CollatedDataset, list_tensors
+from manyhands.data.loaders.random_state import seed_python_and_numpy
+from manyhands.data.stream import SampleStream
+from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.training.rank_checks.isolated_read import collect_in_child
 
 #: Samples that are compared. If 5 % of all samples differ, these include one with a probability of 96 %.
-SAMPLES = 64
+NUM_SAMPLES = 64
 #: Limits of a checksum: elements of a tensor, and fields of a sample.
 MAX_ELEMENTS = 2**18
 MAX_FIELDS = 32
 #: Reads that confirm a difference. A random field repeats different values on two ranks with a probability of 4^-16.
-REPEATS = 16
+NUM_REREADS = 16
 #: A slow data set is compared on the samples that it loads in this time.
 SAMPLING_S = 1.0
 #: The deadline of a child process.
@@ -73,15 +73,15 @@ class _Mismatch(NamedTuple):
 
 def find_data_difference(dataset: Any, comm: Communicator) -> str | None:
     """Describe a difference between the ranks' data sets, the same one on all ranks, or return None. Collective."""
-    if isinstance(dataset, Collated):
+    if isinstance(dataset, CollatedDataset):
         dataset = dataset.items
     timeout_s = min(MAX_READ_S, comm.timeout_s / 2)
     own = _compute_checksums(dataset, timeout_s)
-    ranks = [{index: _parse(fields) for index, fields in table.items()} for table in values_of_all(own, comm)]
+    ranks = [{index: _parse(fields) for index, fields in table.items()} for table in all_gather_json(own, comm)]
     for mismatch in _find_mismatches(ranks):
         index, field, rank = mismatch
         is_constant = comm.rank not in (0, rank) or _is_constant(dataset, mismatch, own[index][field], timeout_s)
-        if all(values_of_all(is_constant, comm)):
+        if all(all_gather_json(is_constant, comm)):
             where = field if index == _STORED else f"dataset[{index}]{field}"
             return f"{where}: {ranks[0][index][field]} on rank 0, {ranks[rank][index][field]} on rank {rank}"
     return None
@@ -120,13 +120,13 @@ def _is_constant(dataset: Any, mismatch: _Mismatch, expected: Checksum, timeout_
     """Return whether further reads of the field all give the ``expected`` checksum."""
     if mismatch.sample == _STORED:
         return True
-    reads = collect_in_child(_read_samples(dataset, [int(mismatch.sample)] * REPEATS, timeout_s), timeout_s)
-    return [_parse(fields).get(mismatch.field) for fields in reads] == [expected] * REPEATS
+    reads = collect_in_child(_read_samples(dataset, [int(mismatch.sample)] * NUM_REREADS, timeout_s), timeout_s)
+    return [_parse(fields).get(mismatch.field) for fields in reads] == [expected] * NUM_REREADS
 
 
 def _compute_checksums(dataset: Any, timeout_s: float) -> Checksums:
     is_map_style = isinstance(dataset, Sized) and hasattr(dataset, "__getitem__")
-    if not is_map_style or isinstance(dataset, IterableDataset | Stream):
+    if not is_map_style or isinstance(dataset, IterableDataset | SampleStream):
         return {}
     if stored := _checksum_stored_tensors(dataset):
         return {_STORED: stored}
@@ -146,14 +146,14 @@ def _checksum_stored_tensors(dataset: Any) -> dict[str, Checksum]:
     inner = dataset.dataset if type(dataset) is Subset else dataset
     columns: Sequence[Any]
     if isinstance(inner, Arrays):
-        columns = [x for name in inner._stored for x in tensors(getattr(inner, name)) if x.dim()]
+        columns = [x for name in inner._stored for x in list_tensors(getattr(inner, name)) if x.dim()]
     else:
         columns = inner.tensors if type(inner) is TensorDataset else [inner]
     if not all(type(x) is Tensor and x.layout is torch.strided and not x.is_nested for x in columns):
         return {}
     checksums = {}
     for number, column in enumerate(columns):
-        rows = _choose_indices(len(dataset), max(SAMPLES, MAX_ELEMENTS // max(math.prod(column.shape[1:]), 1)))
+        rows = _choose_indices(len(dataset), max(NUM_SAMPLES, MAX_ELEMENTS // max(math.prod(column.shape[1:]), 1)))
         if inner is not dataset:
             rows = np.asarray(dataset.indices, dtype=np.int64)[rows]
         checksums[f"tensor {number} of the data set"] = _checksum_tensor(column.detach()[torch.from_numpy(rows)])
@@ -161,7 +161,7 @@ def _checksum_stored_tensors(dataset: Any) -> dict[str, Checksum]:
 
 
 def _read_chosen_samples(dataset: Any) -> Iterator[tuple[int, dict[str, Checksum]]]:
-    indices = _choose_indices(len(dataset), SAMPLES).tolist()
+    indices = _choose_indices(len(dataset), NUM_SAMPLES).tolist()
     yield from zip(indices, _read_samples(dataset, indices, SAMPLING_S), strict=False)
 
 
@@ -170,7 +170,7 @@ def _read_samples(dataset: Any, indices: Sequence[int], budget_s: float) -> Iter
     deadline = time.monotonic() + budget_s
     for index in indices:
         torch.default_generator.manual_seed(index)
-        seed_pythons(index)
+        seed_python_and_numpy(index)
         yield dict(islice(_checksum_fields(dataset[index], ""), MAX_FIELDS))
         if time.monotonic() > deadline:
             return
@@ -210,13 +210,13 @@ def _checksum_tensor(tensor: Tensor) -> Checksum:
             return Checksum(str(values.item()))
         return Checksum(f"{text} with checksum {zlib.crc32(values.numpy().tobytes()):08x}")
     numbers = np.nan_to_num(values.double().numpy(), nan=0.0, posinf=0.0, neginf=0.0).clip(-1e100, 1e100)
-    projection = (numbers * _projection_weights()[: len(numbers)]).sum()
+    projection = (numbers * _make_projection_weights()[: len(numbers)]).sum()
     tolerance = max(TOLERANCE, torch.finfo(values.dtype).eps) * math.sqrt(np.square(numbers).sum())
     return Checksum(text, float(projection), tolerance)
 
 
 @functools.cache
-def _projection_weights() -> np.ndarray:
+def _make_projection_weights() -> np.ndarray:
     """Return fixed random weights with magnitudes from 0.5 to 1, so that every element and its position count."""
     weights = np.random.RandomState(0).uniform(-0.5, 0.5, MAX_ELEMENTS)
     return weights + np.copysign(0.5, weights)

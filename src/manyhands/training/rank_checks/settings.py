@@ -20,12 +20,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler
 
-from manyhands._internal.grammar import Call, parse_call
+from manyhands._internal.grammar import ParsedCall, parse_call
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.plan import Plan
-from manyhands.strategies.common.step_sync import values_of_all
-from manyhands.task import described
+from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.task import format_spec
 from manyhands.training.rank_checks.samples import find_data_difference, is_path
 
 log = logging.getLogger(__name__)
@@ -38,21 +38,21 @@ _HOST_FIELDS = ("threads", "fetchers", "allocator", "timeout_s")
 _NEUTRAL_OPTIONS = ("params", "param_names", "foreach", "fused", "capturable", "verbose", "training")
 
 
-class Spec(NamedTuple):
+class SpecSetting(NamedTuple):
     """A setting that matches another if either text does. Whether an argument is a path may depend on the host."""
 
     text: str
     without_paths: str
 
 
-Settings = dict[str, str | Spec]
+RankSettings = dict[str, str | SpecSetting]
 
 
-def check_same_settings(settings: Mapping[str, str | Spec], comm: Communicator, *, advice: str) -> None:
+def check_same_settings(settings: Mapping[str, str | SpecSetting], comm: Communicator, *, advice: str) -> None:
     """Raise `BadInput` on all ranks, with the differences and ``advice``, unless their settings match. Collective."""
-    own = {name: Spec(value, value) if isinstance(value, str) else value for name, value in settings.items()}
-    with comm.counting("control"):
-        ranks = values_of_all(own, comm)
+    own = {name: SpecSetting(value, value) if isinstance(value, str) else value for name, value in settings.items()}
+    with comm.count_as("control"):
+        ranks = all_gather_json(own, comm)
     differences = list(_list_differences(ranks))
     if len(differences) > MAX_LISTED:
         differences[MAX_LISTED:] = [f"and {len(differences) - MAX_LISTED} more"]
@@ -65,10 +65,10 @@ def check_same_samples(name: str, dataset: Any, comm: Communicator, *, advice: s
 
     After the first step rank 0 only warns: the ranks can still communicate, and an error would discard their work.
     """
-    with comm.counting("control"):
+    with comm.count_as("control"):
         if (difference := find_data_difference(dataset, comm)) is None:
             return
-        has_trained = any(values_of_all(bool(comm.step), comm))
+        has_trained = any(all_gather_json(bool(comm.step), comm))
     if not has_trained:
         _reject("data", [f"{name}, {difference}"], comm, advice)
     if comm.rank == 0:
@@ -77,9 +77,9 @@ def check_same_samples(name: str, dataset: Any, comm: Communicator, *, advice: s
 
 def _list_differences(ranks: Sequence[Mapping[str, Sequence[str]]]) -> Iterator[str]:
     """Yield a line for each setting that differs, with the first rank that differs from rank 0 in it."""
-    absent = Spec("none", "none")
+    absent = SpecSetting("none", "none")
     for name in dict.fromkeys(chain.from_iterable(ranks)):
-        first, *others = (Spec(*settings.get(name, absent)) for settings in ranks)
+        first, *others = (SpecSetting(*settings.get(name, absent)) for settings in ranks)
         for rank, other in enumerate(others, 1):
             if first.text != other.text and first.without_paths != other.without_paths:
                 yield f"{name}: {first.text} on rank 0, {other.text} on rank {rank}"
@@ -88,33 +88,33 @@ def _list_differences(ranks: Sequence[Mapping[str, Sequence[str]]]) -> Iterator[
 
 def _reject(what: str, differences: Sequence[str], comm: Communicator, advice: str) -> NoReturn:
     # A rank that raises closes its connections, so all must have the result first. After that, losing a peer is normal.
-    with contextlib.suppress(CommunicationError), comm.counting("control"):
+    with contextlib.suppress(CommunicationError), comm.count_as("control"):
         comm.barrier()
     raise BadInput("\n  ".join([f"The ranks have different {what}:", *differences]) + f"\n{advice}")
 
 
-def describe_plan(plan: Plan, *, ignore: Collection[str] = ()) -> Settings:
+def describe_plan(plan: Plan, *, ignore: Collection[str] = ()) -> RankSettings:
     """Return the fields of a plan on which ranks depend to communicate and to learn the same."""
     return {name: str(value) for name, value in plan.as_table().items() if name not in (*_HOST_FIELDS, *ignore)}
 
 
-def describe_spec(spec: Any) -> Spec:
+def describe_spec(spec: Any) -> SpecSetting:
     """Return a part of a task as a setting in which arguments that are paths may differ."""
-    text = described(spec)
+    text = format_spec(spec)
     if isinstance(spec, functools.partial):
-        call = Call(described(spec.func), spec.args, spec.keywords)
+        call = ParsedCall(format_spec(spec.func), spec.args, spec.keywords)
     elif isinstance(spec, str):
         call = parse_call(spec)
     else:
-        return Spec(text, text)
+        return SpecSetting(text, text)
     arguments = [*enumerate(call.args), *sorted(call.kwargs.items())]
     kept = [f"{key}={_format_value(value)}" for key, value in arguments if not is_path(value)]
-    return Spec(text, f"{call.name}({', '.join(kept)})")
+    return SpecSetting(text, f"{call.name}({', '.join(kept)})")
 
 
-def describe_model(name: str, model: nn.Module) -> Settings:
+def describe_model(name: str, model: nn.Module) -> RankSettings:
     """Return the names, shapes and dtypes of a model's tensors, and the options of the layers that are torch's."""
-    settings: Settings = {}
+    settings: RankSettings = {}
     for kind, tensors in (("parameter", model.named_parameters()), ("buffer", model.named_buffers())):
         for key, tensor in tensors:
             shape = "lazy" if nn.parameter.is_lazy(tensor) else list(tensor.shape)
@@ -127,9 +127,9 @@ def describe_model(name: str, model: nn.Module) -> Settings:
     return settings
 
 
-def describe_optimizer(name: str, optimizer: Optimizer, *, with_options: bool = True) -> Settings:
+def describe_optimizer(name: str, optimizer: Optimizer, *, with_options: bool = True) -> RankSettings:
     """Return an optimizer's class, and the size and options of each parameter group."""
-    settings: Settings = {name + ", class": type(optimizer).__name__}
+    settings: RankSettings = {name + ", class": type(optimizer).__name__}
     for number, group in enumerate(optimizer.param_groups):
         prefix = f"{name}, group {number}" if number else name
         shapes = [list(p.shape) for p in group["params"] if p.requires_grad]
@@ -140,7 +140,7 @@ def describe_optimizer(name: str, optimizer: Optimizer, *, with_options: bool = 
     return settings
 
 
-def describe_options(name: str, options: Mapping[str, Any]) -> Settings:
+def describe_options(name: str, options: Mapping[str, Any]) -> RankSettings:
     """Return the public entries of a parameter group, or of the attributes of a loss or a schedule."""
     return {
         f"{name}, {key}": _format_value(value)
@@ -149,10 +149,10 @@ def describe_options(name: str, options: Mapping[str, Any]) -> Settings:
     }
 
 
-def describe_loader(name: str, loader: Any) -> Settings:
+def describe_loader(name: str, loader: Any) -> RankSettings:
     """Return the lengths of a loader and of its data set, and how it selects and batches samples."""
     dataset = getattr(loader, "dataset", loader)
-    settings: Settings = {}
+    settings: RankSettings = {}
     is_countable = dataset is not loader
     if isinstance(loader, DataLoader):
         batches = loader if loader.batch_size is not None else loader.batch_sampler
@@ -180,4 +180,6 @@ def _format_value(value: Any) -> str:
         return f"({', '.join(map(_format_value, value))})"
     if isinstance(value, numbers.Real) and not isinstance(value, numbers.Integral):
         return f"{float(value):.12g}"  # hosts may round a computed option differently
-    return str(value) if value is None or isinstance(value, str | numbers.Integral | Call) else type(value).__name__
+    return (
+        str(value) if value is None or isinstance(value, str | numbers.Integral | ParsedCall) else type(value).__name__
+    )

@@ -24,28 +24,28 @@ from typing import Any
 import torch
 
 from manyhands.plan.engines import AUTO
-from manyhands.strategies.common.step_sync import rows_of_all
+from manyhands.strategies.common.step_sync import all_gather_rows
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.logging.step_timer import WARM_UP
-from manyhands.training.run import Run
+from manyhands.training.logging.step_timer import WARM_UP_STEPS
+from manyhands.training.run import RunState
 from manyhands.training.sampling.proportions import Weights, apportion
-from manyhands.training.sampling.sampler import Share
+from manyhands.training.sampling.sampler import BatchShare
 
 log = logging.getLogger(__name__)
 
 #: The length of a window: some dozens of the scheduler's time slices, and no fewer steps than this.
 WINDOW_S, WINDOW_STEPS = 0.25, 4
 #: An equal share has this many units and shares are whole units, so that engines see few distinct sizes.
-UNITS = 16
+UNITS_PER_SHARE = 16
 #: Shares change if the slowest worker takes this much longer than the mean: more than rounding to units can explain.
 #: They return to equal if that is within half of it, so that a worker at the limit does not make them oscillate.
-TOLERANCE = 1 / UNITS
+IMBALANCE_TOLERANCE = 1 / UNITS_PER_SHARE
 
 #: Takes a step from its share, inputs, target and the time at which fetching began.
-Step = Callable[[Share, Any, Any, float], torch.Tensor | None]
+StepFunction = Callable[[BatchShare, Any, Any, float], torch.Tensor | None]
 
 
-def rebalanced(weights: Weights, windows: Sequence[Sequence[float]], batch: int, least: int) -> Weights:
+def rebalance_weights(weights: Weights, windows: Sequence[Sequence[float]], batch: int, least: int) -> Weights:
     """Return new weights if they are better in all ``windows``, else ``weights``.
 
     A window lists each worker's seconds per sample.
@@ -61,46 +61,49 @@ def rebalanced(weights: Weights, windows: Sequence[Sequence[float]], batch: int,
         return max(values) / statistics.fmean(values) - 1
 
     sample_s = [statistics.fmean(of_worker) for of_worker in zip(*windows, strict=True)]
-    if excess(sample_s) < TOLERANCE / 2:
+    if excess(sample_s) < IMBALANCE_TOLERANCE / 2:
         return (1,) * len(weights)
-    better = apportion(min(UNITS * len(weights), batch), tuple(1 / s for s in sample_s), 1)
+    better = apportion(min(UNITS_PER_SHARE * len(weights), batch), tuple(1 / s for s in sample_s), 1)
     improves = (
-        excess(times(weights, w)) > TOLERANCE and max(times(better, w)) < max(times(weights, w)) for w in windows
+        excess(times(weights, w)) > IMBALANCE_TOLERANCE and max(times(better, w)) < max(times(weights, w))
+        for w in windows
     )
     return better if all(improves) else weights
 
 
-def balanced(step: Step, run: Run, metrics: MetricsLog, synchronize: Callable[[], None]) -> Step:
+def wrap_with_balancer(
+    step: StepFunction, run: RunState, metrics: MetricsLog, synchronize: Callable[[], None]
+) -> StepFunction:
     """Return ``step``, wrapped to adapt the shares under ``shares=auto``; ``synchronize`` synchronizes all workers."""
     proportions, batch = run.sampler.proportions, run.sampler.full_batch
     if proportions is None:
         return step
-    if not proportions.apply_to(batch):
+    if not proportions.can_split(batch):
         if run.comm.rank == 0:
             text = "shares=%s: a batch of %d is divided equally, as unequal shares need at least %d for each worker"
             log.warning(text, run.plan.shares, batch, proportions.least)
         return step
     if run.plan.shares == AUTO:
-        return Balancer(step, run, metrics, synchronize).step
+        return ShareBalancer(step, run, metrics, synchronize).step
     metrics.event(
         "shares", step=run.progress.cursor.step, samples=apportion(batch, proportions.weights, proportions.least)
     )
     return step
 
 
-class Balancer:
+class ShareBalancer:
     """Times one worker's steps, and changes its sampler's proportions together with the other workers."""
 
-    def __init__(self, step: Step, run: Run, metrics: MetricsLog, synchronize: Callable[[], None]) -> None:
+    def __init__(self, step: StepFunction, run: RunState, metrics: MetricsLog, synchronize: Callable[[], None]) -> None:
         self._step = step
         self._run = run
         self._metrics = metrics
         self._synchronize = synchronize
         self._steps = WINDOW_STEPS
         self._previous: list[float] = []  # the last window's seconds per sample, if it had the current shares
-        self._begin_window(run.progress.cursor.step + WARM_UP)
+        self._begin_window(run.progress.cursor.step + WARM_UP_STEPS)
 
-    def step(self, share: Share, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
+    def step(self, share: BatchShare, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
         """Take a step. Collective at the end of a window."""
         counters = self._run.comm.counters
         exchanged_s = counters.wait_s + counters.communicate_s
@@ -123,8 +126,8 @@ class Balancer:
         comm, proportions, batch = self._run.comm, self._run.sampler.proportions, self._run.sampler.full_batch
         assert proportions is not None
         own = torch.tensor([self._samples, self._own_s, self._window_s, proportions.undivided], dtype=torch.float64)
-        with comm.counting("control"):
-            samples, own_s, window_s, undivided = rows_of_all(own, comm).T.tolist()
+        with comm.count_as("control"):
+            samples, own_s, window_s, undivided = all_gather_rows(own, comm).T.tolist()
         self._steps = max(math.ceil(self._steps * WINDOW_S / max(window_s)), WINDOW_STEPS)
         if max(window_s) < WINDOW_S / 2 or min(*samples, *own_s) <= 0:  # too little to judge by
             return step
@@ -132,7 +135,7 @@ class Balancer:
         previous, self._previous = self._previous, sample_s
         if len(previous) != len(sample_s):  # the first window with these shares, or with these workers
             return step
-        weights = rebalanced(proportions.weights, [previous, sample_s], batch, proportions.least)
+        weights = rebalance_weights(proportions.weights, [previous, sample_s], batch, proportions.least)
         sizes = apportion(batch, weights, proportions.least)
         if sizes == apportion(batch, proportions.weights, proportions.least):
             return step

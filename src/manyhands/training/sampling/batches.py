@@ -11,27 +11,27 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.data.dataset import Collated
-from manyhands.data.loaders.prefetch import Request, fetched
-from manyhands.data.loaders.random_state import Apart
-from manyhands.training.checkpoints.run_state import own_process
-from manyhands.training.run import Run, device_of
+from manyhands.data.dataset import CollatedDataset
+from manyhands.data.loaders.prefetch import BatchRequest, prefetch_batches
+from manyhands.data.loaders.random_state import SeededScope
+from manyhands.training.checkpoints.run_state import has_own_process
+from manyhands.training.run import RunState, get_device
 from manyhands.training.sampling import to_gpu
-from manyhands.training.sampling.sampler import Share, fetch_seed
+from manyhands.training.sampling.sampler import BatchShare, derive_fetch_seed
 
 
-class Fed(NamedTuple):
+class FetchedBatch(NamedTuple):
     """The fetched samples of one step on this worker."""
 
-    share: Share
+    share: BatchShare
     inputs: Any
     target: Any
     began: float  # when the step asked for it, by `time.perf_counter`
 
 
-def fed(run: Run) -> Generator[Fed]:
+def iter_batches(run: RunState) -> Generator[FetchedBatch]:
     """Yield the batch of each remaining step, on the run's device. Batches are split anew when a worker is lost."""
-    on_device = _source(run)
+    on_device = _make_batch_source(run)
     while not run.finished:
         sampler = run.sampler
         with closing(on_device(sampler.batches(run.progress.cursor, **run.task.length))) as fetched_shares:
@@ -47,55 +47,55 @@ def fed(run: Run) -> Generator[Fed]:
                     return
                 share, inputs, target = fetched_share
                 next_step = share.after.step
-                yield Fed(share, inputs, target, began)
+                yield FetchedBatch(share, inputs, target, began)
 
 
-def _source(run: Run) -> Callable[[Iterator[Share]], to_gpu.Batches]:
-    """Return a function like `batches` whose samples are on the run's device."""
-    data, device = run.splits.train, device_of(run.plan, run.comm)
+def _make_batch_source(run: RunState) -> Callable[[Iterator[BatchShare]], to_gpu.Batches]:
+    """Return a function like `fetch_batches` whose samples are on the run's device."""
+    data, device = run.splits.train, get_device(run.plan, run.comm)
     if device == "cpu":
-        return lambda shares: batches(run, shares)
+        return lambda shares: fetch_batches(run, shares)
     sharing = -(-run.comm.size // torch.cuda.device_count())  # at most: some workers may be on other hosts
-    if (resident := to_gpu.resident(data, device, sharing)) is not None:
+    if (resident := to_gpu.load_onto_gpu(data, device, sharing)) is not None:
         return resident.batches
-    ahead = to_gpu.is_plain(data) or (run.setup.fetchers > 0 and isinstance(data, Collated))
-    return lambda shares: to_gpu.copied(batches(run, shares), device, ahead=ahead)
+    ahead = to_gpu.is_tensor_backed(data) or (run.setup.fetchers > 0 and isinstance(data, CollatedDataset))
+    return lambda shares: to_gpu.copy_batches(fetch_batches(run, shares), device, ahead=ahead)
 
 
-def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, Any]]:
+def fetch_batches(run: RunState, shares: Iterator[BatchShare]) -> Generator[tuple[BatchShare, Any, Any]]:
     """Yield each share with its samples; they are read ahead by the run's fetchers, or here if it has none."""
     data = run.splits.train
 
-    def derive_seed(share: Share) -> int:
+    def derive_seed(share: BatchShare) -> int:
         # Ranks that read the same samples have one rank in the sampler, and so augment them identically.
-        return fetch_seed(run.task.seed, run.sampler.rank, share.before.step)
+        return derive_fetch_seed(run.task.seed, run.sampler.rank, share.before.step)
 
-    if not run.setup.fetchers or not isinstance(data, Collated):
-        needs_seed = isinstance(data, Collated) and _has_diverging_generators(run)
+    if not run.setup.fetchers or not isinstance(data, CollatedDataset):
+        needs_seed = isinstance(data, CollatedDataset) and _has_diverging_generators(run)
         for share in shares:
-            with Apart(derive_seed(share)) if needs_seed else nullcontext():
+            with SeededScope(derive_seed(share)) if needs_seed else nullcontext():
                 inputs, target = data.rows(share.indices)
             yield share, inputs, target
         return
-    requested: deque[Share] = deque()
+    requested: deque[BatchShare] = deque()
 
-    def requests() -> Iterator[Request]:
+    def requests() -> Iterator[BatchRequest]:
         for share in shares:
             requested.append(share)
             numbers = share.indices
             yield numbers.tolist() if isinstance(numbers, Tensor) else numbers, derive_seed(share)
 
-    pinned = device_of(run.plan, run.comm) != "cpu"
-    with closing(fetched(data, requests(), run.setup.fetchers, pinned=pinned)) as batches_ahead:
+    pinned = get_device(run.plan, run.comm) != "cpu"
+    with closing(prefetch_batches(data, requests(), run.setup.fetchers, pinned=pinned)) as batches_ahead:
         for inputs, target in batches_ahead:
             yield requested.popleft(), inputs, target
 
 
-def _has_diverging_generators(run: Run) -> bool:
+def _has_diverging_generators(run: RunState) -> bool:
     """Return whether ranks that read the same samples would draw different random numbers for them.
 
     Each pipeline stage draws for its own dropout, so the first stage's inputs would not match the last stage's targets.
     Workers that are threads draw from one generator in turn.
     """
     shares_samples = run.sampler.workers < run.comm.size
-    return run.plan.mesh["pipeline"] > 1 or (shares_samples and not own_process(run.comm))
+    return run.plan.mesh["pipeline"] > 1 or (shares_samples and not has_own_process(run.comm))

@@ -6,47 +6,47 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.data import Splits
 from manyhands.data.loaders import random_state
-from manyhands.data.loaders.data_loader import Loaded
-from manyhands.data.stream import Stream
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
-from manyhands.models.factory import copied
-from manyhands.replica.passes import arguments
+from manyhands.models.factory import copy_model
+from manyhands.replica.passes import get_model_arguments
 from manyhands.task import Task
-from manyhands.training.partitioning import workload
+from manyhands.training.partitioning import make_workload
 
 
-def normalises(model: nn.Module) -> bool:
+def has_batchnorm(model: nn.Module) -> bool:
     """Return whether the model has a batch normalization layer."""
     return any(isinstance(module, BatchNormBase) for module in model.modules())
 
 
-def fewest(task: Task, model: nn.Module, splits: Splits, workers: int, micro_batches: int = 1) -> int:
+def find_min_samples(task: Task, model: nn.Module, splits: Splits, workers: int, micro_batches: int = 1) -> int:
     """Return the minimum number of samples per forward pass, 1 or 2.
 
     A copy of the model is tried on one sample only if a pass could be that small.
     """
-    parts = [hi - lo for size in _sizes(task, splits) for lo, hi in shares(size, workers)]
+    parts = [hi - lo for size in _get_batch_sizes(task, splits) for lo, hi in split_evenly(size, workers)]
     may_get_one = not parts or any(0 < part < 2 * micro_batches for part in parts)
-    return 2 if may_get_one and normalises(model) and _fails_on_one(task, model, splits) else 1
+    return 2 if may_get_one and has_batchnorm(model) and _fails_on_single_sample(task, model, splits) else 1
 
 
-def _fails_on_one(task: Task, model: nn.Module, splits: Splits) -> bool:
+def _fails_on_single_sample(task: Task, model: nn.Module, splits: Splits) -> bool:
     try:
         with random_state.preserve():
             inputs, target = tree_map_only(Tensor, Tensor.cpu, splits.train.rows(torch.tensor([0])))
             with torch.no_grad():
-                copied(model).cpu().train()(*arguments(inputs, target, task.loss))
+                copy_model(model).cpu().train()(*get_model_arguments(inputs, target, task.loss))
     except Exception as e:  # a worker will report any other error
         return isinstance(e, ValueError) and "more than 1 value per channel" in str(e)
     return False
 
 
-def check(task: Task, model: nn.Module, splits: Splits) -> None:
+def check_batch_sizes(task: Task, model: nn.Module, splits: Splits) -> None:
     """Reject a batch size that leaves a batch of one sample, if batch normalization would fail on it."""
-    if 1 in _sizes(task, splits) and fewest(task, model, splits, workers=1) > 1:
+    if 1 in _get_batch_sizes(task, splits) and find_min_samples(task, model, splits, workers=1) > 1:
         n, size = len(splits.train), task.batch_size
         better = next(other for other in range(size + 1, size + 4) if n % other != 1)
         raise BadInput(
@@ -55,8 +55,8 @@ def check(task: Task, model: nn.Module, splits: Splits) -> None:
         )
 
 
-def _sizes(task: Task, splits: Splits) -> set[int]:
+def _get_batch_sizes(task: Task, splits: Splits) -> set[int]:
     """Return the sizes of the batches to come; none for a loader or a stream, which make their own."""
-    if isinstance(splits.train, Loaded | Stream):
+    if isinstance(splits.train, LoaderDataset | SampleStream):
         return set()
-    return workload(task, splits.train).batch_sizes()
+    return make_workload(task, splits.train).batch_sizes()

@@ -11,32 +11,32 @@ from typing import TypeVar
 
 import torch
 
-from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.errors import BadInput
-from manyhands.training.sampling.sampler import Cursor, Sampler, Share, epoch_seed
+from manyhands.training.sampling.sampler import BatchShare, Cursor, Sampler, derive_epoch_seed
 
 T = TypeVar("T")
 
 
 class LoaderSampler(Sampler):
-    """`Sampler` with the order of a `Loaded` data set."""
+    """`Sampler` with the order of a `LoaderDataset` data set."""
 
-    def __init__(self, data: Loaded, *, workers: int, rank: int, seed: int, fewest: int = 1) -> None:
+    def __init__(self, data: LoaderDataset, *, workers: int, rank: int, seed: int, fewest: int = 1) -> None:
         super().__init__(
             data.epoch_samples, batch_size=data.batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
         )
         self._steps = data.epoch_steps
-        self._batches_of = data.order(lambda epoch: epoch_seed(seed, epoch)).epoch
+        self._batches_of = data.order(lambda epoch: derive_epoch_seed(seed, epoch)).epoch
 
     @property
     def epoch_steps(self) -> int | None:
         return self._steps
 
-    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
+    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[BatchShare]:
         while epochs is None or before.epoch < epochs:
             epoch, position, step = before
             done = 0
-            for numbers, is_last in with_last(self._batches_of(epoch)):
+            for numbers, is_last in iter_with_last_flag(self._batches_of(epoch)):
                 done += len(numbers)
                 if done <= position:  # these were done before the resume
                     continue
@@ -44,9 +44,9 @@ class LoaderSampler(Sampler):
                     return
                 step += 1
                 after = Cursor(epoch + 1, 0, step) if is_last else Cursor(epoch, done, step)
-                lo, hi = self._share(len(numbers), before.step)
+                lo, hi = self._get_share_bounds(len(numbers), before.step)
                 own = numbers[lo:hi]
-                yield Share(before, after, _as_tensor(own), len(numbers))
+                yield BatchShare(before, after, _as_tensor(own), len(numbers))
                 before = after
             if before.epoch == epoch:
                 raise BadInput(
@@ -60,7 +60,7 @@ def _as_tensor(numbers: list[object]) -> object:
     return torch.tensor(numbers, dtype=torch.int64) if all(type(n) is int for n in numbers) else numbers
 
 
-def with_last(items: Iterable[T]) -> Iterator[tuple[T, bool]]:
+def iter_with_last_flag(items: Iterable[T]) -> Iterator[tuple[T, bool]]:
     """Yield each item, and whether it is the last.
 
     >>> list(with_last("ab"))

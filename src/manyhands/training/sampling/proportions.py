@@ -44,18 +44,18 @@ class Proportions:
         assert self._since <= self.undivided <= step
         self._earlier, self.weights, self._since = self.weights, weights, step
 
-    def among(self, ranks: Sequence[int]) -> Proportions:
+    def select_ranks(self, ranks: Sequence[int]) -> Proportions:
         """Return the proportions restricted to ``ranks``, the workers that remain."""
         return Proportions(tuple(self.weights[rank] for rank in ranks), self.least)
 
-    def apply_to(self, count: int) -> bool:
+    def can_split(self, count: int) -> bool:
         """Return whether a batch of ``count`` samples is large enough to give each worker its minimum."""
         return count >= self.least * len(self.weights)
 
     def bounds(self, count: int, rank: int, step: int) -> tuple[int, int] | None:
         """Return a rank's part of the ``count`` samples of ``step``; None if they are too few."""
         self.undivided = step + 1
-        if not self.apply_to(count):
+        if not self.can_split(count):
             return None
         sizes = apportion(count, self.weights if step >= self._since else self._earlier, self.least)
         lo = sum(sizes[:rank])

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput
 from manyhands.training.sampling.proportions import Proportions
 
@@ -42,10 +42,10 @@ class Cursor(NamedTuple):
 START = Cursor()
 
 #: Steps whose shares are sliced in one call, which takes torch half as long as one by one (0.5 µs against 0.9 µs).
-BLOCK = 64
+STEPS_PER_BLOCK = 64
 
 
-class Share(NamedTuple):
+class BatchShare(NamedTuple):
     """One worker's share of the global batch of one step."""
 
     before: Cursor
@@ -54,45 +54,45 @@ class Share(NamedTuple):
     global_count: int  # samples of the step over all workers
 
 
-def evaluation_shares(n: int, workers: int) -> list[tuple[int, int]]:
+def split_evaluation_set(n: int, workers: int) -> list[tuple[int, int]]:
     """Return the bounds of each worker's part of an evaluation set, in the data's own order.
 
     Nothing is padded: every sample counts once, so sums and counts over the workers give the exact metric.
     """
     _require(n >= 0 and workers >= 1, f"{n} evaluation samples over {workers} workers: at least 1 worker is needed.")
-    return shares(n, workers)
+    return split_evenly(n, workers)
 
 
-def order(n: int, seed: int, epoch: int) -> Tensor:
+def make_permutation(n: int, seed: int, epoch: int) -> Tensor:
     """Return the permutation of 0 … n-1 for (seed, epoch); torch's global generator is not touched.
 
-    `_hashed_seed` never changes. The shuffle is ``torch.randperm`` on a CPU generator, which torch does not promise to
+    `_hash_seed` never changes. The shuffle is ``torch.randperm`` on a CPU generator, which torch does not promise to
     keep between releases; a golden test watches it.
     """
-    return torch.randperm(n, generator=torch.Generator().manual_seed(_hashed_seed("order", seed, epoch)))
+    return torch.randperm(n, generator=torch.Generator().manual_seed(_hash_seed("order", seed, epoch)))
 
 
-def epoch_seed(seed: int, epoch: int) -> int:
+def derive_epoch_seed(seed: int, epoch: int) -> int:
     """Return the seed of a user's sampler or stream in an epoch: the same on all workers."""
-    return _hashed_seed("order", seed, epoch)
+    return _hash_seed("order", seed, epoch)
 
 
-def fetch_seed(seed: int, rank: int, step: int) -> int:
+def derive_fetch_seed(seed: int, rank: int, step: int) -> int:
     """Return the seed for a worker's samples of one step, where its own generators are not used for them."""
-    return (_hashed_seed("fetch", seed, step) + rank) % 2**63
+    return (_hash_seed("fetch", seed, step) + rank) % 2**63
 
 
-def worker_seed(seed: int, rank: int, epoch: int) -> int:
+def derive_worker_seed(seed: int, rank: int, epoch: int) -> int:
     """Return the seed of a worker's own random numbers (dropout, augmentation) in an epoch, for ``torch.manual_seed``.
 
     Guarantee: it depends on these three numbers alone, and different ranks of an epoch start different streams (the
     low 32 bits, all that torch's CPU and NumPy's legacy generators take, differ). Seeding at the start of each epoch
     makes a resume at an epoch's start exact without a stored generator state; a resume in mid-epoch needs that state.
     """
-    return (_hashed_seed("worker", seed, epoch) + rank) % 2**63
+    return (_hash_seed("worker", seed, epoch) + rank) % 2**63
 
 
-def _hashed_seed(purpose: str, seed: int, epoch: int) -> int:
+def _hash_seed(purpose: str, seed: int, epoch: int) -> int:
     """Return 63 bits of SHA-256 over the text ``manyhands/purpose/seed/epoch``, least significant byte first.
 
     A hash, because torch's CPU generator reads only the low 32 bits of a seed (2.13: seeds 5 and 5 + 2**32 shuffle
@@ -152,16 +152,16 @@ class Sampler:
         """Return the epochs that are done at ``cursor``, with the fraction of the current one."""
         return cursor.epoch + cursor.position / self.n
 
-    def place(self, cursor: Cursor) -> Any:
+    def get_position(self, cursor: Cursor) -> Any:
         """Return the stream position that a checkpoint stores with ``cursor``; None for indexed data."""
         return None
 
-    def take_up(self, place: Any) -> None:
+    def restore_position(self, place: Any) -> None:
         """Resume from a position returned by `place`."""
 
     def batches(
         self, cursor: Cursor = START, *, epochs: int | None = None, steps: int | None = None
-    ) -> Iterator[Share]:
+    ) -> Iterator[BatchShare]:
         """Yield this worker's shares from ``cursor`` on.
 
         ``epochs`` or ``steps`` is the length of the whole run, counted from its start and not from the cursor, so that
@@ -174,54 +174,54 @@ class Sampler:
 
     def _check(self, cursor: Cursor) -> None:
         """Reject a cursor that lies outside this data set."""
-        _check(cursor, self.n)
+        _check_cursor(cursor, self.n)
 
-    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
+    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[BatchShare]:
         while epochs is None or before.epoch < epochs:
             epoch, position, step = before
-            for indices, global_count in self._cut(self._samples(epoch)[position:], step):
+            for indices, global_count in self._split_epoch(self._get_epoch_order(epoch)[position:], step):
                 if steps is not None and step >= steps:
                     return
                 position += global_count
                 step += 1
                 after = Cursor(epoch, position, step) if position < self.n else Cursor(epoch + 1, 0, step)
-                yield Share(before, after, indices, global_count)
+                yield BatchShare(before, after, indices, global_count)
                 before = after
 
-    def _cut(self, samples: Tensor, first: int) -> Iterator[tuple[Tensor, int]]:
+    def _split_epoch(self, samples: Tensor, first: int) -> Iterator[tuple[Tensor, int]]:
         """Yield (this rank's share, global count) for each remaining step of an epoch, from step ``first`` on."""
         size = self.full_batch
         if self.proportions is not None:  # step by step, as they may change
             n = len(samples)
             for step, start in enumerate(range(0, n, size), first):
                 count = min(size, n - start)
-                lo, hi = self._share(count, step)
+                lo, hi = self._get_share_bounds(count, step)
                 yield samples[start + lo : start + hi], count
             return
-        lo, hi = self._share(size)
-        for start in range(0, len(samples), BLOCK * size):
-            block = samples[start : start + BLOCK * size]
+        lo, hi = self._get_share_bounds(size)
+        for start in range(0, len(samples), STEPS_PER_BLOCK * size):
+            block = samples[start : start + STEPS_PER_BLOCK * size]
             steps, last = divmod(len(block), size)
             for indices in block[: steps * size].view(steps, size)[:, lo:hi].unbind():
                 yield indices, size
             if last:
-                lo, hi = self._share(last)
+                lo, hi = self._get_share_bounds(last)
                 yield block[steps * size + lo : steps * size + hi], last
 
-    def _share(self, count: int, step: int = 0) -> tuple[int, int]:
+    def _get_share_bounds(self, count: int, step: int = 0) -> tuple[int, int]:
         """Return this rank's part of ``count`` samples; if parts would be too small, only the first workers get one."""
         if self.proportions is not None and (bounds := self.proportions.bounds(count, self.rank, step)):
             return bounds
         active_workers = self.workers if count >= self.fewest * self.workers else max(count // self.fewest, 1)
-        return shares(count, active_workers)[self.rank] if self.rank < active_workers else (count, count)
+        return split_evenly(count, active_workers)[self.rank] if self.rank < active_workers else (count, count)
 
-    def _samples(self, epoch: int) -> Tensor:
+    def _get_epoch_order(self, epoch: int) -> Tensor:
         if epoch != self._epoch:
-            self._epoch, self._order = epoch, order(self.n, self.seed, epoch)
+            self._epoch, self._order = epoch, make_permutation(self.n, self.seed, epoch)
         return self._order
 
 
-def _check(cursor: Cursor, n: int) -> None:
+def _check_cursor(cursor: Cursor, n: int) -> None:
     _require(min(cursor) >= 0, f"{cursor} is no place in a run: nothing in it may be negative.")
     _require(
         cursor.position < n,

@@ -10,18 +10,26 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-from manyhands.data.stream import UNKNOWN, Part, Stream
+from manyhands.data.stream import UNKNOWN_LENGTH, BatchShard, SampleStream
 from manyhands.errors import BadInput
-from manyhands.training.sampling.sampler import Cursor, Sampler, Share, epoch_seed
+from manyhands.training.sampling.sampler import BatchShare, Cursor, Sampler, derive_epoch_seed
 
 log = logging.getLogger(__name__)
 
 
 class StreamSampler(Sampler):
-    """A `Sampler` that reads its batches from a `Stream`."""
+    """A `Sampler` that reads its batches from a `SampleStream`."""
 
     def __init__(
-        self, data: Stream, *, batch_size: int, workers: int, rank: int, seed: int, processes: int = 0, fewest: int = 1
+        self,
+        data: SampleStream,
+        *,
+        batch_size: int,
+        workers: int,
+        rank: int,
+        seed: int,
+        processes: int = 0,
+        fewest: int = 1,
     ) -> None:
         super().__init__(
             len(data), batch_size=data.batch_size or batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
@@ -33,23 +41,23 @@ class StreamSampler(Sampler):
 
     @property
     def epoch_steps(self) -> int | None:
-        return None if self.n == UNKNOWN else super().epoch_steps
+        return None if self.n == UNKNOWN_LENGTH else super().epoch_steps
 
     def seen(self, cursor: Cursor) -> int:
         """Return the number of samples consumed at ``cursor``, as counted while reading the stream."""
-        return self._mark(cursor)[0] + cursor.position
+        return self._get_mark(cursor)[0] + cursor.position
 
     def epochs(self, cursor: Cursor) -> float:
         """Return the epochs done at ``cursor``; only completed ones if the stream's length is unknown."""
-        return float(cursor.epoch) if self.n == UNKNOWN else super().epochs(cursor)
+        return float(cursor.epoch) if self.n == UNKNOWN_LENGTH else super().epochs(cursor)
 
-    def place(self, cursor: Cursor) -> Any:
-        return list(self._mark(cursor))
+    def get_position(self, cursor: Cursor) -> Any:
+        return list(self._get_mark(cursor))
 
-    def _mark(self, cursor: Cursor) -> tuple[int, Any]:
+    def _get_mark(self, cursor: Cursor) -> tuple[int, Any]:
         return self._marks.get(cursor, self._first)
 
-    def take_up(self, place: Any) -> None:
+    def restore_position(self, place: Any) -> None:
         if place is not None:
             ended, at = place
             self._first = ended, at
@@ -57,10 +65,10 @@ class StreamSampler(Sampler):
     def _check(self, cursor: Cursor) -> None:
         """Accept any position: a stream may be longer than it says."""
 
-    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
+    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[BatchShare]:
         while (epochs is None or before.epoch < epochs) and (steps is None or before.step < steps):
             epoch, position, step = before
-            parts = self._parts(before)
+            parts = self._iter_parts(before)
             part = next(parts, None)
             if part is None and position == 0:
                 raise BadInput(
@@ -69,37 +77,37 @@ class StreamSampler(Sampler):
                     "enough."
                 )
             while part is not None:
-                position, step = position + part.of, step + 1
-                place = self._data.place() if self._data.keeps_place else None
+                position, step = position + part.global_count, step + 1
+                place = self._data.get_position() if self._data.is_stateful else None
                 ends = steps is not None and step >= steps  # then it is not read any further
                 following = None if ends else next(parts, None)
-                mark = self._mark(before)
+                mark = self._get_mark(before)
                 after = Cursor(epoch, position, step)
                 self._marks = {before: mark, after: (mark[0], place)}
                 if following is None and not ends:
                     after = Cursor(epoch + 1, 0, step)
                     self._marks = {before: mark, after: (mark[0] + position, None)}
-                yield Share(before, after, part, part.of)
+                yield BatchShare(before, after, part, part.global_count)
                 if ends:
                     return
                 before, part = after, following
             if before.epoch == epoch:  # the run was resumed exactly at the end of the stream
-                ended = self._mark(before)[0] + position
+                ended = self._get_mark(before)[0] + position
                 before = Cursor(epoch + 1, 0, step)
                 self._marks = {before: (ended, None)}
 
-    def _parts(self, cursor: Cursor) -> Iterator[Part]:
+    def _iter_parts(self, cursor: Cursor) -> Iterator[BatchShard]:
         """Yield parts from ``cursor`` on: from the saved position, or by reading again and skipping what is done."""
-        place = self._mark(cursor)[1]
+        place = self._get_mark(cursor)[1]
         passed = cursor.position if place is None else 0
         if passed and self.rank == 0:
             log.warning(
                 "the stream cannot resume at a position: its first %s samples are read again and skipped", f"{passed:,}"
             )
-        return self._data.batches(
+        return self._data.iter_batches(
             self.batch_size,
-            self._share,
-            seed=epoch_seed(self.seed, cursor.epoch),
+            self._get_share_bounds,
+            seed=derive_epoch_seed(self.seed, cursor.epoch),
             place=place,
             passed=passed,
             processes=self._processes,

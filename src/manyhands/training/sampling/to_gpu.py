@@ -12,49 +12,49 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import tree_map_only
-from manyhands.data.dataset import Arrays, Dataset, tensors
-from manyhands.data.pixels import Pixels
-from manyhands.models.host_copies import remember
-from manyhands.training.sampling.sampler import Share
+from manyhands.data.dataset import Arrays, Dataset, list_tensors
+from manyhands.data.pixels import ByteImages
+from manyhands.models.host_copies import register_host_copy
+from manyhands.training.sampling.sampler import BatchShare
 
 #: The fraction of a GPU's free memory that samples may take; activations and optimizer state are yet to come.
-ROOM = 0.25
+MAX_MEMORY_FRACTION = 0.25
 #: The host may be this many steps ahead of the GPU while it copies batches, each of which takes memory on both.
-QUEUED = 2
+MAX_QUEUED_STEPS = 2
 
-Batches = Generator[tuple[Share, Any, Any]]
+Batches = Generator[tuple[BatchShare, Any, Any]]
 #: Untyped, because its streams and events have no type hints.
 cuda: Any = torch.cuda
 
 
-def is_plain(data: Dataset) -> TypeGuard[Arrays]:
+def is_tensor_backed(data: Dataset) -> TypeGuard[Arrays]:
     """Return whether fetching a batch only indexes tensors, without side effects. Subclasses do not qualify."""
-    return type(data) in (Arrays, Pixels)
+    return type(data) in (Arrays, ByteImages)
 
 
-def resident(data: Dataset, device: str, workers: int) -> Resident | None:
+def load_onto_gpu(data: Dataset, device: str, workers: int) -> GpuResidentData | None:
     """Copy the whole data set to ``device``; return None if it does not qualify or fit. ``workers`` share that GPU."""
-    if not is_plain(data) or data.size_B * workers > ROOM * cuda.mem_get_info(device)[0]:
+    if not is_tensor_backed(data) or data.size_B * workers > MAX_MEMORY_FRACTION * cuda.mem_get_info(device)[0]:
         return None
-    return Resident(data, device)
+    return GpuResidentData(data, device)
 
 
-class Resident:
+class GpuResidentData:
     """A data set that resides on a GPU, so that a step transfers only sample indices."""
 
     def __init__(self, data: Arrays, device: str) -> None:
-        self._data, self._device, self._host_targets = data.to(device), device, tensors(data.target)
+        self._data, self._device, self._host_targets = data.to(device), device, list_tensors(data.target)
 
-    def batches(self, shares: Iterator[Share]) -> Batches:
+    def batches(self, shares: Iterator[BatchShare]) -> Batches:
         """Yield each share with its samples."""
         for share in shares:
-            inputs, target = self._data.rows(_send(share.indices, self._device))
-            for x, whole in zip(tensors(target), self._host_targets, strict=True):
-                remember(x, functools.partial(whole.index_select, 0, share.indices))
+            inputs, target = self._data.rows(_copy_async(share.indices, self._device))
+            for x, whole in zip(list_tensors(target), self._host_targets, strict=True):
+                register_host_copy(x, functools.partial(whole.index_select, 0, share.indices))
             yield share, inputs, target
 
 
-def copied(batches: Batches, device: str, *, ahead: bool) -> Batches:
+def copy_batches(batches: Batches, device: str, *, ahead: bool) -> Batches:
     """Yield ``batches`` on ``device``, copied from pinned memory on a stream of their own while earlier steps compute.
 
     ``ahead``: a batch is fetched before the previous one is yielded. That would break an exact resume if fetching drew
@@ -66,28 +66,28 @@ def copied(batches: Batches, device: str, *, ahead: bool) -> Batches:
         if not x.is_cpu or x.layout is not torch.strided or x.is_nested:
             return x.to(device)
         with cuda.stream(copying):
-            on_device = _send(x, device)
+            on_device = _copy_async(x, device)
         on_device.record_stream(computing)
-        remember(on_device, lambda: x)
+        register_host_copy(on_device, lambda: x)
         return on_device
 
     started = ((share, tree_map_only(Tensor, start, batch), copying.record_event()) for share, *batch in batches)
     steps: deque[Any] = deque()
     with closing(batches):
-        for share, (inputs, target), arrived in _one_ahead(started) if ahead else started:
+        for share, (inputs, target), arrived in _prefetch_one(started) if ahead else started:
             computing.wait_event(arrived)
             yield share, inputs, target
             steps.append(computing.record_event())
-            if len(steps) > QUEUED:
+            if len(steps) > MAX_QUEUED_STEPS:
                 steps.popleft().synchronize()
 
 
-def _send(x: Tensor, device: str) -> Tensor:
+def _copy_async(x: Tensor, device: str) -> Tensor:
     dense = x.contiguous() if 0 in x.stride() else x  # an expanded tensor cannot be pinned
     return dense.pin_memory().to(device, non_blocking=True)
 
 
-def _one_ahead(items: Iterator[Any]) -> Iterator[Any]:
+def _prefetch_one(items: Iterator[Any]) -> Iterator[Any]:
     """Yield each item after the next one has been produced; an error is raised only after all earlier items."""
     pending: deque[Any] = deque()
     try:

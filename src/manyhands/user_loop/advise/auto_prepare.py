@@ -14,12 +14,12 @@ from torch.utils.data import DataLoader
 
 from manyhands._internal.torch_compat import PARAMETER_TABLE
 from manyhands.user_loop import join
-from manyhands.user_loop.advise.stopwatch import loader_name, wrap_method
-from manyhands.user_loop.step.torch_hooks import Backward, around_backward
+from manyhands.user_loop.advise.stopwatch import describe_loader, wrap_method
+from manyhands.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 
 
 @contextlib.contextmanager
-def added(training_loaders: Collection[str]) -> Iterator[None]:
+def prepare_automatically(training_loaders: Collection[str]) -> Iterator[None]:
     """Prepare the named loaders at their first pass, and optimizers with their models at the next backward pass."""
     worker = join.join()
     new_optimizers: list[weakref.ref[Optimizer]] = []
@@ -30,33 +30,33 @@ def added(training_loaders: Collection[str]) -> Iterator[None]:
         new_optimizers.append(weakref.ref(optimizer))
 
     def begin_pass(begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
-        if isinstance(loader, _Inner) or loader_name(loader) not in training_loaders:
+        if isinstance(loader, _BaseLoaderCopy) or describe_loader(loader) not in training_loaders:
             return begin(loader)
         if loader not in divided:
-            inner = object.__new__(_Inner)
+            inner = object.__new__(_BaseLoaderCopy)
             vars(inner).update(vars(loader))
             divided[loader] = worker.prepare(inner)
         return iter(divided[loader])
 
-    def backward(_: object, run: Backward) -> None:
+    def backward(_: object, run: BackwardFn) -> None:
         if new_optimizers:
             gc.collect()  # all workers must find the same objects
             optimizers = [optimizer for reference in new_optimizers if (optimizer := reference()) is not None]
-            worker.prepare(*_models_of(optimizers), *optimizers)
+            worker.prepare(*_find_models(optimizers), *optimizers)
             new_optimizers.clear()
         run(1.0)
 
     wrap_method(Optimizer, "__init__", make_optimizer)
     wrap_method(DataLoader, "__iter__", begin_pass)
-    with around_backward(backward):
+    with intercept_backward(backward):
         yield
 
 
-class _Inner(DataLoader[Any]):
+class _BaseLoaderCopy(DataLoader[Any]):
     """The script's loader without the ``__iter__`` of its subclass, which is running already."""
 
 
-def _models_of(optimizers: list[Optimizer]) -> list[nn.Module]:
+def _find_models(optimizers: list[Optimizer]) -> list[nn.Module]:
     """Find the outermost modules that have parameters of the optimizers, in the order of these parameters."""
     parameters = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
     places = {p: k for k, p in enumerate(parameters)}

@@ -14,24 +14,24 @@ import dataclasses
 import math
 
 from manyhands.cluster import Cluster
-from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.costs.measured_exchange import UNSURE
-from manyhands.user_loop.advise.result import Row
+from manyhands.simulation.costs.exchange import ExchangeCosts
+from manyhands.simulation.costs.measured_exchange import EXTRAPOLATED_SPREAD
+from manyhands.user_loop.advise.result import AdviceRow
 
 
-def predicted(row: Row, ran_on: int, payload_B: float, machine: Cluster) -> Row:
-    """Predict the row for ``row.workers`` workers, whose batch shares were timed on only ``ran_on`` workers."""
+def predict_row(row: AdviceRow, ran_on: int, payload_B: float, machine: Cluster) -> AdviceRow:
+    """Predict the row for ``make_reference_row.workers`` workers, whose batch shares were timed on only ``ran_on`` workers."""
     exchange_s = row.parts_s["exchange"]
-    measured_s, _ = _transfer(machine, ran_on, payload_B)
-    target_s, spread_s = _transfer(machine, row.workers, payload_B)
+    measured_s, _ = _estimate_all_reduce(machine, ran_on, payload_B)
+    target_s, spread_s = _estimate_all_reduce(machine, row.workers, payload_B)
     waiting_s = max(exchange_s - measured_s, 0.0) * (math.log(row.workers, max(ran_on, 2)) - 1) / 2
     parts_s = {**row.parts_s, "exchange": exchange_s + max(target_s - measured_s, 0.0) + waiting_s}
-    error_s = math.hypot(row.error_s, spread_s, waiting_s, UNSURE * row.step_s)
+    error_s = math.hypot(row.error_s, spread_s, waiting_s, EXTRAPOLATED_SPREAD * row.step_s)
     return dataclasses.replace(row, parts_s=parts_s, error_s=error_s, measured=False)
 
 
-def _transfer(machine: Cluster, workers: int, payload_B: float) -> tuple[float, float]:
+def _estimate_all_reduce(machine: Cluster, workers: int, payload_B: float) -> tuple[float, float]:
     """Estimate the seconds of an all-reduce, and their error, if the machine had a core for each worker."""
     node = dataclasses.replace(machine.node, devices=dataclasses.replace(machine.node.devices, value=workers))
-    cost_model = Prices(dataclasses.replace(machine, node=node), workers)
+    cost_model = ExchangeCosts(dataclasses.replace(machine, node=node), workers)
     return cost_model.all_reduce_s(round(payload_B)), cost_model.spread_s

@@ -7,21 +7,21 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from manyhands.api.common.resolve_plan import machine_facts, priced_machine
+from manyhands.api.common.resolve_plan import collect_machine_environment, load_prediction_cluster
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.plan import Facts
-from manyhands.user_loop.advise.prediction import predicted
-from manyhands.user_loop.advise.result import Advice, Row
-from manyhands.user_loop.advise.stopwatch import Timing
-from manyhands.user_loop.advise.trial import Trial, Trials
+from manyhands.plan import PlanEnvironment
+from manyhands.user_loop.advise.prediction import predict_row
+from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
+from manyhands.user_loop.advise.stopwatch import TrialTiming
+from manyhands.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
 from manyhands.user_loop.dry_run.launch import check_system
 from manyhands.user_loop.run.script import check_script
-from manyhands.user_loop.step_times import PARTS
+from manyhands.user_loop.step_times import STEP_PHASES
 
 #: Each trial is run this often, so that the error includes what differs from one start to the next.
 ROUNDS = 2
 #: Predictions are for one machine, and none has more cores.
-MOST_WORKERS = 1024
+MAX_WORKERS = 1024
 
 
 def advise(
@@ -33,23 +33,23 @@ def advise(
     timeout_s: float = 120.0,
     unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
-) -> Advice:
+) -> ScriptAdvice:
     """Time ``seconds`` of the script's steps as it is, and as many on each number of ``workers``.
 
     Every start of the script may take ``timeout_s`` on top. If it fails only on several workers, a note says so.
     ``unprotected`` runs it even where the system cannot guarantee that existing files stay as they are.
     """
-    facts = machine_facts()
-    _check(workers or (), seconds, timeout_s)
+    facts = collect_machine_environment()
+    _check_options(workers or (), seconds, timeout_s)
     check_script(script)
     check_system("advise", facts, unprotected=unprotected)
     load = os.getloadavg()[0]
     command = str(script), *arguments
-    trials = Trials(command, facts, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected)
+    trials = AdviseTrialRunner(command, facts, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected)
     progress(f"timing {script} as it is")
-    first = trials.run(Trial())
-    others, notes = _trials_for(first, workers, facts)
-    timings: dict[Trial, list[Timing]] = {Trial(): [first]} | {trial: [] for trial in others}
+    first = trials.run(AdviseTrial())
+    others, notes = _choose_trials(first, workers, facts)
+    timings: dict[AdviseTrial, list[TrialTiming]] = {AdviseTrial(): [first]} | {trial: [] for trial in others}
     schedule = list(timings) * ROUNDS
     for number, trial in enumerate(schedule[1:], 2):
         if trial not in timings:
@@ -61,21 +61,21 @@ def advise(
             _check_usable(trial, timing)
             timings[trial].append(timing)
         except ManyhandsError as e:
-            if trial == Trial():
+            if trial == AdviseTrial():
                 raise
             del timings[trial]
             notes.append(f"No row for {name}: {e}")
-    rows = tuple(_row(trial, own, first) for trial, own in timings.items())
+    rows = tuple(_build_row(trial, own, first) for trial, own in timings.items())
     if load > facts.cores:
         notes.append(
             f"The machine was busy (load {load:.1f}), which slows several workers most. Measure when it is idle."
         )
-    notes += [*_notes_on_times(first, rows, seconds), *_notes_on_files(trials)]
-    strategy = first.strategy or Advice.strategy
-    return Advice(command, first.joined, rows, strategy, tuple(notes), tuple(sorted(trials.discarded)))
+    notes += [*_iter_timing_notes(first, rows, seconds), *_iter_file_notes(trials)]
+    strategy = first.strategy or ScriptAdvice.strategy
+    return ScriptAdvice(command, first.joined, rows, strategy, tuple(notes), tuple(sorted(trials.discarded)))
 
 
-def usual_workers(cores: int) -> list[int]:
+def list_default_worker_counts(cores: int) -> list[int]:
     """Return the powers of two up to the first beyond ``cores``, and ``cores`` itself.
 
     >>> usual_workers(2), usual_workers(6)
@@ -84,16 +84,18 @@ def usual_workers(cores: int) -> list[int]:
     return sorted({cores, *(2**k for k in range(max(cores, 2).bit_length() + 1))})
 
 
-def _check(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
+def _check_options(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
     for name, value, example in (("seconds", seconds, 4), ("timeout", timeout_s, 120)):
         if not value > 0:
             raise BadInput(f"--{name} {value:g}: a duration is above 0. Use e.g. --{name} {example}.")
     for count in workers:
-        if not 1 <= count <= MOST_WORKERS:
-            raise BadInput(f"--workers {count}: advise covers 1 to {MOST_WORKERS} workers. Use e.g. --workers 1,2,4.")
+        if not 1 <= count <= MAX_WORKERS:
+            raise BadInput(f"--workers {count}: advise covers 1 to {MAX_WORKERS} workers. Use e.g. --workers 1,2,4.")
 
 
-def _trials_for(first: Timing, workers: Sequence[int] | None, facts: Facts) -> tuple[list[Trial], list[str]]:
+def _choose_trials(
+    first: TrialTiming, workers: Sequence[int] | None, facts: PlanEnvironment
+) -> tuple[list[AdviseTrial], list[str]]:
     """Return the trials to run after that of the unchanged script, and notes on those that are impossible."""
     if first.joined and first.strategy is None:
         return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
@@ -101,44 +103,44 @@ def _trials_for(first: Timing, workers: Sequence[int] | None, facts: Facts) -> t
     places = facts.cores if on_cpu else max(facts.gpus, 1)
     loaders = None if first.joined else tuple(first.loaders)
     trials, notes = [], []
-    for count in sorted(set(workers or usual_workers(places))):
+    for count in sorted(set(workers or list_default_worker_counts(places))):
         if count > places and not on_cpu:
             notes.append(f"No row for {count} workers: each needs a GPU, and advise predicts only for cores.")
         elif count > 1:
-            trials.append(Trial(min(count, places), count, 0, first.device, loaders))
+            trials.append(AdviseTrial(min(count, places), count, 0, first.device, loaders))
         elif on_cpu and (first.threads > 1 or not first.joined):  # a small model is fastest on one thread
-            trials.append(Trial(1, 1, 1, first.device, loaders))
+            trials.append(AdviseTrial(1, 1, 1, first.device, loaders))
     return trials, notes
 
 
-def _check_usable(trial: Trial, timing: Timing) -> None:
-    if trial != Trial() and timing.strategy is None:
+def _check_usable(trial: AdviseTrial, timing: TrialTiming) -> None:
+    if trial != AdviseTrial() and timing.strategy is None:
         raise BadInput("the script calls no backward(), where advise would prepare it. Call worker.prepare() in it.")
     if trial.shares > trial.workers and timing.split:
         raise BadInput("the plan divides the model or its update, which advise can only measure. Use more cores.")
 
 
-def _row(trial: Trial, timings: Sequence[Timing], first: Timing) -> Row:
+def _build_row(trial: AdviseTrial, timings: Sequence[TrialTiming], first: TrialTiming) -> AdviceRow:
     stretches, timing = [stretch for timing in timings for stretch in timing.stretches_s], timings[0]
-    row = Row(
+    row = AdviceRow(
         workers=trial.shares,
         threads=timing.threads,
-        parts_s=dict(zip(PARTS, map(statistics.fmean, zip(*stretches, strict=True)), strict=True)),
+        parts_s=dict(zip(STEP_PHASES, map(statistics.fmean, zip(*stretches, strict=True)), strict=True)),
         error_s=statistics.stdev(sum(stretch) for stretch in stretches),
         steps=sum(timing.steps for timing in timings),
         batches=1.0 if timing.divided or trial.shares == 1 else trial.shares * min(timing.rows / first.rows, 1.0),
     )
     if trial.shares == trial.workers:
         return row
-    return predicted(row, trial.workers, timing.payload_B, priced_machine(None)[0])
+    return predict_row(row, trial.workers, timing.payload_B, load_prediction_cluster(None)[0])
 
 
-def _notes_on_times(first: Timing, rows: Sequence[Row], seconds: float) -> Iterator[str]:
+def _iter_timing_notes(first: TrialTiming, rows: Sequence[AdviceRow], seconds: float) -> Iterator[str]:
     if not first.joined and len(rows) > 1:
         yield "Below the first row, mh.join() and worker.prepare() were added; a Trainer needs manyhands.integrations."
     if not all(row.measured for row in rows):
         yield "Predicted: for a machine with a core for each worker, from their share of a batch as timed here."
-        yield from (note[0].upper() + note[1:] for note in priced_machine(None)[2])
+        yield from (note[0].upper() + note[1:] for note in load_prediction_cluster(None)[2])
     if not first.loaders and not first.divided:
         yield "The loop reads no DataLoader, so making its batches counts as forward and backward."
     if any(row.batches != 1 for row in rows):
@@ -151,10 +153,10 @@ def _notes_on_times(first: Timing, rows: Sequence[Row], seconds: float) -> Itera
         yield "On a GPU, work counts in the part where the script first waits for it."
 
 
-def _notes_on_files(trials: Trials) -> Iterator[str]:
+def _iter_file_notes(trials: AdviseTrialRunner) -> Iterator[str]:
     if names := sorted(path.removeprefix(os.getcwd() + os.sep) for path in trials.discarded):
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         yield f"What the script wrote was discarded: {', '.join(names[:3])}{more}."
-    if trials.refused:
+    if trials.was_write_denied:
         yield "The script failed after its steps with 'Permission denied': advise rejects writes it cannot discard."
     yield "Not held back: what the script sends over the network."

@@ -8,14 +8,14 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.user_loop.step_times import remedy
+from manyhands.user_loop.step_times import suggest_remedy
 
 #: A change is advised only if it is this many times as fast, after its error is taken off.
-WORTHWHILE = 1.1
+MIN_SPEEDUP = 1.1
 
 
 @dataclass(frozen=True)
-class Row:
+class AdviceRow:
     """The mean step time for one number of workers, by phase."""
 
     workers: int
@@ -31,31 +31,31 @@ class Row:
         """The seconds of the whole step."""
         return sum(self.parts_s.values())
 
-    def speedup(self, other: Row) -> tuple[float, float]:
+    def speedup(self, other: AdviceRow) -> tuple[float, float]:
         """Return the throughput relative to ``other``, and the error of that ratio."""
         ratio = self.batches / other.batches * (other.step_s / self.step_s)
         error = math.hypot(self.error_s / self.step_s, other.error_s / other.step_s)
         return ratio, 0.0 if self is other else ratio * error
 
-    def beats(self, other: Row) -> bool:
+    def beats(self, other: AdviceRow) -> bool:
         """Return whether this row is clearly faster than ``other``."""
         ratio, error = self.speedup(other)
-        return ratio - error >= WORTHWHILE
+        return ratio - error >= MIN_SPEEDUP
 
 
 @dataclass(frozen=True)
-class Advice:
+class ScriptAdvice:
     """The timings of a script, and what to change. The first of ``rows`` is the unchanged script in one process."""
 
     command: tuple[str, ...]
     joined: bool  # the script calls `mh.join` itself
-    rows: tuple[Row, ...]
+    rows: tuple[AdviceRow, ...]
     strategy: str = "synchronous"
     notes: tuple[str, ...] = ()
     discarded_files: tuple[str, ...] = ()
 
     @property
-    def best(self) -> Row:
+    def best(self) -> AdviceRow:
         """The measured row to use; it has more workers than another only if that is clearly faster."""
         best = first = self.rows[0]
         for row in self.rows:
@@ -74,15 +74,15 @@ class Advice:
             action = f"Stay with one process, but {action}" if threads else action[0].upper() + action[1:]
             gain = "as fast" if best.batches == 1 else "the samples a second, if each worker draws other samples"
             ratio, error = best.speedup(first)
-            return _with_remedy(f"{action}: {ratio:.1f} ± {error:.1f} times {gain}", best)
+            return _append_remedy(f"{action}: {ratio:.1f} ± {error:.1f} times {gain}", best)
         several = [row for row in self.rows if row.measured and row.workers > 1]
         ratio, error = max(row.speedup(first) for row in self.rows if row.measured)
-        if ratio >= WORTHWHILE and ratio + error >= WORTHWHILE**2:
+        if ratio >= MIN_SPEEDUP and ratio + error >= MIN_SPEEDUP**2:
             return f"Measure again with more --seconds: the best speed-up, {ratio:.1f} ± {error:.1f}, is unsure."
         reason = "more workers are not clearly faster here" if several else "more workers were not measured here"
         if larger := next((row for row in self.rows if row.beats(first)), None):
             reason += f", though {larger.workers} cores may be {larger.speedup(first)[0]:.1f} times as fast"
-        return _with_remedy(f"Stay with one process: {reason}", first, *several[:1])
+        return _append_remedy(f"Stay with one process: {reason}", first, *several[:1])
 
     def as_dict(self) -> dict[str, Any]:
         """Return the advice as a JSON-serializable dict."""
@@ -93,6 +93,6 @@ class Advice:
         return {**vars(self), "rows": rows, "best_row": self.rows.index(self.best), "advice": self.sentence}
 
 
-def _with_remedy(text: str, *rows: Row) -> str:
-    remedies = [suggestion for row in rows if (suggestion := remedy(row.parts_s, row.workers))]
+def _append_remedy(text: str, *rows: AdviceRow) -> str:
+    remedies = [suggestion for row in rows if (suggestion := suggest_remedy(row.parts_s, row.workers))]
     return "; ".join([text, *remedies[:1]]) + "."

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
-from manyhands.engines.tape.replay import Replay
+from manyhands.engines.tape.replay import TapeReplay
 from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
 from manyhands.user_loop.loading.batch_tracker import is_divided
@@ -33,19 +33,19 @@ from manyhands.user_loop.step_times import StepTimes
 from manyhands.user_loop.worker import LoopWorker
 
 #: A trial's steps are divided into this many stretches, after one more that warms up.
-STRETCHES = 4
+NUM_STRETCHES = 4
 #: One step starts the clock, and each stretch needs another.
-FEWEST_STEPS = STRETCHES + 2
+MIN_STEPS = NUM_STRETCHES + 2
 
 
 @dataclass(frozen=True)
-class Timing:
+class TrialTiming:
     """Worker 0's measurements in one trial."""
 
-    stretches_s: list[list[float]]  # for each stretch, the mean of each of `step_times.PARTS`
+    stretches_s: list[list[float]]  # for each stretch, the mean of each of `step_times.STEP_PHASES`
     steps: int  # in the stretches
     evaluating: float  # the share of the time in steps that also read other loaders, which are left out
-    loaders: list[str]  # those that the script trains on, by `loader_name`
+    loaders: list[str]  # those that the script trains on, by `describe_loader`
     rows: int  # of the model's input in a step
     threads: int
     device: str
@@ -56,7 +56,7 @@ class Timing:
     payload_B: float = 0.0  # that a step exchanges
 
 
-def loader_name(loader: DataLoader[Any]) -> str:
+def describe_loader(loader: DataLoader[Any]) -> str:
     """Return a name for the loader that is the same in every run of the script."""
     length = None
     with contextlib.suppress(TypeError, NotImplementedError):
@@ -70,7 +70,7 @@ def wrap_method(owner: type, name: str, handle: Callable[..., Any]) -> None:
     setattr(owner, name, lambda *args, **kwargs: handle(method, *args, **kwargs))
 
 
-class Stopwatch(StepTimes):
+class ScriptStopwatch(StepTimes):
     """Times all steps of this process, and calls ``after_step`` at the end of each."""
 
     def __init__(self, after_step: Callable[[], None]) -> None:
@@ -90,20 +90,20 @@ class Stopwatch(StepTimes):
         vars(coordinator)["StepTimes"] = lambda: self
         wrap_method(DataLoader, "__iter__", self._begin_pass)
         wrap_method(LoaderIterator, "__next__", self._next_batch)
-        wrap_method(Replay, "run_backward", self._note_check)
+        wrap_method(TapeReplay, "run_backward", self._note_check)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),
         ]
-        self._input_hook = nn.modules.module.register_module_forward_pre_hook(self._see_input)
+        self._input_hook = nn.modules.module.register_module_forward_pre_hook(self._record_input_rows)
 
     def end_step(self) -> None:
         if self._worker is None and _is_prepared():
-            self._worker = worker = join.joined()
+            self._worker = worker = join.get_open_worker()
             for hook in self._outside_hooks:
                 hook.remove()
             if worker is not None and worker.plan.allocator == "tuned":
-                process_memory.tune()
+                process_memory.tune_allocator()
         if not self.steps:
             self._input_hook.remove()
         self.data_s, self._loading_s = max(self.data_s, self._loading_s), 0.0  # a prepared loader counts in both
@@ -115,24 +115,24 @@ class Stopwatch(StepTimes):
     @property
     def has_enough_steps(self) -> bool:
         """Whether each stretch has a step that the native engine has not verified, or there are many steps anyway."""
-        return self.steps - len(self._checked - {0}) >= FEWEST_STEPS or self.steps >= 4 * FEWEST_STEPS
+        return self.steps - len(self._checked - {0}) >= MIN_STEPS or self.steps >= 4 * MIN_STEPS
 
-    def timing(self) -> Timing:
-        """Summarize the steps so far, of which there must be at least `FEWEST_STEPS`."""
+    def compute_timing(self) -> TrialTiming:
+        """Summarize the steps so far, of which there must be at least `MIN_STEPS`."""
         steps = list(zip(self._rows, self._loaders_read[1:], strict=False))
         steady = [step for number, step in enumerate(steps, 1) if number not in self._checked]
-        steps = steady if len(steady) >= STRETCHES else steps
-        steps = steps[len(steps) // (STRETCHES + 1) :]
+        steps = steady if len(steady) >= NUM_STRETCHES else steps
+        steps = steps[len(steps) // (NUM_STRETCHES + 1) :]
         reads = Counter(name for _, names in steps for name in names)
         # Training loaders are read in most steps, and no other loader is read much more often.
         training = {name for name, n in reads.items() if n > max(len(steps) / 3, 0.75 * max(reads.values()))}
         rows = [row for row, names in steps if names <= training]
-        if len(rows) < STRETCHES:
+        if len(rows) < NUM_STRETCHES:
             rows = [row for row, _ in steps]
-        ends = itertools.pairwise(len(rows) * k // STRETCHES for k in range(STRETCHES + 1))
+        ends = itertools.pairwise(len(rows) * k // NUM_STRETCHES for k in range(NUM_STRETCHES + 1))
         optimizer = self._optimizer if self._worker is None else self._worker.coordinator.learners[0].optimizer
         assert optimizer is not None
-        return Timing(
+        return TrialTiming(
             stretches_s=[[statistics.fmean(part) for part in zip(*rows[lo:hi], strict=True)][1:] for lo, hi in ends],
             steps=len(rows),
             evaluating=max(1 - statistics.fmean(r[0] for r in rows) / statistics.fmean(r[0] for r, _ in steps), 0.0),
@@ -141,28 +141,28 @@ class Stopwatch(StepTimes):
             threads=torch.get_num_threads(),
             device=next(p.device.type for group in optimizer.param_groups for p in group["params"]),
             joined=join.has_joined(),
-            **({} if self._worker is None else _facts_of(self._worker)),
+            **({} if self._worker is None else _describe_worker(self._worker)),
         )
 
-    def _note_check(self, run_backward: Callable[..., Any], replay: Replay, *args: Any, **kwargs: Any) -> Any:
+    def _note_check(self, run_backward: Callable[..., Any], replay: TapeReplay, *args: Any, **kwargs: Any) -> Any:
         result = run_backward(replay, *args, **kwargs)
         if replay.was_checked:
             self._checked.add(self.steps)
         return result
 
-    def _see_input(self, module: nn.Module, args: Any) -> None:
+    def _record_input_rows(self, module: nn.Module, args: Any) -> None:
         if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():
             self._input_rows = next((x.size(0) for x in tree_leaves(args) if isinstance(x, Tensor) and x.dim()), 0)
 
     def _begin_pass(self, begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
-        iterator = self._loading(begin, loader, name := loader_name(loader))
+        iterator = self._time_loading(begin, loader, name := describe_loader(loader))
         iterator.manyhands_loader = name
         return iterator
 
     def _next_batch(self, fetch: Callable[..., Any], iterator: Any) -> Any:
-        return self._loading(fetch, iterator, getattr(iterator, "manyhands_loader", ""))
+        return self._time_loading(fetch, iterator, getattr(iterator, "manyhands_loader", ""))
 
-    def _loading(self, call: Callable[..., Any], owner: Any, name: str) -> Any:
+    def _time_loading(self, call: Callable[..., Any], owner: Any, name: str) -> Any:
         if threading.get_ident() != self._thread:  # the loop does not wait for this call
             return call(owner)
         self._loaders_read[-1].add(name)
@@ -201,11 +201,11 @@ class Stopwatch(StepTimes):
 
 
 def _is_prepared() -> bool:
-    worker = join.joined()
+    worker = join.get_open_worker()
     return worker is not None and bool(worker.coordinator.learners)
 
 
-def _facts_of(worker: LoopWorker) -> dict[str, Any]:
+def _describe_worker(worker: LoopWorker) -> dict[str, Any]:
     learners, loaders = worker.coordinator.learners, worker.coordinator.loaders
     gradients_B = sum(vector.nbytes for learner in learners for vector in learner.gradients.vectors)
     return {

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
-from manyhands.plan import Facts
+from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.advise import trial_worker
-from manyhands.user_loop.advise.stopwatch import FEWEST_STEPS, Timing
-from manyhands.user_loop.dry_run.launch import DryRun, scratch_folder
+from manyhands.user_loop.advise.stopwatch import MIN_STEPS, TrialTiming
+from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
 
 
 @dataclass(frozen=True)
-class Trial:
+class AdviseTrial:
     """``workers`` processes, each with its share of a batch that is divided among ``shares``."""
 
     workers: int = 1
@@ -24,11 +24,17 @@ class Trial:
     loaders: tuple[str, ...] | None = None  # to divide, if advise joins and prepares for the script
 
 
-class Trials:
+class AdviseTrialRunner:
     """Runs ``command``, a script and its arguments, for ``seconds`` of steps; it may take ``timeout_s`` longer."""
 
     def __init__(
-        self, command: Sequence[str], facts: Facts, *, seconds: float, timeout_s: float, unprotected: bool = False
+        self,
+        command: Sequence[str],
+        facts: PlanEnvironment,
+        *,
+        seconds: float,
+        timeout_s: float,
+        unprotected: bool = False,
     ) -> None:
         self._command = list(command)
         self._facts = facts
@@ -38,9 +44,9 @@ class Trials:
         #: The files that the script has meant to write.
         self.discarded: set[str] = set()
         #: Whether a write that the kernel rejected has ended a trial.
-        self.refused = False
+        self.was_write_denied = False
 
-    def run(self, trial: Trial) -> Timing:
+    def run(self, trial: AdviseTrial) -> TrialTiming:
         """Time one trial; raises a `ManyhandsError` if the script fails or makes too few steps."""
         script = self._command[0]
         latest: dict[str, Any] = {"steps": 0}
@@ -49,11 +55,13 @@ class Trials:
             latest.update(report)
             return "stopped" in report
 
-        options = {name: x for name in ("threads", "device") if (x := getattr(trial, name)) != getattr(Trial, name)}
+        options = {
+            name: x for name in ("threads", "device") if (x := getattr(trial, name)) != getattr(AdviseTrial, name)
+        }
         loaders = None if trial.loaders is None else list(trial.loaders)
         deadline_s = self._timeout_s + self._seconds
         with scratch_folder() as folder:
-            dry_run = DryRun(script, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected)
+            dry_run = ScriptDryRun(script, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected)
             try:
                 dry_run.run(
                     trial_worker.work,
@@ -65,7 +73,9 @@ class Trials:
                 )
             except DeadlineExceeded:
                 if "timing" not in latest:
-                    steps = _too_few(latest["steps"]) if latest["steps"] < FEWEST_STEPS else "no further steps."
+                    steps = (
+                        _describe_too_few_steps(latest["steps"]) if latest["steps"] < MIN_STEPS else "no further steps."
+                    )
                     raise BadInput(
                         f"{script} was stopped after {deadline_s:g} s with {steps} If it needs longer, raise "
                         f"--timeout.{dry_run.format_output(0)}"
@@ -73,16 +83,16 @@ class Trials:
             except WorkerFailed as e:
                 if not (dry_run.is_denied_write(e) and "timing" in latest):
                     raise dry_run.explain(e) from None
-                self.refused = True
+                self.was_write_denied = True
             if "timing" not in latest:
                 raise BadInput(
-                    f"{script} ended with {_too_few(latest['steps'])} Give it arguments that make it train longer."
+                    f"{script} ended with {_describe_too_few_steps(latest['steps'])} Give it arguments that make it train longer."
                     + dry_run.format_output(0)
                 )
             self.discarded |= dry_run.list_written_files()
-        return Timing(**latest["timing"])
+        return TrialTiming(**latest["timing"])
 
 
-def _too_few(steps: int) -> str:
+def _describe_too_few_steps(steps: int) -> str:
     count = f"only {steps} step{'s' * (steps > 1)}" if steps else "no step"
-    return f"{count}: advise needs {FEWEST_STEPS} calls of a torch optimizer's step() in the script's own process."
+    return f"{count}: advise needs {MIN_STEPS} calls of a torch optimizer's step() in the script's own process."

@@ -9,17 +9,17 @@ from typing import Any
 
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import WorkerFailed
-from manyhands.launch.worker_process import Member
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join, prepare
 from manyhands.user_loop.advise import auto_prepare
-from manyhands.user_loop.advise.stopwatch import FEWEST_STEPS, Stopwatch
+from manyhands.user_loop.advise.stopwatch import MIN_STEPS, ScriptStopwatch
 from manyhands.user_loop.loading.batch_tracker import Divider
-from manyhands.user_loop.run.script import execute
+from manyhands.user_loop.run.script import execute_script
 
 
 def work(
-    member: Member,
+    member: WorkerContext,
     command: list[str],
     seconds: float,
     options: dict[str, Any],
@@ -38,28 +38,28 @@ def work(
 
     def after_step() -> None:
         nonlocal end
-        if watch.steps <= FEWEST_STEPS:
+        if watch.steps <= MIN_STEPS:
             report({"steps": watch.steps})
         if watch.steps == 2:  # the first two may compile
             end = time.monotonic() + seconds
         if comm.rank == 0 and watch.has_enough_steps and time.monotonic() > end:
             end = math.inf
-            report({"timing": vars(watch.timing()), "stopped": True})
+            report({"timing": vars(watch.compute_timing()), "stopped": True})
 
-    watch = Stopwatch(after_step)
+    watch = ScriptStopwatch(after_step)
     watch.install()
     if shares != comm.size:
         vars(prepare)["Divider"] = lambda rank, size: Divider(rank, shares if size == comm.size else size)
-    with serving(comm, 0) as group:
+    with run_servers(comm, 0) as group:
         assert group is not None
-        join.draw_alike(group)
+        join.broadcast_random_state(group)
         with (
-            join.seated(group, {**options, "workers": comm.size, "transport": comm.transport}),
-            contextlib.nullcontext() if loaders is None else auto_prepare.added(loaders),
+            join.script_context(group, {**options, "workers": comm.size, "transport": comm.transport}),
+            contextlib.nullcontext() if loaders is None else auto_prepare.prepare_automatically(loaders),
         ):
             try:
-                if status := execute(command[0], command[1:]):
+                if status := execute_script(command[0], command[1:]):
                     raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
             finally:
-                if watch.steps >= FEWEST_STEPS:
-                    report({"timing": vars(watch.timing())})
+                if watch.steps >= MIN_STEPS:
+                    report({"timing": vars(watch.compute_timing())})

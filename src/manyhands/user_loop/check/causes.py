@@ -1,6 +1,6 @@
 """Names the likely cause of a difference from what both runs have recorded, and the fix.
 
-Each rule returns a `Cause` if it finds its evidence. Specific rules come before general ones.
+Each rule returns a `DifferenceCause` if it finds its evidence. Specific rules come before general ones.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ import torch
 
 from manyhands.user_loop.check import comparison
 from manyhands.user_loop.check.comparison import Difference
-from manyhands.user_loop.check.trace import BY_HAND, END, Trace, Update
-from manyhands.user_loop.check.verdict import Finding, format_error
+from manyhands.user_loop.check.trace import BY_HAND, END, Trace, UpdateRecord
+from manyhands.user_loop.check.verdict import CheckFinding, format_error
 
 #: Two numbers are taken for the same within this relative distance.
-CLOSE = 1e-3
-_PREPARE_LOADER = "Read batches from a DataLoader, and give it to worker.prepare(), which divides each batch."
-_GATHER = "compute the loss from mh.gather(outputs) and mh.gather(targets), which have the rows of all workers"
+RELATIVE_TOLERANCE = 1e-3
+_PREPARE_LOADER_HINT = "Read batches from a DataLoader, and give it to worker.prepare(), which divides each batch."
+_GATHER_HINT = "compute the loss from mh.gather(outputs) and mh.gather(targets), which have the rows of all workers"
 
 #: The codes of causes for which there is no specific evidence.
 GENERAL_CODES = "weights", "buffer", "gradient", "whole_batch", "update"
 
-Batches = Literal["unknown", "divided", "same", "own", "different"]
+BatchRelation = Literal["unknown", "divided", "same", "own", "different"]
 
 
-class Cause(NamedTuple):
+class DifferenceCause(NamedTuple):
     """Why the runs differ, and what to do about it."""
 
     code: str
@@ -37,7 +37,7 @@ class Cause(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Evidence:
+class DifferenceEvidence:
     """A difference with the runs in which it was found."""
 
     difference: Difference
@@ -59,12 +59,12 @@ class Evidence:
         return f"the loss (backward at {line})" if line else "the loss"
 
 
-def explain(evidence: Evidence) -> Finding:
+def explain(evidence: DifferenceEvidence) -> CheckFinding:
     """Describe the difference with its likely cause."""
     difference = evidence.difference
     cause = next(cause for rule in _RULES if (cause := rule(evidence)) is not None)
     is_end = difference.expected["optimizer"] == END
-    return Finding(
+    return CheckFinding(
         code=cause.code,
         summary=_summarize(evidence),
         cause=cause.text,
@@ -75,7 +75,7 @@ def explain(evidence: Evidence) -> Finding:
     )
 
 
-def compare_batches(expected: Update, actual: Sequence[Update]) -> Batches:
+def compare_batches(expected: UpdateRecord, actual: Sequence[UpdateRecord]) -> BatchRelation:
     """Return how the inputs of the workers' models relate to those in one process.
 
     ``divided``: together they have the same rows; ``same``: each has all of them; ``own``: each has as many others
@@ -86,8 +86,8 @@ def compare_batches(expected: Update, actual: Sequence[Update]) -> Batches:
     parts = [torch.cat(update["inputs"]) for update in actual]
     if all(len(part) == len(whole) for part in parts):
         if any(update["input_elements"] != expected["input_elements"] for update in actual):  # samples are another dim
-            return "divided" if torch.allclose(torch.stack(parts).sum(0), whole, rtol=CLOSE) else "unknown"
-        return "same" if all(torch.allclose(part, whole, rtol=CLOSE) for part in parts) else "own"
+            return "divided" if torch.allclose(torch.stack(parts).sum(0), whole, rtol=RELATIVE_TOLERANCE) else "unknown"
+        return "same" if all(torch.allclose(part, whole, rtol=RELATIVE_TOLERANCE) for part in parts) else "own"
     # Rows may repeat, as fillers and as inputs that are not samples, such as a mask.
     joined = torch.cat(parts)
     return "divided" if _contains(joined, whole) and _contains(whole, joined) else "different"
@@ -106,7 +106,7 @@ def _contains(rows: torch.Tensor, wanted: torch.Tensor) -> bool:
     return bool(torch.stack([torch.isclose(x, wanted, rtol=1e-5) for x in neighbors]).any(0).all())
 
 
-def _summarize(evidence: Evidence) -> str:
+def _summarize(evidence: DifferenceEvidence) -> str:
     difference = evidence.difference
     optimizer, step = difference.expected["optimizer"], difference.expected["step"]
     if difference.kind == "steps":
@@ -132,10 +132,10 @@ def _summarize(evidence: Evidence) -> str:
 # -- steps, weights and buffers ----------------------------------------------------------------------------------------
 
 
-def _explain_steps(evidence: Evidence) -> Cause | None:
+def _explain_steps(evidence: DifferenceEvidence) -> DifferenceCause | None:
     if evidence.difference.kind != "steps":
         return None
-    return Cause(
+    return DifferenceCause(
         "steps",
         "the loop stops, skips or steps by something that depends on the worker: its loss, its number of samples, or "
         "worker.size.",
@@ -143,14 +143,14 @@ def _explain_steps(evidence: Evidence) -> Cause | None:
     )
 
 
-def _explain_options(evidence: Evidence) -> Cause | None:
+def _explain_options(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference = evidence.difference
     if difference.kind not in ("update", "replicas") or difference.is_before_step:
         return None
     for name, value in difference.expected["options"].items():
         for rank, update in enumerate(difference.actual):
             if not math.isclose(own := update["options"].get(name, value), value, rel_tol=1e-6):
-                return Cause(
+                return DifferenceCause(
                     "options",
                     f"the optimizer's {name} is {own:.6g} on worker {rank}, but {value:.6g} in one process.",
                     "Do not scale options by worker.size, since the batch stays the same. Give a scheduler "
@@ -159,7 +159,7 @@ def _explain_options(evidence: Evidence) -> Cause | None:
     return None
 
 
-def _explain_unprepared(evidence: Evidence) -> Cause | None:
+def _explain_unprepared(evidence: DifferenceEvidence) -> DifferenceCause | None:
     expected, actual = evidence.difference.expected, evidence.difference.actual
     is_apart = any(
         update["after"].get(name, x)["checksum"] != x["checksum"]
@@ -169,44 +169,44 @@ def _explain_unprepared(evidence: Evidence) -> Cause | None:
     if expected["is_prepared"] or not is_apart or evidence.difference.is_before_step:
         return None
     if expected["optimizer"] == BY_HAND:
-        return Cause(
+        return DifferenceCause(
             "by_hand",
             "the loop changes the weights itself, and each worker does so by its own gradient.",
             "Make the update with a torch.optim.Optimizer, and give that to worker.prepare().",
         )
-    return Cause(
+    return DifferenceCause(
         "unprepared",
         "that optimizer was not prepared, so each worker steps by its own gradient.",
         "Give every model and optimizer to worker.prepare(), also one that is created later.",
     )
 
 
-def _explain_replicas(evidence: Evidence) -> Cause | None:
+def _explain_replicas(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, reference = evidence.difference, evidence.reference
     if difference.kind != "replicas":
         return None
     layer = reference["features"].get("max_norm")
     if layer is not None and any(name.endswith(f"{layer}.weight") for name in difference.tensors):
-        return Cause(
+        return DifferenceCause(
             "max_norm",
             f"the layer {layer} has max_norm, so each worker rescales only the rows that its own samples use.",
             "Remove max_norm, and call weight.data.renorm_(2, 0, limit) after optimizer.step().",
         )
     if not difference.is_before_step:
-        return Cause(
+        return DifferenceCause(
             "replicas",
             "the workers have equal weights before optimizer.step(), but not after it. The optimizer uses something "
             "that each has for itself: random numbers, its own loss, or state that was loaded on one worker.",
             "Use a torch.Generator with a fixed seed and worker.mean(loss), and load state on all workers.",
         )
     if reference["draws"]:
-        return Cause(
+        return DifferenceCause(
             "random_weights",
             "it is changed outside the optimizer, probably with random numbers, which differ between workers after "
             f"worker.prepare(). The script draws at {list_sites(reference['draws'])}.",
             "Initialize and prune before worker.prepare(), or call torch.manual_seed(n) on all workers right before.",
         )
-    return Cause(
+    return DifferenceCause(
         "replicas",
         "it is changed outside the optimizer, on one worker only or from each worker's own samples; or its model was "
         "not prepared.",
@@ -215,16 +215,16 @@ def _explain_replicas(evidence: Evidence) -> Cause | None:
     )
 
 
-def _explain_state(evidence: Evidence) -> Cause | None:
+def _explain_state(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference = evidence.difference
     if difference.kind == "statistics":
-        return Cause(
+        return DifferenceCause(
             "statistics",
             "each worker has collected these statistics from its own samples, and they were not averaged afterwards.",
             "Call worker.synchronize() after training, or use nn.SyncBatchNorm.",
         )
     if difference.kind == "buffer":
-        return Cause(
+        return DifferenceCause(
             "buffer",
             "the model computes this buffer from the samples that it sees, and it is no mean over them.",
             "Compute it from mh.gather(x), which has the rows of all workers.",
@@ -232,13 +232,13 @@ def _explain_state(evidence: Evidence) -> Cause | None:
     if difference.kind != "weights":
         return None
     if difference.expected is evidence.reference["updates"][0]:
-        return Cause(
+        return DifferenceCause(
             "initial_weights",
             "the runs start from different weights: they depend on worker.size, on a worker's share of a batch, or on "
             "a seed that does.",
             "Initialize the model before worker.prepare(), from whole batches and without worker.size.",
         )
-    return Cause(
+    return DifferenceCause(
         "weights",
         "the script changes weights between two steps, by something that depends on the worker.",
         "Compute such changes from worker.mean(…) or worker.gather(…).",
@@ -248,34 +248,34 @@ def _explain_state(evidence: Evidence) -> Cause | None:
 # -- gradients ---------------------------------------------------------------------------------------------------------
 
 
-def _explain_batches(evidence: Evidence) -> Cause | None:
+def _explain_batches(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, features = evidence.difference, evidence.reference["features"]
     batches = compare_batches(difference.expected, difference.actual)
     if not evidence.is_in_gradient:
         return None
     if batches == "own" or (batches == "unknown" and "loader" not in features):
-        return Cause(
+        return DifferenceCause(
             "own_batches",
             f"no prepared loader divides these batches. Each worker trains on a batch of its own, so a step has "
             f"{len(evidence.workers)} times the samples. That is a valid training, but not the same one.",
-            _PREPARE_LOADER,
+            _PREPARE_LOADER_HINT,
         )
     if evidence.reference["unaligned"]:
-        return Cause(
+        return DifferenceCause(
             "random_numbers",
             f"the random numbers at {list_sites(evidence.reference['unaligned'])} have a shape that could not be "
             "matched to samples. They differ between workers by design, so this may be no fault.",
             "Turn that randomness off for the check.",
         )
     if "time_first" in features and "ready_batches" in features:
-        return Cause(
+        return DifferenceCause(
             "time_first",
             f"the layer {features['time_first']} has batch_first=False, but ready-made batches are divided along "
             "their first dim. If that is time, each worker gets a part of every sequence.",
             "Yield batches with samples first and transpose them in the loop, or use batch_first=True.",
         )
     if batches == "different":
-        return Cause(
+        return DifferenceCause(
             "batches",
             "together, the workers' models get other inputs than in one process. The data or its order depends on the "
             "worker, or the inputs are computed from the whole batch, such as its mean or its longest sample.",
@@ -285,14 +285,14 @@ def _explain_batches(evidence: Evidence) -> Cause | None:
     return None
 
 
-def _explain_workers(evidence: Evidence) -> Cause | None:
+def _explain_workers(evidence: DifferenceEvidence) -> DifferenceCause | None:
     """Look for workers that have not done the same."""
     actual = evidence.difference.actual
     if not evidence.is_in_gradient:
         return None
     passes = [len(update["losses"]) for update in actual]
     if len(set(passes)) > 1 and len(evidence.difference.expected["losses"]) in passes:
-        return Cause(
+        return DifferenceCause(
             "uneven_passes",
             f"the workers make {', '.join(map(str, passes))} backward passes before this step, so a pass of one is "
             "averaged with another pass of the others.",
@@ -301,14 +301,14 @@ def _explain_workers(evidence: Evidence) -> Cause | None:
         )
     losses = [update["losses"][-1] for update in actual if update["losses"]]
     if 0.0 in losses and any(losses):
-        return Cause(
+        return DifferenceCause(
             "empty_share",
             f"{evidence.loss} is exactly 0 on worker {losses.index(0.0)}, probably because its samples have no labels. "
             "It still counts in the average.",
             "Call worker.backward(loss, count=n), where n is the number of labels on this worker, also if that is 0.",
         )
     if comparison.list_unequal([{k: x["checksum"] for k, x in update["gradients"].items()} for update in actual]):
-        return Cause(
+        return DifferenceCause(
             "not_averaged",
             "the workers have different gradients at the step. They were not averaged, or the loop has changed them "
             "afterwards by something that each worker has for itself.",
@@ -318,7 +318,7 @@ def _explain_workers(evidence: Evidence) -> Cause | None:
     return None
 
 
-def _explain_factor(evidence: Evidence) -> Cause | None:
+def _explain_factor(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, workers = evidence.difference, len(evidence.workers)
     if not evidence.is_in_gradient:
         return None
@@ -329,7 +329,7 @@ def _explain_factor(evidence: Evidence) -> Cause | None:
     factor = sum(float(x @ y) for x, y in pairs.values()) / (sum(float(x @ x) for x, _ in pairs.values()) or math.nan)
     rest = comparison.measure_joint_error({name: (factor * x, y) for name, (x, y) in pairs.items()})
     is_coarse = "low_precision" in evidence.reference["features"]
-    close = comparison.LOW_PRECISION_TOLERANCE if is_coarse else CLOSE
+    close = comparison.LOW_PRECISION_TOLERANCE if is_coarse else RELATIVE_TOLERANCE
     # With uneven shares the workers' weights differ as well, so the multiple is only approximate.
     is_known = any(math.isclose(factor, known, rel_tol=0.1) for known in (workers, 1 / workers))
     if not (abs(factor - 1) > 10 * close and rest < (0.5 if is_known else close)):
@@ -337,33 +337,33 @@ def _explain_factor(evidence: Evidence) -> Cause | None:
     multiple = {"0.5": "half", "2": "twice"}.get(f"{factor:.3g}", f"{factor:.3g} times")
     size = f"the {difference.kind} is {'exactly' if rest < close else 'about'} {multiple} that of one process"
     if is_known and factor < 1:
-        return Cause(
+        return DifferenceCause(
             "sum_as_mean",
             f"{size}: {evidence.loss} is a sum over samples, but the workers' gradients are averaged.",
             'Call worker.backward(loss, reduction="sum") instead of loss.backward(), and remove any reduction="mean" '
             "and any division by worker.size.",
         )
     if is_known:
-        return Cause(
+        return DifferenceCause(
             "mean_as_sum",
             f"{size}: {evidence.loss} is a mean over samples, but the workers' gradients are added.",
             'Call worker.backward(loss, reduction="mean") instead of loss.backward(), and remove any reduction="sum" '
             "and any factor of worker.size.",
         )
-    return Cause(
+    return DifferenceCause(
         "factor",
         f"{size}: {evidence.loss} or its gradient is scaled by something that depends on the worker, such as len(x).",
         "Make the loss a plain mean or sum, and call worker.backward(loss, count=n) for a mean of n values.",
     )
 
 
-def _explain_loop(evidence: Evidence) -> Cause | None:
+def _explain_loop(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, features = evidence.difference, evidence.reference["features"]
     if not evidence.is_in_gradient:
         return None
     passes = len(difference.expected["losses"]), len(difference.actual[0]["losses"])
     if passes[0] != passes[1] and not difference.expected["has_closure"]:
-        return Cause(
+        return DifferenceCause(
             "per_sample",
             f"a step has {passes[0]} backward passes in one process and {passes[1]} on worker 0, as in a loop over "
             "samples. Workers average after each pass, so the loop does not see one sample's gradient.",
@@ -371,23 +371,23 @@ def _explain_loop(evidence: Evidence) -> Cause | None:
             "Otherwise add up the losses, and call backward once.",
         )
     if "gradient_hook" in features:
-        return Cause(
+        return DifferenceCause(
             "gradient_hook",
             f"the hook at {features['gradient_hook']} sees one worker's gradient, before it is averaged.",
             "Change .grad after backward instead, for instance with nn.utils.clip_grad_value_.",
         )
     if "batch_sampler" in features:
-        return Cause(
+        return DifferenceCause(
             "row_roles",
             f"the batches of {features['batch_sampler']} are divided into consecutive parts. If a row's place has a "
             "meaning, such as labeled samples first, a worker's part does not have that layout.",
             "Select rows by a mask that is part of the sample and call worker.backward(loss, count=n), or prepare one "
-            f"loader for each role. If rows are compared with each other, {_GATHER}.",
+            f"loader for each role. If rows are compared with each other, {_GATHER_HINT}.",
         )
     return None
 
 
-def _explain_loss(evidence: Evidence) -> Cause | None:
+def _explain_loss(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference = evidence.difference
     if not evidence.is_in_gradient:
         return None
@@ -398,28 +398,28 @@ def _explain_loss(evidence: Evidence) -> Cause | None:
         rows = [len(update["inputs"][0]) if update["inputs"] else 1 for update in difference.actual]
         mean = sum(n * loss for n, loss in zip(rows, losses, strict=True)) / sum(rows)
         if any(math.isclose(whole, combined, rel_tol=2e-6) for combined in (mean, sum(losses))):
-            return Cause(
+            return DifferenceCause(
                 "gradient",
                 "the workers' losses combine to that of one process, but their gradients do not. Either "
                 f"{evidence.loss} has terms that are weighted differently, such as a penalty, or the loop changes "
                 "gradients before they are averaged.",
                 "Call worker.backward(term, count=n) or worker.backward(term, reduction=…) for each term, and change "
-                f".grad only after backward. If the loss relates samples to each other, {_GATHER}.",
+                f".grad only after backward. If the loss relates samples to each other, {_GATHER_HINT}.",
             )
         values = f" It is {whole:.6g} in one process, and {', '.join(f'{x:.6g}' for x in losses[:4])} on the workers."
     else:
         values = ""
-    return Cause(
+    return DifferenceCause(
         "whole_batch",
         f"{evidence.loss} is no plain mean or sum over samples.{values}",
-        f"If it relates samples to each other (Dice, contrastive, statistics of the batch), {_GATHER}. If it is a mean "
+        f"If it relates samples to each other (Dice, contrastive, statistics of the batch), {_GATHER_HINT}. If it is a mean "
         "of n values on this worker, such as unmasked tokens, call worker.backward(loss, count=n), once for each term "
         "that has its own n.",
     )
 
 
-def _explain_update(_: Evidence) -> Cause:
-    return Cause(
+def _explain_update(_: DifferenceEvidence) -> DifferenceCause:
+    return DifferenceCause(
         "update",
         "the optimizer's options are equal, and no gradient was seen to differ. So its step uses something else that "
         "does: a closure's loss, the number of samples, or its state.",
@@ -427,7 +427,7 @@ def _explain_update(_: Evidence) -> Cause:
     )
 
 
-_RULES: tuple[Callable[[Evidence], Cause | None], ...] = (
+_RULES: tuple[Callable[[DifferenceEvidence], DifferenceCause | None], ...] = (
     _explain_steps,
     _explain_options,
     _explain_unprepared,

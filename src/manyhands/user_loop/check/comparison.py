@@ -17,7 +17,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, Update
+from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, UpdateRecord
 
 #: Sums in float32 in another order differ by 1e-7 to 1e-5, those in bfloat16 by up to 1e-2.
 TOLERANCE, LOW_PRECISION_TOLERANCE = 1e-4, 3e-2
@@ -31,36 +31,36 @@ MAX_SEARCH_SENSITIVITY = 0.05
 #: A tensor counts as at least this large, relative to the others. Otherwise one that is zero would have no tolerance.
 MIN_RELATIVE_SIZE = 1e-2
 
-Kind = Literal["steps", "replicas", "weights", "gradient", "update", "buffer", "statistics"]
+DifferenceKind = Literal["steps", "replicas", "weights", "gradient", "update", "buffer", "statistics"]
 #: The error of each tensor in each role.
-Errors = dict[tuple[Kind, str], float]
+TensorErrors = dict[tuple[DifferenceKind, str], float]
 #: For each tensor its value in one process, and in the run that is compared.
-Pairs = dict[str, tuple[Tensor, Tensor]]
+TensorPairs = dict[str, tuple[Tensor, Tensor]]
 
 
 @dataclass(frozen=True)
 class Difference:
     """The first difference. ``actual`` has the update of each worker that has made it."""
 
-    kind: Kind
+    kind: DifferenceKind
     tensors: list[str]  # all that differ, in the model's order
     error: float  # of the first
-    expected: Update
-    actual: list[Update]
+    expected: UpdateRecord
+    actual: list[UpdateRecord]
     is_before_step: bool = False  # for replicas
 
 
 def find_difference(reference: Trace, workers: Sequence[Trace], perturbed: Trace | None = None) -> Difference | None:
     """Return the first difference that neither the tolerance nor the ``perturbed`` run explains."""
     tolerance = LOW_PRECISION_TOLERANCE if "low_precision" in reference["features"] else TOLERANCE
-    made = _index(workers[0])
+    made = _index_updates(workers[0])
     sensitivity = {} if perturbed is None else _measure_sensitivity(reference, perturbed)
     for expected, actual in match_updates(reference, workers):
         if made.pop((expected["optimizer"], expected["step"]), None) is None:
             if expected["optimizer"] == END:  # a partitioned model cannot be read after the end
                 continue
             return Difference("steps", [], math.inf, expected, actual)
-        loose = {"gradient", "update"} if is_search(expected) else {"update"} if actual[0]["gradients"] else set()
+        loose = {"gradient", "update"} if is_line_search(expected) else {"update"} if actual[0]["gradients"] else set()
         errors = {
             key: error
             for key, error in measure_errors(expected, actual).items()
@@ -74,11 +74,11 @@ def find_difference(reference: Trace, workers: Sequence[Trace], perturbed: Trace
 
 
 def _explain_step(
-    expected: Update, actual: list[Update], errors: Errors, *, keeps_own_buffers: bool
+    expected: UpdateRecord, actual: list[UpdateRecord], errors: TensorErrors, *, keeps_own_buffers: bool
 ) -> Difference | None:
     """Return the earliest of the differences within one step."""
 
-    def compare(kind: Kind) -> Difference | None:
+    def compare(kind: DifferenceKind) -> Difference | None:
         names = [name for own_kind, name in errors if own_kind == kind]
         return Difference(kind, names, errors[kind, names[0]], expected, actual) if names else None
 
@@ -86,8 +86,11 @@ def _explain_step(
         names = list_unequal([{name: x["checksum"] for name, x in update[moment].items()} for update in actual])
         if not names:
             return None
-        error = max(_measure(_pair(actual[0][moment], other[moment])).get(names[0], 0.0) for other in actual[1:])
-        kind: Kind = "statistics" if moment == "statistics" else "replicas"
+        error = max(
+            _compute_relative_errors(_pair_excerpts(actual[0][moment], other[moment])).get(names[0], 0.0)
+            for other in actual[1:]
+        )
+        kind: DifferenceKind = "statistics" if moment == "statistics" else "replicas"
         return Difference(kind, names, error, expected, actual, is_before_step=moment == "before")
 
     # Replicas that differ at the forward pass may be synchronized before they are used, so this is only evidence.
@@ -105,14 +108,14 @@ def _explain_step(
     )
 
 
-def match_updates(reference: Trace, workers: Sequence[Trace]) -> Iterator[tuple[Update, list[Update]]]:
+def match_updates(reference: Trace, workers: Sequence[Trace]) -> Iterator[tuple[UpdateRecord, list[UpdateRecord]]]:
     """Yield each update of the reference with the same one of the workers."""
-    indexes = [_index(trace) for trace in workers]
-    for key, expected in _index(reference).items():
+    indexes = [_index_updates(trace) for trace in workers]
+    for key, expected in _index_updates(reference).items():
         yield expected, [index[key] for index in indexes if key in index]
 
 
-def measure_errors(expected: Update, actual: Sequence[Update]) -> Errors:
+def measure_errors(expected: UpdateRecord, actual: Sequence[UpdateRecord]) -> TensorErrors:
     """Return the errors of the first of ``actual``."""
     first = actual[0]
     roundings = {  # of the weights, which a small update does not exceed
@@ -120,36 +123,39 @@ def measure_errors(expected: Update, actual: Sequence[Update]) -> Errors:
         for name, x in expected["after"].items()
         if x["values"].is_floating_point()
     }
-    by_kind: dict[Kind, dict[str, float]] = {
-        "weights": _measure(_pair(expected["before"], first["before"])),
-        "gradient": _measure(pair_gradients(expected, first)) if _is_comparable(expected) else {},
-        "update": _measure(pair_updates(expected, first), roundings) if _is_comparable(expected) else {},
+    by_kind: dict[DifferenceKind, dict[str, float]] = {
+        "weights": _compute_relative_errors(_pair_excerpts(expected["before"], first["before"])),
+        "gradient": _compute_relative_errors(pair_gradients(expected, first)) if _is_comparable(expected) else {},
+        "update": _compute_relative_errors(pair_updates(expected, first), roundings)
+        if _is_comparable(expected)
+        else {},
         "buffer": {
-            name: _measure({name: pair})[name] for name, pair in _pair(expected["buffers"], first["buffers"]).items()
+            name: _compute_relative_errors({name: pair})[name]
+            for name, pair in _pair_excerpts(expected["buffers"], first["buffers"]).items()
         },
     }
     return {(kind, name): error for kind, errors in by_kind.items() for name, error in errors.items()}
 
 
-def _measure_sensitivity(reference: Trace, perturbed: Trace) -> Errors:
+def _measure_sensitivity(reference: Trace, perturbed: Trace) -> TensorErrors:
     """Return the largest error of each tensor in any step, since a sign changes in one step or another by chance."""
-    largest: Errors = {}
+    largest: TensorErrors = {}
     for expected, actual in match_updates(reference, [perturbed]):
         for key, error in measure_errors(expected, actual).items() if actual else ():
             if math.isfinite(error):
-                is_arbitrary = is_search(expected) and error > MAX_SEARCH_SENSITIVITY
+                is_arbitrary = is_line_search(expected) and error > MAX_SEARCH_SENSITIVITY
                 largest[key] = max(largest.get(key, 0.0), math.inf if is_arbitrary else error)
     return largest
 
 
-def is_search(update: Update) -> bool:
+def is_line_search(update: UpdateRecord) -> bool:
     """Return whether the optimizer has evaluated its closure repeatedly, as L-BFGS does."""
     return update["has_closure"] and len(update["losses"]) > 2
 
 
-def _is_comparable(update: Update) -> bool:
+def _is_comparable(update: UpdateRecord) -> bool:
     """Return False for a line search after its first step: its history magnifies rounding even from equal weights."""
-    return not (is_search(update) and update["step"] > 1)
+    return not (is_line_search(update) and update["step"] > 1)
 
 
 def is_isolated(difference: Difference, reference: Trace, workers: Sequence[Trace], perturbed: Trace) -> bool:
@@ -169,41 +175,41 @@ def measure_overall_error(reference: Trace, other: Trace) -> float:
     for expected, actual in match_updates(reference, [other]):
         if actual and _is_comparable(expected):
             gradients = {} if expected["has_closure"] else pair_gradients(expected, actual[0])
-            errors.append(measure_joint_error(gradients or _pair(expected["after"], actual[0]["after"])))
+            errors.append(measure_joint_error(gradients or _pair_excerpts(expected["after"], actual[0]["after"])))
     return max(errors)
 
 
 def measure_statistics_error(reference: Trace, other: Trace) -> float:
     """Return the error of the normalization layers' running statistics after the last step."""
     expected, actual = reference["updates"][-1], other["updates"][-1]
-    pairs = _pair(expected["statistics"], actual["statistics"])
+    pairs = _pair_excerpts(expected["statistics"], actual["statistics"])
     return measure_joint_error({name: pair for name, pair in pairs.items() if "running" in name})
 
 
-def measure_joint_error(pairs: Pairs) -> float:
+def measure_joint_error(pairs: TensorPairs) -> float:
     """Return the error of all tensors as one vector."""
     size = math.hypot(*(_norm(x) for x, _ in pairs.values()))
     distance = math.hypot(*(_distance(x, y) for x, y in pairs.values()))
     return distance / size if size else math.inf if distance else 0.0
 
 
-def pair_gradients(expected: Update, actual: Update) -> Pairs:
+def pair_gradients(expected: UpdateRecord, actual: UpdateRecord) -> TensorPairs:
     """Pair the gradients; one that is missing on one side is zero."""
     if not (expected["gradients"] and actual["gradients"]):
         return {}
-    pairs = _pair(actual["gradients"] | expected["gradients"], expected["gradients"] | actual["gradients"])
+    pairs = _pair_excerpts(actual["gradients"] | expected["gradients"], expected["gradients"] | actual["gradients"])
     return {
         name: (x if name in expected["gradients"] else 0 * x, y if name in actual["gradients"] else 0 * y)
         for name, (x, y) in pairs.items()
     }
 
 
-def pair_updates(expected: Update, actual: Update) -> Pairs:
+def pair_updates(expected: UpdateRecord, actual: UpdateRecord) -> TensorPairs:
     """Pair the changes of the weights."""
-    before = _pair(expected["before"], actual["before"])
+    before = _pair_excerpts(expected["before"], actual["before"])
     return {
         name: (x - before[name][0], y - before[name][1])
-        for name, (x, y) in _pair(expected["after"], actual["after"]).items()
+        for name, (x, y) in _pair_excerpts(expected["after"], actual["after"]).items()
         if name in before and x.shape == before[name][0].shape and y.shape == before[name][1].shape
     }
 
@@ -214,7 +220,7 @@ def count_steps(trace: Trace) -> int:
     return max(steps, default=sum(update["optimizer"] == BY_HAND for update in trace["updates"]))
 
 
-def _index(trace: Trace) -> dict[tuple[str, int], Update]:
+def _index_updates(trace: Trace) -> dict[tuple[str, int], UpdateRecord]:
     return {(update["optimizer"], update["step"]): update for update in trace["updates"]}
 
 
@@ -223,13 +229,13 @@ def list_unequal(checksums: Sequence[Mapping[str, int]]) -> list[str]:
     return [name for name, own in checksums[0].items() if any(other.get(name, own) != own for other in checksums)]
 
 
-def _pair(expected: Excerpts, actual: Excerpts) -> Pairs:
+def _pair_excerpts(expected: Excerpts, actual: Excerpts) -> TensorPairs:
     return {
         name: (x["values"].double(), actual[name]["values"].double()) for name, x in expected.items() if name in actual
     }
 
 
-def _measure(pairs: Pairs, allowances: Mapping[str, float] | None = None) -> dict[str, float]:
+def _compute_relative_errors(pairs: TensorPairs, allowances: Mapping[str, float] | None = None) -> dict[str, float]:
     elements = sum(len(x) for x, _ in pairs.values())
     typical = math.hypot(*(_norm(x) for x, _ in pairs.values())) / math.sqrt(max(elements, 1))
     errors = {}

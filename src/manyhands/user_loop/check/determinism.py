@@ -107,7 +107,7 @@ class Neutralizer:
             return get_item(data_set, index)
         self.is_fetching = True
         try:
-            with random_state.Apart(int(index) % 2**32):
+            with random_state.SeededScope(int(index) % 2**32):
                 return get_item(data_set, index)
         finally:
             self.is_fetching = False

@@ -30,9 +30,9 @@ from torch import Tensor, nn
 from manyhands.data.loaders import random_state
 from manyhands.user_loop.check.determinism import Neutralizer
 from manyhands.user_loop.check.patching import Call, find_line, list_callers, wrap
-from manyhands.user_loop.check.trace import Draw, Trace
+from manyhands.user_loop.check.trace import RandomDraw, Trace
 
-_FUNCTIONS: tuple[tuple[Any, str], ...] = (
+_RANDOM_FUNCTIONS: tuple[tuple[Any, str], ...] = (
     (torch, "rand randn randint rand_like randn_like randint_like randperm bernoulli multinomial normal poisson"),
     (Tensor, "bernoulli multinomial bernoulli_ exponential_ normal_ random_ uniform_"),
     (torch.distributions.Dirichlet, "rsample"),
@@ -42,10 +42,10 @@ _FUNCTIONS: tuple[tuple[Any, str], ...] = (
 )
 _PERMUTATIONS = "randperm", "permutation"
 
-Calls = dict[str, list[Draw]]
+DrawsBySite = dict[str, list[RandomDraw]]
 
 
-class Draws:
+class DrawAligner:
     """Records in ``trace`` where the script draws random numbers in training; with ``aligns``, also sets their values.
 
     ``of_workers`` are the draws to repeat. Without them, this run's own are recorded.
@@ -58,7 +58,7 @@ class Draws:
         count_passes: Callable[[], int],
         *,
         aligns: bool,
-        of_workers: Sequence[Calls],
+        of_workers: Sequence[DrawsBySite],
     ) -> None:
         self._is_active = False  # until the first prepare, all workers draw the same numbers anyway
         self._script_seed: int | None = None  # the last one since then
@@ -75,7 +75,7 @@ class Draws:
         """Patch the random functions of torch, NumPy and Python, permanently."""
         with torch.device("cpu"):  # torch lists the functions that take a default device at their first use
             torch.empty(0)
-        for owner, names in _FUNCTIONS:
+        for owner, names in _RANDOM_FUNCTIONS:
             for name in names.split():
                 wrap(owner, name, functools.partial(self._draw, name))
         wrap(torch, "manual_seed", self._seed)
@@ -122,7 +122,7 @@ class Draws:
             key += f" {zlib.crc32(torch.get_rng_state().numpy().tobytes())}"
         self._is_drawing = True
         try:
-            with random_state.Apart(seed := zlib.crc32(key.encode())), _fork_gpu():
+            with random_state.SeededScope(seed := zlib.crc32(key.encode())), _fork_gpu():
                 if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
                     torch.cuda.manual_seed(seed)
                 result = function(*args, **kwargs)

@@ -15,20 +15,20 @@ from manyhands.data.loaders import random_state
 from manyhands.engines.tape.follower import Follower
 from manyhands.errors import WorkerFailed
 from manyhands.interfaces import Strategy
-from manyhands.launch.worker_process import Member
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.check.determinism import Neutralizer
-from manyhands.user_loop.check.draws import Calls, Draws
+from manyhands.user_loop.check.draws import DrawAligner, DrawsBySite
 from manyhands.user_loop.check.patching import Call, wrap
-from manyhands.user_loop.check.recorder import Recorder, Settings
+from manyhands.user_loop.check.recorder import RecorderSettings, UpdateRecorder
 from manyhands.user_loop.check.reference import PlainReference
 from manyhands.user_loop.check.trace import Trace
-from manyhands.user_loop.run.script import execute
+from manyhands.user_loop.run.script import execute_script
 from manyhands.user_loop.worker import LoopWorker
 
 
-class Job(TypedDict):
+class CheckJob(TypedDict):
     """The settings of one run of `check`, as sent to its workers."""
 
     command: list[str]
@@ -36,23 +36,23 @@ class Job(TypedDict):
     seed: int
     is_plain: bool  # `worker.prepare` changes nothing
     aligns_draws: bool
-    draws: list[Calls]  # of each worker, to be repeated
+    draws: list[DrawsBySite]  # of each worker, to be repeated
     settings: dict[str, Any]  # of the recorder
 
 
 def is_exact(strategy: Strategy) -> bool:
     """Return whether ``strategy`` is meant to learn what one process would."""
-    return strategy.averages_gradients and strategy.compressed_by == "none"
+    return strategy.averages_gradients and strategy.compressor_spec == "none"
 
 
-def run_job(member: Member, job: Job) -> None:
+def run_job(member: WorkerContext, job: CheckJob) -> None:
     """Run the script, and report ``warning``s and the ``trace``, or why the run has to start again."""
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     trace = Trace(updates=[], features={}, draws={}, unaligned=[], batches=0, has_joined=False, keeps_own_buffers=False)
-    settings = Settings(**job["settings"])
-    recorder = Recorder(trace, settings, rank=comm.rank, on_complete=lambda: member.report({"trace": trace}))
+    settings = RecorderSettings(**job["settings"])
+    recorder = UpdateRecorder(trace, settings, rank=comm.rank, on_complete=lambda: member.report({"trace": trace}))
     neutralizer = Neutralizer(trace["features"])
-    draws = Draws(
+    draws = DrawAligner(
         trace, neutralizer, lambda: recorder.backward_passes, aligns=job["aligns_draws"], of_workers=job["draws"]
     )
 
@@ -85,10 +85,10 @@ def run_job(member: Member, job: Job) -> None:
     logging.getLogger("manyhands").addHandler(_WarningReporter(member))
     _seed(job["seed"], comm.rank)
     try:
-        with serving(comm, 0) as group:
+        with run_servers(comm, 0) as group:
             assert group is not None
-            with join.seated(group, {**job["options"], "workers": comm.size, "transport": comm.transport}):
-                if status := execute(job["command"][0], job["command"][1:]):
+            with join.script_context(group, {**job["options"], "workers": comm.size, "transport": comm.transport}):
+                if status := execute_script(job["command"][0], job["command"][1:]):
                     raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
     except BaseException:
         member.report({"partial_trace": trace})
@@ -110,7 +110,7 @@ def _seed(seed: int, rank: int) -> None:
 
 
 class _WarningReporter(logging.Handler):
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: WorkerContext) -> None:
         super().__init__(logging.WARNING)
         self._member = member
 

@@ -13,19 +13,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, DeadlineExceeded, ManyhandsError, WorkerFailed
-from manyhands.plan import Facts
+from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.check import causes, comparison
-from manyhands.user_loop.check.draws import Calls
-from manyhands.user_loop.check.job import Job, is_exact, run_job
-from manyhands.user_loop.check.recorder import Settings
+from manyhands.user_loop.check.draws import DrawsBySite
+from manyhands.user_loop.check.job import CheckJob, is_exact, run_job
+from manyhands.user_loop.check.recorder import RecorderSettings
 from manyhands.user_loop.check.trace import END, Trace
-from manyhands.user_loop.check.verdict import Finding, Verdict, format_error
-from manyhands.user_loop.dry_run.launch import DryRun, check_system, scratch_folder
-from manyhands.user_loop.plan import decide
+from manyhands.user_loop.check.verdict import CheckFinding, CheckVerdict, format_error
+from manyhands.user_loop.dry_run.launch import ScriptDryRun, check_system, scratch_folder
+from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run.script import check_script
-from manyhands.user_loop.step.unprepared import PREPARE
+from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
 
 #: Every step is kept in memory, and its weights on disk.
 MAX_STEPS = 10_000
@@ -42,7 +42,7 @@ _SYNCHRONOUS = {"strategy": "synchronous", "compress": None}
 _ONE_PROCESS = {**_SYNCHRONOUS, "workers": 1, "engine": "eager", "mesh": None, "tensor": None, "shard": None}
 
 
-class _TooSlow(BadInput):
+class _CheckTimeout(BadInput):
     """A run has exceeded its deadline, which is no evidence of a fault in the script."""
 
 
@@ -56,20 +56,20 @@ def check(
     timeout_s: float = 300.0,
     unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
-) -> Verdict:
+) -> CheckVerdict:
     """Compare the first ``steps`` of the script on the workers of ``options``, a plan's fields, with one process.
 
     Each run may take ``timeout_s``. ``unprotected`` runs the script even where the system cannot guarantee that
     existing files stay as they are. Raises if the script fails as one process.
     """
-    facts = machine_facts()
+    facts = collect_machine_environment()
     options = dict(options or {})
     if "mesh" not in options:
         options.setdefault("workers", 2)
     _check_numbers(workers=options.get("workers", 2), steps=steps, seed=seed, timeout_s=timeout_s)
     check_script(script)
     check_system("check", facts, unprotected=unprotected)
-    plan = decide(options, facts)
+    plan = resolve_loop_plan(options, facts)
     _check_numbers(workers=plan.workers, steps=steps, seed=seed, timeout_s=timeout_s)
     if not is_exact(plan.strategy):
         raise BadInput(
@@ -78,7 +78,7 @@ def check(
             "strategies learn."
         )
     with scratch_folder() as scratch:
-        runs = _Runs(
+        runs = _CheckRunner(
             command=[str(script), *arguments],
             options=options | {"workers": plan.workers},
             facts=facts,
@@ -105,12 +105,12 @@ def _check_numbers(*, workers: int, steps: int, seed: int, timeout_s: float) -> 
 
 
 @dataclasses.dataclass
-class _Runs:
+class _CheckRunner:
     """Starts the runs of one check, and collects what they log."""
 
     command: list[str]
     options: dict[str, Any]
-    facts: Facts
+    facts: PlanEnvironment
     scratch: Path
     steps: int
     seed: int
@@ -122,10 +122,10 @@ class _Runs:
     is_plain: bool = True
     count: int = 0
 
-    def run_reference(self, *, draws: Sequence[Calls] = (), perturbation: float = 0.0) -> Trace:
+    def run_reference(self, *, draws: Sequence[DrawsBySite] = (), perturbation: float = 0.0) -> Trace:
         """Run one process. It continues from another run's weights if it repeats ``draws`` or is perturbed."""
         options = {name: self.options[name] for name in ("device", "micro_batches") if name in self.options}
-        job = self._describe(options | _ONE_PROCESS, aligns_draws=bool(draws), perturbation=perturbation)
+        job = self._build_job(options | _ONE_PROCESS, aligns_draws=bool(draws), perturbation=perturbation)
         job["settings"]["leads"] = not (draws or perturbation)
         job["draws"] = list(draws)
         job["is_plain"] = self.is_plain
@@ -138,7 +138,7 @@ class _Runs:
 
     def run_workers(self, *, aligns_draws: bool = False, leads: bool = False) -> list[Trace]:
         """Run the workers. They continue from another run's weights after each step, unless this run ``leads``."""
-        job = self._describe(self.options, aligns_draws=aligns_draws, perturbation=0.0)
+        job = self._build_job(self.options, aligns_draws=aligns_draws, perturbation=0.0)
         job["settings"]["leads"] = leads
         traces, restart = self._run(job)
         if restart is None:
@@ -151,11 +151,13 @@ class _Runs:
         )
         return self.run_workers(aligns_draws=aligns_draws, leads=leads)
 
-    def _describe(self, options: dict[str, Any], *, aligns_draws: bool, perturbation: float) -> Job:
+    def _build_job(self, options: dict[str, Any], *, aligns_draws: bool, perturbation: float) -> CheckJob:
         weights = self.scratch / ("aligned" if aligns_draws else "weights")
         weights.mkdir(exist_ok=True)
-        settings = Settings(steps=self.steps, weights_folder=str(weights), leads=False, perturbation=perturbation)
-        return Job(
+        settings = RecorderSettings(
+            steps=self.steps, weights_folder=str(weights), leads=False, perturbation=perturbation
+        )
+        return CheckJob(
             command=self.command,
             options=options,
             seed=self.seed,
@@ -165,7 +167,7 @@ class _Runs:
             settings=dataclasses.asdict(settings),
         )
 
-    def _run(self, job: Job) -> tuple[list[Trace], str | None]:
+    def _run(self, job: CheckJob) -> tuple[list[Trace], str | None]:
         """Return the trace of each worker, or the reason to start again with other settings."""
         script, size = self.command[0], job["options"]["workers"]
         traces: dict[int, Trace] = {}
@@ -187,12 +189,12 @@ class _Runs:
         self.count += 1
         folder = self.scratch / str(self.count)  # short, since sockets are created below it
         folder.mkdir()
-        dry_run = DryRun(script, self.facts, scratch=self.scratch, folder=folder, unprotected=self.unprotected)
+        dry_run = ScriptDryRun(script, self.facts, scratch=self.scratch, folder=folder, unprotected=self.unprotected)
         try:
             dry_run.run(run_job, [job], options=job["options"], on_report=on_report, deadline_s=self.timeout_s)
         except DeadlineExceeded:
             where = f"on {size} workers" if size > 1 else "as one process"
-            raise _TooSlow(
+            raise _CheckTimeout(
                 f"{script} was stopped after {self.timeout_s:g} s {where}, before it had made {self.steps} steps. "
                 f"If it needs longer, raise --timeout.{dry_run.format_output(0)}"
             ) from None
@@ -215,36 +217,36 @@ def _check_usable(script: str, trace: Trace, output: str) -> None:
     if not trace["has_joined"]:
         raise BadInput(
             f"{script} trains without mh.join(), so there are no workers to compare. Add two lines before the loop: "
-            f"`worker = mh.join()` and {PREPARE}."
+            f"`worker = mh.join()` and {PREPARE_EXAMPLE}."
         )
 
 
-class _Pair(NamedTuple):
+class _ComparedRuns(NamedTuple):
     """The runs that are compared, and the workers' draws if the reference has repeated them."""
 
     reference: Trace
     workers: list[Trace]
-    draws: Sequence[Calls] = ()
+    draws: Sequence[DrawsBySite] = ()
 
 
-def _compare(runs: _Runs) -> Verdict:
+def _compare(runs: _CheckRunner) -> CheckVerdict:
     size = runs.options["workers"]
     runs.progress(f"running {runs.command[0]} as one process")
     reference = runs.run_reference()
     try:
         runs.progress(f"running it on {size} workers")
-        pair = _Pair(reference, runs.run_workers())
-    except _TooSlow:
+        pair = _ComparedRuns(reference, runs.run_workers())
+    except _CheckTimeout:
         raise
     except ManyhandsError as e:
-        pair = _Pair(reference, [])
-        finding: Finding | None = _describe_failure(e)
+        pair = _ComparedRuns(reference, [])
+        finding: CheckFinding | None = _describe_failure(e)
     else:
         pair = _align_draws(runs, pair)
         finding = _find_fault(runs, pair)
     reference, workers, draws = pair
     notes = [*runs.notes, *(() if finding else _list_limits(reference, workers))]
-    return Verdict(
+    return CheckVerdict(
         command=tuple(runs.command),
         workers=size,
         steps=comparison.count_steps(reference),
@@ -256,7 +258,7 @@ def _compare(runs: _Runs) -> Verdict:
     )
 
 
-def _align_draws(runs: _Runs, pair: _Pair) -> _Pair:
+def _align_draws(runs: _CheckRunner, pair: _ComparedRuns) -> _ComparedRuns:
     """Run both again with the same random numbers, if intended randomness could explain their difference."""
     difference = comparison.find_difference(pair.reference, pair.workers)
     # Aligning would hide replicas that differ, and workers that each draw a whole batch.
@@ -269,7 +271,7 @@ def _align_draws(runs: _Runs, pair: _Pair) -> _Pair:
     try:
         workers = runs.run_workers(aligns_draws=True, leads=True)
         draws = [trace["draws"] for trace in workers]
-        return _Pair(runs.run_reference(draws=draws), workers, draws)
+        return _ComparedRuns(runs.run_reference(draws=draws), workers, draws)
     except WorkerFailed as e:
         runs.notes.append(
             f"The random numbers at {causes.list_sites(pair.reference['draws'])} may explain the difference. With the "
@@ -278,21 +280,21 @@ def _align_draws(runs: _Runs, pair: _Pair) -> _Pair:
         return pair
 
 
-def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
+def _find_fault(runs: _CheckRunner, pair: _ComparedRuns) -> CheckFinding | None:
     """Describe the first difference that rounding does not explain, if there is one."""
     reference, workers, _ = pair
     difference = comparison.find_difference(reference, workers)
     if difference is None:
         return None
     if difference.kind in _EXACT_KINDS:
-        return causes.explain(causes.Evidence(difference, reference, workers))
+        return causes.explain(causes.DifferenceEvidence(difference, reference, workers))
     runs.progress("running one process again, to measure the effect of rounding")
     is_coarse = "low_precision" in reference["features"]
     perturbation = comparison.LOW_PRECISION_PERTURBATION if is_coarse else comparison.PERTURBATION
     perturbed = _run_perturbed(runs, pair, perturbation)
     noise = comparison.measure_overall_error(reference, perturbed)
     if noise > perturbation * (MAX_LOW_PRECISION_AMPLIFICATION if is_coarse else MAX_AMPLIFICATION):
-        return Finding(
+        return CheckFinding(
             code="not_repeatable",
             summary=f"Two runs as one process already differ by {format_error(noise)}, so nothing can be compared.",
             cause="the script uses the clock, os.urandom, torch.seed() or a generator that check cannot seed; or its "
@@ -307,7 +309,7 @@ def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
         perturbed = _run_perturbed(runs, pair, 10 * perturbation)
         confirmed = comparison.find_difference(reference, workers, perturbed)
     if confirmed is not None:
-        finding = causes.explain(causes.Evidence(confirmed, reference, workers))
+        finding = causes.explain(causes.DifferenceEvidence(confirmed, reference, workers))
         if finding.code in causes.GENERAL_CODES and _is_equal_when_eager(runs, pair, perturbed):
             return dataclasses.replace(
                 finding,
@@ -324,14 +326,14 @@ def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
     return None
 
 
-def _run_perturbed(runs: _Runs, pair: _Pair, perturbation: float) -> Trace:
+def _run_perturbed(runs: _CheckRunner, pair: _ComparedRuns, perturbation: float) -> Trace:
     try:
         return runs.run_reference(draws=pair.draws, perturbation=perturbation)
     except WorkerFailed:  # the script may assert exact values
         return pair.reference
 
 
-def _is_equal_when_eager(runs: _Runs, pair: _Pair, perturbed: Trace) -> bool:
+def _is_equal_when_eager(runs: _CheckRunner, pair: _ComparedRuns, perturbed: Trace) -> bool:
     if runs.options.get("engine") == "eager":
         return False
     runs.progress("running the workers again, with --engine eager")
@@ -343,10 +345,10 @@ def _is_equal_when_eager(runs: _Runs, pair: _Pair, perturbed: Trace) -> bool:
     return comparison.find_difference(pair.reference, workers, perturbed) is None
 
 
-def _describe_failure(error: ManyhandsError) -> Finding:
+def _describe_failure(error: ManyhandsError) -> CheckFinding:
     traceback = error.traceback.rstrip() if isinstance(error, WorkerFailed) else ""
     is_rejection = not isinstance(error, WorkerFailed)
-    return Finding(
+    return CheckFinding(
         code="rejected" if is_rejection else "fails",
         summary="The script runs as one process, but not on several workers.",
         cause=f"{error}\n{traceback}".rstrip(),
@@ -384,7 +386,7 @@ def _list_limits(reference: Trace, workers: Sequence[Trace]) -> Iterator[str]:
     is_same = all(len(own) > 1 and causes.compare_batches(x, own) == "same" for x, own in updates)
     if is_same and "partitioned" not in workers[0]["features"]:
         yield "Every worker computes the whole batch, so more workers gain nothing. Prepare the loader, too."
-    if any(comparison.is_search(update) and update["step"] > 1 for update, _ in updates):
+    if any(comparison.is_line_search(update) and update["step"] > 1 for update, _ in updates):
         yield "A line search magnifies rounding, so after its first step only the workers were compared."
     gradients = [x["values"] for update, _ in updates for x in update["gradients"].values()]
     if not all(x.isfinite().all() for x in gradients):

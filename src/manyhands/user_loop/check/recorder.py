@@ -20,12 +20,12 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, DataLoader
 
-from manyhands._internal.patching import around_call, around_method
+from manyhands._internal.patching import wrap_method, wrap_module_call
 from manyhands.launch.transfer.messages import decode, encode
-from manyhands.plan.partitioning import cut_of
+from manyhands.plan.partitioning import build_cut
 from manyhands.user_loop.check.determinism import BATCH_NORMS
 from manyhands.user_loop.check.patching import Call, find_line, list_callers, wrap
-from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, Update, take_excerpt
+from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, UpdateRecord, take_excerpt
 from manyhands.user_loop.worker import LoopWorker
 
 #: An optimizer that steps rarely, such as a GAN's generator, is awaited for this many times the steps.
@@ -34,7 +34,7 @@ _INSTANCE_NORMS = nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d
 
 
 @dataclass(frozen=True)
-class Settings:
+class RecorderSettings:
     """How a run is recorded."""
 
     steps: int
@@ -43,10 +43,10 @@ class Settings:
     perturbation: float  # the relative size of noise that is added to the weights
 
 
-class Recorder:
+class UpdateRecorder:
     """Fills ``trace``, and calls ``on_complete`` when it has enough steps."""
 
-    def __init__(self, trace: Trace, settings: Settings, *, rank: int, on_complete: Callable[[], None]) -> None:
+    def __init__(self, trace: Trace, settings: RecorderSettings, *, rank: int, on_complete: Callable[[], None]) -> None:
         self.is_complete = False
         self.backward_passes = 0
         self._trace = trace
@@ -84,7 +84,7 @@ class Recorder:
     def add(self, worker: LoopWorker, objects: Iterable[Any]) -> None:
         """Observe what the script has just prepared."""
         self._worker = worker
-        self._is_split = cut_of(worker.plan).divides
+        self._is_split = build_cut(worker.plan).is_partitioned
         if self._is_split:
             self._trace["features"]["partitioned"] = ""
         self._has_whole_gradients = worker.size == 1 or not (self._is_split or worker.plan.shard)
@@ -95,7 +95,7 @@ class Recorder:
             elif isinstance(x, Optimizer) and x not in self._prepared:
                 self._name(x, "")
                 self._prepared.append(x)
-                self._hooks.enter_context(around_method(x, "step", functools.partial(self._run_step, x)))
+                self._hooks.enter_context(wrap_method(x, "step", functools.partial(self._run_step, x)))
             elif isinstance(x, Iterable):
                 self._add_loader(x)
 
@@ -112,7 +112,7 @@ class Recorder:
         if model in self._models:
             return
         self._models.append(model)
-        self._hooks.enter_context(around_call(model, self._run_forward))  # a forward hook would change the engine
+        self._hooks.enter_context(wrap_module_call(model, self._run_forward))  # a forward hook would change the engine
         for name, module in model.named_modules():
             if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
                 self._trace["features"]["max_norm"] = name or type(module).__name__
@@ -313,9 +313,9 @@ class Recorder:
             self._on_complete()
 
 
-def create_update() -> Update:
+def create_update() -> UpdateRecord:
     """Return the record of an update that has not begun."""
-    return Update(
+    return UpdateRecord(
         optimizer="",
         step=0,
         is_prepared=False,

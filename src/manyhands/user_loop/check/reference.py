@@ -31,7 +31,7 @@ class PlainReference:
         wrap(LoopWorker, "save", self._save)
         wrap(LoopWorker, "load", self._load)
         wrap(LoopWorker, "forget", lambda *_: None)
-        wrap(LoopWorker, "start_over", self._start_over)
+        wrap(LoopWorker, "reset", self._start_over)
         for name, getter in (("step", self._get_step), ("epoch", self._get_epoch)):
             setattr(LoopWorker, name, property(getter))
 

@@ -29,17 +29,17 @@ Feature = Literal[
 ]
 
 
-class Excerpt(TypedDict):
+class TensorExcerpt(TypedDict):
     """A snapshot of a tensor: a sample of its elements, and a checksum of all."""
 
     values: Tensor
     checksum: int
 
 
-Excerpts = dict[str, Excerpt]
+Excerpts = dict[str, TensorExcerpt]
 
 
-class Update(TypedDict):
+class UpdateRecord(TypedDict):
     """One step of one optimizer, with what has led to it."""
 
     optimizer: str
@@ -59,7 +59,7 @@ class Update(TypedDict):
     statistics: Excerpts  # the buffers of normalization layers
 
 
-class Draw(TypedDict):
+class RandomDraw(TypedDict):
     """One call of a random function."""
 
     backward_passes: int  # before it
@@ -69,16 +69,16 @@ class Draw(TypedDict):
 class Trace(TypedDict):
     """Everything that one worker has recorded in a run."""
 
-    updates: list[Update]
+    updates: list[UpdateRecord]
     features: dict[Feature, str]  # each with a line or a name, where that helps
-    draws: dict[str, list[Draw]]  # by call site; the lists are filled only by a run that aligns them
+    draws: dict[str, list[RandomDraw]]  # by call site; the lists are filled only by a run that aligns them
     unaligned: list[str]  # call sites at which the workers' draws did not fit
     batches: int  # of the longest prepared loader; 0 if that is unknown
     has_joined: bool
     keeps_own_buffers: bool
 
 
-def take_excerpt(tensor: Tensor) -> Excerpt:
+def take_excerpt(tensor: Tensor) -> TensorExcerpt:
     """Copy evenly spaced elements of ``tensor``, and compute a checksum of all."""
     flat = tensor.detach().to_dense().cpu().resolve_conj().contiguous().reshape(-1)
     flat = torch.view_as_real(flat).reshape(-1) if flat.is_complex() else flat

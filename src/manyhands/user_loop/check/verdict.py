@@ -8,7 +8,7 @@ from typing import Any
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckFinding:
     """The first difference, its likely cause, and the fix."""
 
     code: str  # a stable name of the cause, for programs
@@ -21,14 +21,14 @@ class Finding:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class CheckVerdict:
     """The comparison of ``workers`` workers with one process."""
 
     command: tuple[str, ...]
     workers: int
     steps: int
     error: float | None  # the largest relative error of a step's gradient, if the runs are equal
-    finding: Finding | None
+    finding: CheckFinding | None
     neutralized: tuple[str, ...] = ()  # intended differences, which were removed from both runs
     warnings: tuple[str, ...] = ()  # that manyhands has logged on the workers
     notes: tuple[str, ...] = ()

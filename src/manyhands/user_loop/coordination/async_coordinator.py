@@ -18,21 +18,21 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from manyhands.communication.communicator import NEVER, Bulletin, Communicator
+from manyhands.communication.communicator import FAILED_RANK_COUNTER, Communicator, ProgressCounters
 from manyhands.errors import BadInput, DeadlineExceeded, PeerLost
 from manyhands.interfaces import Partners
-from manyhands.plan import Decided
+from manyhands.plan import ResolvedPlan
 from manyhands.user_loop.coordination.coordinator import Coordinator
-from manyhands.user_loop.coordination.replica_checks import fingerprint
-from manyhands.user_loop.loading.batch_tracker import Share
-from manyhands.user_loop.losses.reader import UNWEIGHTED, Loss, Weighing
-from manyhands.user_loop.step.learner import Learner
-from manyhands.user_loop.step.replica import Pause
-from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
+from manyhands.user_loop.coordination.replica_checks import compute_fingerprint
+from manyhands.user_loop.loading.batch_tracker import LoaderShare
+from manyhands.user_loop.losses.reader import UNWEIGHTED, LocalLoss, LossWeighting
+from manyhands.user_loop.step.learner import OptimizerDriver
+from manyhands.user_loop.step.replica import PausePoint
+from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn
 
-#: A waiting worker sleeps for this fraction of the time that it has waited so far, up to `LONGEST_NAP_S`.
-NAP = 0.05
-LONGEST_NAP_S = 0.02
+#: A waiting worker sleeps for this fraction of the time that it has waited so far, up to `MAX_SLEEP_S`.
+SLEEP_FRACTION = 0.05
+MAX_SLEEP_S = 0.02
 
 
 class _LocalPass(NamedTuple):
@@ -44,58 +44,61 @@ class _LocalPass(NamedTuple):
 
 
 @dataclass
-class _Pace:
+class _AsyncProgress:
     """The progress of one optimizer on this worker."""
 
-    board: Bulletin
+    board: ProgressCounters
     half_steps: int = 0  # beginnings and ends of steps
     passes: list[_LocalPass] = field(default_factory=list)
-    shown: int | None = None  # the fingerprint of the consensus, while the model holds that
+    consensus_fingerprint: int | None = None  # the fingerprint of the consensus, while the model holds that
     own: list[Tensor] = field(default_factory=list)  # this worker's parameters in that time
 
 
-class OwnPace(Coordinator):
+class AsyncCoordinator(Coordinator):
     """The coordinator for strategies in which workers do not combine their gradients in every step."""
 
-    def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
+    def __init__(self, plan: ResolvedPlan, comm: Communicator, reduction: str) -> None:
         super().__init__(plan, comm, reduction)
-        self._paces: dict[Learner, _Pace] = {}
-        self._arrivals = self._channels.enter_context(comm.bulletin())
+        self._paces: dict[OptimizerDriver, _AsyncProgress] = {}
+        self._arrivals = self._channels.enter_context(comm.open_progress_counters())
         self._arrival_count = 0
         self._partners = plan.strategy.exchange.partners
 
-    def add(self, learner: Learner) -> None:
+    def add(self, learner: OptimizerDriver) -> None:
         super().add(learner)
-        self._paces[learner] = _Pace(self._channels.enter_context(self.comm.bulletin()), shown=fingerprint(learner))
+        self._paces[learner] = _AsyncProgress(
+            self._channels.enter_context(self.comm.open_progress_counters()),
+            consensus_fingerprint=compute_fingerprint(learner),
+        )
 
-    def before_forward(self, learner: Learner) -> None:
-        if learner.paused is Pause.BETWEEN_STEPS and not self.alone:
+    def before_forward(self, learner: OptimizerDriver) -> None:
+        if learner.paused is PausePoint.BETWEEN_STEPS and not self.alone:
             if learner.is_outdated:
                 self.lay_out(learner)
             start = time.perf_counter()
             self._begin(learner)
             self.times.exchange_s += time.perf_counter() - start
 
-    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
+    def _backward(self, call: BackwardCall, loss: LocalLoss | None, run: BackwardFn, share: LoaderShare | None) -> None:
         weighing = UNWEIGHTED if loss is None else self.losses.weigh_alone(loss, None if share is None else share.own)
         weights, rank = weighing.weights, self.comm.rank
-        self._scale_terms(run, weighing, call, loss)(self._factor(weighing))
+        self._scale_terms(run, weighing, call, loss)(self._compute_loss_factor(weighing))
         samples, total = (1, None) if share is None else (share.own, share.total)
         self.has_summed = weights.is_sum
         weight = 1.0 if weights.is_sum else weights.values[rank]
         for progress in self._paces.values():
             progress.passes.append(_LocalPass(weight, samples, None if weights.is_sum else total))
-        self._ends_window(weight, sums=weights.is_sum, last=share is not None and share.last)
+        self._accumulate_micro_batch(weight, sums=weights.is_sum, last=share is not None and share.last)
 
-    def _factor(self, weighing: Weighing) -> float:
+    def _compute_loss_factor(self, weighing: LossWeighting) -> float:
         """Return the factor that scales the gradient of this worker's share to an estimate of the whole batch's."""
-        weights, shares = weighing.weights, 1 if self.plan.strategy.whole_batch else self.comm.size
+        weights, shares = weighing.weights, 1 if self.plan.strategy.uses_whole_batch else self.comm.size
         own = weights.values[self.comm.rank]
         return own * shares if weights.is_sum else weights.scale * bool(own)
 
-    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+    def _begin_update(self, learner: OptimizerDriver, local: Sequence[LocalLoss]) -> bool:
         progress, gradients = self._paces[learner], learner.gradients
-        if learner.paused is Pause.BETWEEN_STEPS:  # no forward pass was seen
+        if learner.paused is PausePoint.BETWEEN_STEPS:  # no forward pass was seen
             self._begin(learner)
         self._use_own(learner)
         if not progress.passes:  # the loop has set the gradients itself
@@ -105,40 +108,40 @@ class OwnPace(Coordinator):
             )
             weighing = self.losses.weigh_alone(self.local.summarize(local), None if share is None else share.own)
             if weighing.weights.is_sum:
-                gradients.scale(self._factor(weighing))
+                gradients.scale(self._compute_loss_factor(weighing))
         weights, samples, totals = zip(*progress.passes, strict=True)
         gradients.collect()
         return self._exchange(learner, sum(weights), sum(samples), None if None in totals else sum(totals))
 
-    def _begin(self, learner: Learner) -> None:
+    def _begin(self, learner: OptimizerDriver) -> None:
         self._advance(learner)
         learner.begin()
 
-    def _exchange(self, learner: Learner, weight: float, samples: int, total: int | None) -> bool:
+    def _exchange(self, learner: OptimizerDriver, weight: float, samples: int, total: int | None) -> bool:
         """Give the gradients to the strategy; return whether the loop's optimizer has to update."""
         self._advance(learner)
         learner.exchange(weight, samples, total)
-        if updates := learner.paused is Pause.UPDATE and not learner.replica.sliced:
+        if updates := learner.paused is PausePoint.UPDATE and not learner.replica.sliced:
             learner.gradients.keep_only(learner.gradients.used())
         return updates
 
-    def _end_update(self, learner: Learner) -> None:
+    def _end_update(self, learner: OptimizerDriver) -> None:
         self._paces[learner].passes.clear()
         self._finish(learner)
 
-    def _finish(self, learner: Learner) -> None:
-        if learner.paused is Pause.UPDATE and not learner.replica.sliced:
+    def _finish(self, learner: OptimizerDriver) -> None:
+        if learner.paused is PausePoint.UPDATE and not learner.replica.sliced:
             learner.collect_parameters()
         learner.finish(updates=True)
         self._count_step(learner)
 
-    def _advance(self, learner: Learner) -> None:
+    def _advance(self, learner: OptimizerDriver) -> None:
         progress = self._paces[learner]
         self._use_own(learner)
         progress.half_steps += 1
         progress.board.post(progress.half_steps)
 
-    def _idle_end(self, learner: Learner) -> None:
+    def _finish_idle_step(self, learner: OptimizerDriver) -> None:
         """End a step without samples; gradients that the loop has accumulated stay for its next step."""
         gradients = learner.gradients
         accumulated = [None if p.grad is None else p.grad.clone() for p in gradients.parameters]
@@ -152,13 +155,13 @@ class OwnPace(Coordinator):
 
     # -- synchronization -------------------------------------------------------------------------------------------
 
-    def _before_roll_call(self) -> None:
+    def _before_announcement(self) -> None:
         comm = self.comm
         if comm.size == 1 or not self.learners:
             return
         if self._partners is Partners.ROUND:  # rounds go on without a worker that waits here
-            self.learners[0].worker.meet()
-            steps = max(self._roll_call.gather_values(self.learners[0].steps))
+            self.learners[0].worker.synchronize()
+            steps = max(self._announcements.gather_values(self.learners[0].steps))
             if steps > self.learners[0].steps:
                 self._note_idle_step()
                 self.learners[0].steps, self.trained = int(steps), True
@@ -170,8 +173,8 @@ class OwnPace(Coordinator):
         since = time.monotonic()
         while True:
             arrivals = self._arrivals.read()
-            if NEVER in arrivals:
-                raise PeerLost(comm.rank, arrivals.index(NEVER), comm.step, "a meeting")
+            if FAILED_RANK_COUNTER in arrivals:
+                raise PeerLost(comm.rank, arrivals.index(FAILED_RANK_COUNTER), comm.step, "a meeting")
             if self._catch_up():
                 since = time.monotonic()
             if min(arrivals) >= self._arrival_count:
@@ -179,57 +182,61 @@ class OwnPace(Coordinator):
             waited_s = time.monotonic() - since
             if waited_s > comm.timeout_s:
                 late = f"rank {arrivals.index(min(arrivals))}"
-                raise DeadlineExceeded(comm.rank, late, comm.step, waited_s, f"a meeting (it {self._waits_in!s})")
-            time.sleep(min(NAP * waited_s, LONGEST_NAP_S))
+                raise DeadlineExceeded(comm.rank, late, comm.step, waited_s, f"a meeting (it {self._pending_event!s})")
+            time.sleep(min(SLEEP_FRACTION * waited_s, MAX_SLEEP_S))
 
     def _catch_up(self) -> bool:
         """Take the steps that others are ahead by; return whether there were any."""
         goals = {learner: max(progress.board.read()) for learner, progress in self._paces.items()}
         moved = False
-        while behind := [learner for learner, goal in goals.items() if self._paces[learner].half_steps < goal < NEVER]:
+        while behind := [
+            learner for learner, goal in goals.items() if self._paces[learner].half_steps < goal < FAILED_RANK_COUNTER
+        ]:
             learner, moved = min(behind, key=lambda x: self._paces[x].half_steps), True
-            if learner.paused is Pause.BETWEEN_STEPS:
+            if learner.paused is PausePoint.BETWEEN_STEPS:
                 self._begin(learner)
             else:
                 self._note_idle_step()
-                self._idle_end(learner)
+                self._finish_idle_step(learner)
         return moved
 
     def end_open_steps(self) -> None:
         for learner in self.learners:
-            if learner.paused is Pause.GRADIENTS and self._partners is not Partners.ROUND:
-                self._idle_end(learner)
+            if learner.paused is PausePoint.GRADIENTS and self._partners is not Partners.ROUND:
+                self._finish_idle_step(learner)
 
-    def agree_now(self, *, at_end: bool = False) -> None:
+    def synchronize_now(self, *, at_end: bool = False) -> None:
         self.trained = any(
-            self._roll_call.gather_values(any(progress.shown is None for progress in self._paces.values()))
+            self._announcements.gather_values(
+                any(progress.consensus_fingerprint is None for progress in self._paces.values())
+            )
         )
-        super().agree_now(at_end=at_end)
+        super().synchronize_now(at_end=at_end)
 
-    def _agree_on_parameters(self) -> None:
+    def _synchronize_parameters(self) -> None:
         for learner, progress in self._paces.items():
             self._use_own(learner)
             flats = [piece.flat for piece in learner.inner.pieces]
-            learner.worker.meet()
-            within_step = [flat.clone() for flat in flats if learner.paused is Pause.GRADIENTS]
+            learner.worker.synchronize()
+            within_step = [flat.clone() for flat in flats if learner.paused is PausePoint.GRADIENTS]
             consensus = learner.worker.consensus()
             if any(agreed is not flat for agreed, flat in zip(consensus, flats, strict=True)):
                 progress.own = within_step or [flat.clone() for flat in flats]
                 for flat, agreed in zip(flats, consensus, strict=True):
                     flat.copy_(agreed)
-            progress.shown = fingerprint(learner)
+            progress.consensus_fingerprint = compute_fingerprint(learner)
 
     def use_own_parameters(self) -> None:
         for learner in self.learners:
             self._use_own(learner)
 
-    def _use_own(self, learner: Learner) -> None:
+    def _use_own(self, learner: OptimizerDriver) -> None:
         """Restore this worker's local parameters, unless the loop has loaded or changed the consensus ones."""
         progress = self._paces[learner]
         learner.collect_parameters()
-        if progress.shown is None:
+        if progress.consensus_fingerprint is None:
             return
-        if progress.shown == fingerprint(learner):
+        if progress.consensus_fingerprint == compute_fingerprint(learner):
             for piece, own in zip(learner.inner.pieces, progress.own, strict=False):
                 piece.flat.copy_(own)
         elif self._partners in (Partners.SERVERS, Partners.ROUND):
@@ -237,15 +244,15 @@ class OwnPace(Coordinator):
                 f"The loop has changed parameters under {self.plan.strategy}: parameter servers hold them, and would "
                 "not learn of it. Load weights before worker.prepare(), or with worker.load()."
             )
-        progress.shown, progress.own = None, []
+        progress.consensus_fingerprint, progress.own = None, []
 
-    def _lay_out(self, learner: Learner) -> None:
+    def _lay_out(self, learner: OptimizerDriver) -> None:
         learner.lay_out()
-        self._paces[learner].shown, self._paces[learner].own = None, []
+        self._paces[learner].consensus_fingerprint, self._paces[learner].own = None, []
 
     def leave(self, *, failed: bool) -> None:
         if failed:
             with contextlib.suppress(Exception):  # the error that ended the loop matters more
-                self._arrivals.post(NEVER)
+                self._arrivals.post(FAILED_RANK_COUNTER)
                 self._arrivals.read()
         super().leave(failed=failed)

@@ -4,7 +4,7 @@ A user's loop may take another branch on every worker. Collectives match by orde
 data. After the announcement all workers know what the others want: they take part in it, or stop with the same message.
 So workers may have different numbers of batches, and worker 0 may evaluate alone.
 
-Payload: `WIDTH` numbers for each worker.
+Payload: `ROW_WIDTH` numbers for each worker.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from manyhands.user_loop.coordination.messages import (
 log = logging.getLogger(__name__)
 
 #: Numbers in a row: the event, the model or optimizer that it concerns, and its message.
-WIDTH = 24
-_PACK_ROW = [struct.Struct(f"{length}d").pack_into for length in range(WIDTH + 1)]
+ROW_WIDTH = 24
+_PACK_ROW = [struct.Struct(f"{length}d").pack_into for length in range(ROW_WIDTH + 1)]
 _HEADER_WIDTH = 2
 _NO_MESSAGE = EmptyMessage()
 
 
-class RollCall:
+class AnnouncementChannel:
     """Gathers one short row of numbers from every worker. Creating it is collective."""
 
     def __init__(self, comm: Communicator, fast_gather: GatherRows | None) -> None:
         self._comm = comm
         self._fast_gather = fast_gather
-        self._bounds = [(rank * WIDTH, (rank + 1) * WIDTH) for rank in range(comm.size)]
+        self._bounds = [(rank * ROW_WIDTH, (rank + 1) * ROW_WIDTH) for rank in range(comm.size)]
         # Two alternating tables: in shared memory a worker may write its next row while another still reads.
-        tables = [comm.allocate(comm.size * WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
+        tables = [comm.allocate(comm.size * ROW_WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
         self._is_common = comm.is_common(tables[0])
-        self._tables = [(table, table.numpy().reshape(comm.size, WIDTH).data) for table in tables]
+        self._tables = [(table, table.numpy().reshape(comm.size, ROW_WIDTH).data) for table in tables]
 
     def gather_rows(self, row: Sequence[float]) -> list[list[float]]:
         """Return all workers' rows in rank order; numbers beyond a row's own length mean nothing. Collective."""
@@ -57,10 +57,10 @@ class RollCall:
             return [list(map(float, row))]
         self._tables.reverse()
         table, numbers = self._tables[0]
-        _PACK_ROW[len(row)](numbers, comm.rank * WIDTH * 8, *row)  # several times as fast as numpy
+        _PACK_ROW[len(row)](numbers, comm.rank * ROW_WIDTH * 8, *row)  # several times as fast as numpy
         if self._fast_gather is not None:
             own = numbers[comm.rank : comm.rank + 1].tobytes()
-            numbers = np.frombuffer(self._fast_gather(own)).reshape(comm.size, WIDTH).data
+            numbers = np.frombuffer(self._fast_gather(own)).reshape(comm.size, ROW_WIDTH).data
         else:
             purpose, comm.context.purpose = comm.context.purpose, "control"  # `counting` costs as much as the barrier
             try:
@@ -87,23 +87,23 @@ class CallArbiter:
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
-        #: Whether the loop is inside `LoopWorker.first`.
+        #: Whether the loop is inside `LoopWorker.main_first`.
         self.alone = False
         #: How this worker takes part in an event that only others have called; each gets the index and the messages.
-        self.stand_ins: dict[Event, Callable[[int, list[Any]], object]] = {}
+        self.idle_handlers: dict[Event, Callable[[int, list[Any]], object]] = {}
         self._channels = contextlib.ExitStack()
-        self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
-        self._waits_in = Event.END
+        self._announcements = AnnouncementChannel(comm, self._channels.enter_context(comm.open_small_gather()))
+        self._pending_event = Event.END
         self._missed_an_epoch = False
         self._warned: set[str] = set()
 
     @overload
-    def meet(self, event: Event, index: int = 0) -> list[EmptyMessage | None]: ...
+    def announce(self, event: Event, index: int = 0) -> list[EmptyMessage | None]: ...
 
     @overload
-    def meet(self, event: Event, index: int = 0, message: MessageT = ...) -> list[MessageT | None]: ...
+    def announce(self, event: Event, index: int = 0, message: MessageT = ...) -> list[MessageT | None]: ...
 
-    def meet(self, event: Event, index: int = 0, message: Any = _NO_MESSAGE) -> list[Any]:
+    def announce(self, event: Event, index: int = 0, message: Any = _NO_MESSAGE) -> list[Any]:
         """Wait until all workers are ready for ``event``; until then take part in what they do.
 
         ``index`` identifies the optimizer or loader that the event concerns. Returns each worker's ``message``, or None
@@ -115,29 +115,29 @@ class CallArbiter:
                 "Move that call after the block."
             )
         assert type(message) is MESSAGE_TYPES[event]
-        self._waits_in = event
+        self._pending_event = event
         self._missed_an_epoch = False
         own = [event, index]
         own_row = [*own, *encode_message(message)]
         while True:
-            self._before_roll_call()
-            rows = self._roll_call.gather_rows(own_row)
+            self._before_announcement()
+            rows = self._announcements.gather_rows(own_row)
             first = min(rows)[:_HEADER_WIDTH]
             first_event, first_index = (event, index) if first == own else _decode_header(first)
             calls = decode_messages(MESSAGE_TYPES[first_event], rows, header=first)
             if None not in calls:
                 return calls
-            if first_event not in self.stand_ins:
-                raise self._out_of_step(first_event, rows)
+            if first_event not in self.idle_handlers:
+                raise self._make_mismatch_error(first_event, rows)
             if first == own:
                 return calls
             self._missed_an_epoch |= first_event is Event.SHUFFLE
-            self.stand_ins[first_event](first_index, calls)
+            self.idle_handlers[first_event](first_index, calls)
 
-    def _before_roll_call(self) -> None:
+    def _before_announcement(self) -> None:
         """Run before each announcement; does nothing by default."""
 
-    def _out_of_step(self, first: Event, rows: list[list[float]]) -> OutOfStep:
+    def _make_mismatch_error(self, first: Event, rows: list[list[float]]) -> OutOfStep:
         rule = "All workers have to make these calls, equally often and in the same order"
         if first <= Event.FORWARD:
             rule = "Each worker holds a part of the model or its update, so all have to make the same calls"
@@ -148,8 +148,8 @@ class CallArbiter:
 
     def _note_idle_step(self) -> None:
         """Warn that this worker joins the others' step without samples; raise if it has missed a whole epoch."""
-        where = f"worker {self.comm.rank} {self._waits_in!s} at step {self.comm.step}"
-        if self._missed_an_epoch and self._waits_in > Event.SHUFFLE:
+        where = f"worker {self.comm.rank} {self._pending_event!s} at step {self.comm.step}"
+        if self._missed_an_epoch and self._pending_event > Event.SHUFFLE:
             raise OutOfStep(
                 f"{where.capitalize()}, but the others train another epoch. All workers have to make that call, and to "
                 "stop together: move it out of `if worker.is_main:`, and leave a loop by `if worker.any(…): break`."
@@ -169,7 +169,7 @@ class CallArbiter:
 
 
 def _decode_header(row: Sequence[float]) -> tuple[Event, int]:
-    """Return the event and the index with which a row of `CallArbiter.meet` begins."""
+    """Return the event and the index with which a row of `CallArbiter.announce` begins."""
     event, index = row[:_HEADER_WIDTH]
     return Event(int(event)), int(index)
 

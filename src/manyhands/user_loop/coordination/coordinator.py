@@ -17,30 +17,30 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.interfaces import buffers_of
-from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
+from manyhands.interfaces import find_buffer_refs
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
 from manyhands.strategies.common import buffers as buffer_policy
-from manyhands.strategies.common.step_sync import values_of_all
-from manyhands.training.json_collectives import from_first
-from manyhands.training.run import device_of, replicas
+from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.training.json_collectives import broadcast_value
+from manyhands.training.run import get_device, get_replica_group
 from manyhands.user_loop.coordination.collective_check import CallArbiter
 from manyhands.user_loop.coordination.messages import EpochEndMessage, EpochStartMessage, Event
-from manyhands.user_loop.coordination.pass_checks import PassChecks
+from manyhands.user_loop.coordination.pass_checks import BackwardChecks
 from manyhands.user_loop.coordination.random_streams import RandomStreams
 from manyhands.user_loop.coordination.replica_checks import ReplicaChecks
-from manyhands.user_loop.loading.batch_tracker import Loaders, Passes, Share, is_divided
-from manyhands.user_loop.losses.reader import Loss, LossReader, Weighing, is_scaled
-from manyhands.user_loop.losses.terms import Term
-from manyhands.user_loop.step.gradient_hooks import GradientHooks
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.loading.batch_tracker import BatchTracker, LoaderPasses, LoaderShare, is_divided
+from manyhands.user_loop.losses.reader import LocalLoss, LossReader, LossWeighting, is_scaled
+from manyhands.user_loop.losses.terms import LossTerm
+from manyhands.user_loop.step.gradient_hooks import GradientHookCheck
+from manyhands.user_loop.step.learner import OptimizerDriver
 from manyhands.user_loop.step.local_passes import LocalPasses
-from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
+from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn
 from manyhands.user_loop.step_times import StepTimes
 
 log = logging.getLogger(__name__)
 
-NO_LOADER = (
+NO_LOADER_WARNING = (
     "no prepared loader divides the batches, so a step has the samples of all {0} workers, {0} times those of one "
     "process. Give the loader to worker.prepare() and loop over the result, unless the script divides the batches"
 )
@@ -49,16 +49,16 @@ NO_LOADER = (
 class Coordinator(CallArbiter, ABC):
     """Runs one worker's side of all collective operations of a user's loop. Creating it is collective."""
 
-    def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
+    def __init__(self, plan: ResolvedPlan, comm: Communicator, reduction: str) -> None:
         super().__init__(comm)
         self.plan = plan
-        self.replicas = replicas(comm)
+        self.replicas = get_replica_group(comm)
         self.models: list[nn.Module] = []
-        self.learners: list[Learner] = []
+        self.learners: list[OptimizerDriver] = []
         self.times = StepTimes()
-        self.loaders = Loaders(self, self.times)
+        self.loaders = BatchTracker(self, self.times)
         #: Whether each worker has only a part of the model.
-        self.split = cut_of(plan).divides
+        self.split = build_cut(plan).is_partitioned
         #: Whether the loop is inside `LoopWorker.accumulate`.
         self.accumulating = False
         #: Whether the loop is inside the step of a prepared optimizer.
@@ -67,26 +67,28 @@ class Coordinator(CallArbiter, ABC):
         self.passes = 0
         #: Whether the loss of the last pass was a sum over samples.
         self.has_summed = False
-        #: Whether its terms had different weights, so that `whole_loss` is not exact.
+        #: Whether its terms had different weights, so that `reduce_loss` is not exact.
         self.has_mixed_terms = False
         #: Whether there were steps since workers last synchronized.
         self.trained = False
         #: The samples of all workers in the first update, if prepared loaders have given them.
         self.global_batch: int | None = None
-        self.stand_ins |= {
-            Event.AGREE: lambda *_: self.agree_now(),
-            Event.EPOCH_END: lambda *_: self.agree_now(),
+        self.idle_handlers |= {
+            Event.SYNCHRONIZE: lambda *_: self.synchronize_now(),
+            Event.EPOCH_END: lambda *_: self.synchronize_now(),
             Event.ORDER: self._reorder,
             Event.SHUFFLE: self._shuffle,
         }
         #: Called when a backward pass finds prepared models, but no prepared optimizer.
         self.adopt_models: Callable[[], None] | None = None
-        self.random = RandomStreams(comm, 0 if plan.strategy.whole_batch else self.replicas.rank, device_of(plan, comm))
+        self.random = RandomStreams(
+            comm, 0 if plan.strategy.uses_whole_batch else self.replicas.rank, get_device(plan, comm)
+        )
         self.losses = LossReader(comm, self.replicas.size, reduction, self.warn_once)
         self.checks = ReplicaChecks(self.models, self.learners, self.replicas, plan.buffers, self.warn_main)
         self.local = LocalPasses(self.models, self.learners, self.losses, self.checks)
-        self._hooks = GradientHooks(self.learners, self.warn_once)
-        self._pass_checks = PassChecks(self, self.loaders, self.replicas.size)
+        self._hooks = GradientHookCheck(self.learners, self.warn_once)
+        self._pass_checks = BackwardChecks(self, self.loaders, self.replicas.size)
         self._in_backward = False
         self._has_begun = False  # there was a backward pass since an optimizer was prepared
         self._update_began_s = 0.0
@@ -96,21 +98,21 @@ class Coordinator(CallArbiter, ABC):
 
     # -- the loop's calls ------------------------------------------------------------------------------------------
 
-    def add(self, learner: Learner) -> None:
+    def add(self, learner: OptimizerDriver) -> None:
         """Add an optimizer. Collective."""
         self.learners.append(learner)
         self._has_begun = False
 
-    def remove(self, learner: Learner) -> None:
+    def remove(self, learner: OptimizerDriver) -> None:
         """Remove an optimizer. Collective."""
         self.learners.remove(learner)
         learner.close()
 
-    def before_forward(self, learner: Learner) -> None:
+    def before_forward(self, learner: OptimizerDriver) -> None:
         """Prepare the learner's parameters for a training forward pass."""
         return
 
-    def backward(self, call: BackwardCall, run: Backward, given: Term | None = None) -> None:
+    def backward(self, call: BackwardCall, run: BackwardFn, given: LossTerm | None = None) -> None:
         """Handle the loop's call of backward; ``given`` is the user's declaration of the loss, if any."""
         if self._in_backward:  # `LoopWorker.backward` has called torch's
             return run(1.0)
@@ -135,7 +137,7 @@ class Coordinator(CallArbiter, ABC):
 
         loss = None  # with one worker and one batch for each update, its weight is 1 in any case
         if is_parallel or self.plan.micro_batches > 1:
-            loss = self.losses.read(self.losses.visit(), call, self.rows(), given)
+            loss = self.losses.read(self.losses.visit(), call, self.get_batch_sizes(), given)
             if is_parallel and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
                 return run(1.0)
         self._count_pass(call)
@@ -153,17 +155,19 @@ class Coordinator(CallArbiter, ABC):
         self.times.exchange_s += time.perf_counter() - start
         return None
 
-    def rows(self) -> tuple[int, ...]:
+    def get_batch_sizes(self) -> tuple[int, ...]:
         """Return the number of rows that each prepared loader has given for the present step."""
-        return tuple([share.hi - share.lo for share in self.loaders.training_shares()])
+        return tuple([share.hi - share.lo for share in self.loaders.get_training_shares()])
 
-    def _scale_terms(self, run: Backward, weighing: Weighing, call: BackwardCall | None, loss: Loss | None) -> Backward:
+    def _scale_terms(
+        self, run: BackwardFn, weighing: LossWeighting, call: BackwardCall | None, loss: LocalLoss | None
+    ) -> BackwardFn:
         """Return ``run`` with the factors of single terms, which only torch's backward pass can apply."""
         if not weighing.factors:
             return run
         if call is not None and loss is not None and call.recorded is not None:
             root = call.recorded.leave_to_torch("the terms of the loss have different weights among the workers")
-            real = self.losses.read(loss.site, BackwardCall((root,), (None,)), self.rows()).reading
+            real = self.losses.read(loss.site, BackwardCall((root,), (None,)), self.get_batch_sizes()).reading
             nodes = dict(zip(itertools.chain(*loss.reading.nodes), itertools.chain(*real.nodes), strict=True))
             weighing = weighing._replace(factors=[(nodes[node], factor) for node, factor in weighing.factors])
         return weighing.scale_terms()(run)
@@ -185,11 +189,11 @@ class Coordinator(CallArbiter, ABC):
         """Whether ``.grad`` is the whole batch's gradient after backward, so that any update is right."""
         return False
 
-    def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
+    def prepare_clipping(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
         """Return the tensors whose norm the loop should use to clip ``gradients``."""
         return gradients
 
-    def begin_update(self, learner: Learner) -> bool:
+    def begin_update(self, learner: OptimizerDriver) -> bool:
         """Prepare an optimizer step, and return whether it should update. `end_update` has to follow in either case."""
         self.losses.end_step(self._passes)
         self._passes = 0
@@ -205,7 +209,7 @@ class Coordinator(CallArbiter, ABC):
         self.times.exchange_s += self._update_began_s - start
         return updates
 
-    def end_update(self, learner: Learner) -> None:
+    def end_update(self, learner: OptimizerDriver) -> None:
         """Finish the step after the optimizer has updated or was skipped."""
         if self._window:
             return
@@ -218,29 +222,31 @@ class Coordinator(CallArbiter, ABC):
         if learner is self.learners[0]:
             times.end_step()
 
-    def count_foreign_update(self, learner: Learner) -> None:
+    def count_foreign_update(self, learner: OptimizerDriver) -> None:
         """Count a step in which an unprepared optimizer has updated the learner's parameters. May be collective."""
         return
 
-    def complete_gradients(self, learner: Learner) -> None:
+    def complete_gradients(self, learner: OptimizerDriver) -> None:
         """Exchange the gradients if that is still due, before an optimizer reads them. May be collective."""
         return
 
-    def whole_loss(self, loss: Any) -> Any:
+    def reduce_loss(self, loss: Any) -> Any:
         """Return the whole batch's loss for the last backward pass, given this worker's. May be collective."""
         return loss
 
     @abstractmethod
-    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None: ...
+    def _backward(
+        self, call: BackwardCall, loss: LocalLoss | None, run: BackwardFn, share: LoaderShare | None
+    ) -> None: ...
 
     @abstractmethod
-    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+    def _begin_update(self, learner: OptimizerDriver, local: Sequence[LocalLoss]) -> bool:
         """Implement `begin_update`; ``local`` has the losses differentiated locally since the last pass or update."""
 
     @abstractmethod
-    def _end_update(self, learner: Learner) -> None: ...
+    def _end_update(self, learner: OptimizerDriver) -> None: ...
 
-    def _ends_window(self, weight: float, *, sums: bool, last: bool) -> bool:
+    def _accumulate_micro_batch(self, weight: float, *, sums: bool, last: bool) -> bool:
         """Add a micro-batch's gradients to those before it; return whether the next step applies them."""
         if self.plan.micro_batches == 1:
             return True
@@ -254,13 +260,13 @@ class Coordinator(CallArbiter, ABC):
         self._window.clear()
         return True
 
-    def _count_step(self, learner: Learner) -> None:
+    def _count_step(self, learner: OptimizerDriver) -> None:
         learner.steps += 1
         self.trained = True
         self.comm.step = self.learners[0].steps
-        if learner.steps == 1 and not self.loaders.samples and not self.plan.strategy.whole_batch:
+        if learner.steps == 1 and not self.loaders.samples and not self.plan.strategy.uses_whole_batch:
             if self.replicas.size > 1:
-                self.warn_main("no loader", NO_LOADER.format(self.replicas.size))
+                self.warn_main("no loader", NO_LOADER_WARNING.format(self.replicas.size))
         elif self.global_batch is None and self.loaders.samples:
             workers, own_batches = self.replicas.size, any(is_divided(p.loader) for p in self.loaders if p.trained)
             self.global_batch = self.loaders.samples * (workers if own_batches else 1)
@@ -270,61 +276,61 @@ class Coordinator(CallArbiter, ABC):
 
     # -- synchronization -------------------------------------------------------------------------------------------
 
-    def agree(self) -> None:
+    def synchronize(self) -> None:
         """Give every worker's models the consensus parameters and buffers."""
-        self.meet(Event.AGREE)
-        self.agree_now()
+        self.announce(Event.SYNCHRONIZE)
+        self.synchronize_now()
 
     def end_epoch(self) -> None:
         """Synchronize the models after a training epoch; until the next, workers draw the same random numbers."""
-        calls = self.meet(Event.EPOCH_END, message=EpochEndMessage(seed=self.random.users_seed()))
-        self.agree_now()
+        calls = self.announce(Event.EPOCH_END, message=EpochEndMessage(seed=self.random.get_user_seed()))
+        self.synchronize_now()
         if self.replicas.size > 1 and None not in calls and len({call.seed for call in calls if call}) == 1:
             self.random.align()
 
     def _resume_training(self) -> None:
-        if self.random.are_alike:
+        if self.random.are_identical:
             self.random.separate(self.comm.step or 0)
 
-    def agree_now(self, *, at_end: bool = False) -> None:
-        """Synchronize the models right after `meet`; ``at_end`` means that the script has ended."""
-        with self.comm.counting("consensus"):
-            self.loaders.check_same_order(values_of_all(self.loaders.orders(), self.comm))
+    def synchronize_now(self, *, at_end: bool = False) -> None:
+        """Synchronize the models right after `announce`; ``at_end`` means that the script has ended."""
+        with self.comm.count_as("consensus"):
+            self.loaders.check_same_order(all_gather_json(self.loaders.get_order_checksums(), self.comm))
         self.checks.check_unprepared()
         if not any(learner.steps for learner in self.learners) and self.trained:  # the loop updates by hand
             self.losses.end_step(1)
         if self.trained:
-            self._agree_on_parameters()
-        elif self.split or not self.checks.do_statistics_differ(warn=at_end):
+            self._synchronize_parameters()
+        elif self.split or not self.checks.has_diverged_statistics(warn=at_end):
             return
         self.trained = False
         for model in self.models if self.replicas.size > 1 and self.plan.buffers != "local" else ():
-            places = buffers_of(model)
-            agreed = buffer_policy.agree(places, self.replicas, self.plan.buffers)  # type: ignore[arg-type]
+            places = find_buffer_refs(model)
+            agreed = buffer_policy.synchronize_buffers(places, self.replicas, self.plan.buffers)  # type: ignore[arg-type]
             for place, value in zip([b for b in places if b.tensor is not None], agreed, strict=True):
                 place.put(value)
 
     @abstractmethod
-    def _agree_on_parameters(self) -> None: ...
+    def _synchronize_parameters(self) -> None: ...
 
     def shuffle(self, index: int) -> None:
         """Start the next epoch of loader ``index``, in the same order on all workers."""
-        self._shuffle(index, self.meet(Event.SHUFFLE, index, EpochStartMessage(self.checks.probe())))
+        self._shuffle(index, self.announce(Event.SHUFFLE, index, EpochStartMessage(self.checks.probe())))
 
     def _shuffle(self, index: int, calls: list[EpochStartMessage | None]) -> None:
         self._before_epoch(calls)
         self._resume_training()
         self.loaders[index].next_epoch()
-        self.agree_on_order(self.loaders[index])
+        self.broadcast_order(self.loaders[index])
 
     def reorder(self, index: int) -> bool:
         """Get the order of a pass that other workers may not begin; return False if they cannot be asked."""
         if self.comm.size == 1:
-            self.agree_on_order(self.loaders[index])
-        elif self.alone or (self.learners and not self.plan.strategy.joins_gradients):
+            self.broadcast_order(self.loaders[index])
+        elif self.alone or (self.learners and not self.plan.strategy.aggregates_gradients):
             return False
         else:
-            self._reorder(index, self.meet(Event.ORDER, index, EpochStartMessage(self.checks.probe())))
+            self._reorder(index, self.announce(Event.ORDER, index, EpochStartMessage(self.checks.probe())))
         return True
 
     def _reorder(self, index: int, calls: list[EpochStartMessage | None]) -> None:
@@ -333,20 +339,20 @@ class Coordinator(CallArbiter, ABC):
             self._before_epoch(calls)
         passes = self.loaders[index]
         is_ahead = calls[self.comm.rank] is None and passes.order.in_use
-        with self.comm.counting("control"):
-            keeps_order = None in calls and any(values_of_all(is_ahead, self.comm))
+        with self.comm.count_as("control"):
+            keeps_order = None in calls and any(all_gather_json(is_ahead, self.comm))
         if not keeps_order:
-            self.agree_on_order(passes)
+            self.broadcast_order(passes)
 
     def _before_epoch(self, calls: list[EpochStartMessage | None]) -> None:
         return
 
-    def agree_on_order(self, passes: Passes) -> None:
+    def broadcast_order(self, passes: LoaderPasses) -> None:
         """Let the next pass draw from worker 0's generators as they are now. Collective."""
         others = [other.order for other in self.loaders if other is not passes]
-        passes.order.renew(from_first(self.comm, passes.order.current()), others)
+        passes.order.renew(broadcast_value(self.comm, passes.order.capture_state()), others)
 
-    def lay_out(self, learner: Learner) -> None:
+    def lay_out(self, learner: OptimizerDriver) -> None:
         """Rebuild the flat buffers and restart the strategy after the trainable parameters have changed."""
         if self.split or learner.replica.sliced or self.comm.servers is not None:
             raise BadInput(
@@ -355,29 +361,29 @@ class Coordinator(CallArbiter, ABC):
                 "state is divided already. Convert the model first, prepare all parameters as trainable, and freeze "
                 "those that begin later afterwards."
             )
-        self.meet(Event.LAY_OUT)
+        self.announce(Event.LAY_OUT)
         self.end_open_steps()
-        self.agree_now()
+        self.synchronize_now()
         self._lay_out(learner)
 
-    def _lay_out(self, learner: Learner) -> None:
+    def _lay_out(self, learner: OptimizerDriver) -> None:
         learner.lay_out()
 
     @contextlib.contextmanager
     def local_state(self) -> Iterator[None]:
         """Expose this worker's local training state, between two steps, to save or replace it. Collective.
 
-        Call it right after `meet`. Inside, no step is open and the models hold this worker's parameters; afterwards
+        Call it right after `announce`. Inside, no step is open and the models hold this worker's parameters; afterwards
         they hold the consensus. An exception skips that last collective, which other workers may never reach.
         """
         self.end_open_steps()
-        self.agree_now()
+        self.synchronize_now()
         self.use_own_parameters()
         yield
-        self.agree_now()
+        self.synchronize_now()
 
     def end_open_steps(self) -> None:
-        """End steps that have begun but that the loop has not finished. Call it right after `meet`."""
+        """End steps that have begun but that the loop has not finished. Call it right after `announce`."""
         return
 
     def use_own_parameters(self) -> None:

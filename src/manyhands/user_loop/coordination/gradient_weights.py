@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from manyhands.user_loop.losses.weights import Weights
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.losses.weights import LossWeights
+from manyhands.user_loop.step.learner import OptimizerDriver
 
 
 class GradientWeights:
@@ -29,7 +29,9 @@ class GradientWeights:
         self._equal = [1.0] * size
         self._values = self._equal
 
-    def add_pass(self, weights: Weights, pending: Sequence[Learner], *, gathers: bool, keeps_equal: bool) -> float:
+    def add_pass(
+        self, weights: LossWeights, pending: Sequence[OptimizerDriver], *, gathers: bool, keeps_equal: bool
+    ) -> float:
         """Choose the a_p for a pass whose c_p are ``weights``, and return this worker's factor c_p / a_p.
 
         - ``pending``: the learners with gradients that are not exchanged yet; these are rescaled if the a_p change.

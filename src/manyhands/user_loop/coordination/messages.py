@@ -22,7 +22,7 @@ class Event(IntEnum):
     BACKWARD = auto()
     CLIP = auto()
     STEP = auto()
-    AGREE = auto()
+    SYNCHRONIZE = auto()
     EPOCH_END = auto()
     SHUFFLE = auto()
     FORWARD = auto()
@@ -33,7 +33,7 @@ class Event(IntEnum):
     GATHER = auto()
     GATHER_OBJECTS = auto()
     BARRIER = auto()
-    FIRST = auto()
+    MAIN_FIRST = auto()
     SAVE = auto()
     LOAD = auto()
     LOAD_MODEL_STATE = auto()
@@ -54,7 +54,7 @@ _DESCRIPTIONS = {
     Event.BACKWARD: "calls backward()",
     Event.CLIP: "clips gradients",
     Event.STEP: "calls optimizer.step()",
-    Event.AGREE: "has ended its epoch",
+    Event.SYNCHRONIZE: "has ended its epoch",
     Event.EPOCH_END: "has ended its epoch",
     Event.SHUFFLE: "begins an epoch",
     Event.FORWARD: "calls the model",
@@ -119,15 +119,15 @@ class ReduceMessage(NamedTuple):
     """A description of the value that a worker is about to average or sum."""
 
     numel: float
-    evaluation: float  # see `Loaders.identify_evaluation`
-    has_only_fillers: bool  # see `Fillers`
+    evaluation: float  # see `BatchTracker.identify_evaluation`
+    has_only_fillers: bool  # see `FillerUsage`
     has_mixed_fillers: bool
 
 
 class GatherMessage(NamedTuple):
     """A description of the value that a worker is about to gather."""
 
-    evaluation: float  # see `Loaders.identify_evaluation`
+    evaluation: float  # see `BatchTracker.identify_evaluation`
 
 
 MessageT = TypeVar("MessageT", bound=tuple[Any, ...])

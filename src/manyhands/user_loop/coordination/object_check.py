@@ -8,7 +8,7 @@ from typing import Any
 
 from manyhands.communication.communicator import Communicator
 from manyhands.training.rank_checks.settings import (
-    Settings,
+    RankSettings,
     check_same_samples,
     check_same_settings,
     describe_loader,
@@ -17,13 +17,15 @@ from manyhands.training.rank_checks.settings import (
 )
 from manyhands.user_loop.loading.batch_tracker import is_divided
 
-_RULE = "All workers have to prepare the same."
-_CAUSE = "Start them with the same arguments, code and files, and draw random data or splits after mh.join()."
-_LATER_CAUSE = (
+_SAME_OBJECTS_RULE = "All workers have to prepare the same."
+_FIRST_PREPARE_HINT = (
+    "Start them with the same arguments, code and files, and draw random data or splits after mh.join()."
+)
+_LATER_PREPARE_HINT = (
     "Random numbers are a likely cause: once an optimizer is prepared, each worker draws its own. Draw data, splits "
     "and options before that, or with a seeded generator."
 )
-_OWN_SAMPLES = "A loader that has only this worker's samples needs no prepare()."
+_LOCAL_SAMPLES_HINT = "A loader that has only this worker's samples needs no prepare()."
 
 
 def check_same_objects(objects: Sequence[Any], kinds: Sequence[str], comm: Communicator, *, is_later: bool) -> None:
@@ -33,7 +35,7 @@ def check_same_objects(objects: Sequence[Any], kinds: Sequence[str], comm: Commu
     """
     if comm.size == 1:
         return
-    settings: Settings = {"arguments of prepare()": f"({', '.join(type(x).__name__ for x in objects)})"}
+    settings: RankSettings = {"arguments of prepare()": f"({', '.join(type(x).__name__ for x in objects)})"}
     datasets: dict[str, Any] = {}
     counts = Counter[str]()
     for kind, x in zip(kinds, objects, strict=True):
@@ -48,7 +50,13 @@ def check_same_objects(objects: Sequence[Any], kinds: Sequence[str], comm: Commu
         elif kind == "loader":
             settings |= describe_loader(name, x)
             datasets[name] = getattr(x, "dataset", x)
-    advice = " ".join([_RULE, _LATER_CAUSE if is_later else _CAUSE, *([_OWN_SAMPLES] if datasets else [])])
+    advice = " ".join(
+        [
+            _SAME_OBJECTS_RULE,
+            _LATER_PREPARE_HINT if is_later else _FIRST_PREPARE_HINT,
+            *([_LOCAL_SAMPLES_HINT] if datasets else []),
+        ]
+    )
     check_same_settings(settings, comm, advice=advice)
     for name, dataset in datasets.items():
         check_same_samples(name, dataset, comm, advice=advice)

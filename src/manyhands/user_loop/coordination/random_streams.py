@@ -11,16 +11,18 @@ import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
-from manyhands.training.json_collectives import from_first
-from manyhands.training.sampling.sampler import worker_seed
+from manyhands.training.json_collectives import broadcast_value
+from manyhands.training.sampling.sampler import derive_worker_seed
 
 #: Stands for the seed of a script that has set none since it joined.
 NO_SEED = -1
 
 
-def draw_alike(comm: Communicator, device: str = "cpu") -> None:
+def broadcast_random_state(comm: Communicator, device: str = "cpu") -> None:
     """Give all ranks rank 0's random state, so that they split and shuffle data identically. Collective."""
-    random_state.restore(from_first(comm, random_state.capture(device, own_process=True)), device, own_process=True)
+    random_state.restore(
+        broadcast_value(comm, random_state.capture(device, own_process=True)), device, own_process=True
+    )
 
 
 class RandomStreams:
@@ -28,14 +30,14 @@ class RandomStreams:
 
     def __init__(self, comm: Communicator, rank: int, device: str) -> None:
         #: Whether an epoch's end has made the generators of all workers the same, and training has not resumed.
-        self.are_alike = False
+        self.are_identical = False
         self._comm = comm
         self._rank = rank
         self._device = device
         self._known_seed = torch.initial_seed()
         self._users_seed = NO_SEED
 
-    def users_seed(self) -> int:
+    def get_user_seed(self) -> int:
         """Return the last seed that the script has set, truncated to 32 bits to fit into a message."""
         if (seed := torch.initial_seed()) != self._known_seed:
             self._users_seed = seed % 2**32
@@ -44,17 +46,17 @@ class RandomStreams:
 
     def separate(self, step: int) -> None:
         """Give every replica but the first random numbers of its own."""
-        self.users_seed()
+        self.get_user_seed()
         if self._rank:
-            random_state.seed_all(worker_seed(int(torch.randint(2**31, ())), self._rank, step))
+            random_state.seed_all(derive_worker_seed(int(torch.randint(2**31, ())), self._rank, step))
         self.adopt(are_alike=False)
 
     def align(self) -> None:
         """Give all workers the random state of worker 0. Collective."""
-        draw_alike(self._comm, self._device)
+        broadcast_random_state(self._comm, self._device)
         self.adopt(are_alike=True)
 
     def adopt(self, *, are_alike: bool) -> None:
         """Record that the current seed was set by manyhands, and not by the script."""
         self._known_seed = torch.initial_seed()
-        self.are_alike = are_alike
+        self.are_identical = are_alike

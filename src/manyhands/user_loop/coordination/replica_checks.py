@@ -19,28 +19,34 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.interfaces import Buffer, Partners, buffers_of, carried, put_down
-from manyhands.strategies.common.buffers import form_of
-from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
-from manyhands.user_loop.step.learner import Learner
+from manyhands.interfaces import BufferRef, Partners, find_buffer_refs, from_wire, to_wire
+from manyhands.strategies.common.buffers import describe_tensor
+from manyhands.strategies.common.step_sync import all_gather_json, all_gather_rows
+from manyhands.user_loop.step.learner import OptimizerDriver
 
 #: The elements of each parameter that a probe reads.
 PROBED_ELEMENTS = 4
 #: A loop with so many backward passes and no step is searched for updates by hand, even if it has stepped before.
 MAX_PASSES_PER_STEP = 64
 
-RANDOM = (
+RANDOMNESS_HINT = (
     "From worker.prepare() to the end of an epoch each worker draws other random numbers, so reset_parameters(), "
     "random pruning and noise differ there; so does what is computed from a worker's own samples, such as len(x)"
 )
-ON_SOME = "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.is_main:`"
-ON_ALL = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOM}"
-BY_GRADIENTS = f"The loop has changed its gradient after backward() in a way that differs between workers. {RANDOM}"
-BY_OPTIMIZER = (
+CAUSE_ONE_WORKER = (
+    "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.is_main:`"
+)
+CAUSE_ALL_WORKERS = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOMNESS_HINT}"
+CAUSE_GRADIENTS = (
+    f"The loop has changed its gradient after backward() in a way that differs between workers. {RANDOMNESS_HINT}"
+)
+CAUSE_OPTIMIZER = (
     "The optimizer's step, or code just before it, gives different results for equal gradients: it draws random "
     "numbers, which differ between workers while they train, or uses a state or a loss that is only this worker's"
 )
-UNKNOWN = f"It was changed outside the prepared optimizer, on some workers only or differently on each. {RANDOM}"
+CAUSE_UNKNOWN = (
+    f"It was changed outside the prepared optimizer, on some workers only or differently on each. {RANDOMNESS_HINT}"
+)
 
 
 def is_check_step(step: int) -> bool:
@@ -49,7 +55,7 @@ def is_check_step(step: int) -> bool:
 
 
 @dataclass
-class _Leaf:
+class _UnpreparedLeaf:
     """A tensor that gets gradients, but belongs to no prepared model or optimizer."""
 
     tensor: weakref.ref[Tensor]
@@ -63,7 +69,7 @@ class ReplicaChecks:
     def __init__(
         self,
         models: Sequence[nn.Module],
-        learners: Sequence[Learner],
+        learners: Sequence[OptimizerDriver],
         comm: Communicator,
         policy: str,
         warn: Callable[[str, str], None],
@@ -80,8 +86,8 @@ class ReplicaChecks:
         self._after_update = self._latest = b""  # probes
         self._changed: list[str] | None = None  # by the loop on this worker, when the probes first differed
         self._suspect_passes = 0
-        self._drifting: set[Learner] = set()  # since their last update that gave equal results
-        self._leaves: dict[int, _Leaf] = {}
+        self._drifting: set[OptimizerDriver] = set()  # since their last update that gave equal results
+        self._leaves: dict[int, _UnpreparedLeaf] = {}
         self._without_step: list[int] = []
 
     # -- probes ----------------------------------------------------------------------------------------------------
@@ -131,7 +137,7 @@ class ReplicaChecks:
         if self._suspect_passes > 1 and not any(learner.steps for learner in self._learners):  # it updates by hand
             self.compare()
 
-    def after_update(self, learner: Learner) -> None:
+    def after_update(self, learner: OptimizerDriver) -> None:
         """Run the checks that are due after an optimizer step."""
         if not self._is_active:
             return
@@ -150,7 +156,7 @@ class ReplicaChecks:
 
     # -- comparisons -----------------------------------------------------------------------------------------------
 
-    def compare(self, updated: Learner | None = None) -> None:
+    def compare(self, updated: OptimizerDriver | None = None) -> None:
         """Give all workers the parameters and masks of worker 0 if they differ; ``updated`` has just made a step."""
         if not self._is_active:
             return
@@ -159,14 +165,18 @@ class ReplicaChecks:
         for learner in self._learners:
             learner.collect_parameters()
         buffers = dict(self._buffers("state"))
-        bits = {name: [form_of(b.tensor), checksum(b.tensor)] for name, b in buffers.items() if b.tensor is not None}
-        with comm.counting("consensus"):
-            reports = values_of_all([[fingerprint(learner) for learner in self._learners], bits], comm)
+        bits = {
+            name: [describe_tensor(b.tensor), compute_checksum(b.tensor)]
+            for name, b in buffers.items()
+            if b.tensor is not None
+        }
+        with comm.count_as("consensus"):
+            reports = all_gather_json([[compute_fingerprint(learner) for learner in self._learners], bits], comm)
             fingerprints, buffer_checksums = zip(*reports, strict=True)
             differing = [x for k, x in enumerate(self._learners) if len({of_rank[k] for of_rank in fingerprints}) > 1]
             for learner in differing:
                 message = self._explain(learner, has_updated=learner is updated)
-                copy_parameters(learner)
+                broadcast_parameters(learner)
                 self._warn("parameters", message)
             for name in _find_differing(buffer_checksums):
                 self._repair(name, buffers[name])
@@ -175,41 +185,48 @@ class ReplicaChecks:
         self._changed = None
         self._after_update = self._read_probe()
 
-    def _explain(self, learner: Learner, *, has_updated: bool) -> str:
+    def _explain(self, learner: OptimizerDriver, *, has_updated: bool) -> str:
         """Find the first parameter that differs, and the cause."""
         spans, comm = learner.gradients.spans, self._comm
-        rows = rows_of_all(torch.tensor([checksum(span.parameter) for span in spans]), comm)
+        rows = all_gather_rows(torch.tensor([compute_checksum(span.parameter) for span in spans]), comm)
         differs = (rows != rows[0]).any(0)
         index = int(differs.int().argmax())
         name, gradient = spans[index].name, learner.gradients.views[index]
         is_changed = self._changed is not None and name in self._changed
-        gradient_bits = 0 if learner.replica.sliced else checksum(gradient)
+        gradient_bits = 0 if learner.replica.sliced else compute_checksum(gradient)
         probed = bytes(
             byte for byte, owner in zip(self._read_probe(), self._probed_names, strict=True) if owner == name
         )
-        changed, gradients, probes = rows_of_all(torch.tensor([is_changed, gradient_bits, zlib.crc32(probed)]), comm).T
+        changed, gradients, probes = all_gather_rows(
+            torch.tensor([is_changed, gradient_bits, zlib.crc32(probed)]), comm
+        ).T
         if changed.any():
-            cause = ON_ALL if changed.all() else ON_SOME.format(int(changed.argmax()))
+            cause = CAUSE_ALL_WORKERS if changed.all() else CAUSE_ONE_WORKER.format(int(changed.argmax()))
         elif has_updated and (gradients != gradients[0]).any():
-            cause = BY_GRADIENTS
+            cause = CAUSE_GRADIENTS
         else:  # probed elements were still equal in the last backward pass
-            cause = BY_OPTIMIZER if has_updated and self._changed is None and (probes != probes[0]).any() else UNKNOWN
+            cause = (
+                CAUSE_OPTIMIZER
+                if has_updated and self._changed is None and (probes != probes[0]).any()
+                else CAUSE_UNKNOWN
+            )
         more = f" and {int(differs.sum()) - 1} more" if differs.sum() > 1 else ""
         return f"the workers' parameters differ at step {comm.step} ({name}{more}), so all take worker 0's. {cause}"
 
-    def _repair(self, name: str, buffer: Buffer) -> None:
+    def _repair(self, name: str, buffer: BufferRef) -> None:
         assert buffer.tensor is not None
-        self._comm.broadcast(shared := carried(buffer.tensor, name)).wait()
-        buffer.put(put_down(shared, buffer.tensor))
+        self._comm.broadcast(shared := to_wire(buffer.tensor, name)).wait()
+        buffer.put(from_wire(shared, buffer.tensor))
         self._warn(
-            "buffers", f"{name} differs between workers at step {self._comm.step}, so all take worker 0's. {RANDOM}"
+            "buffers",
+            f"{name} differs between workers at step {self._comm.step}, so all take worker 0's. {RANDOMNESS_HINT}",
         )
 
-    def _buffers(self, use: str) -> Iterator[tuple[str, Buffer]]:
+    def _buffers(self, use: str) -> Iterator[tuple[str, BufferRef]]:
         """Yield the dense buffers of one use, with names that are unique among the models."""
         for k, model in enumerate(self._models if self._policy == "auto" else ()):
             owner = type(model).__name__ + (f" {k}" if len(self._models) > 1 else "")
-            for buffer in buffers_of(model):
+            for buffer in find_buffer_refs(model):
                 x = buffer.tensor
                 if buffer.use == use and x is not None and x.layout is torch.strided and not x.is_quantized:
                     yield f"{owner}'s {buffer.name}", buffer
@@ -219,21 +236,21 @@ class ReplicaChecks:
         comm = self._comm
         for table in self._renormalized:
             weight = table.weight.data
-            with comm.counting("state"):
-                norms = rows_of_all(weight.double().norm(table.norm_type, dim=1).nan_to_num().cpu(), comm)
+            with comm.count_as("state"):
+                norms = all_gather_rows(weight.double().norm(table.norm_type, dim=1).nan_to_num().cpu(), comm)
                 (rows,) = (norms != norms[0]).any(0).nonzero(as_tuple=True)
                 if len(rows):
                     is_shortest = (norms[:, rows].argmin(0) == comm.rank).to(weight.device)
                     comm.all_reduce(shortest := weight[rows] * is_shortest[:, None]).wait()
                     weight[rows] = shortest
 
-    def do_statistics_differ(self, *, warn: bool) -> bool:
+    def has_diverged_statistics(self, *, warn: bool) -> bool:
         """Return whether the running statistics of normalization layers differ between workers."""
         if self._comm.size == 1:
             return False
-        bits = {name: [0, checksum(b.tensor)] for name, b in self._buffers("statistic") if b.tensor is not None}
-        with self._comm.counting("consensus"):
-            names = _find_differing(values_of_all(bits, self._comm))
+        bits = {name: [0, compute_checksum(b.tensor)] for name, b in self._buffers("statistic") if b.tensor is not None}
+        with self._comm.count_as("consensus"):
+            names = _find_differing(all_gather_json(bits, self._comm))
         if names and warn:
             self._warn(
                 "statistics",
@@ -252,7 +269,7 @@ class ReplicaChecks:
         for leaf in leaves:
             if id(leaf) not in known and id(leaf) not in self._leaves and leaf.layout is torch.strided:
                 name = f"a {type(leaf).__name__} of shape {tuple(leaf.shape)} in the loss at {line}"
-                self._leaves[id(leaf)] = _Leaf(weakref.ref(leaf), name, checksum(leaf))
+                self._leaves[id(leaf)] = _UnpreparedLeaf(weakref.ref(leaf), name, compute_checksum(leaf))
 
     def check_unprepared(self) -> None:
         """Raise if parameters of prepared models were trained separately on each worker; warn for other tensors."""
@@ -262,7 +279,7 @@ class ReplicaChecks:
         prepared = {id(p) for learner in learners for p in learner.gradients.parameters}
         together = not learners or learners[0].strategy.identical  # otherwise averages of the weights differ, too
         of_models = {
-            f"{type(model).__name__}'s {name}": [0, checksum(p)]
+            f"{type(model).__name__}'s {name}": [0, compute_checksum(p)]
             for model in self._models
             for name, p in model.named_parameters()
             if p.requires_grad and id(p) not in prepared and (together or p.grad is not None)
@@ -270,9 +287,9 @@ class ReplicaChecks:
         alive = [
             (leaf, x) for key, leaf in self._leaves.items() if (x := leaf.tensor()) is not None and key not in prepared
         ]
-        trained = {leaf.name: [0, bits] for leaf, x in alive if (bits := checksum(x)) != leaf.bits}
-        with self._comm.counting("consensus"):
-            model_checksums, leaf_checksums = zip(*values_of_all([of_models, trained], self._comm), strict=True)
+        trained = {leaf.name: [0, bits] for leaf, x in alive if (bits := compute_checksum(x)) != leaf.bits}
+        with self._comm.count_as("consensus"):
+            model_checksums, leaf_checksums = zip(*all_gather_json([of_models, trained], self._comm), strict=True)
         for name in _find_differing(model_checksums):
             raise BadInput(
                 f"{name} differs between workers: no prepared optimizer has it, so each worker has trained it alone. "
@@ -293,10 +310,10 @@ class ReplicaChecks:
         learners = self._learners
         if any(x.strategy.exchange.partners is Partners.MEMORY or x.sharded is not None for x in learners):
             return
-        of_models = (checksum(p) for model in self._models for p in model.parameters())
+        of_models = (compute_checksum(p) for model in self._models for p in model.parameters())
         before, self._without_step = (
             self._without_step,
-            [passes, *(map(fingerprint, learners) if learners else of_models)],
+            [passes, *(map(compute_fingerprint, learners) if learners else of_models)],
         )
         if before[:1] == [passes // 2] and before[1:] != self._without_step[1:]:
             self._warn(
@@ -318,20 +335,20 @@ def _differs_in_values(rows: Sequence[list[Any]]) -> bool:
     return forms.count(forms[0]) == len(rows) and checksums.count(checksums[0]) < len(rows)
 
 
-def copy_parameters(learner: Learner) -> None:
+def broadcast_parameters(learner: OptimizerDriver) -> None:
     """Give all workers the parameters of worker 0. Collective."""
     learner.collect_parameters()
-    with learner.comm.counting("consensus"):
+    with learner.comm.count_as("consensus"):
         for piece in learner.inner.pieces:
             learner.comm.broadcast(piece.flat).wait()
 
 
-def fingerprint(learner: Learner) -> int:
+def compute_fingerprint(learner: OptimizerDriver) -> int:
     """Return a number that changes with the bits of the learner's parameters. Local."""
     return sum(_sum_bits(piece.flat) for piece in learner.inner.pieces)
 
 
-def checksum(x: Tensor) -> int:
+def compute_checksum(x: Tensor) -> int:
     """Return a number that changes with the values of a tensor and with their order, as in two random masks. Local."""
     data = x.detach().resolve_conj().cpu().contiguous().reshape(-1)
     return zlib.crc32(data.view(torch.uint8).numpy().data) if data.numel() else 0

@@ -20,9 +20,9 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import OutOfStep
 from manyhands.interfaces import is_finite
-from manyhands.plan import Decided
-from manyhands.strategies.common.running_state import RunningState, running_state
-from manyhands.strategies.common.step_sync import rows_of_all
+from manyhands.plan import ResolvedPlan
+from manyhands.strategies.common.running_state import RunningState, create_running_state
+from manyhands.strategies.common.step_sync import all_gather_rows
 from manyhands.user_loop.coordination import update_sync
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.gradient_weights import GradientWeights
@@ -34,18 +34,18 @@ from manyhands.user_loop.coordination.messages import (
     StepMessage,
 )
 from manyhands.user_loop.coordination.replica_checks import is_check_step
-from manyhands.user_loop.loading.batch_tracker import Share
-from manyhands.user_loop.losses.reader import UNWEIGHTED, Loss, LossMessage, Weighing, is_scaled
-from manyhands.user_loop.losses.weights import Doubt, Weights
+from manyhands.user_loop.loading.batch_tracker import LoaderShare
+from manyhands.user_loop.losses.reader import UNWEIGHTED, LocalLoss, LossMessage, LossWeighting, is_scaled
+from manyhands.user_loop.losses.weights import LossWeights, WeightDoubt
 from manyhands.user_loop.step import partitioned_model
-from manyhands.user_loop.step.learner import Learner
-from manyhands.user_loop.step.replica import Pause
+from manyhands.user_loop.step.learner import OptimizerDriver
+from manyhands.user_loop.step.replica import PausePoint
 from manyhands.user_loop.step.rescaling import RescalingCheck
-from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
+from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn
 
 
 @dataclass
-class _Progress:
+class _SyncProgress:
     """The state of one optimizer's current step; the same on all workers."""
 
     buffers: RunningState | None
@@ -58,44 +58,50 @@ class _Progress:
     options: contextlib.ExitStack | None = None  # another worker's, during an update
 
 
-class InStep(Coordinator):
+class SyncCoordinator(Coordinator):
     """The coordinator for strategies that combine the workers' gradients in every step."""
 
-    def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
+    def __init__(self, plan: ResolvedPlan, comm: Communicator, reduction: str) -> None:
         super().__init__(plan, comm, reduction)
         strategy = plan.strategy
         self._whole = comm.size == 1 or (not self.split and strategy.parameters == "own")
         #: Whether gradients are exchanged at the end of backward.
-        self.at_once = strategy.averages_gradients and strategy.compressed_by == "none" and strategy.parameters == "own"
-        self._progress: dict[Learner, _Progress] = {}
+        self.at_once = (
+            strategy.averages_gradients and strategy.compressor_spec == "none" and strategy.parameters == "own"
+        )
+        self._progress: dict[OptimizerDriver, _SyncProgress] = {}
         self._weights = GradientWeights(comm.rank, comm.size, copies=comm.size // self.replicas.size)
         self._rescaling = RescalingCheck(self.learners, self.warn_once)
         self._all_present = True  # in the last pass
-        self._attendance = update_sync.Attendance(comm.size)
+        self._attendance = update_sync.MissedCallCounter(comm.size)
         self._clipped_apart = False  # the loop clips by a norm that differs between workers
         if self._whole:
-            self.stand_ins |= {Event.BACKWARD: self._idle_pass, Event.CLIP: self._clip, Event.STEP: self._idle_step}
+            self.idle_handlers |= {
+                Event.BACKWARD: self._run_idle_pass,
+                Event.CLIP: self._clip,
+                Event.STEP: self._run_idle_step,
+            }
 
     @property
     def exchanges_at_once(self) -> bool:
         return self.at_once and not self.split
 
-    def add(self, learner: Learner) -> None:
+    def add(self, learner: OptimizerDriver) -> None:
         super().add(learner)
         self._watch_replicas()
-        buffers = running_state(lambda: learner.inner.places, self.replicas, self.plan.buffers)
-        self._progress[learner] = _Progress(buffers)
+        buffers = create_running_state(lambda: learner.inner.places, self.replicas, self.plan.buffers)
+        self._progress[learner] = _SyncProgress(buffers)
         if buffers is not None:
             buffers.begin()
         if isinstance(learner.optimizer, torch.optim.LBFGS):  # it cannot step without the loop's closure
-            self.stand_ins.pop(Event.BACKWARD, None)
+            self.idle_handlers.pop(Event.BACKWARD, None)
 
-    def remove(self, learner: Learner) -> None:
+    def remove(self, learner: OptimizerDriver) -> None:
         super().remove(learner)
         del self._progress[learner]
         self._watch_replicas()
 
-    def _lay_out(self, learner: Learner) -> None:
+    def _lay_out(self, learner: OptimizerDriver) -> None:
         super()._lay_out(learner)
         self._watch_replicas()
 
@@ -103,7 +109,7 @@ class InStep(Coordinator):
         if not self.split and self.comm.size > 1:
             self.checks.watch_parameters()
 
-    def before_forward(self, learner: Learner) -> None:
+    def before_forward(self, learner: OptimizerDriver) -> None:
         progress = self._progress[learner]
         # The gradients of sharded parameters are out of the loop's reach from here until backward has ended.
         if not (progress.pending or progress.exchanged) or progress.overflowed:
@@ -112,7 +118,7 @@ class InStep(Coordinator):
 
     # -- backward --------------------------------------------------------------------------------------------------
 
-    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
+    def _backward(self, call: BackwardCall, loss: LocalLoss | None, run: BackwardFn, share: LoaderShare | None) -> None:
         if loss is None:
             self._run_pass(run, UNWEIGHTED.weights, exchanges=not self.accumulating)
             return
@@ -124,18 +130,18 @@ class InStep(Coordinator):
             probe=self.checks.probe(),
             loss=loss.message,
         )
-        self._pass(self.meet(Event.BACKWARD, message=message), run, loss, call)
+        self._weigh_and_run_pass(self.announce(Event.BACKWARD, message=message), run, loss, call)
 
-    def _idle_pass(self, _: int, calls: list[BackwardMessage | None]) -> None:
+    def _run_idle_pass(self, _: int, calls: list[BackwardMessage | None]) -> None:
         self._note_idle_step()
-        self._pass(calls, lambda factor: None, None, None)
+        self._weigh_and_run_pass(calls, lambda factor: None, None, None)
 
-    def _pass(
-        self, calls: list[BackwardMessage | None], run: Backward, loss: Loss | None, call: BackwardCall | None
+    def _weigh_and_run_pass(
+        self, calls: list[BackwardMessage | None], run: BackwardFn, loss: LocalLoss | None, call: BackwardCall | None
     ) -> None:
         self._all_present = None not in calls
         if not self._all_present:
-            self._level_gradients(calls)
+            self._copy_gradients_to_idle(calls)
         probes = []
         exchanges = is_last = scaled = False  # on any worker
         for message in filter(None, calls):
@@ -152,10 +158,10 @@ class InStep(Coordinator):
         self.has_mixed_terms = bool(weighing.factors) and weighing.weights.values[self.comm.rank] != 0
         self._run_pass(run, weighing.weights, exchanges=exchanges, is_last=is_last, scaled=scaled)
         if loss is not None and weighing.weights.is_sum and self.exchanges_at_once and self.comm.rank == 0:
-            self._rescaling.after_summed_pass(loss.site, self.rows())
+            self._rescaling.after_summed_pass(loss.site, self.get_batch_sizes())
         self.checks.after_pass()
 
-    def _weigh(self, loss: Loss | None, calls: list[BackwardMessage | None]) -> Weighing:
+    def _weigh(self, loss: LocalLoss | None, calls: list[BackwardMessage | None]) -> LossWeighting:
         """Weigh this worker's loss, given each worker's message. Collective."""
         losses: list[LossMessage | None] = []
         samples: list[float | None] = []
@@ -165,22 +171,22 @@ class InStep(Coordinator):
         return self.losses.weigh(loss, losses, samples)
 
     def _run_pass(
-        self, run: Backward, weights: Weights, *, exchanges: bool, is_last: bool = False, scaled: bool = False
+        self, run: BackwardFn, weights: LossWeights, *, exchanges: bool, is_last: bool = False, scaled: bool = False
     ) -> None:
         """Run backward, and exchange the gradients if that is due. A flag is set if any `BackwardMessage` has it."""
-        factor = self._factor(weights)
+        factor = self._compute_loss_factor(weights)
         self.has_summed = weights.is_sum
         exchanges = self.at_once and exchanges
         first = self.learners[0]
         if exchanges and self._overlaps:
             return self._exchange(first, lambda: run(factor))
         if first.sharded is not None:
-            with first.gradients.watching():
+            with first.gradients.track_reached():
                 first.sharded.backward_pass(lambda: run(self._weights.loss_weight))
             reached = [first]
         else:
-            reached = self._reached_by(lambda: run(factor))
-        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=is_last)
+            reached = self._run_and_find_reached(lambda: run(factor))
+        complete = self._accumulate_micro_batch(sum(weights.values), sums=weights.is_sum, last=is_last)
         for learner in reached:
             progress = self._progress[learner]
             progress.pending = True
@@ -199,16 +205,16 @@ class InStep(Coordinator):
         plain = self.comm.overlaps and len(self.learners) == 1 and self.plan.micro_batches == 1 and self._whole
         return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
 
-    def _factor(self, weights: Weights) -> float:
+    def _compute_loss_factor(self, weights: LossWeights) -> float:
         """Return the factor for this worker's loss in a pass with these ``weights``."""
         pending = [learner for learner, progress in self._progress.items() if progress.pending]
         keeps_equal = self.plan.micro_batches > 1 or self.learners[0].sharded is not None
         return self._weights.add_pass(weights, pending, gathers=self.losses.gathers, keeps_equal=keeps_equal)
 
-    def _reached_by(self, backward: Callable[[], None]) -> list[Learner]:
+    def _run_and_find_reached(self, backward: Callable[[], None]) -> list[OptimizerDriver]:
         """Run ``backward``; return the learners whose parameters it has reached on any worker."""
         for learner in self.learners:
-            if learner.replica.sliced and learner.paused is Pause.UPDATE:  # clipped, and now accumulating further
+            if learner.replica.sliced and learner.paused is PausePoint.UPDATE:  # clipped, and now accumulating further
                 partitioned_model.gather_gradients(learner)
                 learner.finish(updates=False)
         if len(self.learners) == 1:
@@ -216,10 +222,12 @@ class InStep(Coordinator):
             return self.learners
         before = [learner.gradients.stamp() for learner in self.learners]
         backward()
-        changed = self._on_any([x.gradients.stamp() != stamp for x, stamp in zip(self.learners, before, strict=True)])
+        changed = self._reduce_any(
+            [x.gradients.stamp() != stamp for x, stamp in zip(self.learners, before, strict=True)]
+        )
         return [learner for learner, is_reached in zip(self.learners, changed, strict=True) if is_reached]
 
-    def _level_gradients(self, calls: list[BackwardMessage | None]) -> None:
+    def _copy_gradients_to_idle(self, calls: list[BackwardMessage | None]) -> None:
         """Copy the leader's gradients to workers that skip this pass, and so have also skipped its ``zero_grad``."""
         if self.losses.gathers:
             raise OutOfStep(
@@ -230,17 +238,17 @@ class InStep(Coordinator):
         for learner, progress in self._progress.items():
             progress.uneven = True
             if progress.overflowed or not progress.pending:
-                update_sync.copy_gradients(learner, self._attendance.choose_leader(calls))
+                update_sync.broadcast_gradients(learner, self._attendance.choose_leader(calls))
 
-    def _share_overflow(self, learner: Learner) -> None:
+    def _share_overflow(self, learner: OptimizerDriver) -> None:
         """Spread a non-finite scaled gradient from any worker to all, so that all scalers skip the step."""
         vectors = learner.gradients.vectors
-        if self._on_any([not all(map(is_finite, vectors))])[0]:
+        if self._reduce_any([not all(map(is_finite, vectors))])[0]:
             self._progress[learner].overflowed = True
             for vector in vectors:
                 vector.fill_(math.inf)
 
-    def _exchange(self, learner: Learner, backward: Callable[[], None] | None = None) -> None:
+    def _exchange(self, learner: OptimizerDriver, backward: Callable[[], None] | None = None) -> None:
         progress, weight = self._progress[learner], self._weights.own
         learner.finish(updates=False)
         learner.gradients.collect()
@@ -251,7 +259,7 @@ class InStep(Coordinator):
         progress.exchanged = True
         self.trained = True
 
-    def _find_used(self, learner: Learner) -> list[bool]:
+    def _find_used(self, learner: OptimizerDriver) -> list[bool]:
         """Return for each parameter whether this worker's loop has a gradient for it."""
         progress = self._progress[learner]
         used = learner.gradients.used()
@@ -259,24 +267,24 @@ class InStep(Coordinator):
             return used
         return [before and now for before, now in zip(progress.used, used, strict=True)]
 
-    def _on_any(self, flags: Sequence[bool]) -> list[bool]:
-        with self.comm.counting("control"):
-            result: list[bool] = rows_of_all(torch.tensor(flags, dtype=torch.int64), self.comm).any(0).tolist()
+    def _reduce_any(self, flags: Sequence[bool]) -> list[bool]:
+        with self.comm.count_as("control"):
+            result: list[bool] = all_gather_rows(torch.tensor(flags, dtype=torch.int64), self.comm).any(0).tolist()
         return result
 
-    def whole_loss(self, loss: Any) -> Any:
+    def reduce_loss(self, loss: Any) -> Any:
         if not self._all_present:  # a worker without a pass would not come
             return loss
         part = float(loss.detach() if isinstance(loss, Tensor) else loss)
         weight = self._weights.loss_weight
         total = torch.tensor([part * weight if weight else 0.0], dtype=torch.float64)
-        with self.comm.counting("control"):
+        with self.comm.count_as("control"):
             self.replicas.all_reduce(total).wait()
         return total[0].to(loss.detach()) if isinstance(loss, Tensor) else total.item()
 
     # -- clipping --------------------------------------------------------------------------------------------------
 
-    def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
+    def prepare_clipping(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
         start = time.perf_counter()
         owned = [learner.gradients.owns(gradients) for learner in self.learners]
         # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
@@ -287,24 +295,24 @@ class InStep(Coordinator):
                 continue
             if not self._whole or self._is_incomplete(learner):
                 own = learner.gradients.views_by_gradient()
-                self._clip(index, self.meet(Event.CLIP, index, ClipMessage(self.local.has_losses)))
+                self._clip(index, self.announce(Event.CLIP, index, ClipMessage(self.local.has_losses)))
                 gradients = [own.get(id(gradient), gradient) for gradient in gradients]
                 if not self._whole:
-                    gradients = partitioned_model.with_global_norm(learner, gradients, order)
+                    gradients = partitioned_model.gather_shard_norms(learner, gradients, order)
         self.times.exchange_s += time.perf_counter() - start
         return gradients
 
-    def _is_incomplete(self, learner: Learner) -> bool:
+    def _is_incomplete(self, learner: OptimizerDriver) -> bool:
         """Return whether the gradients may differ between workers, after a pass or an assignment by the loop."""
         progress, gradients = self._progress[learner], learner.gradients
         if progress.pending or (self.local.has_losses and (self.at_once or not progress.exchanged)):
             return True
         return not progress.exchanged and gradients.are_assigned()
 
-    def complete_gradients(self, learner: Learner) -> None:
+    def complete_gradients(self, learner: OptimizerDriver) -> None:
         index = self.learners.index(learner)
         if self._is_incomplete(learner) and not self._window:
-            self._clip(index, self.meet(Event.CLIP, index, ClipMessage(self.local.has_losses)))
+            self._clip(index, self.announce(Event.CLIP, index, ClipMessage(self.local.has_losses)))
 
     def _clip(self, index: int, calls: list[ClipMessage | None]) -> None:
         learner, is_present = self.learners[index], calls[self.comm.rank] is not None
@@ -312,7 +320,7 @@ class InStep(Coordinator):
         local = self.local.take() if is_present else None
         self._complete(learner, local, has_local=any(call.has_local for call in calls if call is not None))
 
-    def _complete(self, learner: Learner, local: Sequence[Loss] | None, *, has_local: bool) -> None:
+    def _complete(self, learner: OptimizerDriver, local: Sequence[LocalLoss] | None, *, has_local: bool) -> None:
         """Exchange the gradients unless that is done; ``local`` is None on a worker that only takes part."""
         progress = self._progress[learner]
         if not (progress.pending or progress.exchanged):  # the loop has set the gradients itself
@@ -321,7 +329,7 @@ class InStep(Coordinator):
             return
         self._exchange(learner)
 
-    def _weigh_assigned(self, learner: Learner, local: Sequence[Loss] | None) -> None:
+    def _weigh_assigned(self, learner: OptimizerDriver, local: Sequence[LocalLoss] | None) -> None:
         share = None if local is None else self.loaders.train_on_current()
         loss = None if local is None else self.local.summarize(local)
         message = None
@@ -330,36 +338,38 @@ class InStep(Coordinator):
             message = BackwardMessage(
                 samples, exchanges=True, is_last=False, is_scaled=False, probe=0, loss=loss.message
             )
-        weighing = self._weigh(loss, self._roll_call.gather_messages(BackwardMessage, message))
+        weighing = self._weigh(loss, self._announcements.gather_messages(BackwardMessage, message))
         if loss is not None and any(factor for _, factor in weighing.factors):
-            self.losses.report(loss.site.line, Doubt("has terms that count differently, but is not given to backward"))
-        if (factor := self._factor(weighing.weights)) != 1:
+            self.losses.report(
+                loss.site.line, WeightDoubt("has terms that count differently, but is not given to backward")
+            )
+        if (factor := self._compute_loss_factor(weighing.weights)) != 1:
             learner.gradients.scale(factor)
 
     # -- the update ------------------------------------------------------------------------------------------------
 
-    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+    def _begin_update(self, learner: OptimizerDriver, local: Sequence[LocalLoss]) -> bool:
         learner.gradients.collect()
         self._rescaling.before_update()
         all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
-        options = update_sync.checksum(learner.optimizer, all_options=all_options)
+        options = update_sync.hash_options(learner.optimizer, all_options=all_options)
         message = StepMessage(
             uses_all=all(self._find_used(learner)),
             options_checksum=options,
             clipped_apart=self._clipped_apart,
             has_local=bool(local),
         )
-        return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), message), local)
+        return self._open_update(learner, self.announce(Event.STEP, self.learners.index(learner), message), local)
 
-    def count_foreign_update(self, learner: Learner) -> None:
+    def count_foreign_update(self, learner: OptimizerDriver) -> None:
         if self._progress[learner].exchanged:  # a second optimizer for other parameters of the learner finds it done
-            self.meet(Event.FOREIGN_STEP, self.learners.index(learner))
+            self.announce(Event.FOREIGN_STEP, self.learners.index(learner))
             self.losses.end_step(self._passes)
             self.local.take()
             self._passes = 0
             self._end_update(learner)
 
-    def _idle_step(self, index: int, calls: list[StepMessage | None]) -> None:
+    def _run_idle_step(self, index: int, calls: list[StepMessage | None]) -> None:
         learner = self.learners[index]
         learner.gradients.collect()
         if self._open_update(learner, calls, None):
@@ -370,7 +380,9 @@ class InStep(Coordinator):
                 self.in_step = was_in_step
         self._end_update(learner)
 
-    def _open_update(self, learner: Learner, calls: list[StepMessage | None], local: Sequence[Loss] | None) -> bool:
+    def _open_update(
+        self, learner: OptimizerDriver, calls: list[StepMessage | None], local: Sequence[LocalLoss] | None
+    ) -> bool:
         progress = self._progress[learner]
         checksums = set()
         uses_all = clipped_apart = has_local = False  # on any worker
@@ -382,22 +394,24 @@ class InStep(Coordinator):
         self._complete(learner, local, has_local=has_local)
         uneven = progress.uneven or None in calls or clipped_apart
         if uneven:
-            update_sync.copy_gradients(learner, self._attendance.choose_leader(calls))
+            update_sync.broadcast_gradients(learner, self._attendance.choose_leader(calls))
         all_used = not uneven and uses_all
-        learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._find_used(learner)))
+        learner.keep_only(
+            [True] * len(learner.gradients.views) if all_used else self._reduce_any(self._find_used(learner))
+        )
         progress.options_differ = len(checksums) > 1
         if progress.options_differ or uneven:
             leader = self._attendance.choose_leader(calls)
             progress.options = contextlib.ExitStack()
-            changed = progress.options.enter_context(update_sync.options_of(leader, learner))
+            changed = progress.options.enter_context(update_sync.use_leader_options(leader, learner))
             if progress.options_differ:
                 self.warn_main("options", update_sync.describe_options(changed, leader, self.comm))
             self._attendance.count_step(calls)
         if not self._whole:
             learner.collect_parameters()
-        return learner.paused is Pause.UPDATE and not learner.replica.sliced
+        return learner.paused is PausePoint.UPDATE and not learner.replica.sliced
 
-    def _end_update(self, learner: Learner) -> None:
+    def _end_update(self, learner: OptimizerDriver) -> None:
         progress = self._progress[learner]
         learner.finish(updates=True)
         if progress.options is not None:
@@ -405,13 +419,13 @@ class InStep(Coordinator):
             progress.options = None
         progress.exchanged = progress.uneven = False
         if progress.buffers is not None:
-            progress.buffers.join(math.ceil(self._weights.own))
+            progress.buffers.synchronize(math.ceil(self._weights.own))
         self._count_step(learner)
         self.checks.after_update(learner)
         if progress.buffers is not None:
             progress.buffers.begin()
 
-    def _agree_on_parameters(self) -> None:
+    def _synchronize_parameters(self) -> None:
         self.checks.compare()
 
     def _before_epoch(self, calls: list[EpochStartMessage | None]) -> None:

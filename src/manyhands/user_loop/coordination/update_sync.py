@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.strategies.common.step_sync import values_of_all
-from manyhands.training.checkpoints.run_state import hyperparameters
-from manyhands.training.json_collectives import from_first
-from manyhands.user_loop.step.learner import Learner
+from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.training.checkpoints.run_state import get_hyperparameters
+from manyhands.training.json_collectives import broadcast_value
+from manyhands.user_loop.step.learner import OptimizerDriver
 
 
-class Attendance:
+class MissedCallCounter:
     """Counts the calls that each worker's loop has left out, to choose the worker whom the others follow.
 
     ``calls`` has None for each worker that only takes part in a call.
@@ -40,7 +40,7 @@ class Attendance:
         return min(ranks, key=lambda rank: (self._missed_passes[rank], -self._own_steps[rank]))
 
 
-def checksum(optimizer: torch.optim.Optimizer, *, all_options: bool) -> float:
+def hash_options(optimizer: torch.optim.Optimizer, *, all_options: bool) -> float:
     """Return a number that differs between workers if their learning rates do, or any of their options. Local."""
     groups = optimizer.param_groups
     values = [float(group.get("lr") or 0.0) for group in groups]
@@ -53,8 +53,8 @@ def checksum(optimizer: torch.optim.Optimizer, *, all_options: bool) -> float:
 
 def describe_options(changed: Sequence[str], leader: int, comm: Communicator) -> str:
     """Format the warning about options that differ; ``changed`` are those of this worker. Collective."""
-    with comm.counting("control"):
-        names = sorted({name for names in values_of_all(changed, comm) for name in names})
+    with comm.count_as("control"):
+        names = sorted({name for names in all_gather_json(changed, comm) for name in names})
     what = "learning rates" if names == ["lr"] else f"optimizer options ({', '.join(names)})"
     return (
         f"the workers' {what} differ at step {comm.step}, so all use worker {leader}'s. If a scheduler looks at the "
@@ -63,26 +63,26 @@ def describe_options(changed: Sequence[str], leader: int, comm: Communicator) ->
     )
 
 
-def copy_gradients(learner: Learner, leader: int) -> None:
+def broadcast_gradients(learner: OptimizerDriver, leader: int) -> None:
     """Give all workers the gradients of ``leader``. Collective."""
     if learner.comm.rank != leader:
         learner.gradients.clear()
     learner.gradients.collect()
-    with learner.comm.counting("control"):
+    with learner.comm.count_as("control"):
         for vector in learner.gradients.vectors:
             learner.comm.broadcast(vector, leader).wait()
 
 
 @contextlib.contextmanager
-def options_of(leader: int, learner: Learner) -> Iterator[list[str]]:
+def use_leader_options(leader: int, learner: OptimizerDriver) -> Iterator[list[str]]:
     """Use the optimizer options of ``leader`` inside the block, then restore the local ones for schedulers. Collective.
 
     Yields the names of the options that have changed.
     """
     groups = learner.optimizer.param_groups
-    own = [hyperparameters(group) for group in groups]
+    own = [get_hyperparameters(group) for group in groups]
     changed = []
-    for group, before, options in zip(groups, own, from_first(learner.comm, own, first=leader), strict=True):
+    for group, before, options in zip(groups, own, broadcast_value(learner.comm, own, first=leader), strict=True):
         for key in before.keys() & options.keys():
             if isinstance(before[key], Tensor) or before[key] != options[key]:
                 group[key] = options[key]

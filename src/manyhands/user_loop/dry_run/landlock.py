@@ -21,7 +21,7 @@ _ASK_VERSION, _PATH_BENEATH, _NO_NEW_PRIVILEGES = 1, 1, 38
 _WRITE, _REMOVE_AND_MAKE, _MOVE, _TRUNCATE = 1 << 1, 0x1FF << 4, 1 << 13, 1 << 14
 
 
-def version() -> int:
+def get_version() -> int:
     """Return the kernel's version of Landlock, or 0."""
     return max(call_libc("syscall", _CREATE_RULESET, 0, 0, _ASK_VERSION), 0) if sys.platform == "linux" else 0
 
@@ -31,9 +31,9 @@ def restrict_writes(folders: Iterable[str], devices: Iterable[str]) -> bool:
 
     Everything is allowed below ``folders``. Below ``devices``, files can be written but not created or removed.
     """
-    if version() < _MIN_VERSION:
+    if get_version() < _MIN_VERSION:
         return False
-    write = _WRITE | (_TRUNCATE if version() >= COMPLETE_VERSION else 0)
+    write = _WRITE | (_TRUNCATE if get_version() >= COMPLETE_VERSION else 0)
     everything = write | _REMOVE_AND_MAKE | _MOVE
     rules = call_libc("syscall", _CREATE_RULESET, struct.pack("=Q", everything), 8, 0)
     if rules < 0:

@@ -19,21 +19,21 @@ from typing import Any
 
 from manyhands._internal.registry import import_object
 from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
-from manyhands.launch.worker_group import team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Facts
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.dry_run import protection
-from manyhands.user_loop.plan import decide
+from manyhands.user_loop.plan import resolve_loop_plan
 
 #: How much of a failed script's output is shown.
 LAST_LINES, LAST_B = 10, 2000
 
 
-class _Done(Exception):
+class _DryRunComplete(Exception):
     """Ends the workers' job."""
 
 
-def check_system(command: str, facts: Facts, *, unprotected: bool) -> None:
+def check_system(command: str, facts: PlanEnvironment, *, unprotected: bool) -> None:
     """Raise `BadInput` if ``manyhands command`` cannot start dry runs here."""
     if not hasattr(os, "fork"):
         raise BadInput(f"manyhands {command}: starting worker processes needs Linux or macOS. Use WSL 2.")
@@ -50,10 +50,10 @@ def scratch_folder() -> Iterator[Path]:
         yield Path(name).resolve()
 
 
-class DryRun:
+class ScriptDryRun:
     """One run of ``script``. It writes to ``folder``, which is or lies below ``scratch``."""
 
-    def __init__(self, script: str, facts: Facts, *, scratch: Path, folder: Path, unprotected: bool) -> None:
+    def __init__(self, script: str, facts: PlanEnvironment, *, scratch: Path, folder: Path, unprotected: bool) -> None:
         self._script = script
         self._facts = facts
         self._scratch = scratch
@@ -77,23 +77,25 @@ class DryRun:
 
         def receive(rank: int, report: Any) -> None:
             if on_report(rank, report):
-                raise _Done
+                raise _DryRunComplete
 
-        plan = decide(options, self._facts)
+        plan = resolve_loop_plan(options, self._facts)
         # A single worker needs a process of its own, too.
         transport = plan.transport if plan.workers > 1 else "shared" if self._facts.shared_memory else "gloo"
-        with team(transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain") as group:
+        with start_worker_group(
+            transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain"
+        ) as group:
             pids = group.pids
             setup = {
                 "scratch": str(self._scratch),
                 "folder": str(self._folder),
-                "team_folders": protection.list_team_folders(),
+                "team_folders": protection.list_rendezvous_folders(),
                 "shares_files": shares_files,
                 "unprotected": self._unprotected,
             }
             call = setup, f"{job.__module__}:{job.__name__}", list(arguments)
             try:
-                with contextlib.suppress(_Done):
+                with contextlib.suppress(_DryRunComplete):
                     group.run(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
             finally:
                 for pid in pids:
@@ -134,7 +136,7 @@ class DryRun:
         return FactoryFailed(self._script, error.reason + hint + self.format_output(error.rank), traceback[start:])
 
 
-def run_protected(member: Member, setup: dict[str, Any], job: str, arguments: list[Any]) -> None:
+def run_protected(member: WorkerContext, setup: dict[str, Any], job: str, arguments: list[Any]) -> None:
     """Protect the user's files from this worker, then call ``job``."""
     function = import_object(job, kind="job")
     folder = setup["folder"]

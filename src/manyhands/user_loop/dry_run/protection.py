@@ -27,10 +27,10 @@ _COMPILER_CACHES = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSI
 _DOCUMENT_NAME = re.compile(r"(?!sem\.|\.).*\.[a-zA-Z][a-zA-Z0-9]*")
 
 
-def find_gap() -> str | None:
+def find_protection_gap() -> str | None:
     """Return what a script could still do to existing files on this system, or None."""
     risk = "compiled code and programs that the script starts could"
-    if landlock.version() < landlock.COMPLETE_VERSION:
+    if landlock.get_version() < landlock.COMPLETE_VERSION:
         return f"this system lacks Landlock {landlock.COMPLETE_VERSION} (Linux 6.2), so {risk} change or delete files"
     if not seccomp.is_available():
         return f"this system lacks seccomp filters, so {risk} change the permissions of files"
@@ -41,7 +41,7 @@ def find_gap() -> str | None:
 
 def require_protection(command: str) -> None:
     """Raise `BadInput` unless existing files are safe from the script."""
-    if (gap := find_gap()) is not None:
+    if (gap := find_protection_gap()) is not None:
         raise BadInput(
             f"manyhands {command} runs the script and discards what its Python code writes, but {gap}. If the script "
             "does nothing of that kind, or you have a backup, add --unprotected before the script's name."
@@ -59,7 +59,7 @@ def _list_files_in_shared_memory() -> list[str]:
     return sorted(paths)
 
 
-def list_team_folders() -> list[str]:
+def list_rendezvous_folders() -> list[str]:
     """Return the folders in which this process's workers rendezvous; gloo and nccl write a file there."""
     return [str(path) for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}{os.getpid()}-*")]
 

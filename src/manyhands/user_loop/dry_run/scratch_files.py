@@ -53,28 +53,40 @@ class ScratchFiles:
             "scandir": self._scan,
             **dict.fromkeys(("remove", "unlink", "rmdir"), self._remove),
             **dict.fromkeys(("rename", "replace"), self._move),
-            "link": lambda _, src, dst, **__: shutil.copy(self._to_read(src), self._to_replace(dst)),
+            "link": lambda _, src, dst, **__: shutil.copy(self._resolve_for_read(src), self._resolve_for_replace(dst)),
         }
         for name, handler in handlers.items():
             self._wrap(os, name, handler)
         self._wrap(shutil, "rmtree", self._remove_tree)
         for module_name, names, position, keyword, choose in (
-            ("os", "stat lstat access readlink chdir listxattr getxattr", 0, "path", self._to_read),
-            ("os", "chmod lchmod chown lchown chflags utime truncate setxattr removexattr", 0, "path", self._to_update),
-            ("os", "mkfifo mknod", 0, "path", self._to_replace),
-            ("os", "symlink", 1, "dst", self._to_replace),
-            ("torch", "save", 1, "f", self._to_replace),
-            ("torch", "load", 0, "f", self._to_read),
-            ("torch.jit", "save", 1, "f", self._to_replace),
-            ("torch.jit", "load", 0, "f", self._to_read),
-            ("pyarrow", "memory_map", 0, "path", self._to_read),  # Hugging Face's datasets read their cache with it
-            ("safetensors", "serialize_file", 1, "filename", self._to_replace),
-            ("safetensors", "safe_open", 0, "filename", self._to_read),
+            ("os", "stat lstat access readlink chdir listxattr getxattr", 0, "path", self._resolve_for_read),
+            (
+                "os",
+                "chmod lchmod chown lchown chflags utime truncate setxattr removexattr",
+                0,
+                "path",
+                self._resolve_for_update,
+            ),
+            ("os", "mkfifo mknod", 0, "path", self._resolve_for_replace),
+            ("os", "symlink", 1, "dst", self._resolve_for_replace),
+            ("torch", "save", 1, "f", self._resolve_for_replace),
+            ("torch", "load", 0, "f", self._resolve_for_read),
+            ("torch.jit", "save", 1, "f", self._resolve_for_replace),
+            ("torch.jit", "load", 0, "f", self._resolve_for_read),
+            (
+                "pyarrow",
+                "memory_map",
+                0,
+                "path",
+                self._resolve_for_read,
+            ),  # Hugging Face's datasets read their cache with it
+            ("safetensors", "serialize_file", 1, "filename", self._resolve_for_replace),
+            ("safetensors", "safe_open", 0, "filename", self._resolve_for_read),
             ("sqlite3", "connect", 0, "database", self._database),
         ):
             for name in names.split():
                 with contextlib.suppress(ImportError, AttributeError):  # not on every system
-                    handler = functools.partial(self._with_path, position, keyword, choose)
+                    handler = functools.partial(self._call_with_path, position, keyword, choose)
                     self._wrap(importlib.import_module(module_name), name, handler)
         self._rebind()
 
@@ -111,7 +123,7 @@ class ScratchFiles:
 
     # -- which file a path means -----------------------------------------------------------------------------------
 
-    def _real(self, path: Any, dir_fd: int | None = None) -> str | None:
+    def _get_real_path(self, path: Any, dir_fd: int | None = None) -> str | None:
         """Return the absolute path of the real file; None if the argument is exempt or not a path."""
         if not isinstance(path, str | bytes | os.PathLike) or not path:
             return None
@@ -124,21 +136,25 @@ class ScratchFiles:
 
     def _follow(self, path: Any, dir_fd: int | None = None) -> Any:
         """Resolve an exempt path that leads to a real file through a link, as one in the temporary folder may."""
-        if dir_fd is not None or not isinstance(path, str | bytes | os.PathLike) or self._real(path) is not None:
+        if (
+            dir_fd is not None
+            or not isinstance(path, str | bytes | os.PathLike)
+            or self._get_real_path(path) is not None
+        ):
             return path
         target = os.path.realpath(path)
-        return target if path and self._real(target) is not None else path
+        return target if path and self._get_real_path(target) is not None else path
 
-    def _real_entry(self, path: Any, dir_fd: int | None) -> str | None:
-        """Return `_real` for a call that follows links to the folder, but not a link of that name."""
+    def _get_real_entry(self, path: Any, dir_fd: int | None) -> str | None:
+        """Return `_get_real_path` for a call that follows links to the folder, but not a link of that name."""
         folder, name = os.path.split(os.fsdecode(path))
-        return self._real(os.path.join(self._follow(folder, dir_fd), name), dir_fd)
+        return self._get_real_path(os.path.join(self._follow(folder, dir_fd), name), dir_fd)
 
     def _is_hidden(self, real: str) -> bool:
         return any(is_within(real, path) for path in tuple(self._hidden))
 
-    def _to_read(self, path: Any, dir_fd: int | None = None) -> Any:
-        if (real := self._real(path, dir_fd)) is None:
+    def _resolve_for_read(self, path: Any, dir_fd: int | None = None) -> Any:
+        if (real := self._get_real_path(path, dir_fd)) is None:
             return path
         own = self._root + real
         if self._is_hidden(real) or (os.path.lexists(own) and not os.path.isdir(real)):
@@ -146,19 +162,22 @@ class ScratchFiles:
         as_written = dir_fd is None and os.path.abspath(path) == real and os.path.lexists(path)
         return path if as_written else real
 
-    def _to_replace(self, path: Any, dir_fd: int | None = None) -> Any:
+    def _resolve_for_replace(self, path: Any, dir_fd: int | None = None) -> Any:
         path = self._follow(path, dir_fd)
-        if (real := self._real(path, dir_fd)) is None:
+        if (real := self._get_real_path(path, dir_fd)) is None:
             return path
         own = self._root + real
         if not is_within(target := os.path.realpath(own), self._root):  # through a link that the script has made
-            return self._to_replace(target)
-        if os.path.isdir(self._to_read(os.path.dirname(real))):
+            return self._resolve_for_replace(target)
+        if os.path.isdir(self._resolve_for_read(os.path.dirname(real))):
             os.makedirs(os.path.dirname(own), exist_ok=True)
         return own
 
-    def _to_change(self, path: Any, dir_fd: int | None = None) -> Any:
-        source, own = self._to_read(self._follow(path, dir_fd), dir_fd), self._to_replace(path, dir_fd)
+    def _resolve_for_change(self, path: Any, dir_fd: int | None = None) -> Any:
+        source, own = (
+            self._resolve_for_read(self._follow(path, dir_fd), dir_fd),
+            self._resolve_for_replace(path, dir_fd),
+        )
         if source != own and not os.path.lexists(own):
             if os.path.isdir(source):
                 os.makedirs(own, exist_ok=True)
@@ -166,9 +185,9 @@ class ScratchFiles:
                 shutil.copy(source, own)
         return own
 
-    def _to_update(self, path: Any, dir_fd: int | None = None) -> Any:
-        """Return `_to_change` of a file that has to exist. Under `seccomp`, the call itself would not notice."""
-        own = self._to_change(path, dir_fd)
+    def _resolve_for_update(self, path: Any, dir_fd: int | None = None) -> Any:
+        """Return `_resolve_for_change` of a file that has to exist. Under `seccomp`, the call itself would not notice."""
+        own = self._resolve_for_change(path, dir_fd)
         if not isinstance(own, int):
             os.lstat(own, dir_fd=dir_fd)
         return own
@@ -181,9 +200,9 @@ class ScratchFiles:
             name, query = urllib.parse.unquote(parts.path), parts.query
         if name in ("", ":memory:") or "mode=memory" in query:
             return path
-        if not os.path.lexists(self._to_replace(name)):
-            self._to_change(f"{name}-wal")  # it has the newest rows
-        own = self._to_change(name)
+        if not os.path.lexists(self._resolve_for_replace(name)):
+            self._resolve_for_change(f"{name}-wal")  # it has the newest rows
+        own = self._resolve_for_change(name)
         return f"file:{urllib.parse.quote(own)}?{query}" if is_uri else own
 
     # -- the file functions ----------------------------------------------------------------------------------------
@@ -192,29 +211,35 @@ class ScratchFiles:
         if kwargs.get("opener"):  # it decides on the file, and calls os.open
             self._thread.inside = False
             return call(file, mode, *args, **kwargs)
-        choose = self._to_replace if "w" in mode else self._to_change if set(mode) & set("ax+") else self._to_read
+        choose = (
+            self._resolve_for_replace
+            if "w" in mode
+            else self._resolve_for_change
+            if set(mode) & set("ax+")
+            else self._resolve_for_read
+        )
         return call(choose(file), mode, *args, **kwargs)
 
     def _open_descriptor(self, call: Call, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
-        choose = self._to_change if flags & _WRITING_FLAGS else self._to_read
+        choose = self._resolve_for_change if flags & _WRITING_FLAGS else self._resolve_for_read
         return call(choose(path, kwargs.get("dir_fd")), flags, *args, **kwargs)
 
     def _make_folder(self, call: Call, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
-        if os.path.lexists(self._to_read(path, dir_fd)) and dir_fd is None:
+        if os.path.lexists(self._resolve_for_read(path, dir_fd)) and dir_fd is None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-        call(self._to_replace(path, dir_fd), mode, dir_fd=dir_fd)
+        call(self._resolve_for_replace(path, dir_fd), mode, dir_fd=dir_fd)
 
     def _remove(self, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
-        if (real := self._real_entry(path, dir_fd)) is None:
+        if (real := self._get_real_entry(path, dir_fd)) is None:
             call(path, dir_fd=dir_fd)
             return
-        os.lstat(self._to_read(real))
+        os.lstat(self._resolve_for_read(real))
         if call.__name__ == "rmdir" and self._list(os.listdir, real):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
         self._forget(real, call)
 
     def _remove_tree(self, call: Call, path: Any, *args: Any, **kwargs: Any) -> None:
-        if (real := self._real_entry(path, kwargs.get("dir_fd"))) is None:
+        if (real := self._get_real_entry(path, kwargs.get("dir_fd"))) is None:
             call(path, *args, **kwargs)
         else:
             self._forget(real, call)
@@ -228,12 +253,14 @@ class ScratchFiles:
 
     def _move(self, call: Call, src: Any, dst: Any, **descriptors: int | None) -> None:
         src_fd = descriptors.get("src_dir_fd")
-        real = self._real_entry(src, src_fd)
-        source = self._to_read(real or src, src_fd)
-        own = src if real is None else self._to_change(real)
+        real = self._get_real_entry(src, src_fd)
+        source = self._resolve_for_read(real or src, src_fd)
+        own = src if real is None else self._resolve_for_change(real)
         if real is not None and source != own and os.path.isdir(source):
-            shutil.copytree(source, own, copy_function=lambda file, _: self._to_change(file), dirs_exist_ok=True)
-        call(own, self._to_replace(dst, descriptors.get("dst_dir_fd")), **descriptors)
+            shutil.copytree(
+                source, own, copy_function=lambda file, _: self._resolve_for_change(file), dirs_exist_ok=True
+            )
+        call(own, self._resolve_for_replace(dst, descriptors.get("dst_dir_fd")), **descriptors)
         if real is not None and os.path.lexists(real):
             self._hidden.add(real)
 
@@ -242,16 +269,18 @@ class ScratchFiles:
             return [entry.name for entry in entries]
 
     def _scan(self, call: Call, path: Any = ".") -> Any:
-        if (real := self._real(path)) is None:
+        if (real := self._get_real_path(path)) is None:
             return call(path)
-        own, source = self._root + real, self._to_read(path)
+        own, source = self._root + real, self._resolve_for_read(path)
         spell = os.fsencode if isinstance(path, bytes) else os.fsdecode
         entries = {e.name: e for e in call(spell(source)) if not self._is_hidden(f"{real}/{os.fsdecode(e.name)}")}
         if os.path.isdir(own):
             entries = {e.name: e for e in call(spell(own))} | entries
-        return _Entries(iter(entries.values()))
+        return _ScandirEntries(iter(entries.values()))
 
-    def _with_path(self, position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+    def _call_with_path(
+        self, position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any
+    ) -> Any:
         """Call a function with the path that ``choose`` gives for one of its arguments."""
         if len(args) > position:
             args = (*args[:position], choose(args[position], kwargs.get("dir_fd")), *args[position + 1 :])
@@ -261,7 +290,7 @@ class ScratchFiles:
         return call(*args, **kwargs)
 
 
-class _Entries(Iterator[Any], contextlib.ExitStack):
+class _ScandirEntries(Iterator[Any], contextlib.ExitStack):
     """What `os.scandir` returns: an iterator that can be closed."""
 
     def __init__(self, entries: Iterator[Any]) -> None:

@@ -18,35 +18,35 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from manyhands._internal.patching import around_call
+from manyhands._internal.patching import wrap_module_call
 from manyhands.errors import BadInput
 from manyhands.user_loop.loading.batch_rows import iter_shapes
-from manyhands.user_loop.loading.batch_shares import Share
+from manyhands.user_loop.loading.batch_shares import LoaderShare
 
 if TYPE_CHECKING:
-    from manyhands.user_loop.loading.batch_tracker import Meetings
+    from manyhands.user_loop.loading.batch_tracker import LoaderCoordinator
 
 #: In fewer batches, a random order could have separate ranges by chance.
 MIN_BATCHES = 4
 
 _TORCH_SAMPLERS = SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
-_TRANSPOSE = "Yield batches with the samples first, and transpose them in the loop, or use batch_first=True"
+_TRANSPOSE_HINT = "Yield batches with the samples first, and transpose them in the loop, or use batch_first=True"
 
 
-class SequenceCheck:
+class TimeFirstCheck:
     """Finds time-first batches among those that are divided along dim 0.
 
     Recurrent and attention layers declare which dim of their input is the samples. The first call of such a layer shows
     whether that is the dim that was divided.
     """
 
-    def __init__(self, meetings: Meetings) -> None:
+    def __init__(self, meetings: LoaderCoordinator) -> None:
         self._meetings = meetings
         self._hooks = contextlib.ExitStack()
         self._is_done = False
 
     @contextlib.contextmanager
-    def watch(self, batch: Any, share: Share) -> Iterator[None]:
+    def watch(self, batch: Any, share: LoaderShare) -> Iterator[None]:
         """Check the first call of a sequence layer while the loop has ``batch``, this worker's rows."""
         self.stop()
         rows = share.hi - share.lo
@@ -55,7 +55,7 @@ class SequenceCheck:
             for module in {module for model in self._meetings.models for module in model.modules()}:
                 if isinstance(module, nn.RNNBase | nn.MultiheadAttention):
                     check = functools.partial(self._check_call, module, rows, columns)
-                    self._hooks.enter_context(around_call(module, check))
+                    self._hooks.enter_context(wrap_module_call(module, check))
         try:
             yield
         finally:
@@ -83,17 +83,17 @@ class SequenceCheck:
         if samples % rows:
             raise BadInput(
                 f"A prepared loader yields time-first batches: {call}, so dim 1 of a batch is the samples. Ready-made "
-                f"batches are divided along dim 0, which would give each worker a part of every sequence. {_TRANSPOSE}."
+                f"batches are divided along dim 0, which would give each worker a part of every sequence. {_TRANSPOSE_HINT}."
             )
         if not module.batch_first or samples != rows:
             self._meetings.warn_once(
                 "time first",
                 f"{call}, and a prepared loader divides its batches along dim 0. If that dim is time, each worker has "
-                f"only a part of every sequence. {_TRANSPOSE}",
+                f"only a part of every sequence. {_TRANSPOSE_HINT}",
             )
 
 
-def check_roles(loader: Any, first_indices: Sequence[Any], meetings: Meetings) -> None:
+def check_row_roles(loader: Any, first_indices: Sequence[Any], meetings: LoaderCoordinator) -> None:
     """Warn if the position of a row in its batch may have a meaning, given the indices of the first batches.
 
     Only the loss shows whether it has. So this warns of every sampler that composes batches itself, and of a sampler

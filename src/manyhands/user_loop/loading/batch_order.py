@@ -19,7 +19,7 @@ from manyhands.data.loaders.order import list_samplers
 from manyhands.data.loaders.random_state import GeneratorStates, RandomScope
 
 
-class CommonDraws(RandomScope):
+class SharedScope(RandomScope):
     """A `RandomScope` that begins with ``state``, a result of `random_state.capture` that all workers share.
 
     It includes the generators in ``own``, which pairs each with its state. A generator that was in the scope's state
@@ -50,18 +50,19 @@ class CommonDraws(RandomScope):
         self._on_entry = inside
         extra = zip(outside.extra, on_entry.extra, inside.extra, strict=True)
         return GeneratorStates(
-            torch=inside.torch if _same(outside.torch, on_entry.torch) else outside.torch,
-            python=inside.python if _same(outside.python, on_entry.python) else outside.python,
-            numpy=inside.numpy if _same(outside.numpy, on_entry.numpy) else outside.numpy,
+            torch=inside.torch if _are_states_equal(outside.torch, on_entry.torch) else outside.torch,
+            python=inside.python if _are_states_equal(outside.python, on_entry.python) else outside.python,
+            numpy=inside.numpy if _are_states_equal(outside.numpy, on_entry.numpy) else outside.numpy,
             extra=tuple(
-                (generator, after if _same(own, before) else own) for (generator, own), (_, before), (_, after) in extra
+                (generator, after if _are_states_equal(own, before) else own)
+                for (generator, own), (_, before), (_, after) in extra
             ),
         )
 
 
-def _same(a: Any, b: Any) -> bool:
+def _are_states_equal(a: Any, b: Any) -> bool:
     if isinstance(a, dict):
-        return all(_same(a[key], b[key]) for key in a)
+        return all(_are_states_equal(a[key], b[key]) for key in a)
     equal = a == b
     return equal if isinstance(equal, bool) else bool(equal.all())
 
@@ -88,8 +89,8 @@ class BatchOrder:
         self._listed = list(loader) if type(loader) is list else []
         #: The samplers whose epoch is set here, each with the epoch that it had at the last pass.
         self._epochs = {part: part.epoch for part in self._find_parts() if isinstance(part, DistributedSampler)}
-        self._own_states: list[torch.Tensor] = []  # of this worker's `generators` at the last `current`
-        self.state = self.current()
+        self._own_states: list[torch.Tensor] = []  # of this worker's `generators` at the last `capture_state`
+        self.state = self.capture_state()
 
     def _find_parts(self) -> list[Any]:
         loader = self._loader
@@ -101,7 +102,7 @@ class BatchOrder:
         candidates = (getattr(part, "generator", None) for part in self._find_parts())
         return list({id(g): g for g in candidates if isinstance(g, torch.Generator)}.values())
 
-    def current(self) -> dict[str, Any]:
+    def capture_state(self) -> dict[str, Any]:
         """Return a `state` from this worker's generators as they are now."""
         self._own_states = [generator.get_state() for generator in self.generators]
         request = self.request or OrderRequest()
@@ -158,7 +159,7 @@ class BatchOrder:
                 own[k] = seeded
         self.state = self.state | {"own": own}
 
-    def begin(self, state: dict[str, Any], epoch: int, *, is_sampler_only: bool = False) -> CommonDraws:
+    def begin(self, state: dict[str, Any], epoch: int, *, is_sampler_only: bool = False) -> SharedScope:
         """Begin a pass with ``state``; ``is_sampler_only`` if nothing but the batch sampler will draw from it."""
         for sampler, known in list(self._epochs.items()):
             if sampler.epoch != known:  # the loop calls set_epoch itself
@@ -171,7 +172,7 @@ class BatchOrder:
         own = list(zip(generators, state["own"], strict=True)) if is_complete else ()
         *_, batches, samples = map(type, self._find_parts())
         is_torch_only = is_sampler_only and batches is BatchSampler and samples in (RandomSampler, SequentialSampler)
-        return CommonDraws(state["shared"], own, is_torch_only=is_torch_only)
+        return SharedScope(state["shared"], own, is_torch_only=is_torch_only)
 
     def undo_draws(self) -> contextlib.AbstractContextManager[None]:
         """Restore all generators, also the loader's own, at the end of the block."""
@@ -181,6 +182,6 @@ class BatchOrder:
 def vary_state(state: dict[str, Any], variation: int) -> dict[str, Any]:
     """Return another `BatchOrder.state`, which depends on the arguments alone."""
     seed = zlib.crc32(state["shared"]["torch"].numpy().tobytes(), variation)
-    with random_state.Apart(seed):
+    with random_state.SeededScope(seed):
         shared = random_state.capture("cpu", own_process=True)
     return state | {"shared": shared, "own": [shared["torch"]] * len(state["own"])}

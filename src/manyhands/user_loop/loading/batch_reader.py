@@ -31,13 +31,13 @@ from torch.utils.data import (
 
 from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
 from manyhands.data.loaders import random_state
-from manyhands.data.loaders.order import BLOCK, draw_base_seed
-from manyhands.data.loaders.processes import Begin
-from manyhands.training.sampling.sampler import worker_seed
-from manyhands.user_loop.loading.batch_order import BatchOrder, CommonDraws
-from manyhands.user_loop.loading.batch_shares import Divider, Share, is_divided
+from manyhands.data.loaders.order import BATCHES_PER_DRAW, draw_base_seed
+from manyhands.data.loaders.processes import LoaderProcessInit
+from manyhands.training.sampling.sampler import derive_worker_seed
+from manyhands.user_loop.loading.batch_order import BatchOrder, SharedScope
+from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
 
-Batches = Iterator[tuple[Any, Share]]
+Batches = Iterator[tuple[Any, LoaderShare]]
 
 
 class ReadingPass(Protocol):
@@ -50,7 +50,7 @@ class ReadingPass(Protocol):
     first_indices: list[Any]
     order: dict[str, Any]
 
-    def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> CommonDraws:
+    def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> SharedScope:
         """Get the order of the pass; this sets ``order`` and ``skips``."""
 
 
@@ -89,25 +89,25 @@ class BatchReader:
         self._overrides[PERSISTENT_ITERATOR] = None
         self._index_batches.open = lambda: iter(())
 
-    def peek(self, common: CommonDraws) -> Any:
+    def peek(self, common: SharedScope) -> Any:
         """Return the whole first batch without consuming it."""
         if isinstance(self._loader, Iterator) and not inspect.isgeneratorfunction(type(self._loader).__iter__):
-            self._unread = self._unread or [next(common.of(self._loader, 1))]
+            self._unread = self._unread or [next(common.iterate(self._loader, 1))]
             return self._unread[0]
         with self._order.undo_draws():
-            return next(common.of(self._loader, 1))
+            return next(common.iterate(self._loader, 1))
 
     def _iter_rows(self, run: ReadingPass, restarts: bool) -> Batches:
         loader = self._loader
         common = run.begin(is_random=self.is_stream or run.is_epoch)
         if not self.is_stream:
             listed, positions = self._order.arrange(run.order if run.is_epoch else {})
-            run.checksum = _checksum(positions)
+            run.checksum = _compute_checksum(positions)
             batches = iter(listed)
         elif restarts and not self._unread:
-            batches = common.of(loader, 1)
+            batches = common.iterate(loader, 1)
         else:
-            batches = chain(self._unread, common.of(iter(loader.__next__, object()), 1))
+            batches = chain(self._unread, common.iterate(iter(loader.__next__, object()), 1))
             self._unread = []
         yield from map(self.divider.rows, islice(batches, run.skips, None))
 
@@ -115,7 +115,7 @@ class BatchReader:
         loader = self._loader
         collate = functools.partial(self.divider.collate, loader.collate_fn)
         view = self._make_view(loader.worker_init_fn, collate_fn=collate)
-        yield from islice(run.begin().of(view, 1), run.skips, None)
+        yield from islice(run.begin().iterate(view, 1), run.skips, None)
 
     def _open_indexed(self, run: ReadingPass) -> Batches:
         """Open a map-style loader, drawing its base seed and its order when the plain loader would."""
@@ -123,20 +123,20 @@ class BatchReader:
         view = self._make_view(
             functools.partial(_seed_process, self._rank, loader.worker_init_fn), batch_sampler=self._index_batches
         )
-        requested: deque[Share] = deque()
+        requested: deque[LoaderShare] = deque()
         is_plain = type(loader).__iter__ is DataLoader.__iter__ and not loader.num_workers
         if is_plain and inspect.isgeneratorfunction(type(sampler).__iter__):
             indices = self._divide_indices(self._iter_late_indices(run), run, requested)
             self._index_batches.open = lambda: indices
             with self._order.undo_draws() if run.resumes else contextlib.nullcontext():
                 batches: Iterator[Any] = iter(view)
-            if tensors := _tensors_of(loader):  # one index a batch, instead of one a sample
-                rows = map(_row_numbers, indices, repeat(len(tensors[0])))
+            if tensors := _get_dataset_tensors(loader):  # one index a batch, instead of one a sample
+                rows = map(_to_row_indices, indices, repeat(len(tensors[0])))
                 batches = ([tensor.index_select(0, own) for tensor in tensors] for own in rows)
         else:
             common = run.begin()
             self._index_batches.open = lambda: self._divide_indices(
-                common.of(sampler, _iter_block_sizes(sampler)), run, requested
+                common.iterate(sampler, _iter_block_sizes(sampler)), run, requested
             )
             with common:
                 batches = iter(view)
@@ -152,11 +152,13 @@ class BatchReader:
         if not run.order.get("has_base_seed"):  # the state is from before iter(loader)
             with common:
                 draw_base_seed(self._loader.generator)
-        yield from common.of(sampler, _iter_block_sizes(sampler))
+        yield from common.iterate(sampler, _iter_block_sizes(sampler))
 
-    def _divide_indices(self, batches: Iterator[Any], run: ReadingPass, requested: deque[Share]) -> Iterator[Any]:
+    def _divide_indices(self, batches: Iterator[Any], run: ReadingPass, requested: deque[LoaderShare]) -> Iterator[Any]:
         run.first_indices = list(islice(batches, next(_iter_block_sizes(self._loader.batch_sampler))))
-        run.checksum = _checksum([int(n) for batch in run.first_indices[:1] for n in batch if hasattr(n, "__index__")])
+        run.checksum = _compute_checksum(
+            [int(n) for batch in run.first_indices[:1] for n in batch if hasattr(n, "__index__")]
+        )
         for batch in islice(chain(run.first_indices, batches), run.skips, None):
             requested.append(share := self.divider.share(len(batch)))
             yield batch[share.lo : share.hi]
@@ -165,7 +167,7 @@ class BatchReader:
         """Return a loader that shares all attributes with the user's, except for those that divide its batches."""
         loader = self._loader
         if loader.multiprocessing_context is None:
-            worker_init_fn = Begin(loader.dataset, worker_init_fn)
+            worker_init_fn = LoaderProcessInit(loader.dataset, worker_init_fn)
         self._overrides.update(changes, worker_init_fn=worker_init_fn)
         kind: type = type(loader)
         view: Any = object.__new__(_make_view_class(kind, tuple(self._overrides)))
@@ -210,23 +212,23 @@ def _iter_block_sizes(sampler: Any) -> Iterator[int]:
     only when it is needed. The length of another sampler is not asked for, since computing it may draw numbers.
     """
     if type(sampler) is BatchSampler and type(sampler.sampler) is RandomSampler:
-        for left in range(len(sampler) - 1, 0, -BLOCK):
-            yield min(left, BLOCK)
+        for left in range(len(sampler) - 1, 0, -BATCHES_PER_DRAW):
+            yield min(left, BATCHES_PER_DRAW)
         yield 1
-    yield from repeat(BLOCK)
+    yield from repeat(BATCHES_PER_DRAW)
 
 
-def _checksum(numbers: list[int]) -> int:
+def _compute_checksum(numbers: list[int]) -> int:
     return zlib.crc32(repr(numbers).encode())
 
 
-def _row_numbers(indices: Any, rows: int) -> torch.Tensor:
+def _to_row_indices(indices: Any, rows: int) -> torch.Tensor:
     """Convert a sampler's indices for ``index_select``, which accepts no negative ones."""
     numbers = np.array(indices, dtype=np.int64)
     return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers) if min(indices, default=0) < 0 else numbers)
 
 
-def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
+def _get_dataset_tensors(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
     """Return the data set's tensors if a batch consists only of their rows; otherwise an empty tuple."""
     plain = type(loader) is DataLoader and loader.collate_fn is default_collate
     if not plain or loader.num_workers or loader.pin_memory or type(loader.dataset) is not TensorDataset:
@@ -239,7 +241,7 @@ def _seed_process(rank: int, user_init_fn: Callable[[int], None] | None, worker_
     """Give a loader's process other random numbers than those of other workers, so that they augment differently."""
     info = get_worker_info()
     if rank and info is not None:
-        object.__setattr__(info, "seed", worker_seed(info.seed % 2**32, rank, 0))
+        object.__setattr__(info, "seed", derive_worker_seed(info.seed % 2**32, rank, 0))
         random_state.seed_all(info.seed)
     if user_init_fn is not None:
         user_init_fn(worker_id)

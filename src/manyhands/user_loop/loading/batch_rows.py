@@ -13,17 +13,17 @@ from torch import Tensor
 from manyhands.errors import BadInput
 
 #: For each of some batches, the number of rows that a worker had, and how many of them were its own.
-Run = Sequence[tuple[int, int]]
+RowCounts = Sequence[tuple[int, int]]
 
 
 def count_rows(batch: Any, *, alike: bool = False) -> int:
     """Return the number of samples, which is the length of the first tensor. With ``alike``, all lengths must match."""
-    if alike and len(lengths := set(_lengths(batch))) > 1:
+    if alike and len(lengths := set(_iter_lengths(batch))) > 1:
         raise BadInput(
             f"A loader yields a batch whose tensors have {sorted(lengths)} rows: such a batch is divided along its "
             "first dim, which must be the samples. Prepare a DataLoader with a batch_size and a collate_fn instead."
         )
-    count = next(_lengths(batch), None)
+    count = next(_iter_lengths(batch), None)
     if count is None:
         raise BadInput(
             f"A loader yields a {type(batch).__name__} without a tensor: such a batch is divided by the rows of its "
@@ -40,7 +40,7 @@ def count_plain_rows(batch: Any) -> int | None:
     return lengths.pop() if len(lengths) == 1 else None
 
 
-def _lengths(batch: Any) -> Iterator[int]:
+def _iter_lengths(batch: Any) -> Iterator[int]:
     return (shape[0] for shape in iter_shapes(batch) if shape)
 
 
@@ -63,15 +63,15 @@ def take_rows(batch: Any, rows: slice, total: int) -> Any:
         return result
     if not isinstance(batch, list | tuple):
         return batch
-    if len(batch) == total and next(_lengths(batch), None) is None:  # names or labels
+    if len(batch) == total and next(_iter_lengths(batch), None) is None:  # names or labels
         return batch[rows]
-    return _like(batch, [take_rows(part, rows, total) for part in batch])
+    return _rebuild_sequence(batch, [take_rows(part, rows, total) for part in batch])
 
 
-def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, Run]], fillers: Sequence[bool]) -> Any:
+def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, RowCounts]], fillers: Sequence[bool]) -> Any:
     """Join the workers' ``values``: tensors and lists end to end, single values into a row; tuples and dicts by entry.
 
-    - ``runs``: for each worker, a `Run` of each loader that the values may be about, the likeliest first. Values with
+    - ``runs``: for each worker, a `RowCounts` of each loader that the values may be about, the likeliest first. Values with
       as many rows as one of them come back in that loader's order, without fillers.
     - ``fillers``: the workers whose values are left out altogether
     """
@@ -90,7 +90,7 @@ def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, Run]], fillers:
         if all(
             run and len(value) == sum(rows for rows, _ in run) for value, run in zip(values, of_loader, strict=True)
         ):
-            parts = _in_order(values, of_loader)
+            parts = _restore_loader_order(values, of_loader)
             break
     if isinstance(first, list):
         return [item for part in parts for item in part]
@@ -102,7 +102,7 @@ def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, Run]], fillers:
     return torch.cat([part for part in parts if len(part)] or parts[:1])
 
 
-def _in_order(values: Sequence[Any], runs: Sequence[Run]) -> list[Any]:
+def _restore_loader_order(values: Sequence[Any], runs: Sequence[RowCounts]) -> list[Any]:
     parts = {}
     for rank, (value, run) in enumerate(zip(values, runs, strict=True)):
         start = 0
@@ -112,5 +112,5 @@ def _in_order(values: Sequence[Any], runs: Sequence[Run]) -> list[Any]:
     return [parts[key] for key in sorted(parts)]
 
 
-def _like(original: Any, parts: list[Any]) -> Any:
+def _rebuild_sequence(original: Any, parts: list[Any]) -> Any:
     return type(original)(*parts) if hasattr(original, "_fields") else type(original)(parts)

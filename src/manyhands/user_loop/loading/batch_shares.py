@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DistributedSampler
 
-from manyhands.communication.topology import shares
+from manyhands.communication.topology import split_evenly
 from manyhands.user_loop.loading.batch_rows import count_plain_rows, count_rows, take_rows
 
 
-class Share(NamedTuple):
+class LoaderShare(NamedTuple):
     """A worker's slice ``[lo, hi)`` of a batch of ``total`` samples. ``own`` of them count; that is 0 for a filler."""
 
     lo: int
@@ -28,26 +28,26 @@ class Share(NamedTuple):
 
 @dataclass
 class Divider:
-    """Selects the samples of a batch for worker ``rank``: at least `Divider.fewest`, or else a filler."""
+    """Selects the samples of a batch for worker ``rank``: at least `Divider.min_samples`, or else a filler."""
 
     rank: int
     workers: int
-    fewest: int = 1
+    min_samples: int = 1
 
-    def share(self, total: int) -> Share:
+    def share(self, total: int) -> LoaderShare:
         """Return this worker's share of ``total`` samples."""
-        return _share(total, self.rank, self.workers, self.fewest)
+        return _compute_share(total, self.rank, self.workers, self.min_samples)
 
     def needs_fillers(self, total: int) -> bool:
         """Return whether any worker gets a filler for a batch of ``total`` samples."""
-        return max(total // self.fewest, 1) < self.workers
+        return max(total // self.min_samples, 1) < self.workers
 
-    def collate(self, collate: Callable[[Any], Any], samples: Sequence[Any]) -> tuple[Any, Share]:
+    def collate(self, collate: Callable[[Any], Any], samples: Sequence[Any]) -> tuple[Any, LoaderShare]:
         """Collate this worker's part of ``samples``; return the batch and its share."""
         share = self.share(len(samples))
         return collate(samples[share.lo : share.hi]), share
 
-    def rows(self, batch: Any) -> tuple[Any, Share]:
+    def rows(self, batch: Any) -> tuple[Any, LoaderShare]:
         """Return this worker's rows of a batch, and its share."""
         if self.workers > 1 and (total := count_plain_rows(batch)) is not None:
             share = self.share(total)
@@ -58,10 +58,10 @@ class Divider:
 
 
 @functools.lru_cache(maxsize=256)
-def _share(total: int, rank: int, workers: int, fewest: int) -> Share:
+def _compute_share(total: int, rank: int, workers: int, fewest: int) -> LoaderShare:
     busy = min(workers, max(total // fewest, 1))
-    lo, hi = shares(total, busy)[rank % busy]
-    return Share(lo, hi, hi - lo if rank < busy else 0, total)
+    lo, hi = split_evenly(total, busy)[rank % busy]
+    return LoaderShare(lo, hi, hi - lo if rank < busy else 0, total)
 
 
 def is_divided(loader: Any) -> bool:

@@ -14,26 +14,26 @@ from torch import nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import OutOfStep
-from manyhands.user_loop.loading.batch_rows import Run
-from manyhands.user_loop.loading.batch_shares import Divider, Share, is_divided
-from manyhands.user_loop.loading.epochs import Pass, Passes
-from manyhands.user_loop.loading.prepared_loader import DividedLoader, divided_loader
+from manyhands.user_loop.loading.batch_rows import RowCounts
+from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
+from manyhands.user_loop.loading.epochs import LoaderPass, LoaderPasses
+from manyhands.user_loop.loading.prepared_loader import DividedLoader, make_divided_loader
 from manyhands.user_loop.step_times import StepTimes
 
 __all__ = [
+    "BatchTracker",
     "DividedLoader",
     "Divider",
-    "Fillers",
-    "Loaders",
-    "Meetings",
-    "Passes",
-    "Share",
-    "divided_loader",
+    "FillerUsage",
+    "LoaderCoordinator",
+    "LoaderPasses",
+    "LoaderShare",
     "is_divided",
+    "make_divided_loader",
 ]
 
 
-class Meetings(Protocol):
+class LoaderCoordinator(Protocol):
     """The members of the `Coordinator` that prepared loaders use."""
 
     comm: Communicator
@@ -52,34 +52,34 @@ class Meetings(Protocol):
         """Log a warning, unless one of its kind was logged before."""
 
 
-class Fillers(NamedTuple):
+class FillerUsage(NamedTuple):
     """Whether fillers (copies of other workers' samples) have entered a value that the loop sums over the workers."""
 
     only: bool  # the value is about fillers alone, so it is left out
     mixed: bool  # it may add up fillers and this worker's own samples
 
 
-class Loaders(list[Passes]):
+class BatchTracker(list[LoaderPasses]):
     """All prepared loaders of a worker, and which batch the loop has at the moment."""
 
-    def __init__(self, meetings: Meetings, times: StepTimes) -> None:
+    def __init__(self, meetings: LoaderCoordinator, times: StepTimes) -> None:
         super().__init__()
         self.meetings = meetings
         self.times = times
         #: The pass that has yielded last.
-        self.newest: Pass | None = None
+        self.newest: LoaderPass | None = None
         #: The share of the batch that backward passes are about; a trainer that reads ahead sets it.
-        self.training: Share | None = None
+        self.training: LoaderShare | None = None
         #: Samples of all workers in the batches that were trained on so far.
         self.samples = 0
         self._counted = False  # there was a backward pass since the last batch
         self._round = 0  # batches between two backward passes have the same round
-        self._running: list[Pass] = []  # in the order of their newest batches
-        self._sources: list[Pass] = []  # that backward passes may be about, in the same order
-        self._evaluations: dict[Passes, Pass] = {}  # the last of each loader since the last epoch began
+        self._running: list[LoaderPass] = []  # in the order of their newest batches
+        self._sources: list[LoaderPass] = []  # that backward passes may be about, in the same order
+        self._evaluations: dict[LoaderPasses, LoaderPass] = {}  # the last of each loader since the last epoch began
         self._thread = threading.get_ident()
 
-    def forget(self, passes: Passes) -> None:
+    def forget(self, passes: LoaderPasses) -> None:
         """Remove a loader, and drop all references to it."""
         self.remove(passes)
         passes.close()
@@ -89,15 +89,15 @@ class Loaders(list[Passes]):
         if self.newest is not None and self.newest.passes is passes:
             self.newest = None
 
-    def reorder(self, passes: Passes) -> bool:
-        """Call `Meetings.reorder`, unless a background thread reads the loader while the loop communicates."""
+    def reorder(self, passes: LoaderPasses) -> bool:
+        """Call `LoaderCoordinator.reorder`, unless a background thread reads the loader while the loop communicates."""
         return threading.get_ident() == self._thread and self.meetings.reorder(self.index(passes))
 
-    def has_running_stream(self, other_than: Passes) -> bool:
+    def has_running_stream(self, other_than: LoaderPasses) -> bool:
         """Return whether a pass over another loader is under way that may draw random numbers for each batch."""
         return any(run.passes is not other_than and run.passes.reader.is_stream for run in self._running)
 
-    def hand_out(self, run: Pass, share: Share) -> None:
+    def record_batch(self, run: LoaderPass, share: LoaderShare) -> None:
         """Record that the loop gets a batch."""
         run.share = share
         has_grad = torch.is_grad_enabled()
@@ -117,7 +117,7 @@ class Loaders(list[Passes]):
         run.round = self._round
         self.training = share if len(sources) == 1 else self._choose_share(run)
 
-    def _choose_share(self, newest: Pass) -> Share:
+    def _choose_share(self, newest: LoaderPass) -> LoaderShare:
         """Choose the zipped batch that weights the loss: the newest, or the largest if the newest has fillers.
 
         Otherwise the workers with a filler would get no weight, and their rows of the other batches would be lost.
@@ -126,10 +126,10 @@ class Loaders(list[Passes]):
             return newest.share
         return max((run.share for run in self._find_zipped()), key=lambda share: share.total)
 
-    def _find_zipped(self) -> list[Pass]:
+    def _find_zipped(self) -> list[LoaderPass]:
         return [run for run in self._sources if run.round == self._round]
 
-    def end_pass(self, run: Pass) -> None:
+    def end_pass(self, run: LoaderPass) -> None:
         """Record the end of a pass. After an evaluation within another pass, training is about that one's batch."""
         self._running = [other for other in self._running if other is not run]
         if run.trained or run.passes.closed:
@@ -142,17 +142,17 @@ class Loaders(list[Passes]):
                 self.training = others[-1].share if others else None
 
     @property
-    def current(self) -> Share | None:
+    def current(self) -> LoaderShare | None:
         """The share of the newest batch of a pass that is still under way."""
         return self._running[-1].share if self._running else None
 
     @property
-    def share_for_mean(self) -> Share | None:
+    def share_for_mean(self) -> LoaderShare | None:
         """The share that weights a mean over the workers: `current`, or among zipped batches the one of the loss."""
         is_zipped = len(self._sources) > 1 and bool(self._running) and self._running[-1] is self._sources[-1]
         return self._choose_share(self._sources[-1]) if is_zipped else self.current
 
-    def list_runs(self) -> dict[str, Run]:
+    def list_row_counts(self) -> dict[str, RowCounts]:
         """Return each loader's row counts that gathered values may match: of current batches, or of whole passes."""
         if self.newest is None:
             return {}
@@ -161,13 +161,13 @@ class Loaders(list[Passes]):
         else:
             self.newest.summed = len(self.newest.shares)  # a later sum is about another pass
             shares = [(run.passes, run.shares) for run in (*self._evaluations.values(), *self._sources, self.newest)]
-        runs: dict[str, Run] = {}
+        runs: dict[str, RowCounts] = {}
         for passes, of_pass in reversed(shares):
             if (key := str(self.index(passes))) not in runs:
                 runs[key] = [(share.hi - share.lo, share.own) for share in of_pass]
         return runs
 
-    def train_on_current(self) -> Share | None:
+    def train_on_current(self) -> LoaderShare | None:
         """Record that the loop trains on the batch that it has; return its share, or None if no loader gave it."""
         for run in self._sources:
             if not run.trained:
@@ -184,14 +184,14 @@ class Loaders(list[Passes]):
                 self.training = None  # the loop has read ahead, or has batches of its own
         return share
 
-    def training_shares(self) -> list[Share]:
+    def get_training_shares(self) -> list[LoaderShare]:
         """Return the shares of all batches that the current step may be about, one for each zipped loader."""
         if self.training is None:
             return []
         shares = [run.share for run in self._find_zipped()]
         return shares if self.training in shares else [self.training]
 
-    def _check_zipped(self, chosen: Share) -> None:
+    def _check_zipped(self, chosen: LoaderShare) -> None:
         """Warn of a batch with fillers beside a larger one. If every worker has all of its rows, its mean is exact."""
         for run in self._find_zipped():
             share, divider = run.share, run.passes.reader.divider
@@ -204,7 +204,7 @@ class Loaders(list[Passes]):
                     "drop_last=True or a larger batch, or leave that loader unprepared",
                 )
 
-    def find_fillers(self) -> Fillers:
+    def find_fillers(self) -> FillerUsage:
         """Find fillers in the batches that a sum covers: those since the last sum during a pass, and all after it."""
         if self._running:
             run = self._running[-1]
@@ -212,13 +212,13 @@ class Loaders(list[Passes]):
             run.summed = len(run.shares)
             if run in self._sources:
                 shares += [other.share for other in self._find_zipped()]
-            return Fillers(only=not run.share.own, mixed=len({bool(share.own) for share in shares}) > 1)
+            return FillerUsage(only=not run.share.own, mixed=len({bool(share.own) for share in shares}) > 1)
         if (newest := self.newest) is None:
-            return Fillers(only=False, mixed=False)
+            return FillerUsage(only=False, mixed=False)
         only = not newest.trained and newest.exhausted and not any(share.own for share in newest.shares)
         others = [run for run in self._evaluations.values() if run is not newest and run.exhausted and not run.summed]
         runs = others if only else [newest, *others]
-        return Fillers(only=only, mixed=any(not share.own for run in runs for share in run.shares))
+        return FillerUsage(only=only, mixed=any(not share.own for run in runs for share in run.shares))
 
     def identify_evaluation(self) -> int:
         """Return a number for the loader and order of the newest pass, if that is an evaluation; otherwise 0."""
@@ -237,12 +237,12 @@ class Loaders(list[Passes]):
                 "others never. Evaluate with shuffle=False, or call worker.barrier() after a worker has read it alone",
             )
 
-    def orders(self) -> list[int | None]:
+    def get_order_checksums(self) -> list[int | None]:
         """Return a checksum of the order of each loader that is trained on, and None for the others."""
         return [passes.checksum if passes.trained and not is_divided(passes.loader) else None for passes in self]
 
     def check_same_order(self, of_workers: Sequence[Sequence[int | None]]) -> None:
-        """Raise if the workers' `orders` differ."""
+        """Raise if the workers' `get_order_checksums` differ."""
         if any(len(set(checksums) - {None}) > 1 for checksums in zip(*of_workers, strict=True)):
             raise OutOfStep(
                 "The workers' loaders yield samples in different orders, so some were used twice and others never. A "

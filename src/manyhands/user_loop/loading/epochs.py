@@ -2,9 +2,9 @@
 
 A pass gets its order from worker 0 in one of three ways:
 
-    the epoch after one that was trained on    all workers begin it together (`Meetings.shuffle`)
+    the epoch after one that was trained on    all workers begin it together (`LoaderCoordinator.shuffle`)
     any other pass                             workers that have not begun it answer from wherever they wait, so one
-                                               worker may look into a loader or evaluate alone (`Meetings.reorder`)
+                                               worker may look into a loader or evaluate alone (`LoaderCoordinator.reorder`)
     where workers cannot synchronize           it reuses the last order; without gradients, varied by the step
 """
 
@@ -17,23 +17,23 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from manyhands.training.sampling.loader_sampler import with_last
+from manyhands.training.sampling.loader_sampler import iter_with_last_flag
 from manyhands.user_loop.loading import batch_layout
-from manyhands.user_loop.loading.batch_order import BatchOrder, CommonDraws, OrderRequest, vary_state
+from manyhands.user_loop.loading.batch_order import BatchOrder, OrderRequest, SharedScope, vary_state
 from manyhands.user_loop.loading.batch_reader import Batches, BatchReader
-from manyhands.user_loop.loading.batch_shares import Divider, Share
+from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare
 
 if TYPE_CHECKING:
-    from manyhands.user_loop.loading.batch_tracker import Loaders
+    from manyhands.user_loop.loading.batch_tracker import BatchTracker
 
 #: Of a longer pass, the shares are not kept for `LoopWorker.gather`.
 MAX_SHARES = 1_000_000
 
 
-class Pass:
+class LoaderPass:
     """One iteration over a prepared loader."""
 
-    def __init__(self, passes: Passes, *, is_epoch: bool, resumes: bool) -> None:
+    def __init__(self, passes: LoaderPasses, *, is_epoch: bool, resumes: bool) -> None:
         self.passes = passes
         #: False for a pass without gradients, until the loop trains on it.
         self.is_epoch = is_epoch
@@ -48,51 +48,53 @@ class Pass:
         self.running = self.trained = self.exhausted = False
         #: The number of batches that the loop has had, their shares, and the newest share.
         self.position = 0
-        self.shares: list[Share] = []
-        self.share = Share(0, 0, 0, 0)
+        self.shares: list[LoaderShare] = []
+        self.share = LoaderShare(0, 0, 0, 0)
         #: Whether the loop has got the newest batch with gradients enabled, and for which backward pass.
         self.has_grad = False
         self.round: int | None = None
         #: The length of `shares` at the last `LoopWorker.sum`.
         self.summed = 0
 
-    def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> CommonDraws:
+    def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> SharedScope:
         """Get the order of the pass; may be collective."""
         return self.passes.begin(self, is_random=is_random, has_base_seed=has_base_seed)
 
 
-class Passes:
+class LoaderPasses:
     """The passes of one worker over the user's ``loader``."""
 
-    def __init__(self, loader: Any, divider: Divider, loaders: Loaders, *, looks_ahead: bool) -> None:
+    def __init__(self, loader: Any, divider: Divider, loaders: BatchTracker, *, looks_ahead: bool) -> None:
         self.loader = loader
         self.order = BatchOrder(loader)
         self.reader = BatchReader(loader, divider, self.order)
         self.looks_ahead = looks_ahead
         self.epoch = 0  # of the current pass, or of the last one if that has ended
         self.trained = self.ended = self.closed = False
-        self.shares: list[Share] = []  # of the newest pass
+        self.shares: list[LoaderShare] = []  # of the newest pass
         #: For a loader that is its own iterator, the pass that ``next`` continues.
         self.cursor: Generator[Any] | None = None
         self._loaders = loaders
-        self._epoch_pass: Pass | None = None
+        self._epoch_pass: LoaderPass | None = None
         self._resumed_order: dict[str, Any] | None = None
         self._skips = 0  # batches that were done before a resume
         self._trains_without_grad = self._has_checked_roles = False
-        self._layout = batch_layout.SequenceCheck(loaders.meetings)
+        self._layout = batch_layout.TimeFirstCheck(loaders.meetings)
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
         """Return the batches of a new pass; see `BatchReader.open`."""
         start = time.perf_counter()
         is_nested = self._epoch_pass is not None and self._epoch_pass.running
         is_epoch = torch.is_grad_enabled() or (self._trains_without_grad and not is_nested)
-        run = Pass(self, is_epoch=is_epoch, resumes=is_epoch and self._resumed_order is not None and not self.trained)
+        run = LoaderPass(
+            self, is_epoch=is_epoch, resumes=is_epoch and self._resumed_order is not None and not self.trained
+        )
         self.order.adopt_seeds()
         batches = self.reader.open(run, restarts=restarts)
         self._loaders.times.data_s += time.perf_counter() - start
         return self._iter_batches(run, batches)
 
-    def begin(self, run: Pass, *, is_random: bool, has_base_seed: bool) -> CommonDraws:
+    def begin(self, run: LoaderPass, *, is_random: bool, has_base_seed: bool) -> SharedScope:
         """Give ``run`` its order; may be collective."""
         start = time.perf_counter()
         if run.resumes and self._resumed_order is not None:
@@ -107,7 +109,7 @@ class Passes:
         # A loader that has drawn its base seed already loads its samples outside the common draws.
         return self.order.begin(run.order, self.epoch, is_sampler_only=has_base_seed)
 
-    def _request_order(self, run: Pass, *, is_random: bool, has_base_seed: bool) -> dict[str, Any]:
+    def _request_order(self, run: LoaderPass, *, is_random: bool, has_base_seed: bool) -> dict[str, Any]:
         loaders, order = self._loaders, self.order
         if self.closed:
             return order.state
@@ -123,10 +125,10 @@ class Passes:
         order.in_use = True
         return vary_state(order.state, variation) if variation else order.state
 
-    def _iter_batches(self, run: Pass, batches: Batches) -> Generator[Any]:
+    def _iter_batches(self, run: LoaderPass, batches: Batches) -> Generator[Any]:
         loaders, times, clock = self._loaders, self._loaders.times, time.perf_counter
         if self.looks_ahead:
-            batches = ((batch, share._replace(last=last)) for (batch, share), last in with_last(batches))
+            batches = ((batch, share._replace(last=last)) for (batch, share), last in iter_with_last_flag(batches))
         shares = self.shares = run.shares
         checks_layout = not self.reader.collates and self.reader.divider.workers > 1
         run.running = True
@@ -136,7 +138,7 @@ class Passes:
                 if len(shares) < MAX_SHARES:
                     shares.append(share)
                 run.position += 1
-                loaders.hand_out(run, share)
+                loaders.record_batch(run, share)
                 times.data_s += clock() - start
                 if checks_layout:
                     checks_layout = False
@@ -152,14 +154,14 @@ class Passes:
         if run is self._epoch_pass:
             self._end_epoch(run)
 
-    def _end_epoch(self, run: Pass) -> None:
+    def _end_epoch(self, run: LoaderPass) -> None:
         self.ended = True
         self.trained |= bool(run.skips)
         self._resumed_order = None
         if self.trained and not self.closed:
             self._loaders.meetings.end_epoch()
 
-    def mark_trained(self, run: Pass) -> None:
+    def mark_trained(self, run: LoaderPass) -> None:
         """Record that the loop trains on ``run``; so it is an epoch, even if it is read without gradients."""
         if not run.is_epoch:
             if self.trained:
@@ -172,7 +174,7 @@ class Passes:
         divider = self.reader.divider
         if divider.workers > 1 and divider.rank == 0 and not self._has_checked_roles:
             self._has_checked_roles = True
-            batch_layout.check_roles(self.loader, run.first_indices, self._loaders.meetings)
+            batch_layout.check_row_roles(self.loader, run.first_indices, self._loaders.meetings)
 
     def next_epoch(self) -> None:
         """Make the next pass another epoch."""

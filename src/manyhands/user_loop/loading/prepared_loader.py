@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from manyhands.user_loop.loading.epochs import Passes
+from manyhands.user_loop.loading.epochs import LoaderPasses
 
 #: Python looks these up on the class, so the proxy's class has those that the loader's class has.
 _SPECIAL_METHODS = (
@@ -30,7 +30,7 @@ class DividedLoader:
         return vars(cls)["_loader_class"](*args, **kwargs)
 
     def __iter__(self) -> Iterator[Any]:
-        passes = passes_of(self)
+        passes = get_passes(self)
         if passes.closed:
             return iter(passes.loader)
         kind = type(passes.loader)
@@ -45,23 +45,23 @@ class DividedLoader:
     def __getattribute__(self, name: str) -> Any:
         if name in ("__iter__", "__next__", "__reduce_ex__"):
             return object.__getattribute__(self, name)
-        loader = passes_of(self).loader
+        loader = get_passes(self).loader
         value = getattr(loader, name)
         if inspect.ismethod(value) and value.__self__ is loader:
             return functools.wraps(value)(functools.partial(_call_method, self, value))
         return value
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(passes_of(self).loader, name, value)
+        setattr(get_passes(self).loader, name, value)
 
     def __delattr__(self, name: str) -> None:
-        delattr(passes_of(self).loader, name)
+        delattr(get_passes(self).loader, name)
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        return copy.copy, (passes_of(self).loader,)  # a copy is the user's plain loader
+        return copy.copy, (get_passes(self).loader,)  # a copy is the user's plain loader
 
 
-def divided_loader(passes: Passes) -> DividedLoader:
+def make_divided_loader(passes: LoaderPasses) -> DividedLoader:
     """Return the proxy for the loader of ``passes``."""
     kind: type = type(passes.loader)
     proxy: DividedLoader = object.__new__(_make_proxy_class(kind))
@@ -69,9 +69,9 @@ def divided_loader(passes: Passes) -> DividedLoader:
     return proxy
 
 
-def passes_of(proxy: DividedLoader) -> Passes:
+def get_passes(proxy: DividedLoader) -> LoaderPasses:
     """Return the passes behind a proxy. This is a function, since an attribute could hide one of the user's loader."""
-    passes: Passes = object.__getattribute__(proxy, "_passes")
+    passes: LoaderPasses = object.__getattribute__(proxy, "_passes")
     return passes
 
 
@@ -79,7 +79,7 @@ def passes_of(proxy: DividedLoader) -> Passes:
 def _make_proxy_class(kind: type) -> type:
     def forward(name: str) -> Callable[..., Any]:
         def method(proxy: DividedLoader, /, *args: Any, **kwargs: Any) -> Any:
-            return _call_method(proxy, getattr(passes_of(proxy).loader, name), *args, **kwargs)
+            return _call_method(proxy, getattr(get_passes(proxy).loader, name), *args, **kwargs)
 
         return method
 
@@ -93,11 +93,11 @@ def _make_proxy_class(kind: type) -> type:
 def _call_method(proxy: DividedLoader, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a method of the loader. One that returns the loader, as ``__enter__`` does, returns the proxy."""
     result = method(*args, **kwargs)
-    return proxy if result is passes_of(proxy).loader else result
+    return proxy if result is get_passes(proxy).loader else result
 
 
 def _next_batch(proxy: DividedLoader) -> Any:
-    passes = passes_of(proxy)
+    passes = get_passes(proxy)
     if passes.closed:
         return next(passes.loader)
     if passes.cursor is None:

@@ -8,7 +8,7 @@ from typing import Any
 from manyhands._internal.torch_compat import output_shape, saved_value
 
 #: A node, and the index of one of its forward outputs. It stands for that tensor.
-Edge = tuple[Any, int]
+AutogradEdge = tuple[Any, int]
 
 #: Operations that rearrange values without changing them, and keep their order.
 RESHAPES = frozenset(
@@ -24,38 +24,38 @@ SUMS = frozenset({"Sum", "Nansum", "Mean"})
 REDUCE_MEAN, REDUCE_SUM = 1, 2
 
 
-def operation_of(node: Any) -> str:
+def get_operation_name(node: Any) -> str:
     """Return the name of a node's forward operation, such as ``Mean``."""
-    return _operation_name(type(node))  # type: ignore[arg-type]
+    return _parse_operation_name(type(node))  # type: ignore[arg-type]
 
 
 @functools.lru_cache(maxsize=1024)
-def _operation_name(kind: type) -> str:
+def _parse_operation_name(kind: type) -> str:
     return kind.__name__.rpartition("Backward")[0] or kind.__name__
 
 
-def inputs_of(node: Any) -> list[Edge]:
+def get_inputs(node: Any) -> list[AutogradEdge]:
     """Return the inputs that require gradients."""
     return [edge for edge in node.next_functions if edge[0] is not None]
 
 
-def summed_by_norm(node: Any) -> Edge | None:
+def find_norm_input(node: Any) -> AutogradEdge | None:
     """Return ``x`` if the node computes ``x.norm(1)`` or ``x.norm(p) ** p``, which are sums over its elements."""
     power: Any = 1
-    if operation_of(node) == "Pow" and len(node.next_functions) == 1:
+    if get_operation_name(node) == "Pow" and len(node.next_functions) == 1:
         node, power = node.next_functions[0][0], saved_value(node, "exponent", "a tensor")
-    if operation_of(node) not in ("Norm", "LinalgVectorNorm") or output_shape(node):
+    if get_operation_name(node) not in ("Norm", "LinalgVectorNorm") or output_shape(node):
         return None
     order = saved_value(node, "ord", saved_value(node, "p"))
-    return inputs_of(node)[0] if isinstance(power, int | float) and order == power else None
+    return get_inputs(node)[0] if isinstance(power, int | float) and order == power else None
 
 
-def saved_integer(node: Any, name: str) -> int:
+def get_saved_integer(node: Any, name: str) -> int:
     """Return a saved integer with its sign; torch exposes it as an unsigned one."""
     return _to_signed(saved_value(node, name))
 
 
-def saved_dims(node: Any, ndim: int) -> list[int] | None:
+def get_saved_dims(node: Any, ndim: int) -> list[int] | None:
     """Return the dims that an operation works along, counted from 0; None if it takes no such argument."""
     dims = saved_value(node, "dim", saved_value(node, "dims", False))
     if dims is False:

@@ -1,6 +1,6 @@
 """Weighs the losses of a loop: reads each on its worker, exchanges the terms, and warns once of what is uncertain.
 
-Payload: the terms travel in the roll call of the backward pass. Losses with more than `INLINE_NUMBERS` numbers take one
+Payload: the terms travel in the roll call of the backward pass. Losses with more than `MAX_INLINE_NUMBERS` numbers take one
 more exchange, and so do losses whose terms differ between workers.
 """
 
@@ -21,28 +21,34 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import saved_value
 from manyhands.communication.communicator import Communicator
-from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
+from manyhands.strategies.common.step_sync import all_gather_json, all_gather_rows
 from manyhands.user_loop.call_sites import CallSite, find_call_site
-from manyhands.user_loop.losses.graph import Edge, operation_of
-from manyhands.user_loop.losses.layouts import Kind, Layout, Layouts
-from manyhands.user_loop.losses.terms import Factor, Reading, Term, read_terms
-from manyhands.user_loop.losses.weights import Doubt, History, TermWeigher, Weights, sample_weights
+from manyhands.user_loop.losses.graph import AutogradEdge, get_operation_name
+from manyhands.user_loop.losses.layouts import SampleDependence, SampleLayout, SampleLayoutResolver
+from manyhands.user_loop.losses.terms import LossFactor, LossTerm, ParsedLoss, read_terms
+from manyhands.user_loop.losses.weights import (
+    FactorHistory,
+    LossWeights,
+    TermWeigher,
+    WeightDoubt,
+    compute_sample_weights,
+)
 from manyhands.user_loop.step.torch_hooks import BackwardCall
 
 log = logging.getLogger(__name__)
 
 #: The numbers of a loss that fit into an announcement.
-INLINE_NUMBERS = 16
+MAX_INLINE_NUMBERS = 16
 #: The whole graph of a loss is searched in passes 1, 2, 4, …, and then at this interval.
 CHECK_PERIOD = 128
 #: This many results of `LoopWorker.sum` are remembered.
 MAX_TOTALS = 8
 
-SETTLE = (
+DECLARE_LOSS_HINT = (
     "Declare it with worker.backward(loss, count=n) for a mean of n values, or with reduction='sum' or 'mean'. "
     "Compute a loss that needs the whole batch from mh.gather(…)"
 )
-FROM_SEVERAL = Doubt(
+SEVERAL_LOSSES_DOUBT = WeightDoubt(
     "is one of several from which the loop sets .grad, and the result is taken for a mean over samples",
     fix="Say which it is with mh.join(reduction='mean' or 'sum')",
 )
@@ -52,14 +58,14 @@ ALONE = (
 
 
 @dataclass
-class Site:
+class LossSite:
     """A line that computes gradients of a loss, and what this worker remembers of it."""
 
     call: CallSite
     line: str
     visits: int = 0
     rows: tuple[int, ...] = ()
-    layouts: list[tuple[str, Layout]] = field(default_factory=list)  # in the order in which they are asked for
+    layouts: list[tuple[str, SampleLayout]] = field(default_factory=list)  # in the order in which they are asked for
     is_aside: bool = False  # its last pass has reached no prepared parameter
     feeds_updates: bool = False  # an update has followed one of its passes
     recorded: _RecordedLoss | None = None  # its last loss, if that was of a recorded step
@@ -74,22 +80,22 @@ class LossMessage(NamedTuple):
     """The summary of a loss that a worker sends to the others before a backward pass."""
 
     checksum: float  # of its structure
-    numbers: list[float]  # at most `INLINE_NUMBERS` of `Loss.numbers`
+    numbers: list[float]  # at most `MAX_INLINE_NUMBERS` of `LocalLoss.numbers`
 
 
-class Loss(NamedTuple):
+class LocalLoss(NamedTuple):
     """This worker's loss, parsed into terms, with the site that computed it."""
 
-    site: Site
-    reading: Reading
+    site: LossSite
+    reading: ParsedLoss
     message: LossMessage
     numbers: list[float]
 
 
-class Weighing(NamedTuple):
+class LossWeighting(NamedTuple):
     """The workers' weights in a backward pass, and extra factors for local terms that need other weights."""
 
-    weights: Weights
+    weights: LossWeights
     factors: Sequence[tuple[Any, float]] = ()  # by autograd node
 
     @contextlib.contextmanager
@@ -110,11 +116,11 @@ class _TermKey(NamedTuple):
     divides: tuple[bool, ...]  # of each factor
 
 
-class _CachedWeighing(NamedTuple):
+class _CachedWeighting(NamedTuple):
     """The weighing of a line's last pass, and all that it depends on."""
 
     key: tuple[Any, ...]
-    weighing: Weighing
+    weighing: LossWeighting
 
 
 class _RecordedLoss(NamedTuple):
@@ -122,7 +128,7 @@ class _RecordedLoss(NamedTuple):
 
     root: Tensor
     context: tuple[Any, ...]  # all that it depends on outside the graph
-    loss: Loss
+    loss: LocalLoss
 
     def is_valid(self, root: Tensor, context: tuple[Any, ...]) -> bool:
         """Return whether reading ``root`` now would give the same terms, apart from their doubts."""
@@ -132,7 +138,7 @@ class _RecordedLoss(NamedTuple):
 
 
 #: The weighing of the only worker's loss.
-UNWEIGHTED = Weighing(Weights([1.0]))
+UNWEIGHTED = LossWeighting(LossWeights([1.0]))
 
 
 def _multiply(factor: float, gradients: Sequence[Tensor | None]) -> tuple[Tensor | None, ...]:
@@ -156,32 +162,36 @@ class LossReader:
         self._comm = comm
         self._replicas = replicas
         self._warn = warn
-        self._sites: dict[tuple[int, ...], Site] = {}
-        self._histories: dict[tuple[Any, ...], History] = {}
+        self._sites: dict[tuple[int, ...], LossSite] = {}
+        self._histories: dict[tuple[Any, ...], FactorHistory] = {}
         self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
-        self._weighings: dict[str, _CachedWeighing] = {}  # by line: its last pass, if that has changed no history
-        self._settled: set[tuple[Doubt, str]] = set()
-        self._deferred: dict[Doubt, str] = {}  # until the number of the step's passes is known; each with its line
+        self._weighings: dict[str, _CachedWeighting] = {}  # by line: its last pass, if that has changed no history
+        self._settled: set[tuple[WeightDoubt, str]] = set()
+        self._deferred: dict[
+            WeightDoubt, str
+        ] = {}  # until the number of the step's passes is known; each with its line
 
     def note_total(self, value: Any) -> None:
         """Remember a sum over workers, in case the next loss is divided by it."""
         if isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1):
             self._totals[:] = [*self._totals[1 - MAX_TOTALS :], float(value)]
 
-    def visit(self) -> Site:
+    def visit(self) -> LossSite:
         """Return the site of the current call, and count the visit."""
         call = find_call_site()
-        site = self._sites.get(call.key) or self._sites.setdefault(call.key, Site(call, str(call)))
+        site = self._sites.get(call.key) or self._sites.setdefault(call.key, LossSite(call, str(call)))
         site.visits += 1
         return site
 
-    def read(self, site: Site, call: BackwardCall, rows: tuple[int, ...], given: Term | None = None) -> Loss:
+    def read(
+        self, site: LossSite, call: BackwardCall, rows: tuple[int, ...], given: LossTerm | None = None
+    ) -> LocalLoss:
         """Read a loss before its backward pass, unless ``given`` declares it. Local."""
         if given is None and (self.reduction != "auto" or not all(isinstance(x, Tensor) for x in call.roots)):
-            given = Term("sum" if self.reduction == "sum" else "samples")
+            given = LossTerm("sum" if self.reduction == "sum" else "samples")
         earlier, site.recorded = site.recorded, None
         if given is not None:
-            return _encode(site, Reading([given], [[]]))
+            return _encode(site, ParsedLoss([given], [[]]))
         if not call.is_recorded or len(call.roots) != 1 or call.gradients[0] is not None:
             return _encode(site, self._read_graph(site, call, rows))
         root = call.roots[0]
@@ -191,19 +201,19 @@ class LossReader:
         site.recorded = earlier
         return earlier.loss
 
-    def _read_graph(self, site: Site, call: BackwardCall, rows: tuple[int, ...]) -> Reading:
+    def _read_graph(self, site: LossSite, call: BackwardCall, rows: tuple[int, ...]) -> ParsedLoss:
         # A short last batch keeps the layouts: the smaller a size, the likelier that another dim has it, too.
         if rows > site.rows or (site.is_due and rows == site.rows):
             site.rows = rows
             site.layouts.clear()
         known, asked = site.layouts, 0
-        layouts: Layouts | None = None
+        layouts: SampleLayoutResolver | None = None
 
-        def layout_of(edge: Edge) -> Layout:
+        def layout_of(edge: AutogradEdge) -> SampleLayout:
             nonlocal asked, layouts
-            operation = operation_of(edge[0])
+            operation = get_operation_name(edge[0])
             if asked == len(known) or known[asked][0] != operation:
-                layouts = layouts or Layouts(rows, gathers=self.gathers)
+                layouts = layouts or SampleLayoutResolver(rows, gathers=self.gathers)
                 known[asked:] = [(operation, layouts[edge])]
             asked += 1
             return known[asked - 1][1]
@@ -220,15 +230,15 @@ class LossReader:
         except (RuntimeError, TypeError, ValueError, LookupError, AttributeError) as error:
             # An operation that saves something unusual must not end the training. Real faults recur in backward.
             log.debug("the loss at %s cannot be read", site.line, exc_info=error)
-            return Reading([Term("samples", doubt="has operations that cannot be read")], [[]])
-        if layouts is not None and any(x.kind is Kind.SAMPLE or x.partial for _, x in known):
+            return ParsedLoss([LossTerm("samples", doubt="has operations that cannot be read")], [[]])
+        if layouts is not None and any(x.kind is SampleDependence.SAMPLE or x.partial for _, x in known):
             known.clear()  # these depend on the number of rows that a mask has left
         return reading
 
     def weigh(
-        self, loss: Loss | None, messages: Sequence[LossMessage | None], samples: Sequence[float | None]
-    ) -> Weighing:
-        """Weigh a pass, given each rank's `Loss.message` and samples; None stands for no pass. Collective."""
+        self, loss: LocalLoss | None, messages: Sequence[LossMessage | None], samples: Sequence[float | None]
+    ) -> LossWeighting:
+        """Weigh a pass, given each rank's `LocalLoss.message` and samples; None stands for no pass. Collective."""
         checksums = [message and message.checksum for message in messages]
         if loss is None or checksums.count(loss.message.checksum) < len(messages):
             return self._weigh_different(loss, samples)
@@ -237,22 +247,24 @@ class LossReader:
         numbers: Any = [message.numbers for message in messages if message is not None]
         terms = loss.reading.terms
         if len(terms) == 1 and terms[0].reduction == "mean" and not terms[0].factors and not terms[0].doubt:
-            return Weighing(Weights([own[0] if n != 0 else 0.0 for own, n in zip(numbers, samples, strict=True)]))
-        if len(loss.numbers) > INLINE_NUMBERS:
-            with self._comm.counting("control"):
-                numbers = rows_of_all(torch.tensor(loss.numbers, dtype=torch.float64), self._comm).tolist()
+            return LossWeighting(
+                LossWeights([own[0] if n != 0 else 0.0 for own, n in zip(numbers, samples, strict=True)])
+            )
+        if len(loss.numbers) > MAX_INLINE_NUMBERS:
+            with self._comm.count_as("control"):
+                numbers = all_gather_rows(torch.tensor(loss.numbers, dtype=torch.float64), self._comm).tolist()
         return self._weigh_numbers(loss, numbers, samples)
 
-    def weigh_alone(self, loss: Loss, samples: float | None) -> Weighing:
+    def weigh_alone(self, loss: LocalLoss, samples: float | None) -> LossWeighting:
         """Weigh a pass as if all workers had this worker's loss. Local."""
         size = self._comm.size
         of_all = [samples] * size
         return self._recall_loop(loss.site.line, of_all) or self._weigh_numbers(loss, [loss.numbers] * size, of_all)
 
     def _weigh_numbers(
-        self, loss: Loss, numbers: Sequence[Sequence[float]], samples: Sequence[float | None]
-    ) -> Weighing:
-        """Weigh losses of the same structure, given each rank's `Loss.numbers`."""
+        self, loss: LocalLoss, numbers: Sequence[Sequence[float]], samples: Sequence[float | None]
+    ) -> LossWeighting:
+        """Weigh losses of the same structure, given each rank's `LocalLoss.numbers`."""
         line, reading, count = loss.site.line, loss.reading, len(loss.numbers)
         bits = [struct.pack(f"{count}d", *own[:count]) for own in numbers]  # as bits, NaN equals NaN
         key = (loss.message.checksum, bits, list(samples), len(self.lengths), all(reading.nodes))
@@ -260,50 +272,52 @@ class LossReader:
         if cached is not None and cached.key == key:
             return cached.weighing
         table = list(zip(*(_unpack(reading.terms, own) for own in numbers), strict=True))
-        history = self._find_history(line, tuple(map(_key, reading.terms)))
+        history = self._find_history(line, tuple(map(_make_term_key, reading.terms)))
         before = history.copy()
         weighing = self._weigh_table(line, table, samples, reading.nodes)
         if history == before and not weighing.factors:  # factors belong to the nodes of one graph
-            self._weighings[line] = _CachedWeighing(key, weighing)
+            self._weighings[line] = _CachedWeighting(key, weighing)
         return weighing
 
-    def _find_history(self, line: str, keys: tuple[Any, ...]) -> History:
-        return self._histories.get((line, keys)) or self._histories.setdefault((line, keys), History())
+    def _find_history(self, line: str, keys: tuple[Any, ...]) -> FactorHistory:
+        return self._histories.get((line, keys)) or self._histories.setdefault((line, keys), FactorHistory())
 
-    def _recall_loop(self, line: str, samples: Sequence[float | None]) -> Weighing | None:
+    def _recall_loop(self, line: str, samples: Sequence[float | None]) -> LossWeighting | None:
         """Weigh a loop over samples as before if a worker has a single sample, whose graph shows no loop."""
         if line not in self._loops or 1 not in samples:
             return None
         if self._loops[line] == "sum":
-            return Weighing(Weights([float(n != 0) for n in samples], is_sum=True))
+            return LossWeighting(LossWeights([float(n != 0) for n in samples], is_sum=True))
         if self._loops[line] != "mean":
-            self.report(line, Doubt("has a loop over samples, which a worker with a single sample does not show"))
-        return Weighing(sample_weights(samples))
+            self.report(line, WeightDoubt("has a loop over samples, which a worker with a single sample does not show"))
+        return LossWeighting(compute_sample_weights(samples))
 
-    def _weigh_different(self, loss: Loss | None, samples: Sequence[float | None]) -> Weighing:
+    def _weigh_different(self, loss: LocalLoss | None, samples: Sequence[float | None]) -> LossWeighting:
         """Weigh losses whose terms differ. A term that a worker lacks counts nothing there."""
         if loss is not None:
             loss.site.recorded = None  # the difference may be a doubt that held for one batch only
-        with self._comm.counting("control"):
-            reports = values_of_all(loss and [loss.site.line, loss.reading.terms], self._comm)
+        with self._comm.count_as("control"):
+            reports = all_gather_json(loss and [loss.site.line, loss.reading.terms], self._comm)
         lines: dict[int, str] = {}
-        of_ranks: list[list[Term]] = [[] for _ in reports]
+        of_ranks: list[list[LossTerm]] = [[] for _ in reports]
         for rank, report in enumerate(reports):
             if report and samples[rank] != 0:
                 lines[rank], encoded_terms = report
                 of_ranks[rank] = _decode(encoded_terms)
         fullest = max(range(len(reports)), key=lambda rank: len(of_ranks[rank]))
-        places = [_align(terms, of_ranks[fullest]) for terms in of_ranks]
+        places = [_align_terms(terms, of_ranks[fullest]) for terms in of_ranks]
         if lines and (recalled := self._recall_loop(lines[fullest], samples)):
             return recalled
         if None in places or len(set(lines.values())) > 1:
             doubts = [term.doubt for terms in of_ranks for term in terms if term.doubt]
             others = sorted(set(lines.values()) - {lines[fullest]})
-            doubt = Doubt(doubts[0] if doubts else "has other terms on each worker")
-            self.report(lines[fullest], Doubt(f"meets another worker's at {others[0]}", fix=ALONE) if others else doubt)
+            doubt = WeightDoubt(doubts[0] if doubts else "has other terms on each worker")
+            self.report(
+                lines[fullest], WeightDoubt(f"meets another worker's at {others[0]}", fix=ALONE) if others else doubt
+            )
         if None in places or not lines:
-            return Weighing(sample_weights(samples))
-        table: list[list[Term | None]] = [[None] * len(reports) for _ in of_ranks[fullest]]
+            return LossWeighting(compute_sample_weights(samples))
+        table: list[list[LossTerm | None]] = [[None] * len(reports) for _ in of_ranks[fullest]]
         nodes: list[list[Any]] = [[] for _ in table]
         for rank, terms in enumerate(of_ranks):
             for k, (term, place) in enumerate(zip(terms, places[rank] or (), strict=True)):
@@ -315,43 +329,47 @@ class LossReader:
     def _weigh_table(
         self,
         line: str,
-        table: Sequence[Sequence[Term | None]],
+        table: Sequence[Sequence[LossTerm | None]],
         samples: Sequence[float | None],
         nodes: Sequence[Sequence[Any]],
-    ) -> Weighing:
+    ) -> LossWeighting:
         """Weigh each term, given as the row of all ranks' readings; ``nodes`` has this worker's nodes of each."""
         rank, copies = self._comm.rank, self._comm.size // self._replicas
-        keys = tuple(_key(next(term for term in row if term is not None)) for row in table)
+        keys = tuple(_make_term_key(next(term for term in row if term is not None)) for row in table)
         self._weighings.pop(line, None)
         weigher = TermWeigher(samples, copies, self._find_history(line, keys), self.lengths)
         of_terms = [weigher.weigh(index, row, siblings=len(table)) for index, row in enumerate(table)]
         for doubt in weigher.doubts:
             self.report(line, doubt)
-        by_samples = sample_weights(samples)
+        by_samples = compute_sample_weights(samples)
         if any(key.operation == "loop" for key in keys) and 1 not in samples:
-            self._loops[line] = _describe(of_terms, by_samples)
+            self._loops[line] = _classify_reduction(of_terms, by_samples)
         # A term that is the same on all workers takes the weights of the others, if these add up to 1.
         fixed = [k for k, key in enumerate(keys) if key.reduction != "replicated" or of_terms[k] != by_samples]
         weights = of_terms[fixed[0]] if fixed else by_samples
         adds_up = not weights.is_sum and weights.scale == 1 and any(weights.values)
         if all(of_terms[k] == weights for k in fixed) and (adds_up or len(fixed) == len(table)):
-            return Weighing(weights, [] if weights.values[rank] else [(node, 0.0) for own in nodes for node in own])
+            return LossWeighting(
+                weights, [] if weights.values[rank] else [(node, 0.0) for own in nodes for node in own]
+            )
         base, factors = by_samples.of(rank, copies), dict[Any, float]()
         for k in fixed if base else ():
             factor = of_terms[k].of(rank, copies) / base
             for node in nodes[k]:
                 if not math.isclose(factors.setdefault(node, factor), factor):
-                    self._warn(line, f"the loss at {line} uses one sum over samples with two weights. {SETTLE}")
-        return Weighing(by_samples, [(node, factor) for node, factor in factors.items() if factor != 1])
+                    self._warn(
+                        line, f"the loss at {line} uses one sum over samples with two weights. {DECLARE_LOSS_HINT}"
+                    )
+        return LossWeighting(by_samples, [(node, factor) for node, factor in factors.items() if factor != 1])
 
-    def report(self, line: str, doubt: Doubt) -> None:
+    def report(self, line: str, doubt: WeightDoubt) -> None:
         """Warn of a doubt, on worker 0."""
         if doubt.if_passes is not None or doubt.unless_passes:
             if (doubt, line) not in self._settled:
                 self._deferred[doubt] = line
         elif self._comm.rank == 0 and self._replicas > 1:
             risk = "so workers may not learn what one process would (`manyhands check` tells)"
-            self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {doubt.fix or SETTLE}")
+            self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {doubt.fix or DECLARE_LOSS_HINT}")
 
     def end_step(self, passes: int) -> None:
         """Warn of the doubts that hold for a step of so many backward passes."""
@@ -360,18 +378,18 @@ class LossReader:
         while self._deferred:
             doubt, line = self._deferred.popitem()
             if doubt.if_passes in (None, passes) and passes not in doubt.unless_passes:
-                self.report(line, Doubt(doubt.text, fix=doubt.fix))
+                self.report(line, WeightDoubt(doubt.text, fix=doubt.fix))
             self._settled.add((doubt, line))  # the last step of an epoch may have fewer passes
 
 
 def is_scaled(call: BackwardCall) -> bool:
     """Return whether a `torch.amp.GradScaler` may have multiplied the loss: its factor is a float32 tensor."""
     node = getattr(call.roots[0], "grad_fn", None)
-    factor = saved_value(node, "other") if operation_of(node) == "Mul" else None
+    factor = saved_value(node, "other") if get_operation_name(node) == "Mul" else None
     return isinstance(factor, Tensor) and factor.dtype is torch.float32 and not factor.requires_grad
 
 
-def _encode(site: Site, reading: Reading) -> Loss:
+def _encode(site: LossSite, reading: ParsedLoss) -> LocalLoss:
     """Add the numbers by which other workers learn of a reading."""
     numbers: list[float] = []
     structure: list[tuple[Any, ...]] = []
@@ -381,8 +399,8 @@ def _encode(site: Site, reading: Reading) -> Loss:
             numbers += (factor.value, factor.matched)
             structure.append((factor.kind, factor.divides))
         structure.append((term.reduction, term.operation, term.partial, term.doubt))
-    message = LossMessage(_checksum(site.line, *structure), numbers[:INLINE_NUMBERS])
-    return Loss(site, reading, message, numbers)
+    message = LossMessage(_checksum(site.line, *structure), numbers[:MAX_INLINE_NUMBERS])
+    return LocalLoss(site, reading, message, numbers)
 
 
 @functools.lru_cache(maxsize=256)
@@ -390,7 +408,7 @@ def _checksum(*structure: Any) -> float:
     return float(zlib.crc32(repr(structure).encode()))
 
 
-def _describe(of_terms: Sequence[Weights], by_samples: Weights) -> str:
+def _classify_reduction(of_terms: Sequence[LossWeights], by_samples: LossWeights) -> str:
     """Return whether all terms together are a ``mean`` or a ``sum`` over samples, or ``mixed``."""
     if all(weights.is_sum and set(weights.values) <= {0, 1} for weights in of_terms):
         return "sum"
@@ -398,27 +416,27 @@ def _describe(of_terms: Sequence[Weights], by_samples: Weights) -> str:
     return "mean" if all(math.isclose(x.of(r), by_samples.of(r)) for x in of_terms for r in ranks) else "mixed"
 
 
-def _unpack(terms: Sequence[Term], numbers: Sequence[float]) -> list[Term]:
+def _unpack(terms: Sequence[LossTerm], numbers: Sequence[float]) -> list[LossTerm]:
     """Return ``terms`` with another worker's numbers."""
     take = iter(numbers).__next__
     return [
-        term._replace(size=take(), factors=tuple(Factor(f.kind, f.divides, take(), take()) for f in term.factors))
+        term._replace(size=take(), factors=tuple(LossFactor(f.kind, f.divides, take(), take()) for f in term.factors))
         for term in terms
     ]
 
 
-def _decode(terms: Sequence[Sequence[Any]]) -> list[Term]:
-    read = [Term(*term) for term in terms]
-    return [term._replace(factors=tuple(Factor(*factor) for factor in term.factors)) for term in read]
+def _decode(terms: Sequence[Sequence[Any]]) -> list[LossTerm]:
+    read = [LossTerm(*term) for term in terms]
+    return [term._replace(factors=tuple(LossFactor(*factor) for factor in term.factors)) for term in read]
 
 
-def _key(term: Term) -> _TermKey:
+def _make_term_key(term: LossTerm) -> _TermKey:
     return _TermKey(term.reduction, term.operation, term.doubt, tuple(factor.divides for factor in term.factors))
 
 
-def _align(terms: Sequence[Term], fullest: Sequence[Term]) -> list[int] | None:
+def _align_terms(terms: Sequence[LossTerm], fullest: Sequence[LossTerm]) -> list[int] | None:
     """Return the place of each of ``terms`` among ``fullest``; None if that is not unique."""
-    keys, all_keys = [_key(term) for term in terms], [_key(term) for term in fullest]
+    keys, all_keys = [_make_term_key(term) for term in terms], [_make_term_key(term) for term in fullest]
     if any(keys.count(key) != all_keys.count(key) for key in keys):
         return None
     places = [place for place, key in enumerate(all_keys) if key in keys]

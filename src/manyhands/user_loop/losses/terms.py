@@ -22,14 +22,14 @@ from manyhands.user_loop.losses.graph import (
     RESHAPES,
     SELECTIONS,
     SUMS,
-    Edge,
-    inputs_of,
-    operation_of,
-    saved_dims,
-    saved_integer,
-    summed_by_norm,
+    AutogradEdge,
+    find_norm_input,
+    get_inputs,
+    get_operation_name,
+    get_saved_dims,
+    get_saved_integer,
 )
-from manyhands.user_loop.losses.layouts import POSITIONAL, Kind, Layout
+from manyhands.user_loop.losses.layouts import POSITIONAL_REASON, SampleDependence, SampleLayout
 
 #: A loss with more paths than this from its root to its terms is not read.
 MAX_PATHS = 20_000
@@ -37,7 +37,7 @@ MAX_PATHS = 20_000
 MAX_EPSILON = 1e-3
 
 
-class Factor(NamedTuple):
+class LossFactor(NamedTuple):
     """A value without a gradient by which a loss term is multiplied or divided."""
 
     #: integer, float, vector (its value is a checksum), length (of stacked losses), total (over workers), or constant
@@ -47,19 +47,19 @@ class Factor(NamedTuple):
     matched: float = math.nan  # the term's count that the value, or its reciprocal, equals
 
 
-class Term(NamedTuple):
+class LossTerm(NamedTuple):
     """One summand of a loss: a reduction over samples, and its factors. Workers exchange these."""
 
     #: ``mean`` or ``sum`` over samples, ``replicated`` on all workers, or ``samples`` for a mean of unknown count
     reduction: str
     size: float = 0.0  # the number of values that are reduced, or the sum of their weights
-    factors: tuple[Factor, ...] = ()
+    factors: tuple[LossFactor, ...] = ()
     operation: str = ""
-    partial: bool = False  # see `Layout.partial`
+    partial: bool = False  # see `SampleLayout.partial`
     doubt: str = ""  # why the term is not certain; completes "the loss …"
 
 
-class Dependencies:
+class SavedValueDependencies:
     """The saved values of a graph that a reading depends on, apart from those that only raise a doubt."""
 
     def __init__(self) -> None:
@@ -88,141 +88,143 @@ def _to_number(value: Any) -> Any:
 
 
 @dataclass
-class Reading:
+class ParsedLoss:
     """The terms of a loss, and for each the nodes at which its gradient can be scaled."""
 
-    terms: list[Term]
+    terms: list[LossTerm]
     nodes: list[list[Any]]
-    dependencies: Dependencies | None = None  # None if the terms were not read from a graph
+    dependencies: SavedValueDependencies | None = None  # None if the terms were not read from a graph
 
 
-class _Path(NamedTuple):
+class _SearchPath(NamedTuple):
     """A path from the loss to a tensor of its graph, with the factors along it."""
 
-    edge: Edge
-    factors: tuple[Factor, ...] = ()
+    edge: AutogradEdge
+    factors: tuple[LossFactor, ...] = ()
     anchor: Any = None  # a product with parameters, whose gradient has to be scaled, too
-    term: Term | None = None  # the reduction over samples, once it is passed
+    term: LossTerm | None = None  # the reduction over samples, once it is passed
     counts: tuple[float, ...] = ()  # what a divisor of that reduction may count
 
 
 def read_terms(
     roots: Sequence[Tensor],
     gradients: Sequence[Tensor | None],
-    layout_of: Callable[[Edge], Layout],
+    layout_of: Callable[[AutogradEdge], SampleLayout],
     *,
     rows: Collection[int],
     totals: Sequence[float] = (),
     constants: Sequence[float] = (),
-) -> Reading:
+) -> ParsedLoss:
     """Read the loss ``Σ roots · gradients`` before its backward pass.
 
-    ``rows`` is as for `Layouts`. Divisors may be known: ``totals`` over all workers, and a trainer's ``constants``.
+    ``rows`` is as for `SampleLayoutResolver`. Divisors may be known: ``totals`` over all workers, and a trainer's ``constants``.
     """
     node = roots[0].grad_fn if len(roots) == 1 and gradients[0] is None else None
-    if saved_value(node, "reduction") == REDUCE_MEAN and layout_of((node, 0)).kind is Kind.TOTAL:
-        source = inputs_of(node)[0]  # a plain loss function, the commonest case, needs no search
-        dependencies = Dependencies()
+    if saved_value(node, "reduction") == REDUCE_MEAN and layout_of((node, 0)).kind is SampleDependence.TOTAL:
+        source = get_inputs(node)[0]  # a plain loss function, the commonest case, needs no search
+        dependencies = SavedValueDependencies()
         term, _ = _read_reduction(node, source, layout_of(source), dependencies, needs_counts=False)
-        return Reading([term], [[node]], dependencies)
-    search = _Search(layout_of, rows)
+        return ParsedLoss([term], [[node]], dependencies)
+    search = _TermSearch(layout_of, rows)
     for root, gradient in zip(roots, gradients, strict=True):
         search.start(root, gradient)
     return search.finish(totals, constants)
 
 
-class _Search:
-    def __init__(self, layout_of: Callable[[Edge], Layout], rows: Collection[int]) -> None:
+class _TermSearch:
+    def __init__(self, layout_of: Callable[[AutogradEdge], SampleLayout], rows: Collection[int]) -> None:
         self._layout_of = layout_of
         self._rows = rows
-        self._dependencies = Dependencies()
-        self._waiting: list[_Path] = []
-        self._found: list[tuple[Term, _Path]] = []
-        self._samples: list[_Path] = []  # that end at the loss of a single sample
+        self._dependencies = SavedValueDependencies()
+        self._waiting: list[_SearchPath] = []
+        self._found: list[tuple[LossTerm, _SearchPath]] = []
+        self._samples: list[_SearchPath] = []  # that end at the loss of a single sample
 
     def start(self, root: Tensor, gradient: Tensor | None) -> None:
         if root.grad_fn is None:
             return
-        path = _Path((root.grad_fn, root.output_nr))
-        if gradient is not None and (factor := _factor_of(gradient, divides=False)).value != 1:
+        path = _SearchPath((root.grad_fn, root.output_nr))
+        if gradient is not None and (factor := _make_factor(gradient, divides=False)).value != 1:
             path = path._replace(factors=(factor,))
-        if root.numel() > 1 and (layout := self._layout_of(path.edge)).kind is Kind.ROWS:
+        if root.numel() > 1 and (layout := self._layout_of(path.edge)).kind is SampleDependence.ROWS:
             doubt = "is given a gradient for each sample" if any(f.kind == "vector" for f in path.factors) else ""
-            term = Term("sum", root.numel(), partial=layout.partial, doubt=doubt)
-            counts = _shape_counts(root.shape, layout.dim)
-            path = _Path(path.edge, () if doubt else path.factors, root.grad_fn, term, counts)
+            term = LossTerm("sum", root.numel(), partial=layout.partial, doubt=doubt)
+            counts = _list_shape_counts(root.shape, layout.dim)
+            path = _SearchPath(path.edge, () if doubt else path.factors, root.grad_fn, term, counts)
         self._waiting.append(path)
         for _ in range(MAX_PATHS):
             path = self._waiting.pop()
-            self._above_reduction(path) if path.term is None else self._below_reduction(path)
+            self._visit_above_reduction(path) if path.term is None else self._visit_below_reduction(path)
             if not self._waiting:
                 return
         self._waiting.clear()
-        self._found = [(Term("samples", doubt="has too many terms to be read"), path)]
+        self._found = [(LossTerm("samples", doubt="has too many terms to be read"), path)]
 
-    def _above_reduction(self, path: _Path) -> None:
+    def _visit_above_reduction(self, path: _SearchPath) -> None:
         node = path.edge[0]
-        operation, layout = operation_of(node), self._layout_of(path.edge)
+        operation, layout = get_operation_name(node), self._layout_of(path.edge)
         if operation in ("Mul", "Div") and (scaled := _pass_factor(path, self._dependencies)) is not None:
             self._waiting.append(scaled)
         elif operation in RESHAPES or operation == "Neg":
             self._follow(path, node.next_functions)
         elif layout.is_replicated:
-            self._found.append((Term("replicated"), path))
-        elif operation in ADDITIONS and (layout.kind is not Kind.SAMPLE or len(inputs_of(node)) == 1):
+            self._found.append((LossTerm("replicated"), path))
+        elif operation in ADDITIONS and (layout.kind is not SampleDependence.SAMPLE or len(get_inputs(node)) == 1):
             self._follow_addition(path)
-        elif layout.kind is Kind.SAMPLE:
+        elif layout.kind is SampleDependence.SAMPLE:
             self._samples.append(path)
-        elif layout.kind is Kind.COUPLED:
-            self._found.append((Term("samples", doubt=layout.reason), path))
-        elif layout.kind is Kind.ROWS:  # a single number of a single sample
-            self._found.append((Term("sum", 1, operation=operation), path._replace(counts=(1,))))
-        elif (source := self._layout_of(edge := summed_by_norm(node) or inputs_of(node)[0])).kind is Kind.ROWS:
+        elif layout.kind is SampleDependence.COUPLED:
+            self._found.append((LossTerm("samples", doubt=layout.reason), path))
+        elif layout.kind is SampleDependence.ROWS:  # a single number of a single sample
+            self._found.append((LossTerm("sum", 1, operation=operation), path._replace(counts=(1,))))
+        elif (
+            source := self._layout_of(edge := find_norm_input(node) or get_inputs(node)[0])
+        ).kind is SampleDependence.ROWS:
             self._reduce(path, edge, source)
         elif saved_value(node, "reduction"):  # a loss function whose target has the samples
-            self._reduce(path, edge, Layout(Kind.ROWS))
+            self._reduce(path, edge, SampleLayout(SampleDependence.ROWS))
         else:
             self._follow_totals(path)
 
-    def _follow(self, path: _Path, edges: Iterable[Edge]) -> None:
+    def _follow(self, path: _SearchPath, edges: Iterable[AutogradEdge]) -> None:
         self._waiting += [path._replace(edge=edge) for edge in edges if edge[0] is not None][::-1]
 
-    def _follow_addition(self, path: _Path) -> None:
+    def _follow_addition(self, path: _SearchPath) -> None:
         node = path.edge[0]
         first, *second = node.next_functions
         alpha = saved_value(node, "alpha", 1)
-        self._follow(path if alpha == 1 else _with_factor(path, _factor_of(alpha, divides=False)), second)
+        self._follow(path if alpha == 1 else _append_factor(path, _make_factor(alpha, divides=False)), second)
         self._follow(path, [first])
 
-    def _follow_totals(self, path: _Path) -> None:
+    def _follow_totals(self, path: _SearchPath) -> None:
         """Continue through a linear operation on tensors that are already reduced over samples."""
         node = path.edge[0]
-        operation, inputs = operation_of(node), inputs_of(node)
+        operation, inputs = get_operation_name(node), get_inputs(node)
         if operation == "Mean":
             length = math.prod(output_shape(*inputs[0])) // max(math.prod(output_shape(*path.edge)), 1)
-            path = _with_factor(path, Factor("length", True, length))
+            path = _append_factor(path, LossFactor("length", True, length))
         elif operation == "Dot" and len(inputs) == 1:
             weights = self._dependencies.fetch(node, "self" if node.next_functions[0][0] is None else "tensor")
-            path = _with_factor(path, _factor_of(weights, divides=False))
+            path = _append_factor(path, _make_factor(weights, divides=False))
         elif operation in ("Mul", "Div", "Dot"):
             inputs = [edge for edge in inputs if not self._layout_of(edge).is_replicated]
             path = path._replace(anchor=path.anchor or node)
         self._follow(path, inputs)
 
-    def _reduce(self, path: _Path, source: Edge, layout: Layout) -> None:
+    def _reduce(self, path: _SearchPath, source: AutogradEdge, layout: SampleLayout) -> None:
         """Continue through the reduction over samples."""
         node = path.edge[0]
         term, counts = _read_reduction(node, source, layout, self._dependencies, needs_counts=bool(path.factors))
         if term.operation in SUMS:
-            self._waiting.append(_Path(source, path.factors, path.anchor or node, term, counts))
+            self._waiting.append(_SearchPath(source, path.factors, path.anchor or node, term, counts))
         else:
-            self._found.append((term, _Path(path.edge, path.factors, path.anchor, None, counts)))
+            self._found.append((term, _SearchPath(path.edge, path.factors, path.anchor, None, counts)))
 
-    def _below_reduction(self, path: _Path) -> None:
+    def _visit_below_reduction(self, path: _SearchPath) -> None:
         """Collect the scalar factors that all samples share, and the masks that a divisor may count."""
         node, term = path.edge[0], path.term
         assert term is not None
-        operation = operation_of(node)
+        operation = get_operation_name(node)
         counts_matter = term.reduction == "sum" or bool(path.factors)
         if (
             operation in ("Mul", "Div")
@@ -234,13 +236,15 @@ class _Search:
         elif operation in ADDITIONS and (inputs := self._sample_inputs(node)):
             self._follow(path, inputs)
         elif operation in SUMS and counts_matter and (inputs := self._sample_inputs(node)):
-            counts = _shape_counts(output_shape(*inputs[0]), self._layout_of(inputs[0]).dim)
+            counts = _list_shape_counts(output_shape(*inputs[0]), self._layout_of(inputs[0]).dim)
             self._follow(path._replace(counts=path.counts + counts), inputs)
-        elif any(map(_has_standardized_weights, _children(node) if operation in ("Minimum", "Maximum") else [node])):
+        elif any(
+            map(_has_standardized_weights, _list_children(node) if operation in ("Minimum", "Maximum") else [node])
+        ):
             self._found.append(
                 (term._replace(doubt="has weights that are normalized over this worker's samples"), path)
             )
-        elif counts_matter and (mask := _mask_of(node)) is not None:
+        elif counts_matter and (mask := _find_mask(node)) is not None:
             self._dependencies.has_vectors = True
             total = float(mask.sum(dtype=torch.float64 if mask.is_cpu else None))
             repeats = math.prod(output_shape(*path.edge)) // max(mask.numel(), 1)
@@ -256,15 +260,15 @@ class _Search:
             is_masked = term.reduction == "sum" and operation in ("Index", "MaskedSelect")
             self._found.append((term._replace(operation="MaskedSum") if is_masked else term, path))
 
-    def _sample_inputs(self, node: Any) -> list[Edge]:
-        return [edge for edge in inputs_of(node) if self._layout_of(edge).kind is Kind.ROWS]
+    def _sample_inputs(self, node: Any) -> list[AutogradEdge]:
+        return [edge for edge in get_inputs(node) if self._layout_of(edge).kind is SampleDependence.ROWS]
 
-    def finish(self, totals: Sequence[float], constants: Sequence[float]) -> Reading:
+    def finish(self, totals: Sequence[float], constants: Sequence[float]) -> ParsedLoss:
         """Join the losses of single samples, and compare each factor with the counts."""
         found = [(term, path, [path.anchor or path.edge[0]]) for term, path in self._found]
         if self._samples:
             found += self._join_samples()
-        reading = Reading([], [], self._dependencies)
+        reading = ParsedLoss([], [], self._dependencies)
         for term, path, nodes in found:
             if path.factors:
                 if any(f.value == 0 and not f.divides for f in path.factors):  # `out.sum() * 0` keeps a graph alive
@@ -272,7 +276,7 @@ class _Search:
                 counts = (*path.counts, *self._rows)
                 if term.reduction == "sum":
                     counts += tuple(other.size for other, _, _ in found if other.operation.startswith("NllLoss"))
-                term = term._replace(factors=_match(path.factors, counts, totals, constants))
+                term = term._replace(factors=_match_counts(path.factors, counts, totals, constants))
             if term.reduction == "sum" and path.counts:
                 term = term._replace(size=path.counts[0])
             if term.reduction != "replicated" or term not in reading.terms:
@@ -282,11 +286,11 @@ class _Search:
                 reading.nodes[reading.terms.index(term)] += nodes
         return reading
 
-    def _join_samples(self) -> list[tuple[Term, _Path, list[Any]]]:
+    def _join_samples(self) -> list[tuple[LossTerm, _SearchPath, list[Any]]]:
         """Make one sum over samples of the terms that a loop has added."""
-        groups: dict[tuple[str, tuple[Any, ...]], list[_Path]] = {}
+        groups: dict[tuple[str, tuple[Any, ...]], list[_SearchPath]] = {}
         for path in self._samples:
-            groups.setdefault((operation_of(path.edge[0]), tuple(f[:3] for f in path.factors)), []).append(path)
+            groups.setdefault((get_operation_name(path.edge[0]), tuple(f[:3] for f in path.factors)), []).append(path)
         result = []
         for (operation, _), paths in groups.items():
             first, length = paths[0], len(paths)
@@ -294,49 +298,51 @@ class _Search:
             node = first.edge[0]
             counts: tuple[float, ...] = (length,)
             if any(length % rows == 0 for rows in self._rows):
-                term = Term("sum", length, operation="loop")
+                term = LossTerm("sum", length, operation="loop")
             elif self._layout_of(first.edge).sample is None and (operation in SUMS or saved_value(node, "reduction")):
                 # The model was called on a part of the batch that has a single row.
-                part = Layout(Kind.ROWS, partial=True)
-                term, counts = _read_reduction(node, inputs_of(node)[0], part, self._dependencies, needs_counts=True)
-                term = term._replace(doubt=POSITIONAL if length > 1 else "")
+                part = SampleLayout(SampleDependence.ROWS, partial=True)
+                term, counts = _read_reduction(node, get_inputs(node)[0], part, self._dependencies, needs_counts=True)
+                term = term._replace(doubt=POSITIONAL_REASON if length > 1 else "")
             else:
-                term = Term("samples", operation=operation, doubt=POSITIONAL)
+                term = LossTerm("samples", operation=operation, doubt=POSITIONAL_REASON)
             result.append((term, first._replace(counts=counts), nodes))
         return result
 
 
 def _read_reduction(
-    node: Any, source: Edge, layout: Layout, dependencies: Dependencies, *, needs_counts: bool
-) -> tuple[Term, tuple[float, ...]]:
+    node: Any, source: AutogradEdge, layout: SampleLayout, dependencies: SavedValueDependencies, *, needs_counts: bool
+) -> tuple[LossTerm, tuple[float, ...]]:
     """Return the term of a reduction over samples, and what its factors may count."""
-    operation = operation_of(node)
+    operation = get_operation_name(node)
     is_mean = operation == "Mean" or saved_value(node, "reduction") == REDUCE_MEAN
     if operation.startswith("NllLoss"):
         size = dependencies.fetch(node, "total_weight").item()
     else:
         shape = output_shape(*source)
-        dims = saved_dims(node, len(shape)) if operation in SUMS and shape else None
+        dims = get_saved_dims(node, len(shape)) if operation in SUMS and shape else None
         if operation.startswith("Multi"):  # margin losses have one value for each row
             dims = [0]
         size = math.prod(shape if dims is None else (shape[dim] for dim in dims))
     counts: tuple[float, ...] = (size,)
     if needs_counts or not is_mean:
-        counts += _shape_counts(output_shape(*source), layout.dim)
+        counts += _list_shape_counts(output_shape(*source), layout.dim)
     if operation == "Nansum":
         counts = (int((~dependencies.fetch(node, "self").isnan()).sum()), *counts)
-    return Term("mean" if is_mean else "sum", size, (), operation, layout.partial), counts
+    return LossTerm("mean" if is_mean else "sum", size, (), operation, layout.partial), counts
 
 
-def _with_factor(path: _Path, factor: Factor) -> _Path:
+def _append_factor(path: _SearchPath, factor: LossFactor) -> _SearchPath:
     return path._replace(factors=(*path.factors, factor))
 
 
-def _pass_factor(path: _Path, dependencies: Dependencies, *, scalars_only: bool = False) -> _Path | None:
+def _pass_factor(
+    path: _SearchPath, dependencies: SavedValueDependencies, *, scalars_only: bool = False
+) -> _SearchPath | None:
     """Continue a path through a product or quotient with something that has no gradient; None if there is none."""
     node = path.edge[0]
     first, *second = node.next_functions
-    divides = operation_of(node) == "Div"
+    divides = get_operation_name(node) == "Div"
     if first[0] is not None and not (second and second[0][0] is not None):
         edge, name = first, "other"
     elif first[0] is None and not divides:
@@ -345,45 +351,45 @@ def _pass_factor(path: _Path, dependencies: Dependencies, *, scalars_only: bool 
         return None
     if scalars_only and isinstance(operand := saved_value(node, name), Tensor) and operand.dim():
         return None
-    return _Path(edge, (*path.factors, _factor_of(dependencies.fetch(node, name), divides=divides)), *path[2:])
+    return _SearchPath(edge, (*path.factors, _make_factor(dependencies.fetch(node, name), divides=divides)), *path[2:])
 
 
-def _factor_of(operand: Tensor | complex, *, divides: bool) -> Factor:
+def _make_factor(operand: Tensor | complex, *, divides: bool) -> LossFactor:
     if isinstance(operand, Tensor):
         if operand.numel() != 1:
             values = operand.detach().flatten().abs().double()
             if not len(values) or (values != values[0]).any():
-                return Factor("vector", divides, float(values @ torch.linspace(1, 2, len(values)).to(values)))
+                return LossFactor("vector", divides, float(values @ torch.linspace(1, 2, len(values)).to(values)))
             operand = operand.flatten()[0]
         operand = operand.item()
-    return Factor("integer" if type(operand) in (int, bool) else "float", divides, abs(operand))
+    return LossFactor("integer" if type(operand) in (int, bool) else "float", divides, abs(operand))
 
 
-def _mask_of(node: Any) -> Tensor | None:
+def _find_mask(node: Any) -> Tensor | None:
     """Return the weight of each value, if the operation weights or selects values."""
-    operation = operation_of(node)
-    if operation == "Mul" and len(inputs_of(node)) == 1:
+    operation = get_operation_name(node)
+    if operation == "Mul" and len(get_inputs(node)) == 1:
         weights: Tensor = saved_value(node, "self" if node.next_functions[0][0] is None else "other")
         return None if weights.is_complex() else weights.detach()
     if operation == "MaskedFill":
         return ~saved_value(node, "mask")  # type: ignore[no-any-return]
-    if operation == "Where" and len(inputs_of(node)) == 1:
+    if operation == "Where" and len(get_inputs(node)) == 1:
         condition: Tensor = saved_value(node, "condition")
         return ~condition if node.next_functions[0][0] is None else condition
     if operation.startswith("NllLoss"):
         target, of_classes = saved_value(node, "target"), saved_value(node, "weight")
-        kept: Tensor = target != saved_integer(node, "ignore_index")
+        kept: Tensor = target != get_saved_integer(node, "ignore_index")
         return kept if of_classes is None else of_classes[target * kept] * kept
     return None
 
 
-def _children(node: Any) -> list[Any]:
-    return [child for child, _ in inputs_of(node)]
+def _list_children(node: Any) -> list[Any]:
+    return [child for child, _ in get_inputs(node)]
 
 
 def _has_standardized_weights(node: Any) -> bool:
     """Return whether a product's weights were normalized to a mean of 0 or 1, as advantages often are."""
-    weights = _mask_of(node) if operation_of(node) == "Mul" else None
+    weights = _find_mask(node) if get_operation_name(node) == "Mul" else None
     if weights is None or not (weights.is_cpu and weights.is_floating_point()) or weights.numel() < 2:
         return False
     mean = weights.mean().item()
@@ -395,16 +401,16 @@ def _is_normalized(mask: Tensor, total: float, rows: Collection[int]) -> bool:
     return mask.is_floating_point() and abs(total - 1) < 1e-4 and float(mask.max()) < 1 and 1 not in rows
 
 
-def _shape_counts(shape: Sequence[int], dim: int) -> tuple[float, ...]:
+def _list_shape_counts(shape: Sequence[int], dim: int) -> tuple[float, ...]:
     """Return the products of the samples' dim with any of the other dims, the largest first."""
     others = [size for d, size in enumerate(shape) if d != dim]
     subsets = (itertools.combinations(others, k) for k in range(len(others), -1, -1))
     return tuple(math.prod(shape[dim : dim + 1]) * math.prod(subset) for subset in itertools.chain(*subsets))
 
 
-def _match(
-    factors: Sequence[Factor], counts: Sequence[float], totals: Sequence[float], constants: Sequence[float]
-) -> tuple[Factor, ...]:
+def _match_counts(
+    factors: Sequence[LossFactor], counts: Sequence[float], totals: Sequence[float], constants: Sequence[float]
+) -> tuple[LossFactor, ...]:
     """Note for each factor the count that it equals."""
     unused, result = [*totals, *constants], []
     for factor in factors:

@@ -19,13 +19,13 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from manyhands.user_loop.losses.terms import Factor, Term
+from manyhands.user_loop.losses.terms import LossFactor, LossTerm
 
 #: A power of two from here on is the factor of a `torch.amp.GradScaler`.
 MIN_LOSS_SCALE = 128
 
 
-class Weights(NamedTuple):
+class LossWeights(NamedTuple):
     """The weights of the workers' losses: c_p = values[p] for a sum, and scale · values[p] / Σ values for a mean."""
 
     values: list[float]
@@ -38,7 +38,7 @@ class Weights(NamedTuple):
         return own if self.is_sum else own * copies / (sum(self.values) or 1.0) * self.scale
 
 
-class Doubt(NamedTuple):
+class WeightDoubt(NamedTuple):
     """Why a weight is a guess. ``text`` completes "the loss …"."""
 
     text: str
@@ -47,7 +47,7 @@ class Doubt(NamedTuple):
     fix: str = ""  # if declaring the loss does not help
 
 
-class Role(Enum):
+class FactorRole(Enum):
     """How a factor of a local loss relates to its value on the whole batch."""
 
     CONSTANT = auto()  # the same
@@ -55,10 +55,10 @@ class Role(Enum):
     RECIPROCAL = auto()  # the reciprocal of the sum of their reciprocals
 
 
-class _Seen(NamedTuple):
+class _ObservedFactor(NamedTuple):
     """A factor in an earlier step."""
 
-    role: Role
+    role: FactorRole
     is_observed: bool
     value: float
     samples: float
@@ -74,25 +74,25 @@ class _Count(NamedTuple):
 
 
 @dataclass
-class History:
+class FactorHistory:
     """What is known of the factors of one loss. It is the same on all workers."""
 
-    factors: dict[tuple[int, int, str], _Seen] = field(default_factory=dict)
+    factors: dict[tuple[int, int, str], _ObservedFactor] = field(default_factory=dict)
     varying: set[int] = field(default_factory=set)  # terms whose size has differed between workers
     sizes: dict[int, tuple[float, float | None]] = field(default_factory=dict)  # of a sum, with the samples then
 
-    def copy(self) -> History:
+    def copy(self) -> FactorHistory:
         """Return a copy that later passes do not change."""
-        return History(dict(self.factors), set(self.varying), dict(self.sizes))
+        return FactorHistory(dict(self.factors), set(self.varying), dict(self.sizes))
 
 
-def sample_weights(samples: Sequence[float | None]) -> Weights:
+def compute_sample_weights(samples: Sequence[float | None]) -> LossWeights:
     """Return the weights of a mean over samples; equal ones if some worker's number is unknown.
 
     >>> sample_weights([3, 2, 0]).values, sample_weights([None, 2, 0]).values
     ([3.0, 2.0, 0.0], [1.0, 1.0, 0.0])
     """
-    return Weights([float(n != 0) if None in samples else float(n or 0) for n in samples])
+    return LossWeights([float(n != 0) if None in samples else float(n or 0) for n in samples])
 
 
 class TermWeigher:
@@ -102,26 +102,28 @@ class TermWeigher:
     ``lengths`` are those of the data sets.
     """
 
-    def __init__(self, samples: Sequence[float | None], copies: int, history: History, lengths: Sequence[int]) -> None:
-        self.doubts: list[Doubt] = []
+    def __init__(
+        self, samples: Sequence[float | None], copies: int, history: FactorHistory, lengths: Sequence[int]
+    ) -> None:
+        self.doubts: list[WeightDoubt] = []
         self._samples = samples
         self._copies = copies
         self._history = history
         self._lengths = lengths
 
-    def weigh(self, index: int, of_ranks: Sequence[Term | None], *, siblings: int = 1) -> Weights:
+    def weigh(self, index: int, of_ranks: Sequence[LossTerm | None], *, siblings: int = 1) -> LossWeights:
         """Return the weights of term ``index``, given each rank's; ``siblings`` is the number of terms of the loss."""
         present = {rank: term for rank, term in enumerate(of_ranks) if term is not None and self._samples[rank] != 0}
         if not present:
-            return Weights([0.0] * len(of_ranks))
+            return LossWeights([0.0] * len(of_ranks))
         first = next(iter(present.values()))
         if first.doubt:
-            self.doubts.append(Doubt(first.doubt))
+            self.doubts.append(WeightDoubt(first.doubt))
         counts: list[_Count] = []
         if first.reduction == "mean":
             counts.append(_Count({rank: term.size for rank, term in present.items()}, divides=True))
         elif first.reduction != "sum":
-            by_samples = sample_weights(self._samples).values
+            by_samples = compute_sample_weights(self._samples).values
             counts.append(_Count({rank: by_samples[rank] for rank in present}, divides=True))
         correction = 1.0
         for position in reversed(range(len(first.factors))):  # the innermost divisor of a sum is the count
@@ -131,26 +133,26 @@ class TermWeigher:
                 factors = {rank: f._replace(matched=f.value - 1) for rank, f in factors.items()}
             is_sum = sum(1 if count.divides else -1 for count in counts) <= 0
             role = self._role((index, position, first.operation), factors, present, is_sum=is_sum, siblings=siblings)
-            if role is not Role.CONSTANT:
-                counts.append(_as_count(factors, role))
+            if role is not FactorRole.CONSTANT:
+                counts.append(_infer_count(factors, role))
         if not counts:
             correction = self._check_sum(index, present)
         return self._multiply(counts, list(present), len(of_ranks), correction)
 
-    def _multiply(self, counts: Sequence[_Count], ranks: list[int], size: int, correction: float) -> Weights:
+    def _multiply(self, counts: Sequence[_Count], ranks: list[int], size: int, correction: float) -> LossWeights:
         if len(counts) == 1 and counts[0].divides:
             own, _, excess = counts[0]
             values = [float(own.get(rank, 0.0)) for rank in range(size)]
             total = sum(values) / self._copies
-            return Weights(values, scale=total / (total - excess / self._copies) if excess and total else 1.0)
+            return LossWeights(values, scale=total / (total - excess / self._copies) if excess and total else 1.0)
         values = [correction * (rank in ranks) for rank in range(size)]
         for own, divides, excess in counts:
             total = (sum(own.values()) - excess) / self._copies
             for rank, count in own.items():
                 values[rank] = 0.0 if not count else values[rank] * (count / total if divides else total / count)
-        return Weights(values, is_sum=True)
+        return LossWeights(values, is_sum=True)
 
-    def _check_sum(self, index: int, present: dict[int, Term]) -> float:
+    def _check_sum(self, index: int, present: dict[int, LossTerm]) -> float:
         """Note what is doubtful about a plain sum; return a factor that corrects it."""
         first, workers = next(iter(present.values())), len(self._samples) // self._copies
         if len({term.size for term in present.values()}) > 1:
@@ -160,55 +162,57 @@ class TermWeigher:
         ignores_batch = first.operation == "Sum" and len(seen) > 1 and len({size for size, _ in seen}) == 1
         if (first.partial or ignores_batch) and index not in self._history.varying:
             text = "has a sum over inputs that are not the batch's, and the workers' sums are added"
-            self.doubts.append(Doubt(text, if_passes=1))
+            self.doubts.append(WeightDoubt(text, if_passes=1))
         if any(f.kind == "total" for f in first.factors) and (False, workers) in [
             (f.divides, f.value) for f in first.factors
         ]:
-            self.doubts.append(Doubt(f"is multiplied by {workers}, which is taken for the number of workers"))
+            self.doubts.append(WeightDoubt(f"is multiplied by {workers}, which is taken for the number of workers"))
             return 1 / workers
         return 1.0
 
     def _role(
         self,
         key: tuple[int, int, str],
-        factors: dict[int, Factor],
-        terms: dict[int, Term],
+        factors: dict[int, LossFactor],
+        terms: dict[int, LossTerm],
         *,
         is_sum: bool,
         siblings: int,
-    ) -> Role:
+    ) -> FactorRole:
         rank, factor = next(iter(factors.items()))
         # A count may equal a known number by chance, but hardly on all workers.
         is_known = all(f.kind in ("total", "constant") and f.value == factor.value for f in factors.values())
         if is_known or (factor.kind == "length" and terms[rank].operation != "loop"):
-            return Role.CONSTANT
+            return FactorRole.CONSTANT
         samples = {rank: self._samples[rank] or 0.0 for rank in factors}
         is_matched = not any(math.isnan(f.matched) for f in factors.values())
-        now = _Seen(Role.CONSTANT, False, factor.value, samples[rank], is_matched)
+        now = _ObservedFactor(FactorRole.CONSTANT, False, factor.value, samples[rank], is_matched)
         before = self._history.factors.get(key)
         if before is not None and before.is_observed and _are_close([f.value for f in factors.values()]):
             return before.role
         if len(factors) == self._copies:  # a single worker has weight 1 either way, but micro-batches have not
-            return _matched_role(factor) if is_sum and is_matched and factor.divides else Role.CONSTANT
+            return _get_matched_role(factor) if is_sum and is_matched and factor.divides else FactorRole.CONSTANT
         role = self._observe_workers(factors, terms, samples, is_sum=is_sum)
         if role is None and before is not None:
             role = _observe_steps(before, now, factor)
         if role is not None and before is not None and not before.is_observed and role is not before.role:
-            was, is_ = ("a constant", "a count") if before.role is Role.CONSTANT else ("a count", "a constant")
+            was, is_ = ("a constant", "a count") if before.role is FactorRole.CONSTANT else ("a count", "a constant")
             text = f"has a factor {before.value:g} that was taken for {was} until now, but is {is_}"
-            self.doubts.append(Doubt(text + ", so the earlier steps were scaled wrongly"))
+            self.doubts.append(WeightDoubt(text + ", so the earlier steps were scaled wrongly"))
         is_observed = role is not None
         if role is None:
             role = self._assume(factor, terms, sum(samples.values()), is_matched, is_sum=is_sum, siblings=siblings)
         has_changed = before is not None and not _are_close([before.value, now.value])
-        if is_sum and factor.divides and has_changed and role is Role.CONSTANT:
-            self.doubts.append(Doubt("is a sum divided by a changing number, which is taken for the whole batch's"))
+        if is_sum and factor.divides and has_changed and role is FactorRole.CONSTANT:
+            self.doubts.append(
+                WeightDoubt("is a sum divided by a changing number, which is taken for the whole batch's")
+            )
         self._history.factors[key] = now._replace(role=role, is_observed=is_observed)
         return role
 
     def _observe_workers(
-        self, factors: dict[int, Factor], terms: dict[int, Term], samples: dict[int, float], *, is_sum: bool
-    ) -> Role | None:
+        self, factors: dict[int, LossFactor], terms: dict[int, LossTerm], samples: dict[int, float], *, is_sum: bool
+    ) -> FactorRole | None:
         """Return the role that the differences between workers show, if there are any."""
         first, values = next(iter(factors.values())), [f.value for f in factors.values()]
         is_matched = not any(math.isnan(f.matched) for f in factors.values())
@@ -219,98 +223,105 @@ class TermWeigher:
                 for rank, f in factors.items()
             )
             may_count = (is_matched and is_size) or (is_sum and _is_average(first, terms))
-            return None if may_count or _are_close(list(samples.values())) else Role.CONSTANT
+            return None if may_count or _are_close(list(samples.values())) else FactorRole.CONSTANT
         if first.kind != "vector":
             if is_matched:
-                return _matched_role(next(f for f in factors.values() if f.value != 1))
+                return _get_matched_role(next(f for f in factors.values() if f.value != 1))
             if all(samples.values()) and _are_close([f.value / samples[rank] for rank, f in factors.items()]):
-                return Role.COUNT
+                return FactorRole.COUNT
             if all(samples.values()) and _are_close([f.value * samples[rank] for rank, f in factors.items()]):
-                return Role.RECIPROCAL
+                return FactorRole.RECIPROCAL
             if is_sum and first.divides and all(abs(value - round(value)) < 1e-3 for value in values if value < 2**53):
-                return Role.COUNT
-        self.doubts.append(Doubt("has a factor that differs between workers and counts nothing"))
-        return Role.CONSTANT
+                return FactorRole.COUNT
+        self.doubts.append(WeightDoubt("has a factor that differs between workers and counts nothing"))
+        return FactorRole.CONSTANT
 
     def _assume(
-        self, factor: Factor, terms: dict[int, Term], samples: float, is_matched: bool, *, is_sum: bool, siblings: int
-    ) -> Role:
+        self,
+        factor: LossFactor,
+        terms: dict[int, LossTerm],
+        samples: float,
+        is_matched: bool,
+        *,
+        is_sum: bool,
+        siblings: int,
+    ) -> FactorRole:
         """Return the likely role of a factor that is the same on all workers, which have equally many samples."""
         value, term = factor.value, next(iter(terms.values()))
         workers = len(terms) // self._copies
         if factor.kind == "vector" or not 0 < value < math.inf:
-            return Role.CONSTANT
+            return FactorRole.CONSTANT
         how = f"is {'divided' if factor.divides else 'multiplied'} by {value:g}"
-        as_count = Doubt(f"{how}, which may be a constant, but is taken for this worker's number of values")
-        as_constant = Doubt(f"{how}, which may count this worker's values, but is taken for a constant")
+        as_count = WeightDoubt(f"{how}, which may be a constant, but is taken for this worker's number of values")
+        as_constant = WeightDoubt(f"{how}, which may count this worker's values, but is taken for a constant")
         rows = samples / len(terms)
         if factor.divides and not is_matched and value in self._lengths:
-            return Role.CONSTANT
+            return FactorRole.CONSTANT
         if is_sum and not is_matched and _is_average(factor, terms):
-            self.doubts.append(Doubt(f"{how}, which is taken for the mean of the workers' numbers of values"))
-            return Role.COUNT
+            self.doubts.append(WeightDoubt(f"{how}, which is taken for the mean of the workers' numbers of values"))
+            return FactorRole.COUNT
         if is_sum and (factor.divides or value < 1):
             if is_matched and factor.divides:
                 if value > 1:  # it may count accumulated batches
                     self.doubts.append(as_count._replace(if_passes=round(value)))
-                return Role.COUNT
+                return FactorRole.COUNT
             if is_matched:
                 self.doubts.append(as_constant if _is_typical(value) else as_count)
-                return Role.CONSTANT if _is_typical(value) else Role.RECIPROCAL
+                return FactorRole.CONSTANT if _is_typical(value) else FactorRole.RECIPROCAL
             multiple = (value if factor.divides else 1 / value) / (rows or term.size or 1)
             if not _are_close([multiple, round(multiple)]) or (not factor.divides and _is_round(value)):
-                return Role.CONSTANT
+                return FactorRole.CONSTANT
             batches, rest = divmod(round(multiple), workers)
             is_global = not rest
             passes = (round(value), batches) if batches > 1 else (round(value),)  # it may count accumulated batches
             self.doubts.append(as_constant._replace(unless_passes=passes) if is_global else as_count)
-            return Role.CONSTANT if is_global else _matched_role(factor)
+            return FactorRole.CONSTANT if is_global else _get_matched_role(factor)
         if term.reduction == "replicated" and not factor.divides and not _is_round(value) and _is_round(value * rows):
             self.doubts.append(as_constant)  # as in λ / m · Σ w²
         is_half = factor.divides and rows > 1 and value == 2 * rows  # as in λ / 2m · Σ w²
         if not (is_matched or is_half) or (value == 1 and (factor.divides or factor.kind == "float")):
-            return Role.CONSTANT
+            return FactorRole.CONSTANT
         if factor.divides or value < 1:
             length = round(value if factor.divides else 1 / value)
             if length != siblings and (factor.divides or not _is_typical(value)):  # not the mean of the terms
                 self.doubts.append(as_constant._replace(unless_passes=(length,)))
-            return Role.CONSTANT
+            return FactorRole.CONSTANT
         if factor.kind == "float" and value >= MIN_LOSS_SCALE and math.log2(value).is_integer():
-            return Role.CONSTANT
+            return FactorRole.CONSTANT
         is_count = factor.kind == "integer" and not _is_typical(value)
         self.doubts.append(as_count if is_count else as_constant)
-        return Role.COUNT if is_count else Role.CONSTANT
+        return FactorRole.COUNT if is_count else FactorRole.CONSTANT
 
 
-def _observe_steps(before: _Seen, now: _Seen, factor: Factor) -> Role | None:
+def _observe_steps(before: _ObservedFactor, now: _ObservedFactor, factor: LossFactor) -> FactorRole | None:
     """Return the role that the difference between two steps shows, if any."""
     is_same = _are_close([before.value, now.value])
     if is_same:
         is_constant = before.is_matched != now.is_matched or (before.samples != now.samples and not now.is_matched)
-        return Role.CONSTANT if is_constant else None
+        return FactorRole.CONSTANT if is_constant else None
     if before.is_matched and now.is_matched:
-        return _matched_role(factor if factor.value != 1 else factor._replace(value=before.value))
+        return _get_matched_role(factor if factor.value != 1 else factor._replace(value=before.value))
     if before.samples and now.samples and before.samples != now.samples:
         if _are_close([before.value / before.samples, now.value / now.samples]):
-            return Role.COUNT
+            return FactorRole.COUNT
         if _are_close([before.value * before.samples, now.value * now.samples]):
-            return Role.RECIPROCAL
+            return FactorRole.RECIPROCAL
     return None
 
 
-def _is_average(factor: Factor, terms: dict[int, Term]) -> bool:
+def _is_average(factor: LossFactor, terms: dict[int, LossTerm]) -> bool:
     """Return whether a divisor is the mean of the workers' counts, as in scripts for DistributedDataParallel."""
     return factor.divides and _are_close([factor.value, sum(term.size for term in terms.values()) / len(terms)])
 
 
-def _matched_role(factor: Factor) -> Role:
-    return Role.RECIPROCAL if 0 < factor.value < 1 and not factor.divides else Role.COUNT
+def _get_matched_role(factor: LossFactor) -> FactorRole:
+    return FactorRole.RECIPROCAL if 0 < factor.value < 1 and not factor.divides else FactorRole.COUNT
 
 
-def _as_count(factors: dict[int, Factor], role: Role) -> _Count:
+def _infer_count(factors: dict[int, LossFactor], role: FactorRole) -> _Count:
     """Return the count that the ranks' ``factors`` stand for."""
     divides = next(iter(factors.values())).divides
-    if role is Role.RECIPROCAL:
+    if role is FactorRole.RECIPROCAL:
         reciprocals = {rank: 1 / f.value if math.isnan(f.matched) else f.matched for rank, f in factors.items()}
         return _Count(reciprocals, divides=not divides)
     # A worker that counts nothing has no gradient. An epsilon is added once on the whole batch, but by each worker.

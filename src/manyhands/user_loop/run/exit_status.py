@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from manyhands.user_loop.run.interpreter import flush_files
 
 
-class ScriptEnd:
+class ScriptExitHook:
     """Calls ``handle`` at exit with the error that has ended the script, or None.
 
     If that returns a status, the process ends with it after the last exit handler, without taking Python down: there
@@ -28,14 +28,14 @@ class ScriptEnd:
         while self._frame.f_back is not None:
             self._frame = self._frame.f_back
         self._plain_exit, sys.exit = sys.exit, self._exit
-        atexit.register(self._at_exit, _Status())
+        atexit.register(self._at_exit, _DeferredExit())
 
     def _exit(self, code: Any = None, /) -> NoReturn:
         if threading.current_thread() is threading.main_thread():
             self._code = code
         self._plain_exit(code)
 
-    def _at_exit(self, status: _Status) -> None:
+    def _at_exit(self, status: _DeferredExit) -> None:
         if self._pid != os.getpid():
             return
         error = getattr(sys, "last_value", SystemExit(self._code) if self._code else None)
@@ -44,7 +44,7 @@ class ScriptEnd:
         status.code = self._handle(None if returned else error)  # if it has returned, it has caught that error
 
 
-class _Status:
+class _DeferredExit:
     """Ends the process when `atexit` drops its handlers' arguments, which it does after it has called them all."""
 
     code: int | None = None
@@ -55,14 +55,14 @@ class _Status:
             os._exit(self.code)
 
 
-def status_of(error: BaseException) -> int:
+def get_exit_status(error: BaseException) -> int:
     """Return the exit status of a script that ends with ``error``."""
     if isinstance(error, SystemExit):
         return error.code if isinstance(error.code, int) else 1
     return 130 if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)
 
 
-def reason_of(error: BaseException) -> str:
+def describe_exit(error: BaseException) -> str:
     """Describe in one line why a script has ended."""
     if not isinstance(error, SystemExit):
         return f"{type(error).__name__}: {error}".removesuffix(": ")

@@ -24,7 +24,7 @@ from typing import Any
 from manyhands.errors import BadInput
 
 #: Files that only closing completes or removes. By name, because Python may be built without their modules.
-_TO_CLOSE = ("GzipFile", "BZ2File", "LZMAFile", "ZipFile", "_TemporaryFileWrapper")
+_FILE_TYPES_TO_CLOSE = ("GzipFile", "BZ2File", "LZMAFile", "ZipFile", "_TemporaryFileWrapper")
 
 
 class _ScriptLoader(SourceFileLoader):
@@ -52,7 +52,7 @@ def check_script(script: Path) -> None:
         raise BadInput(f"The script {script} is not valid Python:\n{where}") from None
 
 
-class Program:
+class MainScript:
     """A script with its arguments. Inside ``with``, it is the module ``__main__`` and finds the modules beside it."""
 
     def __init__(self, script: str, arguments: Sequence[str]) -> None:
@@ -61,7 +61,7 @@ class Program:
         vars(self._module).update(__file__=self._loader.path, __loader__=self._loader, __cached__=None)
         self._other = self._module, [script, *arguments], [str(Path(script).resolve().parent), *sys.path]
 
-    def __enter__(self) -> Program:
+    def __enter__(self) -> MainScript:
         self._swap()
         return self
 
@@ -84,7 +84,7 @@ class Program:
 
 
 @contextlib.contextmanager
-def as_new_process() -> Iterator[None]:
+def emulate_new_process() -> Iterator[None]:
     """Let a worker's process have children and exit handlers. A forked one would end without any clean-up."""
     multiprocessing.current_process().daemon = False
     multiprocessing.set_start_method(None, force=True)
@@ -105,8 +105,8 @@ def as_new_process() -> Iterator[None]:
         flush_files(last=True)
 
 
-def finish() -> None:
-    """Wait for the script's threads and call its exit handlers, inside `as_new_process`."""
+def finish_script() -> None:
+    """Wait for the script's threads and call its exit handlers, inside `emulate_new_process`."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     for child in multiprocessing.active_children():
@@ -119,7 +119,7 @@ def flush_files(*, last: bool = False) -> None:
     objects = [*gc.get_objects(), sys.stdout, sys.stderr]
     buffered = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
     flushes = [x.flush for x in objects if issubclass(type(x), buffered)]
-    closes = [x.close for x in objects if type(x).__name__ in _TO_CLOSE] if last else []
+    closes = [x.close for x in objects if type(x).__name__ in _FILE_TYPES_TO_CLOSE] if last else []
     for call in (*flushes, *closes, *flushes):
         with contextlib.suppress(OSError, ValueError):  # it is closed already
             call()

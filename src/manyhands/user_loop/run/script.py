@@ -17,22 +17,22 @@ import numpy as np
 import torch
 
 from manyhands._internal.host.process_memory import Allocator
-from manyhands.api.common.resolve_plan import machine_facts
-from manyhands.communication import transport_named
+from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.communication import get_transport
 from manyhands.errors import BadInput, EscapingFormatter, OutOfStep, PeerLost, WorkerFailed
-from manyhands.launch.failure_reports import own_traceback
-from manyhands.launch.worker_group import Team, team
-from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided, server_ranks
-from manyhands.strategies.parameter_server.server import serving
+from manyhands.launch.failure_reports import format_user_traceback
+from manyhands.launch.worker_group import WorkerGroup, start_worker_group
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.plan import ResolvedPlan, count_server_ranks
+from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
-from manyhands.user_loop.plan import decide
+from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run import interpreter, signals, standard_input
-from manyhands.user_loop.run.exit_status import reason_of, status_of
+from manyhands.user_loop.run.exit_status import describe_exit, get_exit_status
 from manyhands.user_loop.run.interpreter import check_script as check_script
-from manyhands.user_loop.run.standard_error import HeldLines, filter_stderr
-from manyhands.user_loop.step.torch_hooks import around_backward
-from manyhands.user_loop.step.unprepared import PREPARE
+from manyhands.user_loop.run.standard_error import StderrDeduplicator, filter_stderr
+from manyhands.user_loop.step.torch_hooks import intercept_backward
+from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
 
 log = logging.getLogger(__name__)
 
@@ -44,20 +44,20 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
     The first worker that fails ends all.
     """
     check_script(script)
-    facts = machine_facts()
+    facts = collect_machine_environment()
     if (facts.launched or 1) > 1:
         raise BadInput(
             f"manyhands run under {facts.launcher}: both start workers. Give {facts.launcher} the script itself, and "
             "name the strategy in mh.join()."
         )
-    plan = decide({name: value for name, value in options.items() if name != "out"}, facts)
-    progress = _Progress()
-    has_processes = not transport_named(plan.transport).in_caller()
+    plan = resolve_loop_plan({name: value for name, value in options.items() if name != "out"}, facts)
+    progress = _ScriptProgress()
+    has_processes = not get_transport(plan.transport).runs_in_caller()
     with (
-        HeldLines() as held_lines,
+        StderrDeduplicator() as held_lines,
         standard_input.serve() if has_processes else contextlib.nullcontext("") as input_address,
-        team_for(plan) as workers,
-        signals.passed_on(workers, plan.workers, lambda: len(progress.joins) == plan.workers),
+        start_worker_group(plan) as workers,
+        signals.forward_signals(workers, plan.workers, lambda: len(progress.joins) == plan.workers),
     ):
 
         def report(rank: int, value: Any) -> None:
@@ -77,7 +77,7 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
         log.warning("%s never called mh.join(), so each of %d workers did all of its work", script, plan.workers)
 
 
-class _Progress:
+class _ScriptProgress:
     """The launcher's view of each worker's script, built from the workers' reports."""
 
     def __init__(self) -> None:
@@ -108,14 +108,16 @@ class _Progress:
                 )
 
 
-def team_for(plan: Decided) -> Team:
+def start_worker_group(plan: ResolvedPlan) -> WorkerGroup:
     """Start the plan's workers and servers."""
-    size, allocator = plan.workers + server_ranks(plan), cast(Allocator, plan.allocator)
-    return team(plan.transport, size, threads=plan.threads, timeout_s=plan.timeout_s, allocator=allocator, prints=True)
+    size, allocator = plan.workers + count_server_ranks(plan), cast(Allocator, plan.allocator)
+    return start_worker_group(
+        plan.transport, size, threads=plan.threads, timeout_s=plan.timeout_s, allocator=allocator, prints=True
+    )
 
 
 def work(
-    member: Member,
+    member: WorkerContext,
     script: str,
     arguments: list[str],
     options: dict[str, Any],
@@ -124,29 +126,29 @@ def work(
     input_address: str,
 ) -> int | None:
     """Run the script on one rank; return 0 if it has called ``sys.exit(0)``."""
-    comm, program = member.comm, interpreter.Program(script, arguments)
-    own_process = not transport_named(comm.transport).in_caller()
+    comm, program = member.comm, interpreter.MainScript(script, arguments)
+    own_process = not get_transport(comm.transport).runs_in_caller()
     with contextlib.ExitStack() as stack:
         stack.enter_context(program)
         until_joined = stack.enter_context(contextlib.ExitStack())
         if own_process:
-            until_joined.enter_context(around_backward(_reject_backward))
-            sys.stdin = standard_input.open_for(comm.rank, input_address)
-            stack.enter_context(_as_a_script(quiet=comm.rank > 0 and not all_output))
+            until_joined.enter_context(intercept_backward(_reject_backward))
+            sys.stdin = standard_input.open_worker_stdin(comm.rank, input_address)
+            stack.enter_context(_set_up_script_process(quiet=comm.rank > 0 and not all_output))
             if comm.size > 1 and not all_output:
                 stack.enter_context(filter_stderr(comm.rank, lambda line: member.report({"line": line})))
         else:
             stack.callback(interpreter.flush_files)
             stack.callback(atexit.register, program.__enter__)  # for the script's exit handlers, which run after it
         stack.push(lambda _, error, __: _report_failure(member, error))
-        group = stack.enter_context(serving(comm, comm.size - workers))
+        group = stack.enter_context(run_servers(comm, comm.size - workers))
         if group is None:  # a server, whose work is done
             return None
 
         def on_failure(error: BaseException) -> None:
             comm.step = group.step
             if not isinstance(error, PeerLost):
-                member.report([comm.step, reason_of(error), own_traceback(error)])
+                member.report([comm.step, describe_exit(error), format_user_traceback(error)])
 
         def on_join() -> None:
             until_joined.close()
@@ -154,20 +156,20 @@ def work(
 
         torch.seed()  # forked workers would otherwise begin every run with the numbers of their server
         np.random.seed()
-        join.draw_alike(group)
-        with join.seated(group, options, on_join=on_join, on_failure=on_failure):
+        join.broadcast_random_state(group)
+        with join.script_context(group, options, on_join=on_join, on_failure=on_failure):
             if own_process:
-                signals.listen()
+                signals.install_worker_handlers()
             member.report("begins")
             ending = program.run()
-            if isinstance(ending, _WrongArguments):
+            if isinstance(ending, _ArgumentErrorExit):
                 raise BadInput(ending.message)
             if ending is not None and ending.code:
-                error = WorkerFailed(comm.rank, group.step, reason_of(ending))
-                error.exit_code = status_of(ending)
+                error = WorkerFailed(comm.rank, group.step, describe_exit(ending))
+                error.exit_code = get_exit_status(ending)
                 raise error
             if own_process:
-                interpreter.finish()
+                interpreter.finish_script()
     member.report("ends")
     status = None if ending is None or ending.code is None else 0
     del program, ending
@@ -175,25 +177,25 @@ def work(
     return status
 
 
-def _report_failure(member: Member, error: BaseException | None) -> None:
+def _report_failure(member: WorkerContext, error: BaseException | None) -> None:
     """Notify the launcher and the other workers before the script's exit handlers run, which may take long."""
     if isinstance(error, PeerLost):
         member.report("stranded")
     if error is not None:
-        member.failing(error)
+        member.report_failure(error)
         member.comm.fail()
 
 
-def execute(script: str, arguments: Sequence[str]) -> int | str | None:
+def execute_script(script: str, arguments: Sequence[str]) -> int | str | None:
     """Run ``script`` as the main program; return what it gave to ``sys.exit``."""
-    with interpreter.Program(script, arguments) as program:
+    with interpreter.MainScript(script, arguments) as program:
         ending = program.run()
-    if isinstance(ending, _WrongArguments):
+    if isinstance(ending, _ArgumentErrorExit):
         raise BadInput(ending.message)
     return None if ending is None else ending.code
 
 
-class _WrongArguments(SystemExit):
+class _ArgumentErrorExit(SystemExit):
     """The exit of argparse, with its message. All workers have the same, so the launcher prints it, once."""
 
     def __init__(self, message: str) -> None:
@@ -201,14 +203,14 @@ class _WrongArguments(SystemExit):
         self.message = message
 
 
-def _refuse_arguments(parser: argparse.ArgumentParser, message: str) -> NoReturn:
-    raise _WrongArguments(f"{parser.prog}: error: {message}\n{parser.format_usage().rstrip()}")
+def _raise_argument_error(parser: argparse.ArgumentParser, message: str) -> NoReturn:
+    raise _ArgumentErrorExit(f"{parser.prog}: error: {message}\n{parser.format_usage().rstrip()}")
 
 
 @contextlib.contextmanager
-def _as_a_script(*, quiet: bool) -> Iterator[None]:
+def _set_up_script_process(*, quiet: bool) -> Iterator[None]:
     """Set up a worker's own process for a script."""
-    argparse.ArgumentParser.error = _refuse_arguments  # type: ignore[method-assign, assignment]
+    argparse.ArgumentParser.error = _raise_argument_error  # type: ignore[method-assign, assignment]
     if quiet:
         with open(os.devnull, "w") as nowhere:
             os.dup2(nowhere.fileno(), 1)
@@ -217,12 +219,12 @@ def _as_a_script(*, quiet: bool) -> Iterator[None]:
     handler.setFormatter(EscapingFormatter("manyhands: %(message)s"))
     logger.addHandler(handler)
     logger.propagate = False
-    with interpreter.as_new_process():
+    with interpreter.emulate_new_process():
         yield
 
 
 def _reject_backward(*_: object) -> NoReturn:
     raise BadInput(
         "The script trains without mh.join(), so every worker would do all of the work. Add two lines before the "
-        f"loop: `worker = mh.join()` and {PREPARE}."
+        f"loop: `worker = mh.join()` and {PREPARE_EXAMPLE}."
     )

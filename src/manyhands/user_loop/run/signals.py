@@ -18,21 +18,21 @@ from typing import Any
 
 from greenlet import getcurrent
 
-from manyhands.launch.groups.base import Team
+from manyhands.launch.groups.base import WorkerGroup
 
 #: How long scripts may take to end after a signal, as under torchrun; a second signal ends them at once.
-PATIENCE_S = 30.0
+GRACE_PERIOD_S = 30.0
 #: Signals within this time count as one: ``timeout`` and ``uv run`` send theirs twice.
-ONCE_S = 0.2
+DEBOUNCE_S = 0.2
 #: The modules through which a script enters calls that communicate.
-_COLLECTIVE = {
+_COLLECTIVE_MODULES = {
     f"manyhands.user_loop.{name}"
     for name in ("worker", "prepare", "coordination.coordinator", "step.partitioned_model", "step.torch_hooks")
 }
 
 
 @contextlib.contextmanager
-def passed_on(group: Team, workers: int, started: Callable[[], bool]) -> Iterator[None]:
+def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool]) -> Iterator[None]:
     """Forward the launcher's signals to the workers. After Ctrl-C or SIGTERM, always raise `KeyboardInterrupt`."""
     pids = group.pids[:workers]
     first_at: float | None = None
@@ -41,9 +41,9 @@ def passed_on(group: Team, workers: int, started: Callable[[], bool]) -> Iterato
         nonlocal first_at
         if first_at is None and started():
             first_at = time.monotonic()
-            group.end_within(PATIENCE_S)
+            group.end_within(GRACE_PERIOD_S)
             _send(os.killpg if number == signal.SIGINT else os.kill, pids, number)
-        elif first_at is None or time.monotonic() - first_at > ONCE_S:
+        elif first_at is None or time.monotonic() - first_at > DEBOUNCE_S:
             raise KeyboardInterrupt
 
     def suspend(number: int, _: object) -> None:
@@ -77,7 +77,7 @@ def _send(kill: Callable[[int, int], None], pids: Sequence[int], number: int) ->
             kill(pid, number)
 
 
-def listen() -> None:
+def install_worker_handlers() -> None:
     """Set up a worker's signals, so that Ctrl-C raises `KeyboardInterrupt` in its script."""
     if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)
@@ -87,11 +87,11 @@ def listen() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
-def collective_caller(frame: FrameType | None) -> FrameType | None:
+def find_collective_caller(frame: FrameType | None) -> FrameType | None:
     """Return the frame that made the outermost collective call in which ``frame`` runs, or None if there is none."""
     caller, parent = None, getcurrent().parent
     while frame is not None:
-        if frame.f_globals.get("__name__") in _COLLECTIVE:
+        if frame.f_globals.get("__name__") in _COLLECTIVE_MODULES:
             caller = frame.f_back
         frame = frame.f_back
         if frame is None and parent is not None:  # a strategy's step has a stack of its own
@@ -105,7 +105,7 @@ def _interrupt(_: int, frame: FrameType | None) -> None:
     def interrupt(*_: Any) -> None:
         raise KeyboardInterrupt  # which also ends the tracing
 
-    if (caller := collective_caller(frame)) is None:
+    if (caller := find_collective_caller(frame)) is None:
         raise KeyboardInterrupt
     caller.f_trace = interrupt
     sys.settrace(lambda *_: None)

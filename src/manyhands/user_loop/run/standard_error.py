@@ -27,7 +27,7 @@ _CLOCK_TIME = re.compile(r"\d\d:\d\d:\d\d([.,]\d+)?")
 _REDRAWS_LINE = re.compile(r"\r(?!\n)|\x1b\[\d*A")
 
 
-class HeldLines:
+class StderrDeduplicator:
     """Delays other workers' lines in the launcher, and drops those that worker 0 also writes. Flushes on exit."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class HeldLines:
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._release_periodically, daemon=True, name="held-lines")
 
-    def __enter__(self) -> HeldLines:
+    def __enter__(self) -> StderrDeduplicator:
         self._thread.start()
         return self
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any, TextIO
 
 from manyhands._internal.host import socket_paths
-from manyhands.communication.rendezvous_folder import TeamFolder
+from manyhands.communication.rendezvous_folder import RendezvousFolder
 
 #: The most that the launcher reads for one request.
 CHUNK_B = 4096
@@ -26,7 +26,7 @@ CHUNK_B = 4096
 def serve() -> Iterator[str]:
     """Serve this process's standard input at a socket in a private folder, and yield its address."""
     with contextlib.ExitStack() as stack:
-        folder = TeamFolder(socket_paths.place())
+        folder = RendezvousFolder(socket_paths.find_socket_dir())
         stack.callback(folder.close)
         address = str(folder.path / ("terminal" if os.isatty(0) else "input"))
         listener = stack.enter_context(socket.create_server(address, family=socket.AF_UNIX))
@@ -47,7 +47,7 @@ def _answer_requests(listener: socket.socket, stopped: socket.socket) -> None:
                 connection.sendall(os.read(0, CHUNK_B))
 
 
-def open_for(rank: int, address: str) -> TextIO:
+def open_worker_stdin(rank: int, address: str) -> TextIO:
     """Return the standard input of worker ``rank``."""
     return io.TextIOWrapper(io.BufferedReader(_LauncherInput(rank, address), CHUNK_B), errors="surrogateescape")
 

@@ -12,7 +12,7 @@ from manyhands.user_loop.coordination.coordinator import Coordinator
 
 Closure = Callable[..., Any]
 
-_MIXED_TERMS = (
+_MIXED_TERMS_WARNING = (
     "the closure's loss has terms that combine differently over workers, such as a mean and a sum. Its gradient is "
     "exact, but the line search sees another value than in one process. Make all terms means over the same values, or "
     "compute the loss from mh.gather(…)"
@@ -58,10 +58,10 @@ def synchronize_closure(
         if coordinator.passes == passes:
             return loss
         if coordinator.has_mixed_terms and optimizer.param_groups[0].get("line_search_fn"):
-            coordinator.warn_main("line search", _MIXED_TERMS)
+            coordinator.warn_main("line search", _MIXED_TERMS_WARNING)
         is_number = isinstance(loss, float) or (isinstance(loss, Tensor) and loss.numel() == 1)
         if is_number and coordinator.comm.size > 1:
-            loss = coordinator.whole_loss(loss)
+            loss = coordinator.reduce_loss(loss)
         after_backward()
         return loss
 

@@ -13,19 +13,19 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import gradient_hooks, post_accumulate_hooks
-from manyhands.user_loop.step.learner import Learner
-from manyhands.user_loop.step.torch_hooks import Backward
+from manyhands.user_loop.step.learner import OptimizerDriver
+from manyhands.user_loop.step.torch_hooks import BackwardFn
 
-NONLINEAR = (
+NONLINEAR_HOOK_WARNING = (
     "a hook changes the gradient of {}, but hooks see only this worker's part of it, so workers do not learn what one "
     "process would. Change .grad after backward() instead, e.g. with torch.nn.utils.clip_grad_value_"
 )
 
 
-class GradientHooks:
+class GradientHookCheck:
     """Checks that the user's gradient hooks on the parameters of ``learners`` are linear."""
 
-    def __init__(self, learners: Sequence[Learner], warn: Callable[[str, str], None]) -> None:
+    def __init__(self, learners: Sequence[OptimizerDriver], warn: Callable[[str, str], None]) -> None:
         self._learners = learners
         self._warn = warn
         self._tables: list[tuple[str, dict[int, Any], bool]] = []  # a parameter's name, hooks, whether they get .grad
@@ -45,7 +45,7 @@ class GradientHooks:
             if any(not getattr(hook, "__module__", "").startswith("manyhands.") for hook in table.values())
         ]
 
-    def run(self, backward: Backward, factor: float) -> None:
+    def run(self, backward: BackwardFn, factor: float) -> None:
         """Run a backward pass and observe the hooks."""
         if not self._tables:
             return backward(factor)
@@ -66,7 +66,7 @@ class GradientHooks:
             after = argument.grad if is_post else argument if result is None else result
             if before is not None and after is not None and not self._is_linear(key, before, after.detach()):
                 self._has_warned, self._tables = True, []
-                self._warn("hooks", NONLINEAR.format(key[0]))
+                self._warn("hooks", NONLINEAR_HOOK_WARNING.format(key[0]))
             return result
 
         return observe

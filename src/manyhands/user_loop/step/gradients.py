@@ -15,15 +15,15 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.interfaces import Piece
-from manyhands.replica.updates.slice_update import Span
+from manyhands.replica.updates.slice_update import ParameterSpan
 
 _get_grad = operator.attrgetter("grad")
 
 
-class Gradients:
+class FlatGradients:
     """The gradients of one optimizer's parameters, in the order of ``spans``."""
 
-    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
+    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]]) -> None:
         self.vectors = [piece.grad for piece in pieces]
         self.spans = [span for of_piece in spans for span in of_piece]
         self.parameters = [span.parameter for span in self.spans]
@@ -85,7 +85,7 @@ class Gradients:
         self._graphs.clear()
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
+    def track_reached(self) -> Iterator[None]:
         """Record which parameters backward reaches inside the block, for passes that accumulate into existing
         gradients.
         """

@@ -18,22 +18,22 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Partners, Replica, Strategy
-from manyhands.parallelism.cut import MakesReplica
+from manyhands.parallelism.cut import ReplicaFactory
 from manyhands.parallelism.sharded.replica import ShardedReplica
 from manyhands.replica.data_replica import DataReplica
-from manyhands.replica.views import Homes
-from manyhands.user_loop.step.gradients import Gradients
-from manyhands.user_loop.step.replica import NO_LOSS, LoopReplica, Pause, pause
+from manyhands.replica.views import StorageTracker
+from manyhands.user_loop.step.gradients import FlatGradients
+from manyhands.user_loop.step.replica import NO_LOSS, LoopReplica, PausePoint, pause
 
 
-class Learner:
+class OptimizerDriver:
     """Connects one of the user's optimizers and its model to a strategy. Creating it is collective."""
 
     def __init__(
         self,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
-        make_replica: MakesReplica,
+        make_replica: ReplicaFactory,
         strategy: Strategy,
         comm: Communicator,
     ) -> None:
@@ -58,25 +58,25 @@ class Learner:
         earlier = [(p, p.grad) for p in parameters if p.grad is not None]
         # Workers keep their own copy where they can: the loop may read and write parameters at any time.
         common = strategy.exchange.partners is Partners.MEMORY
-        with _only_trainable(self.model, parameters), comm.counting("control"):
+        with _freeze_other_parameters(self.model, parameters), comm.count_as("control"):
             inner = self._make_replica(self.model, self.optimizer, nn.Identity(), comm, common=common, sparse=False)
         self.inner: DataReplica = inner
         #: The same, if it gathers parameters and divides gradients within the loop's forward and backward passes.
         self.sharded = inner if isinstance(inner, ShardedReplica) else None
-        self.gradients = Gradients(inner.pieces, inner.spans)
+        self.gradients = FlatGradients(inner.pieces, inner.spans)
         for parameter, grad in earlier:
             parameter.grad = grad if grad.shape == parameter.shape else None
         if self.sharded is None:
             _separate_storages(self.gradients.parameters)
-        self._homes = Homes(self.gradients.parameters)
+        self._homes = StorageTracker(self.gradients.parameters)
         self._addresses = list(map(Tensor.data_ptr, self.gradients.parameters))
-        held_by_several = any(comm.over(piece.replicated_over).size > 1 for piece in inner.pieces)
+        held_by_several = any(comm.get_axis_group(piece.replicated_over).size > 1 for piece in inner.pieces)
         sliced = strategy.parameters == "common" and not common and held_by_several
-        self.replica = LoopReplica(inner, self.gradients, sliced=sliced, agreed=strategy.joins_gradients)
-        with comm.counting("control"):
+        self.replica = LoopReplica(inner, self.gradients, sliced=sliced, agreed=strategy.aggregates_gradients)
+        with comm.count_as("control"):
             self.worker = strategy.start(cast(Replica, self.replica), comm)
-        self.paused = Pause.BETWEEN_STEPS
-        self._steps = greenlet.greenlet(self._all_steps)
+        self.paused = PausePoint.BETWEEN_STEPS
+        self._steps = greenlet.greenlet(self._run_steps)
 
     @property
     def is_outdated(self) -> bool:
@@ -85,11 +85,11 @@ class Learner:
             return True
         if self.sharded is not None or list(map(Tensor.data_ptr, self.gradients.parameters)) == self._addresses:
             return False
-        return self._homes.have_changed_form()
+        return self._homes.has_changed_layout()
 
     def begin(self) -> None:
         """Begin a step, unless one waits for gradients already."""
-        if self.paused is Pause.BETWEEN_STEPS:
+        if self.paused is PausePoint.BETWEEN_STEPS:
             self._resume()
 
     def exchange(
@@ -99,11 +99,11 @@ class Learner:
         self.begin()
         replica, batch = self.replica, self._batch
         replica.count, batch.count, batch.total = weight, samples, total
-        announcer = None if replica.ready is None else self.inner.announcing(replica.ready)
+        announcer = None if replica.ready is None else self.inner.begin_buckets(replica.ready)
         if backward is not None:
             if announcer is not None:
                 announcer.last_pass(NO_LOSS, weight)
-            with self.gradients.watching():
+            with self.gradients.track_reached():
                 backward()
         if announcer is not None:
             announcer.finish(NO_LOSS, weight)
@@ -111,7 +111,7 @@ class Learner:
 
     def finish(self, *, updates: bool) -> None:
         """Run the rest of a step that waits for its update; ``updates`` is False if the loop has left that out."""
-        if self.paused is Pause.UPDATE:
+        if self.paused is PausePoint.UPDATE:
             self.replica.updates = updates
             self._resume()
 
@@ -130,7 +130,7 @@ class Learner:
 
     def collect_parameters(self) -> None:
         """Move values that the loop has assigned to a parameter's ``.data`` back into the flat buffers."""
-        self._homes.bring_back()
+        self._homes.restore_storage()
 
     def stamp(self) -> list[object]:
         """Return a value that changes when parameters or gradients are changed in place, or gradients replaced."""
@@ -146,14 +146,14 @@ class Learner:
 
     def _resume(self) -> None:
         if self._steps.dead:  # the last step has raised, and the loop has caught that
-            self._steps = greenlet.greenlet(self._all_steps)
-        self.paused = Pause.BETWEEN_STEPS
+            self._steps = greenlet.greenlet(self._run_steps)
+        self.paused = PausePoint.BETWEEN_STEPS
         self.paused = self._steps.switch()
 
-    def _all_steps(self) -> None:
+    def _run_steps(self) -> None:
         while True:
             self.worker.step(self._batch)
-            pause(Pause.BETWEEN_STEPS)
+            pause(PausePoint.BETWEEN_STEPS)
 
 
 def _separate_storages(parameters: Sequence[Tensor]) -> None:
@@ -166,7 +166,7 @@ def _separate_storages(parameters: Sequence[Tensor]) -> None:
 
 
 @contextlib.contextmanager
-def _only_trainable(model: nn.Module, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+def _freeze_other_parameters(model: nn.Module, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
     """Temporarily freeze the model's other parameters: another optimizer may train them, so no warning is due."""
     own = set(parameters)
     others = [p for p in model.parameters() if p.requires_grad and p not in own]

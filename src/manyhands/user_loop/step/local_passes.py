@@ -17,18 +17,18 @@ from manyhands._internal.torch_compat import transform_depth
 from manyhands.engines.tape.graph import iter_nodes
 from manyhands.user_loop.call_sites import is_called_by_manyhands
 from manyhands.user_loop.coordination.replica_checks import ReplicaChecks
-from manyhands.user_loop.losses.reader import FROM_SEVERAL, Loss, LossReader, Site
-from manyhands.user_loop.losses.terms import Term
-from manyhands.user_loop.losses.weights import Doubt
-from manyhands.user_loop.step.learner import Learner
-from manyhands.user_loop.step.torch_hooks import BackwardCall, Grad
+from manyhands.user_loop.losses.reader import SEVERAL_LOSSES_DOUBT, LocalLoss, LossReader, LossSite
+from manyhands.user_loop.losses.terms import LossTerm
+from manyhands.user_loop.losses.weights import WeightDoubt
+from manyhands.user_loop.step.learner import OptimizerDriver
+from manyhands.user_loop.step.torch_hooks import BackwardCall, GradFn
 
-DIFFERENTIATED = Doubt(
+CREATE_GRAPH_DOUBT = WeightDoubt(
     "is differentiated with create_graph=True, which gives the gradient of this worker's samples alone",
     fix="For gradients by the inputs, differentiate the sum over samples instead of their mean",
 )
 
-CHANGED = Doubt(
+CHANGED_GRADIENTS_DOUBT = WeightDoubt(
     "gives this worker's gradients to torch.autograd.grad, and the loop changes them before workers exchange them",
     fix="Unless that is a constant factor, assign them as they are and clip with torch.nn.utils.clip_grad_norm_, or "
     "use backward(), after which .grad is the whole batch's",
@@ -39,16 +39,20 @@ class LocalPasses:
     """One worker's gradients that are not exchanged when they are computed."""
 
     def __init__(
-        self, models: Sequence[nn.Module], learners: Sequence[Learner], reader: LossReader, checks: ReplicaChecks
+        self,
+        models: Sequence[nn.Module],
+        learners: Sequence[OptimizerDriver],
+        reader: LossReader,
+        checks: ReplicaChecks,
     ) -> None:
         self._models = models
         self._learners = learners
         self._reader = reader
         self._checks = checks
-        self._losses: list[Loss] = []  # the first and the newest since the last pass together or update
+        self._losses: list[LocalLoss] = []  # the first and the newest since the last pass together or update
         self._grads = 0  # calls of `torch.autograd.grad` in that time
         self._norms: list[tuple[Tensor, float]] = []  # of the parameters' gradients that such a call has returned
-        self._last_site: Site | None = None
+        self._last_site: LossSite | None = None
         self._are_changed = False  # the loop has changed those before it has used them
         self._has_trained = False  # in training mode
 
@@ -61,7 +65,7 @@ class LocalPasses:
         """Return whether some prepared model is in training mode."""
         return any(model.training for model in self._models)
 
-    def is_local(self, call: BackwardCall, loss: Loss, *, may_be: bool) -> bool:
+    def is_local(self, call: BackwardCall, loss: LocalLoss, *, may_be: bool) -> bool:
         """Decide whether a backward pass runs on this worker alone, without a gradient exchange."""
         site, training = loss.site, self.are_training()
         may_be = may_be and not site.feeds_updates and not self._reader.gathers
@@ -93,7 +97,7 @@ class LocalPasses:
         prepared = {id(p) for learner in self._learners for p in learner.gradients.parameters}
         return any(id(tensor) in prepared or not isinstance(tensor, Tensor) for tensor in tensors)
 
-    def run_grad(self, call: BackwardCall, run: Grad, rows: tuple[int, ...]) -> Sequence[Tensor | None]:
+    def run_grad(self, call: BackwardCall, run: GradFn, rows: tuple[int, ...]) -> Sequence[Tensor | None]:
         """Run a call of `torch.autograd.grad` by the loop, or by a transform of `torch.func`."""
         if torch.compiler.is_compiling() or is_called_by_manyhands():
             return run()
@@ -101,7 +105,7 @@ class LocalPasses:
         gradients = run()
         if len(self._losses) == 1 and self._losses[0].site.is_due and not self._norms and not transform_depth():
             pairs = zip(call.inputs or (), gradients, strict=False)
-            self._norms = [(p, _norm(g)) for p, g in pairs if g is not None and isinstance(p, nn.Parameter)]
+            self._norms = [(p, _compute_norm(g)) for p, g in pairs if g is not None and isinstance(p, nn.Parameter)]
         return gradients
 
     def _note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
@@ -117,7 +121,7 @@ class LocalPasses:
         checks_graph = call.create_graph and not depth and site.is_due
         if not (by_parameters or checks_graph):
             return
-        loss = self._reader.read(site, call, rows, Term("samples") if depth > 1 else None)
+        loss = self._reader.read(site, call, rows, LossTerm("samples") if depth > 1 else None)
         if by_parameters:
             self._losses[1:] = [loss, loss] if depth > 1 else [loss]  # under vmap it stands for several
             self._grads += 1
@@ -125,32 +129,33 @@ class LocalPasses:
         # By the inputs, the gradient of a sum is each sample's own. A mean's is too large by the number of workers.
         dependent = ("mean", "sum") if by_parameters else ("mean",)
         if checks_graph and any(t.reduction in dependent and t.operation and not t.partial for t in loss.reading.terms):
-            self._reader.report(site.line, DIFFERENTIATED)
+            self._reader.report(site.line, CREATE_GRAPH_DOUBT)
 
-    def take(self) -> list[Loss]:
+    def take(self) -> list[LocalLoss]:
         """Return and forget the local losses; an update or clipping follows."""
         if self._last_site is not None:
             self._last_site.feeds_updates, self._last_site.is_aside = True, False
         self._grads = 0
         self._are_changed = any(
-            p.grad is not None and not math.isclose(_norm(p.grad), norm, rel_tol=1e-5) for p, norm in self._norms
+            p.grad is not None and not math.isclose(_compute_norm(p.grad), norm, rel_tol=1e-5)
+            for p, norm in self._norms
         )
         self._norms.clear()
         losses, self._losses = self._losses, []
         return losses
 
-    def summarize(self, losses: Sequence[Loss]) -> Loss:
+    def summarize(self, losses: Sequence[LocalLoss]) -> LocalLoss:
         """Return the loss to associate with gradients that the loop has assigned itself."""
         if len(losses) == 1:
             if self._are_changed:
-                self._reader.report(losses[0].site.line, CHANGED)
+                self._reader.report(losses[0].site.line, CHANGED_GRADIENTS_DOUBT)
             return losses[0]
         site = losses[-1].site if losses else self._reader.visit()
-        declared = Term("samples") if self._reader.reduction == "auto" else None
+        declared = LossTerm("samples") if self._reader.reduction == "auto" else None
         if losses and declared is not None:
-            self._reader.report(site.line, FROM_SEVERAL)
+            self._reader.report(site.line, SEVERAL_LOSSES_DOUBT)
         return self._reader.read(site, BackwardCall((), ()), (), declared)
 
 
-def _norm(gradient: Tensor) -> float:
+def _compute_norm(gradient: Tensor) -> float:
     return float((gradient.to_dense() if gradient.is_sparse else gradient).detach().norm())

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.graph import UnreadableValue
 from manyhands.engines.tape.native_pass import NativePass
 from manyhands.user_loop.coordination.coordinator import Coordinator
-from manyhands.user_loop.losses.terms import Term
+from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.step.torch_hooks import BackwardCall
 
 log = logging.getLogger(__name__)
@@ -27,17 +27,17 @@ class NativeSteps:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._declared: Term | None = None
+        self._declared: LossTerm | None = None
         comm, plan = coordinator.comm, coordinator.plan
         self._level = logging.WARNING if plan.engine == "native" and comm.rank == 0 else logging.DEBUG
         self.follower = Follower(
-            GradientHomes(self._find_view),
+            GradientBuffers(self._find_view),
             run_pass=self._run_pass,
             keeps_graph=comm.size > 1 or plan.micro_batches > 1,
             on_reason=self._log_reason,
         )
 
-    def backward(self, loss: Tensor, declared: Term | None) -> bool:
+    def backward(self, loss: Tensor, declared: LossTerm | None) -> bool:
         """Run the backward pass of a loss that the user has ``declared``; return False if torch has to."""
         self._declared = declared
         try:

@@ -13,10 +13,12 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Partners
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.step.closures import Closure, find_closure, replace_closure, synchronize_closure
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.learner import OptimizerDriver
 
 
-def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def run_step(
+    coordinator: Coordinator, learner: OptimizerDriver, method: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
     """Call ``method``, the plain ``step`` of the learner's optimizer."""
     mark_stepped(learner.optimizer)  # or a scheduler warns where servers or slices update
     closure = find_closure(args, kwargs) if args or kwargs else None
@@ -31,7 +33,7 @@ def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any],
             arguments = replace_closure(args, kwargs, replacement)
             return method(*arguments.args, **arguments.kwargs)
 
-        if _calls_closure_first(learner.optimizer) or not _updates_itself(coordinator, learner):
+        if _calls_closure_first(learner.optimizer) or not _is_updated_by_user_optimizer(coordinator, learner):
             return _step_after_closure(coordinator, learner, call_with, closure)
         return _step_with_closure(coordinator, learner, call_with, closure)
     finally:
@@ -43,7 +45,7 @@ def _calls_closure_first(optimizer: Optimizer) -> bool:
     return type(optimizer).step.__module__.startswith("torch.optim.") and not isinstance(optimizer, torch.optim.LBFGS)
 
 
-def _updates_itself(coordinator: Coordinator, learner: Learner) -> bool:
+def _is_updated_by_user_optimizer(coordinator: Coordinator, learner: OptimizerDriver) -> bool:
     """Return whether every step of the loop is an update by the user's own optimizer."""
     plan = coordinator.plan
     has_servers = plan.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
@@ -51,7 +53,7 @@ def _updates_itself(coordinator: Coordinator, learner: Learner) -> bool:
 
 
 def _step_with_closure(
-    coordinator: Coordinator, learner: Learner, call_with: Callable[[Closure], Any], closure: Closure
+    coordinator: Coordinator, learner: OptimizerDriver, call_with: Callable[[Closure], Any], closure: Closure
 ) -> Any:
     """Let the optimizer call the closure when and as often as it likes."""
     has_begun = False
@@ -73,7 +75,7 @@ def _step_with_closure(
 
 
 def _step_after_closure(
-    coordinator: Coordinator, learner: Learner, call_with: Callable[[Closure], Any], closure: Closure
+    coordinator: Coordinator, learner: OptimizerDriver, call_with: Callable[[Closure], Any], closure: Closure
 ) -> Any:
     """Call the closure first, since its gradients decide whether the optimizer is called at all."""
     with torch.enable_grad():

@@ -13,26 +13,26 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.patching import around_call, around_method
+from manyhands._internal.patching import wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import CALL_OVERRIDE
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.errors import BadInput
-from manyhands.models.multiple_inputs import as_it_was, unpack_inputs
+from manyhands.models.multiple_inputs import remove_unpack_hook, unpack_inputs
 from manyhands.parallelism.cut import Workload
-from manyhands.plan.partitioning import cut_of
-from manyhands.replica.updates.slice_update import in_memory_order, strides_of
-from manyhands.strategies.common.step_sync import rows_of_all
+from manyhands.plan.partitioning import build_cut
+from manyhands.replica.updates.slice_update import flatten_in_memory_order, get_dense_strides
+from manyhands.strategies.common.step_sync import all_gather_rows
 from manyhands.training.checkpoints import run_state
-from manyhands.training.checkpoints.whole_model import part, together
-from manyhands.training.json_collectives import from_first
+from manyhands.training.checkpoints.whole_model import gather_state_dict, take_local_shard
+from manyhands.training.json_collectives import broadcast_value
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.loading.batch_rows import count_rows, take_rows
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.learner import OptimizerDriver
 
 
 @dataclass
-class _Example:
+class _ExampleDataset:
     """A data set with a single sample, which is used to trace the model for partitioning."""
 
     inputs: Any
@@ -47,20 +47,22 @@ class _Example:
         return self.inputs, None
 
 
-def learner_for(model: nn.Module, optimizer: torch.optim.Optimizer, example: Any, coordinator: Coordinator) -> Learner:
+def build_driver(
+    model: nn.Module, optimizer: torch.optim.Optimizer, example: Any, coordinator: Coordinator
+) -> OptimizerDriver:
     """Partition ``model`` in place as planned, and point the optimizer at this worker's shard. Collective."""
     plan, comm = coordinator.plan, coordinator.comm
     eager = type(plan)(**vars(plan) | {"engine": "eager", "micro_batches": 1})
-    cut, workload = cut_of(eager), Workload(_Example(None), 1, None, nn.Identity(), "sgd")
-    if not cut.divides:
-        return Learner(model, optimizer, cut.divide(model, workload, comm).replica, plan.strategy, comm)
+    cut, workload = build_cut(eager), Workload(_ExampleDataset(None), 1, None, nn.Identity(), "sgd")
+    if not cut.is_partitioned:
+        return OptimizerDriver(model, optimizer, cut.divide(model, workload, comm).replica, plan.strategy, comm)
     inputs = take_rows(example, slice(0, 1), count_rows(example))
-    workload = Workload(_Example(inputs), 1, None, nn.Identity(), "sgd")
+    workload = Workload(_ExampleDataset(inputs), 1, None, nn.Identity(), "sgd")
     names = {p: name for name, p in model.named_parameters()}
     unpack_inputs(model, inputs, None, loss=workload.loss)
     try:
         with torch.random.fork_rng(devices=[]):
-            cut = cut_of(type(plan)(**vars(eager) | cut.fit(model, workload, [])))
+            cut = build_cut(type(plan)(**vars(eager) | cut.fit(model, workload, [])))
             division = cut.divide(model, workload, comm)
         parts = dict(model.named_parameters())
         for group in optimizer.param_groups:
@@ -68,49 +70,51 @@ def learner_for(model: nn.Module, optimizer: torch.optim.Optimizer, example: Any
                 if whole in names and (own := parts[names[whole]]) is not whole:
                     group["params"][i] = own
                     for key, value in optimizer.state.pop(whole, {}).items():
-                        is_sharded = _is_like(value, whole.shape)
-                        optimizer.state[own][key] = part(value, names[whole], division.blocks) if is_sharded else value
-        return Learner(model, optimizer, division.replica, plan.strategy, comm)
+                        is_sharded = _has_shape(value, whole.shape)
+                        optimizer.state[own][key] = (
+                            take_local_shard(value, names[whole], division.blocks) if is_sharded else value
+                        )
+        return OptimizerDriver(model, optimizer, division.replica, plan.strategy, comm)
     except TypeError as e:
         raise BadInput(
             f"{cut} calls the model once to see its layers, and that failed: {e}. Give the model's arguments for one "
             "batch: worker.prepare(…, example=x), with a tuple or dict for several."
         ) from e
     finally:
-        as_it_was(model)
+        remove_unpack_hook(model)
 
 
-def _is_like(value: Any, shape: Sequence[int]) -> bool:
+def _has_shape(value: Any, shape: Sequence[int]) -> bool:
     return isinstance(value, Tensor) and value.dim() > 0 and tuple(value.shape) == tuple(shape)
 
 
 # -- gradients ---------------------------------------------------------------------------------------------------------
 
 
-def gather_gradients(learner: Learner) -> None:
+def gather_gradients(learner: OptimizerDriver) -> None:
     """All-gather gradients of which each worker holds only its reduced slice. Collective."""
     learner.gradients.collect()
-    with learner.comm.counting("control"):
+    with learner.comm.count_as("control"):
         for piece in learner.inner.pieces:
-            learner.comm.over(piece.replicated_over).all_gather(piece.grad).wait()
+            learner.comm.get_axis_group(piece.replicated_over).all_gather(piece.grad).wait()
 
 
-def with_global_norm(learner: Learner, gradients: Sequence[Tensor], order: float) -> list[Tensor]:
+def gather_shard_norms(learner: OptimizerDriver, gradients: Sequence[Tensor], order: float) -> list[Tensor]:
     """Return ``gradients`` with the learner's replaced by a tensor of each worker's shard norm. Collective."""
     comm, inner, requested = learner.comm, learner.inner, set(map(id, gradients))
     parts = []
     for piece, spans in zip(inner.pieces, inner.spans, strict=True):
-        holders = comm.over(piece.replicated_over)
-        bounds = slices(piece.grad.numel(), holders.size)[holders.rank]
+        holders = comm.get_axis_group(piece.replicated_over)
+        bounds = compute_slice_bounds(piece.grad.numel(), holders.size)[holders.rank]
         for span in spans:
-            start, stop = span.within(*bounds)
+            start, stop = span.intersect(*bounds)
             if span.name in inner.blocks:  # copied elements count only on the rank that owns them
-                stop = min(stop, span.start + inner.blocks[span.name].own)
+                stop = min(stop, span.start + inner.blocks[span.name].owned_numel)
             if start < stop and id(span.parameter.grad) in requested:
                 parts.append(piece.grad[start:stop])
     own = torch.nn.utils.get_total_norm(parts, order).to("cpu", torch.float64)
-    with comm.counting("control"):
-        norms = rows_of_all(own.reshape(1), comm).flatten().to(inner.pieces[0].grad)
+    with comm.count_as("control"):
+        norms = all_gather_rows(own.reshape(1), comm).flatten().to(inner.pieces[0].grad)
     return [*(gradient for gradient in gradients if id(gradient) not in learner.gradients.index), norms]
 
 
@@ -118,13 +122,13 @@ def with_global_norm(learner: Learner, gradients: Sequence[Tensor], order: float
 
 
 @contextlib.contextmanager
-def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[str]) -> Iterator[None]:
+def expose_whole_model(learner: OptimizerDriver, coordinator: Coordinator, names: Sequence[str]) -> Iterator[None]:
     """Patch a partitioned model so that its calls are checked to be collective and its ``state_dict`` is complete."""
     model, inner, comm = learner.model, learner.inner, learner.comm
 
     def forward(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         trains = torch.is_grad_enabled()
-        coordinator.meet(Event.FORWARD, trains)
+        coordinator.announce(Event.FORWARD, trains)
         if learner.sharded is None:
             return call(*args, **kwargs)
         learner.end_passes()
@@ -136,32 +140,32 @@ def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[s
     def gather_state(*_: object) -> dict[str, Tensor]:
         learner.end_passes()
         own = type(model).state_dict(model)
-        whole: dict[str, Tensor] = from_first(comm, together(own, inner.blocks, names, comm))
+        whole: dict[str, Tensor] = broadcast_value(comm, gather_state_dict(own, inner.blocks, names, comm))
         return whole
 
     def state_dict(_: object, *, destination: Any = None, prefix: str = "", keep_vars: bool = False) -> Any:
-        coordinator.meet(Event.MODEL_STATE)
+        coordinator.announce(Event.MODEL_STATE)
         result = {} if destination is None else destination
         result.update({prefix + name: value for name, value in gather_state().items()})
         return result
 
     def load_state_dict(load: Callable[..., Any], state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        coordinator.meet(Event.LOAD_MODEL_STATE)
+        coordinator.announce(Event.LOAD_MODEL_STATE)
         learner.end_passes()
-        own = {name: part(value, name, inner.blocks) for name, value in state_dict.items()}
+        own = {name: take_local_shard(value, name, inner.blocks) for name, value in state_dict.items()}
         return load({k: v for k, v in type(model).state_dict(model).items() if k not in names} | own, *args, **kwargs)
 
-    coordinator.stand_ins[Event.MODEL_STATE] = gather_state
+    coordinator.idle_handlers[Event.MODEL_STATE] = gather_state
     with (
-        around_call(model, forward),
-        around_method(model, "state_dict", state_dict),
-        around_method(model, "load_state_dict", load_state_dict),
+        wrap_module_call(model, forward),
+        wrap_method(model, "state_dict", state_dict),
+        wrap_method(model, "load_state_dict", load_state_dict),
     ):
         yield
-    vars(model).update({"state_dict": _refuse_after_close, CALL_OVERRIDE: _refuse_after_close})
+    vars(model).update({"state_dict": _raise_after_close, CALL_OVERRIDE: _raise_after_close})
 
 
-def _refuse_after_close(*_: object, **__: object) -> None:
+def _raise_after_close(*_: object, **__: object) -> None:
     raise BadInput(
         "The model is used after its worker has closed, but each worker holds only a part of it. Take "
         "model.state_dict() before, and load that into a new model."
@@ -169,7 +173,7 @@ def _refuse_after_close(*_: object, **__: object) -> None:
 
 
 @contextlib.contextmanager
-def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[None]:
+def expose_whole_optimizer(learner: OptimizerDriver, coordinator: Coordinator) -> Iterator[None]:
     """Patch an optimizer with sharded state so that its ``state_dict`` is that of a single process."""
     optimizer, replica, blocks = learner.optimizer, learner.replica, learner.inner.blocks
     position = {p: i for i, p in enumerate(p for group in optimizer.param_groups for p in group["params"])}
@@ -178,16 +182,16 @@ def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[N
     def whole_like(name: str) -> Tensor:
         if name in blocks:
             return blocks[name].whole_like()
-        return torch.empty_strided(spans[name].parameter.shape, strides_of(spans[name].parameter), device="meta")
+        return torch.empty_strided(spans[name].parameter.shape, get_dense_strides(spans[name].parameter), device="meta")
 
     def gather_state(index: int, *_: object) -> Any:
         other = coordinator.learners[index]
         other.end_passes()
-        return from_first(other.comm, run_state.whole_optimizer_state(other.worker.replica, other.comm))
+        return broadcast_value(other.comm, run_state.gather_optimizer_state(other.worker.replica, other.comm))
 
     def state_dict(plain: Callable[[], Any]) -> Any:
         index, state = coordinator.learners.index(learner), dict[int, dict[str, Tensor]]()
-        coordinator.meet(Event.OPTIMIZER_STATE, index)
+        coordinator.announce(Event.OPTIMIZER_STATE, index)
         for name, key, values in gather_state(index):
             like = whole_like(name)
             if key != "used":
@@ -198,16 +202,16 @@ def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[N
     def load_state_dict(load: Callable[..., None], state_dict: Mapping[str, Any]) -> None:
         load({**state_dict, "state": {}})
         whole = [
-            [name, key, in_memory_order(value, whole_like(name)) if value.dim() else value]
+            [name, key, flatten_in_memory_order(value, whole_like(name)) if value.dim() else value]
             for name, span in spans.items()
             for key, value in state_dict["state"].get(position[span.parameter], {}).items()
             if isinstance(value, Tensor)
         ]
-        replica.load_optimizer_state(run_state.own_optimizer_state(whole, blocks))
+        replica.load_optimizer_state(run_state.shard_optimizer_state(whole, blocks))
 
-    coordinator.stand_ins[Event.OPTIMIZER_STATE] = gather_state
+    coordinator.idle_handlers[Event.OPTIMIZER_STATE] = gather_state
     with (
-        around_method(optimizer, "state_dict", state_dict),
-        around_method(optimizer, "load_state_dict", load_state_dict),
+        wrap_method(optimizer, "state_dict", state_dict),
+        wrap_method(optimizer, "load_state_dict", load_state_dict),
     ):
         yield

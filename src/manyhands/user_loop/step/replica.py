@@ -16,13 +16,13 @@ import greenlet
 import torch
 from torch import Tensor
 
-from manyhands.interfaces import Batch, Piece, Ready, StateSlice
+from manyhands.interfaces import Batch, GradientReadyHook, Piece, StateSlice
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.updates.cloned_update import OptimizerState
-from manyhands.user_loop.step.gradients import Gradients
+from manyhands.user_loop.step.gradients import FlatGradients
 
 
-class Pause(Enum):
+class PausePoint(Enum):
     """Where a strategy's step waits for the loop."""
 
     BETWEEN_STEPS = "before the step"
@@ -30,7 +30,7 @@ class Pause(Enum):
     UPDATE = "for optimizer.step()"
 
 
-def pause(where: Pause) -> None:
+def pause(where: PausePoint) -> None:
     """Let the user's loop continue; return when it resumes this step."""
     loop = greenlet.getcurrent().parent
     assert loop is not None
@@ -50,7 +50,7 @@ class LoopReplica:
 
     clip = None  # the loop clips
 
-    def __init__(self, inner: DataReplica, gradients: Gradients, *, sliced: bool, agreed: bool) -> None:
+    def __init__(self, inner: DataReplica, gradients: FlatGradients, *, sliced: bool, agreed: bool) -> None:
         self.inner = inner
         self.pieces = inner.pieces
         self.optimizer = inner.optimizer
@@ -58,7 +58,7 @@ class LoopReplica:
         self.watching = not agreed
         self.count = 0.0
         #: Set while the strategy wants to hear of gradients during backward.
-        self.ready: Ready | None = None
+        self.ready: GradientReadyHook | None = None
         #: Whether the loop has asked for this step's update.
         self.updates = False
         self._gradients = gradients
@@ -67,15 +67,15 @@ class LoopReplica:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         self.ready, self._paused = ready, False
-        pause(Pause.GRADIENTS)
+        pause(PausePoint.GRADIENTS)
         return NO_LOSS, self.count
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
         if not self._paused:
             self._paused = True
-            pause(Pause.UPDATE)
+            pause(PausePoint.UPDATE)
         piece.entries = None  # the loop may have written anywhere
         if self.sliced and self.updates:
             self.inner.apply(piece, lo, hi)
@@ -93,19 +93,19 @@ class LoopReplica:
         return
 
     def optimizer_state(self) -> list[StateSlice]:
-        return self.inner.optimizer_state() if self.sliced else self.users_state()
+        return self.inner.optimizer_state() if self.sliced else self.get_user_optimizer_state()
 
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
         if self.sliced:
             self.inner.load_optimizer_state(state)
         else:
-            self.load_users_state(state)
+            self.load_user_optimizer_state(state)
 
-    def users_state(self) -> list[StateSlice]:
+    def get_user_optimizer_state(self) -> list[StateSlice]:
         """Return the state that the user's optimizer itself holds."""
         return [part for of_piece in self._states() for part in of_piece.state()]
 
-    def load_users_state(self, state: Sequence[StateSlice]) -> None:
+    def load_user_optimizer_state(self, state: Sequence[StateSlice]) -> None:
         """Replace the state that the user's optimizer itself holds."""
         for of_piece in self._states():
             of_piece.load(state)

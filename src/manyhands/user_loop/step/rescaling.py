@@ -5,16 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from manyhands.user_loop.losses.reader import Site
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.losses.reader import LossSite
+from manyhands.user_loop.step.learner import OptimizerDriver
 
-FIX = "len(x) counts only this worker's samples: divide by worker.sum(len(x)), or divide the loss before backward()"
+RESCALING_HINT = (
+    "len(x) counts only this worker's samples: divide by worker.sum(len(x)), or divide the loss before backward()"
+)
 
 
 class RescalingCheck:
     """Compares the norm of the gradient after backward with that before the update, in a few steps."""
 
-    def __init__(self, learners: Sequence[Learner], warn: Callable[[str, str], None]) -> None:
+    def __init__(self, learners: Sequence[OptimizerDriver], warn: Callable[[str, str], None]) -> None:
         self._learners = learners
         self._warn = warn
         self._is_due = False
@@ -23,7 +25,7 @@ class RescalingCheck:
         self._passes = 0  # since the last update
         self._samples = 0  # of this worker in these passes
 
-    def after_summed_pass(self, site: Site, rows: Sequence[int]) -> None:
+    def after_summed_pass(self, site: LossSite, rows: Sequence[int]) -> None:
         """Record the gradient's norm after the backward pass of a sum over ``rows`` samples."""
         self._is_due |= site.is_due
         self._passes += 1
@@ -33,7 +35,8 @@ class RescalingCheck:
         self._line = site.line
         if self._learners[0].is_adopted:  # an update by hand may divide in the same expression, where nothing shows it
             self._warn(
-                "rescaling", f"the loss at {site.line} is a sum over samples, and .grad is the whole batch's. {FIX}"
+                "rescaling",
+                f"the loss at {site.line} is a sum over samples, and .grad is the whole batch's. {RESCALING_HINT}",
             )
             self._is_due = False
         else:
@@ -44,7 +47,7 @@ class RescalingCheck:
         is_comparable = self._is_due and self._norm and self._samples > self._passes
         if is_comparable and math.isclose(self._measure() * self._samples, self._norm, rel_tol=1e-4):
             text = f"the gradient of the sum at {self._line} is divided by {self._samples} after backward()"
-            self._warn("rescaling", f"{text}, so the update is too large. {FIX}")
+            self._warn("rescaling", f"{text}, so the update is too large. {RESCALING_HINT}")
         self._is_due = False
         self._passes = self._samples = 0
 

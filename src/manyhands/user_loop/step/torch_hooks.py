@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge
 from torch.nn.utils import clip_grad
 
-from manyhands._internal.patching import outside_compiler, replaced
+from manyhands._internal.patching import disable_compile_tracing, patch_attribute
 from manyhands._internal.torch_compat import (
     RUN_ENGINE,
     TOTAL_NORM,
@@ -28,9 +28,9 @@ from manyhands.engines.tape import interception
 from manyhands.engines.tape.native_pass import NativePass
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
-Backward = Callable[[float], None]
+BackwardFn = Callable[[float], None]
 #: Runs the user's call of `torch.autograd.grad`.
-Grad = Callable[[], Sequence[Tensor | None]]
+GradFn = Callable[[], Sequence[Tensor | None]]
 
 
 class BackwardCall(NamedTuple):
@@ -55,13 +55,13 @@ class BackwardCall(NamedTuple):
         return [torch.full_like(root, factor) if gradient is None else gradient * factor for root, gradient in pairs]
 
 
-def around_backward(handle: Callable[[BackwardCall, Backward], None]) -> contextlib.AbstractContextManager[None]:
+def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> contextlib.AbstractContextManager[None]:
     """Return a context in which this thread's backward passes go through ``handle``."""
     original, thread = torch.autograd.backward, threading.get_ident()
     running = False  # under a function mode, such as `torch.set_default_device`, torch's backward calls ours again
 
     @functools.wraps(original)
-    @outside_compiler
+    @disable_compile_tracing
     def backward(
         tensors: Any,
         grad_tensors: Any = None,
@@ -89,7 +89,7 @@ def around_backward(handle: Callable[[BackwardCall, Backward], None]) -> context
 
         return handle(call, run)
 
-    return replaced(torch.autograd, "backward", backward)
+    return patch_attribute(torch.autograd, "backward", backward)
 
 
 def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -> BackwardCall:
@@ -108,7 +108,7 @@ def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -
     )
 
 
-def around_grad(handle: Callable[[BackwardCall, Grad], Any]) -> contextlib.AbstractContextManager[None]:
+def intercept_grad(handle: Callable[[BackwardCall, GradFn], Any]) -> contextlib.AbstractContextManager[None]:
     """Return a context in which this thread's calls of `torch.autograd.grad` go through ``handle``."""
     original, thread = getattr(torch.autograd, RUN_ENGINE), threading.get_ident()
 
@@ -118,35 +118,35 @@ def around_grad(handle: Callable[[BackwardCall, Grad], Any]) -> contextlib.Abstr
             return handle(BackwardCall(roots, gradients, inputs, create_graph), lambda: original(*args, **kwargs))
         return original(*args, **kwargs)
 
-    return replaced(torch.autograd, RUN_ENGINE, run_engine)
+    return patch_attribute(torch.autograd, RUN_ENGINE, run_engine)
 
 
 @contextlib.contextmanager
-def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -> Iterator[None]:
+def intercept_total_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -> Iterator[None]:
     """Make `clip_grad_norm_` take the norm of ``handle(gradients, norm_type)`` inside the block."""
     original: Callable[..., Tensor] = getattr(clip_grad, TOTAL_NORM)
 
-    @outside_compiler
+    @disable_compile_tracing
     def total_norm(tensors: Any, norm_type: float = 2.0, *args: Any, **kwargs: Any) -> Tensor:
         gradients = [tensors] if isinstance(tensors, Tensor) else list(tensors)
         return original(handle(gradients, float(norm_type)), norm_type, *args, **kwargs)
 
     # Accelerate clips in two calls, and asks for the norm by its public name.
-    with replaced(clip_grad, TOTAL_NORM, total_norm), replaced(nn.utils, "get_total_norm", total_norm):
+    with patch_attribute(clip_grad, TOTAL_NORM, total_norm), patch_attribute(nn.utils, "get_total_norm", total_norm):
         yield
 
 
 @contextlib.contextmanager
-def before_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
+def intercept_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
     """Pass gradients to ``handle`` before `torch.nn.utils.clip_grad_value_` clips them, inside the block."""
     original = nn.utils.clip_grad_value_
 
     @functools.wraps(original)
-    @outside_compiler
+    @disable_compile_tracing
     def clip(parameters: Any, *args: Any, **kwargs: Any) -> None:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         handle([p.grad for p in parameters if p.grad is not None])
         original(parameters, *args, **kwargs)
 
-    with replaced(nn.utils, "clip_grad_value_", clip):
+    with patch_attribute(nn.utils, "clip_grad_value_", clip):
         yield

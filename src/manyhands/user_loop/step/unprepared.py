@@ -18,23 +18,23 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from manyhands._internal.patching import outside_compiler, replaced
+from manyhands._internal.patching import disable_compile_tracing, patch_attribute
 from manyhands.errors import BadInput
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
-from manyhands.user_loop.loading.prepared_loader import DividedLoader, passes_of
+from manyhands.user_loop.loading.prepared_loader import DividedLoader, get_passes
 from manyhands.user_loop.step import partitioned_model
 from manyhands.user_loop.step.closures import StepArguments, find_closure, replace_closure, synchronize_closure
-from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.learner import OptimizerDriver
 
-PREPARE = "`model, optimizer, loader = worker.prepare(model, optimizer, loader)`"
+PREPARE_EXAMPLE = "`model, optimizer, loader = worker.prepare(model, optimizer, loader)`"
 
 
 class _RunningStep(NamedTuple):
     """The step of an unprepared optimizer, which updates parameters of ``learner``."""
 
     optimizer: Optimizer
-    learner: Learner
+    learner: OptimizerDriver
 
 
 class UnpreparedOptimizers:
@@ -43,7 +43,7 @@ class UnpreparedOptimizers:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._hooks = contextlib.ExitStack()
-        self._adopted: Learner | None = None  # exchanges the models' gradients while no optimizer is prepared
+        self._adopted: OptimizerDriver | None = None  # exchanges the models' gradients while no optimizer is prepared
         self._stepping: _RunningStep | None = None
         self._counts_steps = False
         self._checked: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -51,7 +51,7 @@ class UnpreparedOptimizers:
 
     def __enter__(self) -> UnpreparedOptimizers:
         if self._coordinator.comm.size > 1:
-            coordinator, before_step = self._coordinator, outside_compiler(self._before_step)
+            coordinator, before_step = self._coordinator, disable_compile_tracing(self._before_step)
             self._hooks.enter_context(
                 register_optimizer_step_pre_hook(lambda *call: None if coordinator.in_step else before_step(*call))
             )
@@ -65,7 +65,7 @@ class UnpreparedOptimizers:
         coordinator = self._coordinator
         if coordinator.comm.size > 1:
             coordinator.adopt_models = self._adopt_models
-            coordinator.stand_ins[Event.FIRST_BACKWARD] = lambda *_: self._add_learner()
+            coordinator.idle_handlers[Event.FIRST_BACKWARD] = lambda *_: self._add_learner()
 
     def note_prepared(self) -> None:
         """Stop watching once an optimizer is prepared, unless gradients are exchanged at the end of backward."""
@@ -81,7 +81,7 @@ class UnpreparedOptimizers:
     def check_saved(self) -> None:
         """Raise or warn if a checkpoint would lack an optimizer's state."""
         if self._adopted is not None:
-            raise BadInput(f"worker.save() without a prepared optimizer. Use {PREPARE}, or torch.save().")
+            raise BadInput(f"worker.save() without a prepared optimizer. Use {PREPARE_EXAMPLE}, or torch.save().")
         if self._unsaved is not None:
             message = f"the state of {self._unsaved} is not saved, because worker.prepare() has not got that optimizer"
             self._coordinator.warn_main("unsaved", message)
@@ -91,19 +91,19 @@ class UnpreparedOptimizers:
         if not coordinator.exchanges_at_once or coordinator.plan.micro_batches > 1:
             self._warn(f"the script calls backward(), but no optimizer is prepared for {coordinator.plan.strategy}")
         elif any(p.requires_grad for model in coordinator.models for p in model.parameters()):
-            coordinator.meet(Event.FIRST_BACKWARD)
+            coordinator.announce(Event.FIRST_BACKWARD)
             self._add_learner()
 
     def _add_learner(self) -> None:
         coordinator = self._coordinator
         models = nn.ModuleList(coordinator.models)
         placeholder = torch.optim.SGD(models.parameters(), lr=0.0)  # it never steps
-        self._adopted = partitioned_model.learner_for(models, placeholder, None, coordinator)
+        self._adopted = partitioned_model.build_driver(models, placeholder, None, coordinator)
         self._adopted.is_adopted = True
         coordinator.add(self._adopted)
 
     def _warn(self, what: str) -> None:
-        message = f"{what}, so workers exchange no gradients. Before the loop, add {PREPARE}"
+        message = f"{what}, so workers exchange no gradients. Before the loop, add {PREPARE_EXAMPLE}"
         self._coordinator.warn_main("unprepared", message)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepArguments | None:
@@ -117,7 +117,9 @@ class UnpreparedOptimizers:
         if not coordinator.learners:
             what = f"{type(optimizer).__name__}.step() is called, but no optimizer is prepared"
             if coordinator.loaders:
-                raise BadInput(f"{what}: each worker would learn from its part of the data alone. Use {PREPARE}.")
+                raise BadInput(
+                    f"{what}: each worker would learn from its part of the data alone. Use {PREPARE_EXAMPLE}."
+                )
             self._warn(what)
             return None
         learner = next((x for x in coordinator.learners if parameters.issubset(x.gradients.parameters)), None)
@@ -129,7 +131,7 @@ class UnpreparedOptimizers:
         self._stepping = _RunningStep(optimizer, learner)
         if not self._counts_steps:  # loops with only prepared optimizers need no second hook
             self._counts_steps = True
-            self._hooks.enter_context(register_optimizer_step_post_hook(outside_compiler(self._after_step)))
+            self._hooks.enter_context(register_optimizer_step_post_hook(disable_compile_tracing(self._after_step)))
         if closure is None:
             coordinator.complete_gradients(learner)
             return None
@@ -158,13 +160,13 @@ class UnpreparedOptimizers:
 
 
 @contextlib.contextmanager
-def whole_batches_for_update_bn() -> Iterator[None]:
+def patch_update_bn() -> Iterator[None]:
     """Patch `torch.optim.swa_utils.update_bn` to read whole batches: the model that it updates is seldom prepared."""
     original = swa_utils.update_bn
 
     @functools.wraps(original)
     def update_bn(loader: Any, *args: Any, **kwargs: Any) -> None:
-        original(passes_of(loader).loader if isinstance(loader, DividedLoader) else loader, *args, **kwargs)
+        original(get_passes(loader).loader if isinstance(loader, DividedLoader) else loader, *args, **kwargs)
 
-    with replaced(swa_utils, "update_bn", update_bn):
+    with patch_attribute(swa_utils, "update_bn", update_bn):
         yield

@@ -13,13 +13,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.patching import around_call, replaced
+from manyhands._internal.patching import patch_attribute, wrap_module_call
 from manyhands.replica import whole_batch
 from manyhands.replica.whole_batch import WholeBatch
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 
-UNAVAILABLE = (
+UNAVAILABLE_REASON = (
     "these workers do not run whole models together. Use strategy=synchronous with shard=1 at most, or one worker."
 )
 
@@ -34,29 +34,29 @@ class LoopBatch(WholeBatch):
     def gather(self, x: Tensor) -> Tensor:
         if not torch.is_grad_enabled():  # an evaluation, which a worker may run alone
             return x
-        self._meet()
+        self._announce()
         return super().gather(x[:0] if self._has_filler and x.dim() else x)
 
     def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.AbstractContextManager[None]:
         """Return a context in which ``norm`` uses the statistics of all workers' samples while it trains."""
 
         def forward(x: Tensor) -> Tensor:
-            self._meet()
+            self._announce()
             if not self._has_filler:
-                return self._normalise(norm, x)
-            nothing = self._normalise(norm, x[:0]).sum()  # backward has to reach the exchange, too
+                return self._normalize(norm, x)
+            nothing = self._normalize(norm, x[:0]).sum()  # backward has to reach the exchange, too
             return F.batch_norm(x, x.new_zeros(x.shape[1]), x.new_ones(x.shape[1])) + nothing
 
         def call_module(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             if not norm.training:
                 return call(*args, **kwargs)
-            with replaced(norm, "forward", forward):  # only for now, so that copies of the model stay plain
+            with patch_attribute(norm, "forward", forward):  # only for now, so that copies of the model stay plain
                 return call(*args, **kwargs)
 
-        return around_call(norm, call_module)
+        return wrap_module_call(norm, call_module)
 
-    def _meet(self) -> None:
-        self._coordinator.meet(Event.WHOLE_BATCH)
+    def _announce(self) -> None:
+        self._coordinator.announce(Event.WHOLE_BATCH)
         self._coordinator.losses.gathers = True
 
     @property
@@ -66,15 +66,15 @@ class LoopBatch(WholeBatch):
 
 
 @contextlib.contextmanager
-def provide(coordinator: Coordinator) -> Iterator[LoopBatch | None]:
+def provide_whole_batch(coordinator: Coordinator) -> Iterator[LoopBatch | None]:
     """Enable `mh.gather` inside the block, if the plan allows it. Yields None if not, and on a single worker."""
     plan = coordinator.plan
     if coordinator.comm.size == 1:
         yield None
-    elif plan.strategy.joins_gradients and not (coordinator.split and plan.shard):
+    elif plan.strategy.aggregates_gradients and not (coordinator.split and plan.shard):
         batch = LoopBatch(coordinator)
-        with whole_batch.provided_by(batch):
+        with whole_batch.use_gather_source(batch):
             yield batch
     else:
-        with whole_batch.provided_by(UNAVAILABLE):
+        with whole_batch.use_gather_source(UNAVAILABLE_REASON):
             yield None

@@ -20,11 +20,11 @@ from torch import Tensor
 from manyhands.errors import DamagedPayload
 
 Bytes = NDArray[np.uint8]
-Whole = NDArray[np.int64]
+Integers = NDArray[np.int64]
 #: Values processed at a time, so that intermediate results stay in a core's own cache.
-CHUNK = 2**16
+CHUNK_NUMEL = 2**16
 #: A number with more bits than this means a damaged payload: vectors have fewer elements.
-MOST_BITS = 40
+MAX_BITS = 40
 
 
 def as_bytes(*parts: NDArray[Any]) -> Bytes:
@@ -37,14 +37,14 @@ def as_payload(*parts: NDArray[Any]) -> Tensor:
     return torch.from_numpy(as_bytes(*parts))
 
 
-def chunks(numel: int, width: int = 8) -> list[slice]:
-    """Cover a vector with slices of about `CHUNK` values; all but the last are multiples of ``width`` and of 8."""
+def split_into_chunks(numel: int, width: int = 8) -> list[slice]:
+    """Cover a vector with slices of about `CHUNK_NUMEL` values; all but the last are multiples of ``width`` and of 8."""
     step = math.lcm(width, 8)
-    step *= max(1, CHUNK // step)
+    step *= max(1, CHUNK_NUMEL // step)
     return [slice(lo, min(lo + step, numel)) for lo in range(0, numel, step)]
 
 
-def planes(values: NDArray[Any], bits: int) -> Bytes:
+def to_planes(values: NDArray[Any], bits: int) -> Bytes:
     """Encode unsigned integers of ``bits`` bits as one bitmap per bit, the lowest first."""
     return np.concatenate([np.packbits(values & (1 << j)) for j in range(bits)])
 
@@ -63,7 +63,7 @@ def from_planes(coded: Bytes, numel: int, bits: int) -> NDArray[np.uint8]:
     return result
 
 
-def signed_planes(plus: NDArray[np.bool_], minus: NDArray[np.bool_]) -> Bytes:
+def to_signed_planes(plus: NDArray[np.bool_], minus: NDArray[np.bool_]) -> Bytes:
     """Encode values from −1 to 1 as two bitmaps: where they are +1, and where they are −1."""
     return np.concatenate([np.packbits(plus), np.packbits(minus)])
 
@@ -74,8 +74,8 @@ def from_signed_planes(coded: Bytes, numel: int) -> NDArray[np.int8]:
     return plus - minus
 
 
-def add_chosen_(
-    values: NDArray[Any], which: NDArray[np.uint8], one: NDArray[Any], zero: NDArray[Any], lengths: Whole
+def add_where_(
+    values: NDArray[Any], which: NDArray[np.uint8], one: NDArray[Any], zero: NDArray[Any], lengths: Integers
 ) -> None:
     """Add ``one`` to each value whose bit in ``which`` is set and ``zero`` to the others; both have one number per run.
 
@@ -85,38 +85,38 @@ def add_chosen_(
     other = np.repeat(zero.view(word), lengths)
     apart = np.repeat(one.view(word) ^ zero.view(word), lengths)
     minus = np.negative(which.view(np.int8))  # 0 or −1, which has all bits set
-    for part in chunks(values.size):
+    for part in split_into_chunks(values.size):
         mask = minus[part].astype(word)
         mask &= apart[part]
         mask ^= other[part]
         values[part] += mask.view(values.dtype)
 
 
-def gamma(values: Whole) -> Bytes:
+def to_gamma(values: Integers) -> Bytes:
     """Encode positive integers in Elias gamma code."""
     lengths = np.frexp(values.astype(np.float64))[1].astype(np.int64) - 1
-    return np.packbits(np.concatenate([_unary(lengths), _remainders(values, lengths)]))
+    return np.packbits(np.concatenate([_to_unary(lengths), _to_remainders(values, lengths)]))
 
 
-def from_gamma(coded: Bytes, count: int) -> Whole:
+def from_gamma(coded: Bytes, count: int) -> Integers:
     """Decode ``count`` integers from Elias gamma code."""
     flags = np.unpackbits(coded)
     lengths, at = _from_unary(flags, count)
-    if lengths.size and lengths.max() > MOST_BITS:
-        raise DamagedPayload(f"the payload has a number of {lengths.max()} bits; the most is {MOST_BITS}")
+    if lengths.size and lengths.max() > MAX_BITS:
+        raise DamagedPayload(f"the payload has a number of {lengths.max()} bits; the most is {MAX_BITS}")
     return (np.int64(1) << lengths) + _from_remainders(flags[at:], lengths)
 
 
-def rice(values: Whole, r: int) -> Bytes:
+def to_rice(values: Integers, r: int) -> Bytes:
     """Encode non-negative integers in Rice code with parameter ``r``."""
-    upper = np.packbits(_unary(values >> r))
-    return as_bytes(upper, planes(values & ((1 << r) - 1), r)) if r else upper
+    upper = np.packbits(_to_unary(values >> r))
+    return as_bytes(upper, to_planes(values & ((1 << r) - 1), r)) if r else upper
 
 
-def from_rice(coded: Bytes, count: int, r: int) -> Whole:
+def from_rice(coded: Bytes, count: int, r: int) -> Integers:
     """Decode ``count`` integers from Rice code with parameter ``r``."""
     lower_B = planes_B(count, r)
-    if not 0 <= r <= MOST_BITS or lower_B > coded.size:
+    if not 0 <= r <= MAX_BITS or lower_B > coded.size:
         raise DamagedPayload(f"{coded.size} bytes cannot be the code of {count} numbers with {r} lower bits each")
     upper, _ = _from_unary(np.unpackbits(coded[: coded.size - lower_B]), count)
     result = upper << r
@@ -128,19 +128,19 @@ def from_rice(coded: Bytes, count: int, r: int) -> Whole:
     return result
 
 
-def best_rice(values: Whole) -> int:
+def choose_rice_parameter(values: Integers) -> int:
     """Return the r that makes the code of geometrically distributed numbers shortest: log₂ of ln 2 times their mean."""
     mean = float(values.mean()) if values.size else 0.0
     return max(0, round(float(np.log2(max(mean * np.log(2), 1.0)))))
 
 
-def _unary(lengths: Whole) -> NDArray[np.uint8]:
+def _to_unary(lengths: Integers) -> NDArray[np.uint8]:
     flags = np.zeros(int(lengths.sum()) + lengths.size, np.uint8)
     flags[np.cumsum(lengths + 1) - 1] = 1
     return flags
 
 
-def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Whole, int]:
+def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Integers, int]:
     """Return the first ``count`` lengths, and the position after them."""
     ends = np.flatnonzero(flags)[:count]
     if ends.size < count:
@@ -148,7 +148,7 @@ def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Whole, int]:
     return np.diff(ends, prepend=-1) - 1, int(ends[-1]) + 1 if count else 0
 
 
-def _remainders(values: Whole, lengths: Whole) -> NDArray[np.uint8]:
+def _to_remainders(values: Integers, lengths: Integers) -> NDArray[np.uint8]:
     """Return the ``lengths`` lower bits of each value, the highest first."""
     begins = np.cumsum(lengths) - lengths
     flags = np.zeros(int(lengths.sum()), np.uint8)
@@ -159,7 +159,7 @@ def _remainders(values: Whole, lengths: Whole) -> NDArray[np.uint8]:
     return flags
 
 
-def _from_remainders(flags: NDArray[np.uint8], lengths: Whole) -> Whole:
+def _from_remainders(flags: NDArray[np.uint8], lengths: Integers) -> Integers:
     if flags.size < lengths.sum():
         raise DamagedPayload(f"the payload has {flags.size} bits, but announces {lengths.sum()}")
     begins = np.cumsum(lengths) - lengths

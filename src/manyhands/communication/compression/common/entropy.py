@@ -24,23 +24,30 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.compression.common.bits import Bytes, as_bytes, as_payload, best_rice, from_rice, rice
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import Entries, OneShot
+from manyhands.communication.compression.common.bits import (
+    Bytes,
+    as_bytes,
+    as_payload,
+    choose_rice_parameter,
+    from_rice,
+    to_rice,
+)
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import OneShot, SparseEntries
 from manyhands.communication.compression.common.sparse_entries import Sparsifier, check_indices
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import Compressor, Paper, compressor_from
-from manyhands.communication.compression.strom import SIGN, Strom
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import Compressor, Paper, parse_compressor
+from manyhands.communication.compression.strom import SIGN_BIT, Strom
 from manyhands.communication.compression.top_k import TopK
 from manyhands.errors import DamagedPayload
 
 RAW, GAPS, PLANES = 0, 1, 2
 #: This bit of a plane's length says that the plane is coded; vectors are limited to fewer bytes.
-CODED = 1 << 31
+CODED_FLAG = 1 << 31
 #: Huffman code is tried on this many bytes of a plane.
-SAMPLE = 65_536
+SAMPLE_B = 65_536
 #: It is used if it saves at least this fraction of the sample.
-WORTH = 0.03
+MIN_SAVING = 0.03
 
 
 @dataclass(frozen=True)
@@ -54,7 +61,7 @@ class Entropy(OneShot):
     of: str = "strom"
 
     def __post_init__(self) -> None:
-        inner = compressor_from(self.of)
+        inner = parse_compressor(self.of)
         plain = isinstance(inner, OneShot) and type(inner).exchange is OneShot.exchange and inner.name != self.name
         if not plain or type(inner).aggregate is not Compressor.aggregate:
             raise ValueError(
@@ -67,7 +74,7 @@ class Entropy(OneShot):
     @cached_property
     def inner(self) -> OneShot:
         """The scheme whose payloads are coded."""
-        inner = compressor_from(self.of)
+        inner = parse_compressor(self.of)
         assert isinstance(inner, OneShot)
         return inner
 
@@ -82,9 +89,9 @@ class Entropy(OneShot):
         return self.inner.lossless
 
     @property
-    def longest(self) -> int | None:  # type: ignore[override]
+    def max_numel(self) -> int | None:  # type: ignore[override]
         """The inner scheme's limit on the length of a vector."""
-        return self.inner.longest
+        return self.inner.max_numel
 
     def contraction(self, numel: int) -> float:
         return self.inner.contraction(numel)
@@ -92,48 +99,48 @@ class Entropy(OneShot):
     def variance(self, numel: int) -> float:
         return self.inner.variance(numel)
 
-    def payload_B(self, layout: Layout) -> int:
+    def payload_B(self, layout: VectorLayout) -> int:
         """Return the upper bound: the inner scheme's bytes plus one."""
         return self.inner.payload_B(layout) + 1
 
-    def prepare(self, state: State) -> None:
+    def prepare(self, state: CompressorState) -> None:
         self.inner.prepare(state)
 
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         payload = self.inner.encode(x, state).numpy()
         if isinstance(self.inner, Strom):
             head_B = self.inner.head_B
             kind = GAPS
-            coded = as_bytes(payload[:head_B], _code_words(payload[head_B:]))
+            coded = as_bytes(payload[:head_B], _encode_words(payload[head_B:]))
         elif isinstance(self.inner, TopK):
             k = payload.size // (4 + state.layout.itemsize)
             indices = payload[: 4 * k].view(np.uint32).astype(np.int64)
-            gaps = _code_gaps(indices)
-            values = code_planes(payload[4 * k :], state.layout.itemsize)
+            gaps = _encode_gaps(indices)
+            values = encode_planes(payload[4 * k :], state.layout.itemsize)
             kind = GAPS
             coded = as_bytes(np.array([gaps.size], np.uint32), gaps, values)
         else:
             kind = PLANES
-            coded = code_planes(payload, self._word_B(state))
+            coded = encode_planes(payload, self._word_B(state))
         if coded.size >= payload.size:
             kind = RAW
             coded = payload
         return as_payload(np.array([kind], np.uint8), coded)
 
-    def _word_B(self, state: State) -> int:
+    def _word_B(self, state: CompressorState) -> int:
         return state.layout.itemsize if self.inner.lossless else 1
 
-    def entries(self, payload: Tensor, state: State) -> Entries | None:
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
         return (
             self.inner.entries(self._inner_payload(payload, state), state)
             if isinstance(self.inner, Sparsifier)
             else None
         )
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         self.inner.add_(out, self._inner_payload(payload, state), state, sign)
 
-    def _inner_payload(self, payload: Tensor, state: State) -> Tensor:
+    def _inner_payload(self, payload: Tensor, state: CompressorState) -> Tensor:
         coded = payload.numpy()
         if not coded.size or coded[0] > PLANES:
             raise DamagedPayload(f"entropy: a payload of {coded.size} bytes does not say how it is coded")
@@ -156,35 +163,35 @@ class Entropy(OneShot):
         return torch.from_numpy(np.array(coded))
 
 
-def _code_gaps(indices: np.ndarray) -> Bytes:
+def _encode_gaps(indices: np.ndarray) -> Bytes:
     """Encode ascending indices: their number (4 bytes), the Rice parameter (1 byte), then the gaps."""
     gaps = np.diff(indices, prepend=-1) - 1
-    r = best_rice(gaps)
-    return as_bytes(np.array([indices.size], np.uint32), np.array([r], np.uint8), rice(gaps, r))
+    r = choose_rice_parameter(gaps)
+    return as_bytes(np.array([indices.size], np.uint32), np.array([r], np.uint8), to_rice(gaps, r))
 
 
 def _decode_gaps(coded: Bytes, numel: int) -> np.ndarray:
-    count = _count(coded, numel)
+    count = _read_count(coded, numel)
     indices = np.cumsum(from_rice(coded[5:], count, int(coded[4])) + 1) - 1
     check_indices(indices, numel, "entropy")
     return indices
 
 
-def _count(coded: Bytes, numel: int) -> int:
+def _read_count(coded: Bytes, numel: int) -> int:
     count = int(coded[:4].view(np.uint32)[0]) if coded.size >= 5 else numel + 1
     if count > numel:
         raise DamagedPayload(f"entropy: gaps of {coded.size} bytes do not fit a vector of {numel} values")
     return count
 
 
-def _code_words(payload: Bytes) -> Bytes:
+def _encode_words(payload: Bytes) -> Bytes:
     """Encode Strom's words: the gaps between indices, then the signs."""
     words = payload.view(np.uint32)
-    return np.concatenate([_code_gaps((words & ~SIGN).astype(np.int64)), np.packbits(words >= SIGN)])
+    return np.concatenate([_encode_gaps((words & ~SIGN_BIT).astype(np.int64)), np.packbits(words >= SIGN_BIT)])
 
 
 def _decode_words(coded: Bytes, numel: int) -> Bytes:
-    count = _count(coded, numel)
+    count = _read_count(coded, numel)
     at = coded.size - -(-count // 8)
     if at < 5:
         raise DamagedPayload(f"entropy: {coded.size} bytes are too few for {count} words")
@@ -192,31 +199,31 @@ def _decode_words(coded: Bytes, numel: int) -> Bytes:
     return (_decode_gaps(coded[:at], numel).astype(np.uint32) | signs).view(np.uint8)
 
 
-def code_planes(payload: Bytes, word: int) -> Bytes:
+def encode_planes(payload: Bytes, word: int) -> Bytes:
     """Encode each byte position of the words as a plane, after 4 bytes with its length and whether it is coded."""
     parts = []
     for plane in payload.reshape(-1, word).T:
         data = plane.tobytes()
         coded = b""
-        if len(_huffman(data[:SAMPLE])) < (1 - WORTH) * len(data[:SAMPLE]):
+        if len(_huffman(data[:SAMPLE_B])) < (1 - MIN_SAVING) * len(data[:SAMPLE_B]):
             coded = _huffman(data)
-        head = len(coded) | CODED if coded else len(data)
+        head = len(coded) | CODED_FLAG if coded else len(data)
         parts += [np.array([head], np.uint32).view(np.uint8), np.frombuffer(coded or data, np.uint8)]
     return np.concatenate(parts)
 
 
 def decode_planes(coded: Bytes, word: int, most_B: int) -> Bytes:
-    """Decode the result of `code_planes` into a payload of at most ``most_B`` bytes."""
+    """Decode the result of `encode_planes` into a payload of at most ``most_B`` bytes."""
     planes = list[Bytes]()
     at = 0
     for _ in range(word):
         # A missing head counts as too long for anything.
-        head = int(coded[at : at + 4].view(np.uint32)[0]) if at + 4 <= coded.size else 2 * CODED
-        at, length = at + 4, head & ~CODED
+        head = int(coded[at : at + 4].view(np.uint32)[0]) if at + 4 <= coded.size else 2 * CODED_FLAG
+        at, length = at + 4, head & ~CODED_FLAG
         if at + length > coded.size:
             raise DamagedPayload(f"entropy: {coded.size} bytes are too few for {word} planes")
         plane = coded[at : at + length]
-        planes.append(_from_huffman(plane.tobytes(), most_B // word) if head & CODED else plane)
+        planes.append(_from_huffman(plane.tobytes(), most_B // word) if head & CODED_FLAG else plane)
         at += length
     if at != coded.size or len({plane.size for plane in planes}) != 1:
         raise DamagedPayload("entropy: the planes of bytes differ in length, or bytes are left over")

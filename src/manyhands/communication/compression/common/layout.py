@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 Shape = tuple[int, ...]
 
 
-class Layout:
+class VectorLayout:
     """The tensors that a flat vector consists of, end to end.
 
     Calculations are in float64 for float64 tensors, else in float32.
@@ -52,10 +52,10 @@ class Layout:
         """Return the lengths of the runs that begin at ``starts``."""
         return np.diff(starts, append=self.numel)
 
-    def part(self, lo: int, hi: int) -> Layout:
+    def part(self, lo: int, hi: int) -> VectorLayout:
         """Return the layout of elements ``[lo, hi)``; tensors and columns are clipped to these bounds."""
-        part = Layout(((hi - lo,),), self.dtype)
-        part.tensors, part.columns = (_clipped(starts, lo, hi) for starts in (self.tensors, self.columns))
+        part = VectorLayout(((hi - lo,),), self.dtype)
+        part.tensors, part.columns = (_clip_starts(starts, lo, hi) for starts in (self.tensors, self.columns))
         return part
 
 
@@ -63,6 +63,6 @@ def _starts(ends: NDArray[np.int64]) -> NDArray[np.int64]:
     return np.unique(np.concatenate([np.zeros(1, np.int64), ends]))[:-1]
 
 
-def _clipped(starts: NDArray[np.int64], lo: int, hi: int) -> NDArray[np.int64]:
+def _clip_starts(starts: NDArray[np.int64], lo: int, hi: int) -> NDArray[np.int64]:
     inner = starts[(starts > lo) & (starts < hi)] - lo
     return np.concatenate([np.zeros(int(hi > lo), np.int64), inner])

@@ -6,7 +6,7 @@
     kept      ‖C(x)‖² / ‖x‖²            above 1 for random, unbiased schemes
 
 Bytes and time cover every exchange. Error and kept mass need copies of the vector and passes over it, so they are
-measured in one exchange out of `EVERY`, which takes 1 % of a step or less. They are about this rank's own vector.
+measured in one exchange out of `MEASURE_EVERY`, which takes 1 % of a step or less. They are about this rank's own vector.
 PowerSGD's C(x) is that of all workers together, so differences between the workers' gradients count as error. Votes
 have no magnitude, so they have no error either.
 """
@@ -19,13 +19,13 @@ from dataclasses import dataclass, replace
 from torch import Tensor, linalg
 
 #: The error is measured in one exchange out of this many.
-EVERY = 64
+MEASURE_EVERY = 64
 #: The index of the first measured exchange; the residual has filled by then.
-FIRST = 5
+FIRST_MEASURED = 5
 
 
 @dataclass
-class Meter:
+class CompressionMeter:
     """Compression statistics, summed over a rank's vectors so far; subtract two meters to get an interval."""
 
     dense_B: int = 0
@@ -35,10 +35,10 @@ class Meter:
     unsent_squared: float = 0.0  # ‖x − C(x)‖²
     sent_squared: float = 0.0  # ‖C(x)‖²
 
-    def __sub__(self, before: Meter) -> Meter:
-        return Meter(*(getattr(self, f) - getattr(before, f) for f in self.__dataclass_fields__))
+    def __sub__(self, before: CompressionMeter) -> CompressionMeter:
+        return CompressionMeter(*(getattr(self, f) - getattr(before, f) for f in self.__dataclass_fields__))
 
-    def copy(self) -> Meter:
+    def copy(self) -> CompressionMeter:
         """Return the current values, as a new meter."""
         return replace(self)
 

@@ -24,19 +24,26 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.state import State
-from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Round, Sent, sum_cost
-from manyhands.communication.counting import reference_B
-from manyhands.communication.reduction import slices
-from manyhands.communication.topology import shares
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import (
+    ZERO_COST,
+    CollectiveCall,
+    Compressor,
+    ExchangeCost,
+    SubtractSent,
+    compute_all_reduce_cost,
+)
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.communication.reduction import compute_slice_bounds
+from manyhands.communication.topology import split_evenly
 from manyhands.errors import DamagedPayload
 
-#: If fewer than one element in ``FEW`` is non-zero, only these are processed: each costs one or two cache misses.
-FEW = 64
+#: If fewer than one element in ``MIN_SPARSITY_FACTOR`` is non-zero, only these are processed: each costs one or two cache misses.
+MIN_SPARSITY_FACTOR = 64
 
 
-class Entries(NamedTuple):
+class SparseEntries(NamedTuple):
     """Some elements of a vector whose others are zero: their positions, ascending, and their values."""
 
     indices: NDArray[Any]
@@ -50,68 +57,68 @@ class OneShot(Compressor):
     scatters: ClassVar[bool] = False
 
     @abstractmethod
-    def encode(self, x: Tensor, state: State) -> Tensor:
+    def encode(self, x: Tensor, state: CompressorState) -> Tensor:
         """Encode ``x`` as a payload of bytes."""
 
     @abstractmethod
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         """Add the decoded ``payload`` to ``out``, or subtract it if ``sign`` is −1.
 
         Raises `DamagedPayload` for a payload that does not fit, before anything is written out of bounds.
         """
 
-    def entries(self, payload: Tensor, state: State) -> Entries | None:
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
         """Decode a sparse ``payload`` into its entries; return None for a dense one. Raises as `add_` does."""
         return None
 
-    def trim(self, state: State) -> None:
+    def trim(self, state: CompressorState) -> None:
         """Adjust the residual after a payload has been sent; does nothing by default."""
 
-    def decode(self, payload: Tensor, state: State) -> Tensor:
+    def decode(self, payload: Tensor, state: CompressorState) -> Tensor:
         """Decode ``payload`` into a dense vector."""
         out = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
         self.add_(out, payload, state)
         return out
 
     def _scales_and_codes(
-        self, payload: Tensor, layout: Layout, count: int, most: float = 1.0
+        self, payload: Tensor, layout: VectorLayout, count: int, most: float = 1.0
     ) -> tuple[NDArray[Any], NDArray[np.uint8]]:
         """Check a payload of fixed length, and split it into ``count`` scales and codes of numbers up to ``most``."""
         check_length(payload, self.payload_B(layout), self.name)
         coded = payload.numpy()
         head_B = count * layout.itemsize
         scales = coded[:head_B].view(layout.scalar)
-        check_numbers(scales, self.name, most)
+        check_finite(scales, self.name, most)
         return scales, coded[head_B:]
 
-    def start(self, layout: Layout, rank: int = 0, size: int = 1, index: int = 0) -> State:
+    def start(self, layout: VectorLayout, rank: int = 0, size: int = 1, index: int = 0) -> CompressorState:
         """Create the state for the first step, with a state for each slice if slices are encoded separately."""
         state = super().start(layout, rank, size, index)
         if self.cost(layout, size).route == "scatter":
-            bounds = slices(layout.numel, size)
+            bounds = compute_slice_bounds(layout.numel, size)
             for p, (lo, hi) in enumerate([*bounds, bounds[rank]]):
-                part = State(layout.part(lo, hi), rank, size, index * (size + 1) + p)
+                part = CompressorState(layout.part(lo, hi), rank, size, index * (size + 1) + p)
                 self.prepare(part)
                 if p < size:  # these residuals are parts of the whole vector's
                     part.tensors.pop("residual", None)
                 state.parts.append(part)
         return state
 
-    def cost(self, layout: Layout, size: int) -> Cost:
+    def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
         """Return the cost of the cheapest route; of equal ones, that with the fewest messages."""
         if size == 1 or not layout.numel:
-            return NOTHING
+            return ZERO_COST
         payload_B = self.payload_B(layout)
-        routes = [Cost((size - 1) * payload_B, size - 1, "gather")]
-        if self.scatters and slices(layout.numel, size)[-1][0] < layout.numel:  # no slice is empty
+        routes = [ExchangeCost((size - 1) * payload_B, size - 1, "gather")]
+        if self.scatters and compute_slice_bounds(layout.numel, size)[-1][0] < layout.numel:  # no slice is empty
             slice_B = self._slice_B(layout, size)
-            routes.append(Cost(2 * (size - 1) * slice_B, 2 * (size - 1), "scatter"))
-        routes.append(sum_cost("dense", size, layout.numel * layout.itemsize))
+            routes.append(ExchangeCost(2 * (size - 1) * slice_B, 2 * (size - 1), "scatter"))
+        routes.append(compute_all_reduce_cost("dense", size, layout.numel * layout.itemsize))
         best = min(routes, key=lambda cost: cost[:2])
         # The lengths decide the route during the step, so the number of messages is an upper bound, too.
         return best._replace(messages=2 * (size - 1)) if self.variable else best
 
-    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
+    def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
         """Return the collectives of the cheapest route."""
         if size == 1 or not layout.numel:
             return []
@@ -120,15 +127,17 @@ class OneShot(Compressor):
             return [("all_to_all", both_B), ("all_gather", both_B)]
         gathered_B = size * payload_B
         dense_B = layout.numel * layout.itemsize
-        if reference_B("all_gather", gathered_B, size) <= reference_B("all_reduce", dense_B, size):
+        if compute_reference_bytes("all_gather", gathered_B, size) <= compute_reference_bytes(
+            "all_reduce", dense_B, size
+        ):
             return [("all_gather", gathered_B)]
         return [("all_reduce", dense_B)]
 
-    def _slice_B(self, layout: Layout, size: int) -> int:
+    def _slice_B(self, layout: VectorLayout, size: int) -> int:
         """Return the bytes of the longest slice's payload, which is the length of the messages to all owners."""
-        return max(self.payload_B(layout.part(lo, hi)) for lo, hi in slices(layout.numel, size))
+        return max(self.payload_B(layout.part(lo, hi)) for lo, hi in compute_slice_bounds(layout.numel, size))
 
-    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         """Exchange by the cheapest route."""
         layout = state.layout
         size = comm.size
@@ -141,21 +150,21 @@ class OneShot(Compressor):
         lengths = [payload.numel()] * size
         if self.variable:
             lengths = _gather_lengths(payload.numel(), comm)
-            dense_B = reference_B("all_reduce", layout.numel * layout.itemsize, size)
-            route = "gather" if reference_B("all_gather", sum(lengths), size) <= dense_B else "dense"
+            dense_B = compute_reference_bytes("all_reduce", layout.numel * layout.itemsize, size)
+            route = "gather" if compute_reference_bytes("all_gather", sum(lengths), size) <= dense_B else "dense"
         if route == "dense":
             out.copy_(self.decode(payload, state))
             comm.all_reduce(out).wait()
             out.mul_(1 / size)
         else:
-            self._set_mean(out, gather(payload, lengths, comm, meanwhile=out.zero_), state)
+            self._set_mean(out, gather_payloads(payload, lengths, comm, meanwhile=out.zero_), state)
         return lambda residual: self.add_(residual, payload, state, -1)
 
-    def _set_mean(self, out: Tensor, payloads: Sequence[Tensor], state: State) -> None:
+    def _set_mean(self, out: Tensor, payloads: Sequence[Tensor], state: CompressorState) -> None:
         """Write the payloads' mean into ``out``, which is zero; if few elements change, only these are processed."""
         entries = [self.entries(part, state) for part in payloads]
         sparse = [part for part in entries if part is not None]
-        if len(sparse) < len(entries) or sum(part.indices.size for part in sparse) * FEW > out.numel():
+        if len(sparse) < len(entries) or sum(part.indices.size for part in sparse) * MIN_SPARSITY_FACTOR > out.numel():
             for payload, part in zip(payloads, entries, strict=True):
                 if part is None:
                     self.add_(out, payload, state)
@@ -172,10 +181,10 @@ class OneShot(Compressor):
         out.numpy()[where] = values
         state.touched = torch.from_numpy(where)
 
-    def _scatter(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+    def _scatter(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
         layout = state.layout
         size = comm.size
-        bounds = slices(layout.numel, size)
+        bounds = compute_slice_bounds(layout.numel, size)
         slice_B = self._slice_B(layout, size)
         *parts, own = state.parts
         payloads = [self.encode(x[lo:hi], part) for (lo, hi), part in zip(bounds, parts, strict=True)]
@@ -194,7 +203,7 @@ class OneShot(Compressor):
             self.add_(mean, summary, own, -1)
         summaries = torch.zeros(size, slice_B, dtype=torch.uint8)
         summaries[comm.rank, : summary.numel()] = summary
-        comm.all_gather(summaries.view(-1), shares(summaries.numel(), size)).wait()
+        comm.all_gather(summaries.view(-1), split_evenly(summaries.numel(), size)).wait()
         out.zero_()
         for (lo, hi), part, row in zip(bounds, parts, summaries, strict=True):
             self.add_(out[lo:hi], row[: self.payload_B(part.layout)], part)
@@ -206,7 +215,7 @@ class OneShot(Compressor):
         return subtract
 
 
-def gather(
+def gather_payloads(
     payload: Tensor, lengths: Sequence[int], comm: Communicator, *, meanwhile: Callable[[], object] | None = None
 ) -> list[Tensor]:
     """Gather every rank's payload in rank order, calling ``meanwhile`` during the transfer. Collective."""
@@ -224,7 +233,7 @@ def gather(
 def _gather_lengths(length: int, comm: Communicator) -> list[int]:
     lengths = torch.zeros(comm.size, dtype=torch.int64)
     lengths[comm.rank] = length
-    with comm.counting("control"):
+    with comm.count_as("control"):
         comm.all_gather(lengths, [(p, p + 1) for p in range(comm.size)]).wait()
     result: list[int] = lengths.tolist()
     if min(result) < 0:
@@ -238,7 +247,7 @@ def check_length(payload: Tensor | NDArray[np.uint8], wanted: int, name: str) ->
         raise DamagedPayload(f"{name}: the payload has {payload.nbytes} bytes; this vector needs {wanted}")
 
 
-def check_numbers(numbers: NDArray[Any], name: str, most: float = 1.0) -> None:
+def check_finite(numbers: NDArray[Any], name: str, most: float = 1.0) -> None:
     """Raise `DamagedPayload` if a value is not finite, or would overflow when multiplied by ``most``."""
     largest = np.abs(numbers).max(initial=0)
     if not largest <= np.finfo(numbers.dtype).max / most:

@@ -18,19 +18,21 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.size_only import typical_B
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.size_only import estimate_payload_bytes
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Compressor
 
 
-def travels(compressor: Compressor) -> bool:
+def supports_point_to_point(compressor: Compressor) -> bool:
     """Return whether a payload can be decoded without the other workers' payloads."""
     return isinstance(compressor, OneShot) and not compressor.replaces_optimizer
 
 
-def begun(compressor: OneShot, layout: Layout, rank: int, index: int, *, feedback: bool) -> State:
+def create_sender_state(
+    compressor: OneShot, layout: VectorLayout, rank: int, index: int, *, feedback: bool
+) -> CompressorState:
     """Create a sender's initial state for its vector number ``index``."""
     state = Compressor.start(compressor, layout, rank, 2, index)
     if not feedback:
@@ -38,17 +40,17 @@ def begun(compressor: OneShot, layout: Layout, rank: int, index: int, *, feedbac
     return state
 
 
-def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, copies: int = 1) -> Tensor:
+def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: CompressorState, *, copies: int = 1) -> Tensor:
     """Encode ``x`` as a payload that is sent ``copies`` times, and overwrite ``x`` with the decoded payload.
 
-    If ``x`` has a size but no values (meta device), so has the payload, with the length `typical_B`.
+    If ``x`` has a size but no values (meta device), so has the payload, with the length `estimate_payload_bytes`.
     """
     meter = comm.counters.compression
     layout = state.layout
     t0 = time.perf_counter()
     meter.dense_B += copies * x.nbytes
     if x.is_meta:
-        payload = x.new_empty(typical_B(compressor, layout), dtype=torch.uint8)
+        payload = x.new_empty(estimate_payload_bytes(compressor, layout), dtype=torch.uint8)
     elif not layout.numel:
         payload = torch.empty(0, dtype=torch.uint8)
     else:
@@ -56,7 +58,7 @@ def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, c
         residual = state.tensors.get("residual")
         if residual is not None:
             unsent = residual.add_(unsent)
-        original = unsent.clone() if state.measures_error() else None
+        original = unsent.clone() if state.begin_exchange() else None
         payload = compressor.encode(unsent, state)
         decoded = compressor.decode(payload, state)
         if residual is not None or original is not None:
@@ -71,6 +73,6 @@ def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, c
     return payload
 
 
-def unpacked(payload: Tensor, compressor: OneShot, layout: Layout) -> Tensor:
+def unpack_payload(payload: Tensor, compressor: OneShot, layout: VectorLayout) -> Tensor:
     """Decode another worker's payload into a dense vector."""
-    return compressor.decode(payload, State(layout))
+    return compressor.decode(payload, CompressorState(layout))

@@ -1,8 +1,8 @@
 """Dry runs of a compressed exchange on meta tensors: the same operations with the same lengths.
 
 If a payload's length depends on the values, that of a normally distributed vector is assumed, of which one value in a
-hundred exceeds the threshold. A density that falls during the run is taken `STEP` steps after the scheme's ``warmup``,
-where `threshold.density` is a hundredth. So every step has the same cost, and the first steps of a real run send more.
+hundred exceeds the threshold. A density that falls during the run is taken `TYPICAL_STEP` steps after the scheme's ``warmup``,
+where `threshold.compute_density` is a hundredth. So every step has the same cost, and the first steps of a real run send more.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.compressor import Compressor, compressor_from
-from manyhands.communication.topology import shares
+from manyhands.communication.compression.compressor import Compressor, parse_compressor
+from manyhands.communication.topology import split_evenly
 
 #: Length of the vector that is encoded to measure its payload.
-SAMPLE = 1 << 14
+SAMPLE_NUMEL = 1 << 14
 #: A normal variable exceeds this many standard deviations once in a hundred times.
-ONE_IN_A_HUNDRED = 2.576
+TOP_PERCENT_SIGMAS = 2.576
 #: Assumed where the scheme chooses its threshold. It is one of the candidates; the next is a quarter higher.
-CHOSEN_THRESHOLD = 2.0**-9
-STEP = 800
+TYPICAL_THRESHOLD = 2.0**-9
+TYPICAL_STEP = 800
 #: Cached, since every step asks for the same bounds, of possibly 100,000 ranks.
-_shares = functools.lru_cache(maxsize=4)(shares)
+_shares = functools.lru_cache(maxsize=4)(split_evenly)
 
 
-def sample(compressor: Compressor, numel: int) -> Tensor:
+def draw_sample(compressor: Compressor, numel: int) -> Tensor:
     """Draw a normally distributed vector of which one value in a hundred exceeds the scheme's threshold, if any."""
-    inner = compressor_from(getattr(compressor, "of", compressor))
-    deviation = (getattr(inner, "threshold", None) or CHOSEN_THRESHOLD) / ONE_IN_A_HUNDRED
+    inner = parse_compressor(getattr(compressor, "of", compressor))
+    deviation = (getattr(inner, "threshold", None) or TYPICAL_THRESHOLD) / TOP_PERCENT_SIGMAS
     return torch.from_numpy(np.random.Generator(np.random.SFC64(0)).normal(0, deviation, numel).astype(np.float32))
 
 
-def typical_B(compressor: Compressor, layout: Layout) -> int:
+def estimate_payload_bytes(compressor: Compressor, layout: VectorLayout) -> int:
     """Return the bytes of a payload; for schemes of variable length, estimate them from a random vector."""
     if not compressor.variable or not layout.numel:
         return compressor.payload_B(layout)
@@ -47,16 +47,16 @@ def typical_B(compressor: Compressor, layout: Layout) -> int:
 
 @functools.lru_cache(maxsize=64)
 def _bytes_per_value(compressor: OneShot, dtype: torch.dtype) -> float:
-    state = Compressor.start(compressor, Layout(((SAMPLE,),), dtype), 0, 2)
-    state.numbers["step"] = getattr(compressor, "warmup", 0) + STEP
-    return compressor.encode(sample(compressor, SAMPLE).to(dtype), state).numel() / SAMPLE
+    state = Compressor.start(compressor, VectorLayout(((SAMPLE_NUMEL,),), dtype), 0, 2)
+    state.numbers["step"] = getattr(compressor, "warmup", 0) + TYPICAL_STEP
+    return compressor.encode(draw_sample(compressor, SAMPLE_NUMEL).to(dtype), state).numel() / SAMPLE_NUMEL
 
 
-def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layout) -> None:
+def dry_run_exchange(x: Tensor, compressor: Compressor, comm: Communicator, layout: VectorLayout) -> None:
     """Run the operations of `Compressor.aggregate` on ``comm``, with tensors that, like ``x``, have no values."""
     meter = comm.counters.compression
     before_B = comm.counters.sent_B(comm.context.purpose)
-    for operation, n_B in compressor.rounds(layout, comm.size, typical_B(compressor, layout)):
+    for operation, n_B in compressor.rounds(layout, comm.size, estimate_payload_bytes(compressor, layout)):
         if operation == "all_reduce":
             comm.all_reduce(x.new_empty(n_B // 2, dtype=torch.float16)).wait()  # nothing is added, only moved
         elif operation == "all_gather":
@@ -67,20 +67,20 @@ def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layo
     meter.sent_B += comm.counters.sent_B(comm.context.purpose) - before_B
 
 
-def takes_sums(compressor: Compressor, layout: Layout) -> bool:
+def uses_all_reduce_only(compressor: Compressor, layout: VectorLayout) -> bool:
     """Return whether each worker encodes independently and payloads are only summed, as with float16 and bfloat16."""
     return isinstance(compressor, OneShot) and compressor.cost(layout, 2).route == "sum"
 
 
-def codings(compressor: Compressor, layout: Layout, size: int) -> tuple[float, float]:
+def count_codec_passes(compressor: Compressor, layout: VectorLayout, size: int) -> tuple[float, float]:
     """Count the whole vectors that each rank encodes and decodes per exchange, including feedback's subtraction."""
-    operations = [name for name, _ in compressor.rounds(layout, size, typical_B(compressor, layout))]
+    operations = [name for name, _ in compressor.rounds(layout, size, estimate_payload_bytes(compressor, layout))]
     subtractions = float(compressor.feedback)
     if not operations:
         return 0.0, 0.0
     if not isinstance(compressor, OneShot):
         return 1.0, 1.0  # it already has what it subtracts
-    if takes_sums(compressor, layout):
+    if uses_all_reduce_only(compressor, layout):
         return 1.0, subtractions  # a sum needs no decoding
     if "all_to_all" in operations:
         return 1 + 1 / size, 2 + subtractions * (1 + 1 / size)

@@ -13,34 +13,34 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.common.bits import as_payload, chunks
-from manyhands.communication.compression.common.layout import Layout
-from manyhands.communication.compression.common.one_shot import Entries, OneShot, check_length, check_numbers
-from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.bits import as_payload, split_into_chunks
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.one_shot import OneShot, SparseEntries, check_finite, check_length
+from manyhands.communication.compression.common.state import CompressorState
 from manyhands.errors import DamagedPayload
 
 #: Indices have 31 bits.
-LONGEST = 2**31 - 1
+MAX_NUMEL = 2**31 - 1
 #: How many values are sampled to estimate the k-th largest.
-SAMPLE = 16_384
+SAMPLE_NUMEL = 16_384
 
 
 class Sparsifier(OneShot):
     """A scheme whose payload holds some entries of the vector; all others are zero."""
 
-    longest = LONGEST
+    max_numel = MAX_NUMEL
 
     @abstractmethod
-    def entries(self, payload: Tensor, state: State) -> Entries | None:
+    def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
         """Decode ``payload`` into its entries; return None only if the scheme overrides `add_`."""
 
-    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+    def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         received = self.entries(payload, state)
         assert received is not None
         out.numpy()[received.indices] += received.values if sign > 0 else -received.values
 
 
-def entries(ratio: float, numel: int) -> int:
+def count_entries(ratio: float, numel: int) -> int:
     """Return the number of entries in the fraction ``ratio`` of ``numel`` values; at least one."""
     return min(numel, max(1, math.ceil(ratio * numel))) if numel else 0
 
@@ -51,10 +51,10 @@ def check_ratio(ratio: object, name: str = "ratio") -> None:
         raise ValueError(f"{name}={ratio!r}: the share of the values to send must be above 0 and at most 1")
 
 
-def beyond(x: NDArray[Any], threshold: float) -> NDArray[np.int64]:
+def find_above_threshold(x: NDArray[Any], threshold: float) -> NDArray[np.int64]:
     """Return the positions where |x| ≥ threshold, ascending."""
     positions = []
-    parts = chunks(x.size)
+    parts = split_into_chunks(x.size)
     flags = np.empty((2, parts[0].stop if parts else 0), bool)
     for part in parts:
         above, below = flags[:, : part.stop - part.start]
@@ -66,7 +66,7 @@ def beyond(x: NDArray[Any], threshold: float) -> NDArray[np.int64]:
     return np.concatenate(positions) if positions else np.zeros(0, np.int64)
 
 
-def largest(x: NDArray[Any], k: int) -> NDArray[np.int64]:
+def find_top_k(x: NDArray[Any], k: int) -> NDArray[np.int64]:
     """Return the positions of the k largest |x|, ascending.
 
     A sample gives a lower bound for the k-th largest, and only values above the bound are sorted. If too few are, all
@@ -76,13 +76,13 @@ def largest(x: NDArray[Any], k: int) -> NDArray[np.int64]:
     if k >= n:
         return np.arange(n)
     candidates = None
-    if n > 2 * SAMPLE and 8 * k < n:
-        sample = np.abs(x[:: n // SAMPLE])
+    if n > 2 * SAMPLE_NUMEL and 8 * k < n:
+        sample = np.abs(x[:: n // SAMPLE_NUMEL])
         expected = k * sample.size / n
         rank = min(sample.size, math.ceil(expected + 4 * math.sqrt(expected) + 4))  # four standard deviations
         bound = np.partition(sample, sample.size - rank)[sample.size - rank]
         if bound > 0:
-            candidates = beyond(x, bound)
+            candidates = find_above_threshold(x, bound)
     if candidates is None or candidates.size < k:
         candidates = np.arange(n)
     magnitudes = np.abs(x[candidates])
@@ -95,7 +95,7 @@ def pack(indices: NDArray[np.int64], values: NDArray[Any]) -> Tensor:
     return as_payload(indices.astype(np.int32), values)
 
 
-def unpack(payload: Tensor, layout: Layout, name: str) -> Entries:
+def unpack(payload: Tensor, layout: VectorLayout, name: str) -> SparseEntries:
     """Decode the result of `pack`, checking it so that the caller cannot write outside the vector."""
     coded = payload.numpy()
     k = coded.size // (4 + layout.itemsize)
@@ -103,8 +103,8 @@ def unpack(payload: Tensor, layout: Layout, name: str) -> Entries:
     indices = coded[: 4 * k].view(np.int32)
     check_indices(indices, layout.numel, name)
     values = coded[4 * k :].view(layout.scalar)
-    check_numbers(values, name)
-    return Entries(indices, values)
+    check_finite(values, name)
+    return SparseEntries(indices, values)
 
 
 def check_indices(indices: NDArray[Any], numel: int, name: str) -> None:

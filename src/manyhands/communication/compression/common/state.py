@@ -10,30 +10,32 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.common import meter
-from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.layout import VectorLayout
 
 
+@keep_old_names(measures_error="begin_exchange")
 @dataclass
-class State:
+class CompressorState:
     """A worker's compression state for one vector, kept between steps; an exact resume needs all of it."""
 
-    layout: Layout
+    layout: VectorLayout
     rank: int = 0
     size: int = 1
     index: int = 0  # number of the worker's vector; each draws its own random numbers
     tensors: dict[str, Tensor] = field(default_factory=dict)
     numbers: dict[str, float] = field(default_factory=dict)
     #: The states of the slices, then that of this rank's own slice when it is encoded again; see the scatter route.
-    parts: list[State] = field(default_factory=list)
+    parts: list[CompressorState] = field(default_factory=list)
     exchanges: int = 0  # by this process; not in a checkpoint
     #: The ascending positions where the last mean may be non-zero, if they are few; else None. Not in a checkpoint.
     touched: Tensor | None = None
 
-    def measures_error(self) -> bool:
+    def begin_exchange(self) -> bool:
         """Count an exchange that begins now, and return whether its error is measured (see `meter`)."""
         self.exchanges += 1
-        return (self.exchanges - 1) % meter.EVERY == meter.FIRST
+        return (self.exchanges - 1) % meter.MEASURE_EVERY == meter.FIRST_MEASURED
 
     def count(self, name: str = "step") -> int:
         """Increment the counter ``name`` and return its previous value."""

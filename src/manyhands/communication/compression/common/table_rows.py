@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.one_shot import gather
+from manyhands.communication.compression.common.one_shot import gather_payloads
 from manyhands.errors import DamagedPayload
 
 
-def mean_of_rows(
+def average_sparse_rows(
     rows: Tensor, values: Tensor, width: int, comm: Communicator, counts: Sequence[int]
 ) -> tuple[Tensor, Tensor]:
     """Return the sorted rows that any rank has, and their mean values as one flat tensor. Collective.
@@ -31,7 +31,7 @@ def mean_of_rows(
     """
     row_B = 4 + width * values.element_size()
     payload = torch.cat([rows.to(torch.int32).view(torch.uint8), values.contiguous().view(torch.uint8)])
-    gathered = gather(payload, [row_B * count for count in counts], comm)
+    gathered = gather_payloads(payload, [row_B * count for count in counts], comm)
     numbers = list[Tensor]()
     parts = list[Tensor]()
     for part, count in zip(gathered, counts, strict=True):

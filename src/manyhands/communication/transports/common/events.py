@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from manyhands.communication.topology import name_ranks
+from manyhands.communication.topology import format_ranks
 
 
-class Operation(NamedTuple):
+class CommOperation(NamedTuple):
     """One collective or message, as a cost function sees it. Ranks are those of the world, also inside a group."""
 
     #: all_reduce, reduce_scatter, all_gather, all_to_all, broadcast, barrier, send; allocate and split are free
@@ -31,16 +31,16 @@ class Operation(NamedTuple):
     purpose: str = "step"  # counting.py lists the purposes
 
 
-class Event(ABC):
+class WaitEvent(ABC):
     """Something a rank waits for; its text completes "rank 0 waits in …"."""
 
     cost_s = 0.0  # the part of the wait that is the operation itself, not waiting for peers (virtual time only)
 
     @abstractmethod
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the time on the world's clock at which the event happened, or None if it has not yet."""
 
-    def missing(self) -> str:
+    def describe_missing_ranks(self) -> str:
         """Describe the ranks that must act before the event can happen."""
         return "nobody"
 
@@ -50,11 +50,11 @@ class Event(ABC):
 
 
 @dataclass(eq=False)
-class Meeting(Event):
+class CollectiveEvent(WaitEvent):
     """A collective in progress: the ranks that have arrived, and their inputs."""
 
-    group: Group
-    operation: Operation
+    group: RankGroup
+    operation: CommOperation
     terms: tuple[object, ...]
     number: int
     first: int  # world rank of the first to arrive, for the message about a mismatch
@@ -67,21 +67,21 @@ class Meeting(Event):
     def __str__(self) -> str:
         return f"{self.operation.name} #{self.number}{self.group.label}"
 
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the time at which the collective completed, or None."""
         return self.at
 
-    def missing(self) -> str:
+    def describe_missing_ranks(self) -> str:
         """Describe the ranks that have not arrived."""
         members = self.group.members
-        return name_ranks([r for i, r in enumerate(members) if i not in self.offers] or members)
+        return format_ranks([r for i, r in enumerate(members) if i not in self.offers] or members)
 
     def give_up(self, rank: int) -> None:
         """Invalidate the collective: completing it would write into the memory of a rank that has left."""
-        self.error = self.error or f"{self}: rank {rank} has given up waiting for {self.missing()}"
+        self.error = self.error or f"{self}: rank {rank} has given up waiting for {self.describe_missing_ranks()}"
 
 
-class Message(NamedTuple):
+class QueuedMessage(NamedTuple):
     """A tensor in transit; a receive from any rank takes messages in the order of these fields."""
 
     at: float
@@ -89,10 +89,10 @@ class Message(NamedTuple):
     tensor: Tensor
 
 
-class Receive(Event):
+class ReceiveEvent(WaitEvent):
     """A rank waiting for a message with ``tag`` from ``frm`` (None: from any rank)."""
 
-    def __init__(self, group: Group, rank: int, frm: int | None, tag: int) -> None:
+    def __init__(self, group: RankGroup, rank: int, frm: int | None, tag: int) -> None:
         self.group = group
         self.rank = rank
         self.frm = frm
@@ -102,21 +102,21 @@ class Receive(Event):
         frm = "anyone" if self.frm is None else f"rank {self.group.members[self.frm]}"
         return f"recv(from {frm}, tag {self.tag}){self.group.label}"
 
-    def _candidates(self) -> list[Message]:
+    def _candidates(self) -> list[QueuedMessage]:
         box = self.group.mailboxes[self.rank]
         sources = range(len(self.group.members)) if self.frm is None else (self.frm,)
         return [box[s, self.tag][0] for s in sources if box.get((s, self.tag))]
 
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the earliest arrival of a matching message."""
         return min((m.at for m in self._candidates()), default=None)
 
-    def missing(self) -> str:
+    def describe_missing_ranks(self) -> str:
         """Describe the awaited message and its sender."""
         members = self.group.members
         return "a message from anyone" if self.frm is None else f"a message from rank {members[self.frm]}"
 
-    def take(self) -> Message:
+    def take(self) -> QueuedMessage:
         """Remove and return the first matching message: by arrival, then by the sender's rank."""
         message = min(self._candidates(), key=lambda m: m[:2])
         self.group.mailboxes[self.rank][message.source, self.tag].popleft()
@@ -124,7 +124,7 @@ class Receive(Event):
 
 
 @dataclass
-class Elapsed(Event):
+class ElapsedTimeEvent(WaitEvent):
     """The passing of a rank's own time, while it is ``doing`` something."""
 
     at: float
@@ -134,12 +134,12 @@ class Elapsed(Event):
     def __str__(self) -> str:
         return self.doing
 
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the end time, which is known from the start."""
         return self.at
 
 
-class Turns:
+class LockState:
     """A lock: its holder and the ranks that wait for it, in the order of asking."""
 
     def __init__(self, label: str) -> None:
@@ -148,30 +148,30 @@ class Turns:
         self.free_at = 0.0  # when the last holder released it, on the world's clock
 
 
-class Turn(Event):
+class LockEvent(WaitEvent):
     """A rank waiting to acquire a lock."""
 
-    def __init__(self, turns: Turns, index: int, rank: int) -> None:
+    def __init__(self, turns: LockState, index: int, rank: int) -> None:
         self.turns = turns
         self.me = (index, rank)
 
     def __str__(self) -> str:
         return self.turns.label
 
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the time at which the lock became free for this rank, or None."""
         return self.turns.free_at if self.turns.queue[0] == self.me else None
 
-    def missing(self) -> str:
+    def describe_missing_ranks(self) -> str:
         """Describe the rank that holds the lock."""
-        return f"{name_ranks([self.turns.queue[0][1]])}, which holds it"
+        return f"{format_ranks([self.turns.queue[0][1]])}, which holds it"
 
     def give_up(self, rank: int) -> None:
         """Leave the queue."""
         self.turns.queue.remove(self.me)
 
 
-class Counters:
+class BoardState:
     """A board: every rank's counter, their minimum and maximum, and when one of them last changed."""
 
     def __init__(self, size: int) -> None:
@@ -203,7 +203,7 @@ class Counters:
         return changed
 
 
-class FarEnough(Event):
+class AllCountersEvent(WaitEvent):
     """A rank waiting until the counters of all others, or only that of ``only``, are at least ``least``.
 
     Usually the waiting rank's own counter is that high already. Then the minimum of all counters decides, and neither
@@ -212,7 +212,7 @@ class FarEnough(Event):
     """
 
     def __init__(
-        self, counters: Counters, members: Sequence[int], least: int, doing: str, *, me: int, only: int | None = None
+        self, counters: BoardState, members: Sequence[int], least: int, doing: str, *, me: int, only: int | None = None
     ) -> None:
         self.counters = counters
         self.members = members
@@ -230,7 +230,7 @@ class FarEnough(Event):
         """The ranks whose counters are waited for."""
         return [p for p in range(len(self.members)) if p != self._me] if self._only is None else [self._only]
 
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the time at which the last awaited counter reached ``least``, or None."""
         counters = self.counters
         least = self.least
@@ -238,15 +238,15 @@ class FarEnough(Event):
             return counters.changed_at if all([counters.values[i] >= least for i in self.among]) else None
         return counters.changed_at if counters.least >= least else None
 
-    def missing(self) -> str:
+    def describe_missing_ranks(self) -> str:
         """Describe the ranks that are behind."""
-        return name_ranks([self.members[i] for i in self.among if self.counters.values[i] < self.least])
+        return format_ranks([self.members[i] for i in self.among if self.counters.values[i] < self.least])
 
 
-class OneFarEnough(FarEnough):
+class AnyCounterEvent(AllCountersEvent):
     """A rank waiting until any counter of a board is at least ``least``."""
 
-    def __init__(self, counters: Counters, members: Sequence[int], least: int, doing: str, *, me: int) -> None:
+    def __init__(self, counters: BoardState, members: Sequence[int], least: int, doing: str, *, me: int) -> None:
         super().__init__(counters, members, least, doing, me=me)
         self.careful = False
 
@@ -255,32 +255,32 @@ class OneFarEnough(FarEnough):
         """All ranks."""
         return range(len(self.members))
 
-    def due(self) -> float | None:
+    def get_ready_time(self) -> float | None:
         """Return the time at which the first counter reached ``least``, or None."""
         return self.counters.changed_at if self.counters.most >= self.least else None
 
 
-class Group:
+class RankGroup:
     """The ranks of one communicator, with their current collective and their mailboxes."""
 
     def __init__(self, members: tuple[int, ...], label: str = "") -> None:
         self.members = members
         self.label = label
-        self.meeting: Meeting | None = None
+        self.meeting: CollectiveEvent | None = None
         self.meeting_counts: dict[str, int] = defaultdict(int)  # collectives so far, by operation
-        self.mailboxes: list[dict[tuple[int, int], deque[Message]]] = [defaultdict(deque) for _ in members]
+        self.mailboxes: list[dict[tuple[int, int], deque[QueuedMessage]]] = [defaultdict(deque) for _ in members]
 
-    def join(self, index: int, operation: Operation, terms: tuple[object, ...], offer: object) -> Meeting:
+    def join(self, index: int, operation: CommOperation, terms: tuple[object, ...], offer: object) -> CollectiveEvent:
         """Join the current collective, or start one."""
         meeting = self.meeting
         me = self.members[index]
         if meeting is None:
             self.meeting_counts[operation.name] += 1
-            meeting = self.meeting = Meeting(self, operation, terms, self.meeting_counts[operation.name], me)
+            meeting = self.meeting = CollectiveEvent(self, operation, terms, self.meeting_counts[operation.name], me)
         elif meeting.error is None and meeting.terms != terms:
             meeting.error = (
-                f"rank {me} called {describe(terms)}, but rank {meeting.first} is in {meeting}, called as "
-                f"{describe(meeting.terms)}: all ranks of a group must call the same collectives in the same order, "
+                f"rank {me} called {describe_call(terms)}, but rank {meeting.first} is in {meeting}, called as "
+                f"{describe_call(meeting.terms)}: all ranks of a group must call the same collectives in the same order, "
                 "with equal shapes and dtypes"
             )
         if meeting.error is None:
@@ -288,13 +288,13 @@ class Group:
         return meeting
 
 
-def amount(numel: object, dtype: object) -> str:
+def format_payload(numel: object, dtype: object) -> str:
     """Format a length and a dtype, as ``3 float32``."""
     return f"{numel} {str(dtype).removeprefix('torch.')}"
 
 
-def describe(terms: tuple[object, ...]) -> str:
+def describe_call(terms: tuple[object, ...]) -> str:
     """Format a collective call for an error message, as ``all_reduce(3 float32, weighted)``."""
     name, numel, dtype, detail = terms
     how = f"slices {detail}" if isinstance(detail, tuple) else str(detail)
-    return f"{name}({', '.join(x for x in ('' if numel is None else amount(numel, dtype), how) if x)})"
+    return f"{name}({', '.join(x for x in ('' if numel is None else format_payload(numel, dtype), how) if x)})"

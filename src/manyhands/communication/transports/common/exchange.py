@@ -13,15 +13,15 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands.communication.reduction import coefficients, reduce_into, slices
+from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
 
 #: From this many ranks on, the whole vector is reduced or gathered once and then copied: P calls instead of P².
-MANY = 4
+MIN_RANKS_FOR_SINGLE_PASS = 4
 
 
 def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
     """Set every part to the sum (or weighted mean) of all, computed in the first part and then copied."""
-    factors = coefficients(weights)
+    factors = normalize_weights(weights)
     if parts[0].is_meta:
         return
     _reduce(parts[0], parts, factors)
@@ -31,11 +31,11 @@ def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None
 
 def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
     """Set slice p of part p to the sum (or weighted mean) of that slice; other slices stay unchanged."""
-    factors = coefficients(weights)
+    factors = normalize_weights(weights)
     if parts[0].is_meta:
         return
-    bounds = slices(parts[0].numel(), len(parts))
-    if len(parts) < MANY:
+    bounds = compute_slice_bounds(parts[0].numel(), len(parts))
+    if len(parts) < MIN_RANKS_FOR_SINGLE_PASS:
         for part, (lo, hi) in zip(parts, bounds, strict=True):
             _reduce(part[lo:hi], [p[lo:hi] for p in parts], factors)
         return
@@ -47,9 +47,9 @@ def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> 
 
 def all_gather(parts: Sequence[Tensor], bounds: Sequence[tuple[int, int]]) -> None:
     """Fill ``bounds[p]`` of every part from part p; elements outside the bounds stay unchanged."""
-    if parts[0].is_meta or all(_same(part, parts[0]) for part in parts):
+    if parts[0].is_meta or all(_is_same_memory(part, parts[0]) for part in parts):
         return
-    if len(parts) >= MANY and all(a[1] == b[0] for a, b in itertools.pairwise(bounds)):
+    if len(parts) >= MIN_RANKS_FOR_SINGLE_PASS and all(a[1] == b[0] for a, b in itertools.pairwise(bounds)):
         first, last = bounds[0][0], bounds[-1][1]
         whole = torch.cat([part[lo:hi] for part, (lo, hi) in zip(parts, bounds, strict=True)])
         for part in parts:
@@ -82,7 +82,7 @@ def broadcast(parts: Sequence[Tensor], root: int) -> None:
 
 def _reduce(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | None) -> None:
     # Several ranks may pass the same common memory; a running sum would then read itself.
-    if sum(_same(out, part) for part in parts) > 1:
+    if sum(_is_same_memory(out, part) for part in parts) > 1:
         scratch = torch.empty_like(out)
         reduce_into(scratch, parts, factors)
         out.copy_(scratch)
@@ -91,9 +91,9 @@ def _reduce(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | Non
 
 
 def _copy(to: Tensor, frm: Tensor) -> None:
-    if not _same(to, frm):
+    if not _is_same_memory(to, frm):
         to.copy_(frm)
 
 
-def _same(a: Tensor, b: Tensor) -> bool:
+def _is_same_memory(a: Tensor, b: Tensor) -> bool:
     return a.data_ptr() == b.data_ptr()

@@ -1,6 +1,6 @@
 """Communicators of ranks that are threads of one process.
 
-A collective is a `Meeting`: every rank brings its tensor, the last one to arrive moves the data for all (`exchange`),
+A collective is a `CollectiveEvent`: every rank brings its tensor, the last one to arrive moves the data for all (`exchange`),
 and then all continue. A message is a copy in the receiver's mailbox. Both are *events*. How a rank waits until an event
 is due depends on its `World`, so `single`, `threads` and `simulated` share all code that touches data.
 """
@@ -15,21 +15,21 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
-from manyhands.communication.topology import name_ranks
+from manyhands.communication.topology import format_ranks
 from manyhands.communication.transports.common import exchange
 from manyhands.communication.transports.common.events import (
-    Counters,
-    Elapsed,
-    FarEnough,
-    Group,
-    Meeting,
-    Message,
-    OneFarEnough,
-    Operation,
-    Receive,
-    Turn,
-    Turns,
-    amount,
+    AllCountersEvent,
+    AnyCounterEvent,
+    BoardState,
+    CollectiveEvent,
+    CommOperation,
+    ElapsedTimeEvent,
+    LockEvent,
+    LockState,
+    QueuedMessage,
+    RankGroup,
+    ReceiveEvent,
+    format_payload,
 )
 from manyhands.communication.transports.common.world import World
 from manyhands.errors import CommunicationError
@@ -39,9 +39,9 @@ class InProcessCommunicator(Communicator):
     """One rank's communicator in a group whose ranks are threads of this process."""
 
     shares_memory: ClassVar[bool] = True
-    counts_moved: ClassVar[bool] = True
+    counts_moved_bytes: ClassVar[bool] = True
 
-    def __init__(self, world: World[InProcessCommunicator], group: Group, index: int) -> None:
+    def __init__(self, world: World[InProcessCommunicator], group: RankGroup, index: int) -> None:
         super().__init__(index, len(group.members), timeout_s=world.timeout_s)
         self.world = world
         self.group = group
@@ -63,7 +63,7 @@ class InProcessCommunicator(Communicator):
             world.common[_address(memory)] = memory, frozenset(self.group.members)
             return [memory for _ in offers]
 
-        result: Tensor = self._meet("allocate", None, None, make, "common" if common else "", numel, dtype)
+        result: Tensor = self._run_collective("allocate", None, None, make, "common" if common else "", numel, dtype)
         return result
 
     def is_common(self, x: Tensor) -> bool:
@@ -82,77 +82,81 @@ class InProcessCommunicator(Communicator):
     def _reduce(self, name: str, move: Callable[..., None], x: Tensor, weight: float | None) -> None:
         """Run a reduction that calls ``move`` with the tensors and the weights of all ranks."""
         detail = "" if weight is None else "weighted"
-        self._meet(name, x, (x, weight), lambda offers: move([t for t, _ in offers], [w for _, w in offers]), detail)
+        self._run_collective(
+            name, x, (x, weight), lambda offers: move([t for t, _ in offers], [w for _, w in offers]), detail
+        )
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         spans = tuple((lo, hi) for lo, hi in bounds)
-        self._meet("all_gather", x, x, lambda parts: exchange.all_gather(parts, spans), spans)
+        self._run_collective("all_gather", x, x, lambda parts: exchange.all_gather(parts, spans), spans)
         if not self.is_common(x):
             others = sum(hi - lo for i, (lo, hi) in enumerate(spans) if i != self.rank)
             self.counters.moved_B += others * x.element_size()
         return DONE
 
     def _all_to_all(self, x: Tensor) -> Tensor:
-        result: Tensor = self._meet("all_to_all", x, x, exchange.all_to_all)
+        result: Tensor = self._run_collective("all_to_all", x, x, exchange.all_to_all)
         self.counters.moved_B += x.nbytes // self.size * (self.size - 1)
         return result
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
-        self._meet("broadcast", x, x, lambda parts: exchange.broadcast(parts, root), f"from rank {root}", root=root)
+        self._run_collective(
+            "broadcast", x, x, lambda parts: exchange.broadcast(parts, root), f"from rank {root}", root=root
+        )
         if self.rank != root and not self.is_common(x):
             self.counters.moved_B += x.nbytes
         return DONE
 
     def _barrier(self) -> None:
-        self._meet("barrier", None, None, lambda offers: None)
+        self._run_collective("barrier", None, None, lambda offers: None)
 
     def _split(self, color: int) -> Communicator:
         members = self.group.members
 
-        def make(colors: list[int]) -> list[tuple[Group, int]]:
+        def make(colors: list[int]) -> list[tuple[RankGroup, int]]:
             groups = {}
             for c in set(colors):
                 chosen = tuple(r for r, own in zip(members, colors, strict=True) if own == c)
-                groups[c] = Group(chosen, f" of {name_ranks(chosen)}")
+                groups[c] = RankGroup(chosen, f" of {format_ranks(chosen)}")
             return [(groups[c], groups[c].members.index(r)) for r, c in zip(members, colors, strict=True)]
 
-        group, index = self._meet("split", None, color, make)
+        group, index = self._run_collective("split", None, color, make)
         return self.world.join(group, index)
 
     def _alone(self) -> Communicator:
-        return self.world.join(Group((self.world_rank,), f" of {name_ranks([self.world_rank])}"), 0)
+        return self.world.join(RankGroup((self.world_rank,), f" of {format_ranks([self.world_rank])}"), 0)
 
     # -- common memory ---------------------------------------------------------------------------------------------
 
     def locks(self, count: int) -> list[Lock]:
         """Create locks that ranks acquire in the order of their requests."""
-        shared = self._make_once(lambda: [Turns(f"lock {i}") for i in range(count)], "locks", count)
+        shared = self._make_once(lambda: [LockState(f"lock {i}") for i in range(count)], "locks", count)
         return [self._lock(turns) for turns in shared]
 
     def board(self) -> Board:
         """Create counters in the process's memory that record when they changed."""
-        return self._board(self._make_once(lambda: Counters(self.size), "board"))
+        return self._board(self._make_once(lambda: BoardState(self.size), "board"))
 
     def _make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
         """Create one object that all ranks of the group share. Collective."""
-        return self._meet("allocate", None, None, lambda _: [make()] * self.size, what, count)
+        return self._run_collective("allocate", None, None, lambda _: [make()] * self.size, what, count)
 
-    def _lock(self, turns: Turns) -> Lock:
+    def _lock(self, turns: LockState) -> Lock:
         return InProcessLock(self, turns)
 
-    def _board(self, counters: Counters) -> Board:
+    def _board(self, counters: BoardState) -> Board:
         return InProcessBoard(self, counters)
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
         world = self.world
         me = self.world_rank
-        priced = Operation(
+        priced = CommOperation(
             operation, x.nbytes, 2, (me,), me, self.group.members[at % self.size], True, self.context.purpose
         )
-        with _Timed(self, operation):
+        with _OperationTimer(self, operation):
             with world.exclusive():
                 ends, cost_s = world.charge(priced, (me,))
-            world.wait(self, Elapsed(ends, operation, cost_s))
+            world.wait(self, ElapsedTimeEvent(ends, operation, cost_s))
         self.counters.moved_B += x.nbytes
 
     # -- messages --------------------------------------------------------------------------------------------------
@@ -162,27 +166,27 @@ class InProcessCommunicator(Communicator):
         group = self.group
         destination = group.members[to]
         ranks = self.world_rank, destination
-        operation = Operation("send", x.nbytes, 2, ranks, *ranks, self.is_common(x), self.context.purpose)
-        with _Timed(self, f"send(to rank {destination}, tag {tag})"):
+        operation = CommOperation("send", x.nbytes, 2, ranks, *ranks, self.is_common(x), self.context.purpose)
+        with _OperationTimer(self, f"send(to rank {destination}, tag {tag})"):
             copy = x.detach().clone()
             with world.exclusive():
                 at, cost_s = world.charge(operation, (self.world_rank,))
-                group.mailboxes[to][self.rank, tag].append(Message(at, self.rank, copy))
+                group.mailboxes[to][self.rank, tag].append(QueuedMessage(at, self.rank, copy))
                 world.wake((destination,))
-            world.wait(self, Elapsed(at, "send", cost_s))
+            world.wait(self, ElapsedTimeEvent(at, "send", cost_s))
         self.counters.moved_B += x.nbytes
         return DONE
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
-        receive = Receive(self.group, self.rank, frm, tag)
-        with _Timed(self, str(receive)):
+        receive = ReceiveEvent(self.group, self.rank, frm, tag)
+        with _OperationTimer(self, str(receive)):
             self.world.wait(self, receive)
             with self.world.exclusive():
                 _, source, tensor = receive.take()
             if tensor.shape != like.shape or tensor.dtype != like.dtype:
                 raise CommunicationError(
-                    f"rank {self.world_rank} in {receive} expects {amount(like.numel(), like.dtype)}, but rank "
-                    f"{self.group.members[source]} sent {amount(tensor.numel(), tensor.dtype)}: the receiving tensor "
+                    f"rank {self.world_rank} in {receive} expects {format_payload(like.numel(), like.dtype)}, but rank "
+                    f"{self.group.members[source]} sent {format_payload(tensor.numel(), tensor.dtype)}: the receiving tensor "
                     "must have the length and dtype of the message"
                 )
             with torch.no_grad():
@@ -191,11 +195,11 @@ class InProcessCommunicator(Communicator):
 
     def _arrived(self, tag: int) -> bool:
         with self.world.exclusive():
-            return Receive(self.group, self.rank, None, tag).due() is not None
+            return ReceiveEvent(self.group, self.rank, None, tag).get_ready_time() is not None
 
     # -- synchronizing ---------------------------------------------------------------------------------------------
 
-    def _meet(
+    def _run_collective(
         self,
         name: str,
         x: Tensor | None,
@@ -219,8 +223,8 @@ class InProcessCommunicator(Communicator):
             payload_B = x.nbytes
             common = self.is_common(x)
         source = None if root is None else group.members[root]
-        operation = Operation(name, payload_B, self.size, group.members, source, None, common, self.context.purpose)
-        with _Timed(self, name):
+        operation = CommOperation(name, payload_B, self.size, group.members, source, None, common, self.context.purpose)
+        with _OperationTimer(self, name):
             with world.exclusive():
                 meeting = group.join(self.rank, operation, (name, numel, dtype, detail), offer)
                 complete = len(meeting.offers) == self.size
@@ -229,15 +233,15 @@ class InProcessCommunicator(Communicator):
                     world.wake(group.members)
             if meeting.error is None:
                 if complete:
-                    self._conclude(meeting, move)
+                    self._complete_collective(meeting, move)
                 world.wait(self, meeting)
         if meeting.error is not None:
             raise CommunicationError(meeting.error)
         if meeting.raised is not None:
-            raise _copy_of_error(meeting.raised)
+            raise _copy_error(meeting.raised)
         return None if meeting.results is None else meeting.results[self.rank]
 
-    def _conclude(self, meeting: Meeting, move: Callable[[list[Any]], Any]) -> None:
+    def _complete_collective(self, meeting: CollectiveEvent, move: Callable[[list[Any]], Any]) -> None:
         world = self.world
         group = self.group
         try:
@@ -252,7 +256,7 @@ class InProcessCommunicator(Communicator):
             world.wake(group.members)
 
 
-class _Timed:
+class _OperationTimer:
     """Counts the time inside as communicating, without waits; raises in an aborted world.
 
     A class, because a generator takes twice as long.
@@ -267,7 +271,7 @@ class _Timed:
     def __enter__(self) -> None:
         comm = self._comm
         if comm.world.failure is not None:
-            raise comm.world.lost(comm, self._doing)
+            raise comm.world.make_abort_error(comm, self._doing)
         comm.world.settle(comm)
         self._begun = comm.world.now(comm.world_rank)
         self._waited = comm.context.counters.wait_s
@@ -281,7 +285,7 @@ class _Timed:
 class InProcessBoard:
     """One rank's view of a board."""
 
-    def __init__(self, comm: InProcessCommunicator, counters: Counters) -> None:
+    def __init__(self, comm: InProcessCommunicator, counters: BoardState) -> None:
         self._comm = comm
         self._counters = counters
 
@@ -298,17 +302,17 @@ class InProcessBoard:
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
         comm = self._comm
-        self._until(FarEnough(self._counters, comm.group.members, least, doing, me=comm.rank, only=rank))
+        self._wait_for(AllCountersEvent(self._counters, comm.group.members, least, doing, me=comm.rank, only=rank))
         return self._counters.least
 
     def wait_for_one(self, least: int, doing: str) -> None:
         comm = self._comm
-        self._until(OneFarEnough(self._counters, comm.group.members, least, doing, me=comm.rank))
+        self._wait_for(AnyCounterEvent(self._counters, comm.group.members, least, doing, me=comm.rank))
 
-    def _until(self, event: FarEnough) -> None:
+    def _wait_for(self, event: AllCountersEvent) -> None:
         comm = self._comm
         counters = self._counters
-        with _Timed(comm, event.doing):
+        with _OperationTimer(comm, event.doing):
             with comm.world.exclusive():
                 counters.careful += event.careful
                 counters.waiting.add(comm.world_rank)
@@ -323,10 +327,10 @@ class InProcessBoard:
 class InProcessLock:
     """One rank's view of a lock."""
 
-    def __init__(self, comm: InProcessCommunicator, turns: Turns) -> None:
+    def __init__(self, comm: InProcessCommunicator, turns: LockState) -> None:
         self._comm = comm
         self._turns = turns
-        self._turn = Turn(turns, comm.rank, comm.world_rank)
+        self._turn = LockEvent(turns, comm.rank, comm.world_rank)
         self.lost: list[int] = []  # a thread's death ends the world
 
     def __enter__(self) -> None:
@@ -337,7 +341,7 @@ class InProcessLock:
             turns.queue.append(self._turn.me)
             free = len(turns.queue) == 1 and turns.free_at <= comm.world.now(comm.world_rank)
         if not free or comm.world.failure is not None:
-            with _Timed(comm, turns.label):
+            with _OperationTimer(comm, turns.label):
                 comm.world.wait(comm, self._turn)
 
     def __exit__(self, *_: object) -> None:
@@ -347,11 +351,11 @@ class InProcessLock:
             turns.queue.popleft()
             turns.free_at = world.now(self._comm.world_rank)
             if turns.queue:
-                turns.free_at += world.woken_s
+                turns.free_at += world.lock_wakeup_s
                 world.wake([turns.queue[0][1]])
 
 
-def _copy_of_error(e: Exception) -> Exception:
+def _copy_error(e: Exception) -> Exception:
     """Copy ``e``: an error in a collective concerns all ranks, and each thread must raise its own instance."""
     copy = type(e).__new__(type(e))
     copy.__dict__.update(e.__dict__)

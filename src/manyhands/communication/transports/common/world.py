@@ -21,30 +21,30 @@ from typing import Any, Generic, Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from manyhands.communication.transports.common.events import Event, Group, Operation
+from manyhands.communication.transports.common.events import CommOperation, RankGroup, WaitEvent
 from manyhands.errors import CommunicationError, PeerLost, WorkerFailed
 
 
-class _Rank(Protocol):
+class _RankInfo(Protocol):
     """The attributes of a communicator that a world needs for error messages."""
 
     world_rank: int
     step: int | None
 
 
-Comm = TypeVar("Comm", bound=_Rank)
+Comm = TypeVar("Comm", bound=_RankInfo)
 
 
 class World(ABC, Generic[Comm]):
     """All ranks of one run, and how they wait for each other."""
 
     #: Seconds from the release of a lock until the next rank continues; 0 where clocks are real and include it.
-    woken_s = 0.0
+    lock_wakeup_s = 0.0
 
     def __init__(self, size: int, *, timeout_s: float = 60.0) -> None:
         self.size = size
         self.timeout_s = timeout_s
-        self.everyone = Group(tuple(range(size)))
+        self.everyone = RankGroup(tuple(range(size)))
         self.failure: tuple[int | None, str] | None = None
         # Common memory by the address of its storage. It is kept until `run` ends, because an address is unique only as
         # long as its memory is not freed.
@@ -52,7 +52,7 @@ class World(ABC, Generic[Comm]):
         self._stamps = itertools.count()
 
     @abstractmethod
-    def join(self, group: Group, index: int) -> Comm:
+    def join(self, group: RankGroup, index: int) -> Comm:
         """Return the communicator of rank ``index`` of ``group``."""
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
@@ -71,7 +71,7 @@ class World(ABC, Generic[Comm]):
         """Prepare for an action of ``comm``'s rank that other ranks may observe; does nothing by default."""
         return
 
-    def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
+    def charge(self, operation: CommOperation, ranks: Sequence[int]) -> tuple[float, float]:
         """Return the end time and the cost of ``operation``, which ``ranks`` begin now. Call it inside `exclusive`."""
         # Real time passes by itself; operations are only numbered, so that messages arrive in order.
         return float(next(self._stamps)), 0.0
@@ -81,7 +81,7 @@ class World(ABC, Generic[Comm]):
         """Make ``ranks`` check again what they wait for. Call it inside `exclusive`."""
 
     @abstractmethod
-    def wait(self, comm: Comm, event: Event) -> None:
+    def wait(self, comm: Comm, event: WaitEvent) -> None:
         """Return when ``event`` is due. Called outside `exclusive`."""
 
     def communicator(self, rank: int) -> Comm:
@@ -95,7 +95,7 @@ class World(ABC, Generic[Comm]):
                 self.failure = rank, reason
             self.wake(range(self.size))
 
-    def lost(self, comm: Comm, doing: str) -> CommunicationError:
+    def make_abort_error(self, comm: Comm, doing: str) -> CommunicationError:
         """Return the error that a rank raises when it finds the world aborted."""
         peer, reason = self.failure or (None, "")
         error = PeerLost(comm.world_rank, peer, comm.step, doing)

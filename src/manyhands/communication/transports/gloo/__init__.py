@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from manyhands.communication.rendezvous_folder import TeamFolder
-from manyhands.communication.transport import Missing, Rendezvous
-from manyhands.communication.transports.gloo.notices import Notices
-from manyhands.communication.transports.torch_distributed import MEETING, TorchTransport
+from manyhands.communication.rendezvous_folder import RendezvousFolder
+from manyhands.communication.transport import Rendezvous, UnavailableReason
+from manyhands.communication.transports.gloo.notices import FailureNotices
+from manyhands.communication.transports.torch_distributed import RENDEZVOUS_FILE, TorchTransport
 
 if TYPE_CHECKING:
     from manyhands.communication.transports.gloo.communicator import GlooCommunicator
@@ -19,7 +19,7 @@ class Gloo(TorchTransport):
 
     name = "gloo"
     devices = ("cpu", "cuda")
-    serves = True
+    supports_server_ranks = True
     copies_gradients = True
     measurable = True
 
@@ -35,26 +35,28 @@ class Gloo(TorchTransport):
             yield "gloo copies GPU tensors through the host's memory; this has not been tested on GPUs yet"
 
     @classmethod
-    def missing(cls) -> Missing | None:
+    def get_unavailable_reason(cls) -> UnavailableReason | None:
         import torch
 
         if torch.distributed.is_available() and torch.distributed.is_gloo_available():
             return None
-        return Missing("this torch was built without gloo", "install torch from PyPI or pytorch.org", broken=True)
+        return UnavailableReason(
+            "this torch was built without gloo", "install torch from PyPI or pytorch.org", broken=True
+        )
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
         return _Folder()
 
 
-class _Folder(TeamFolder):
+class _Folder(RendezvousFolder):
     """The rendezvous folder, in which the launcher also reports which workers have died."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._notices = Notices(self.path / MEETING)
+        self._notices = FailureNotices(self.path / RENDEZVOUS_FILE)
 
-    def lose(self, rank: int) -> bool:
+    def report_lost_rank(self, rank: int) -> bool:
         self._notices.post("gone", rank)
         return True
 

@@ -15,14 +15,14 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import gloo_options, set_backend_timeout, set_options_timeout
 from manyhands.communication.communicator import Communicator, Received
-from manyhands.communication.transports.external import Pending
+from manyhands.communication.transports.external import PendingWork
 from manyhands.communication.transports.gloo import Gloo
 from manyhands.communication.transports.gloo.listener import Listener
-from manyhands.communication.transports.gloo.notices import Notices
+from manyhands.communication.transports.gloo.notices import FailureNotices
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.communicator import (
-    FIRST_OWN_TAG,
-    LAST_OWN_TAG,
+    FIRST_RESERVED_TAG,
+    LAST_RESERVED_TAG,
     TorchCommunicator,
     dist,
 )
@@ -32,10 +32,10 @@ from manyhands.errors import BadInput, CommunicationError, PeerLost
 #: Every member connects to every other, and where there are more members than cores they share them, beside other work
 #: of the host; so this is a hundred times what two ranks need. The others wait that long only if a member dies between
 #: arriving and connecting.
-CONNECTED_S_PER_MEMBER = 1.5
+CONNECT_TIMEOUT_PER_MEMBER_S = 1.5
 #: Added for the first connections between hosts: TCP repeats a lost request after 1, 3 and 7 s. The run's own deadline
 #: may be half an hour, and a rank that nobody can reach waits five times as long as gloo's timeout (torch 2.13).
-NETWORK_S = 10.0
+NETWORK_TIMEOUT_S = 10.0
 
 
 class GlooCommunicator(TorchCommunicator):
@@ -47,42 +47,42 @@ class GlooCommunicator(TorchCommunicator):
     - A rank that waits for a dead peer notices in about 15 ms. A receive from any rank has no such peer and ends at its
       deadline.
     - A dead rank breaks its own connections and every collective of its groups. Messages between the others still work.
-      So do collectives in a group `without` the dead, if a launcher that started them here reports the death.
+      So do collectives in a group `exclude_ranks` the dead, if a launcher that started them here reports the death.
     """
 
     transport: ClassVar[str] = Gloo.name
-    _notices: Notices | None = None  # of the whole world
+    _notices: FailureNotices | None = None  # of the whole world
     _listener: Listener | None = None
 
     @classmethod
     def join_file(cls, path: str | os.PathLike[str], rank: int, size: int, *, timeout_s: float = 60.0) -> Self:
         """Join as `TorchCommunicator.join_file` does; a launcher may report dead workers in the file's folder."""
         comm = super().join_file(path, rank, size, timeout_s=timeout_s)
-        comm._notices = Notices(path)
+        comm._notices = FailureNotices(path)
         return comm
 
     @classmethod
-    def _place(cls, local_rank: int) -> torch.device:
+    def _select_device(cls, local_rank: int) -> torch.device:
         return torch.device("cpu")
 
     def _listen(self, like: Tensor, frm: Collection[int], tag: int) -> Received:
         listener = self._listener = self._listener or Listener()
         for peer in set(frm) - listener.busy:
             buffer = torch.empty_like(like)
-            with self._calling("listen", peer):
+            with self._guard_backend_call("listen", peer):
                 listener.wait_for(peer, self._backend.recv([buffer], peer, tag), buffer)
-        with self._spending("recv"):
+        with self._count_time("recv"):
             peer, buffer, error = listener.next()
         if error is not None:
             self._errors.append("listen")
-            raise self._lost("listen", peer) from error
+            raise self._make_peer_lost_error("listen", peer) from error
         like.copy_(buffer)
         return Received(peer, like)
 
     def _check_peers(self) -> None:
         for peer in set(range(self.size)) - {self.rank}:
-            with self._calling("a meeting", peer):  # starting a receive on a broken connection raises
-                self._backend.recv([torch.empty(1)], peer, FIRST_OWN_TAG)
+            with self._guard_backend_call("a meeting", peer):  # starting a receive on a broken connection raises
+                self._backend.recv([torch.empty(1)], peer, FIRST_RESERVED_TAG)
 
     def close(self) -> None:
         if self._listener is not None:
@@ -91,7 +91,7 @@ class GlooCommunicator(TorchCommunicator):
                 # would kill the process ("terminate called without an active exception", torch 2.13).
                 peer = min(self._listener.busy)
                 with suppress(RuntimeError):
-                    self._backend.recv([torch.empty(1)], peer, FIRST_OWN_TAG).wait(timedelta(milliseconds=1))
+                    self._backend.recv([torch.empty(1)], peer, FIRST_RESERVED_TAG).wait(timedelta(milliseconds=1))
             self._listener.end()
             self._listener = None
         super().close()
@@ -99,21 +99,21 @@ class GlooCommunicator(TorchCommunicator):
     # -- continuing without dead ranks -----------------------------------------------------------------------------
 
     @property
-    def _launchers_notices(self) -> Notices | None:
+    def _launchers_notices(self) -> FailureNotices | None:
         return self._world._notices if isinstance(self._world, GlooCommunicator) else None
 
-    def lost(self) -> list[int]:
+    def get_failed_ranks(self) -> list[int]:
         """Return the ranks that the launcher has reported dead."""
         notices = self._launchers_notices
-        return [] if notices is None else [p for p in range(self.size) if notices.gone(self._names[p])]
+        return [] if notices is None else [p for p in range(self.size) if notices.is_dead(self._names[p])]
 
-    def goes_on_without(self, rank: int) -> bool:
+    def continues_without(self, rank: int) -> bool:
         if self._launchers_notices is None or not self._launchers_notices.wait_for(self._names[rank]):
             return False
         self._errors.clear()  # the group itself still works
         return True
 
-    def agree_on_lost(self) -> list[int]:
+    def sync_failed_ranks(self) -> list[int]:
         """Check in with rank 0, which replies with the ranks that are missing."""
         if self.size == 1 or self._launchers_notices is None:
             return []
@@ -126,9 +126,9 @@ class GlooCommunicator(TorchCommunicator):
             try:
                 self._message("recv", torch.zeros_like(missing), p, whom=p)
             except PeerLost:
-                if not self.goes_on_without(p):
+                if not self.continues_without(p):
                     raise
-        lost = self.lost()
+        lost = self.get_failed_ranks()
         missing.copy_(torch.tensor([p in lost for p in range(self.size)]))
         for p in range(1, self.size):
             if p not in lost:
@@ -136,20 +136,20 @@ class GlooCommunicator(TorchCommunicator):
         return lost
 
     def _message(self, doing: Literal["send", "recv"], x: Tensor, peer: int, *, whom: int | None) -> None:
-        with self._calling("agree_on_lost", whom):
-            work = getattr(self._backend, doing)([x], peer, LAST_OWN_TAG)
-        Pending(self, "agree_on_lost", [work], peer=whom).wait()
+        with self._guard_backend_call("agree_on_lost", whom):
+            work = getattr(self._backend, doing)([x], peer, LAST_RESERVED_TAG)
+        PendingWork(self, "agree_on_lost", [work], peer=whom).wait()
 
-    def without(self, lost: Sequence[int]) -> Communicator:
+    def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
         """Create a group of the remaining ranks, with its own connections.
 
-        If a member dies before it is connected, this raises `PeerLost`, or ends after `CONNECTED_S_PER_MEMBER` times
+        If a member dies before it is connected, this raises `PeerLost`, or ends after `CONNECT_TIMEOUT_PER_MEMBER_S` times
         the number of members.
         """
         members = [p for p in range(self.size) if p not in lost]
         store = dist.PrefixStore("without", self._store)
         self._wait_for_members(store, members)
-        group = self._group(store, members, timeout_s=min(self.timeout_s, CONNECTED_S_PER_MEMBER * len(members)))
+        group = self._group(store, members, timeout_s=min(self.timeout_s, CONNECT_TIMEOUT_PER_MEMBER_S * len(members)))
         for backend in group._backends:
             set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
         group.timeout_s = self.timeout_s
@@ -164,10 +164,10 @@ class GlooCommunicator(TorchCommunicator):
         store.set(f"came/{self.rank}", "")
         missing = list(members)
         while missing := [p for p in missing if not store.check([f"came/{p}"])]:
-            for p in set(missing) & set(self.lost()):
-                raise self._lost("without", p)
+            for p in set(missing) & set(self.get_failed_ranks()):
+                raise self._make_peer_lost_error("without", p)
             if time.perf_counter() - t0 > self.timeout_s:
-                raise self._late("without", time.perf_counter() - t0, missing)
+                raise self._make_deadline_error("without", time.perf_counter() - t0, missing)
             time.sleep(0.001)
 
     def _connect(self) -> Any:
@@ -175,7 +175,7 @@ class GlooCommunicator(TorchCommunicator):
         options = gloo_options(self._network_devices())
         connect_s = self.timeout_s
         if self._address and not self._one_host and self._world is self:  # all ranks have just finished the rendezvous
-            connect_s = min(connect_s, NETWORK_S + CONNECTED_S_PER_MEMBER * self.size)
+            connect_s = min(connect_s, NETWORK_TIMEOUT_S + CONNECT_TIMEOUT_PER_MEMBER_S * self.size)
         set_options_timeout(options, timedelta(seconds=connect_s))
         backend = gloo(self._store, self.rank, self.size, options)
         set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
@@ -193,19 +193,19 @@ class GlooCommunicator(TorchCommunicator):
         except (RuntimeError, ValueError):
             raise BadInput(
                 f"GLOO_SOCKET_IFNAME={interfaces}: it lists full names of network interfaces that have an address. "
-                f"Leave it out, or choose from {_interfaces()}."
+                f"Leave it out, or choose from {_list_interfaces()}."
             ) from None
 
-    def _not_connected(self, e: RuntimeError, seconds: float) -> CommunicationError:
+    def _make_connect_error(self, e: RuntimeError, seconds: float) -> CommunicationError:
         if self._one_host or self._world is not self:  # the network is known to work
-            return super()._not_connected(e, seconds)
+            return super()._make_connect_error(e, seconds)
         where = os.environ.get("GLOO_SOCKET_IFNAME") or self._address or "the address of its host's name"
         return CommunicationError(
             f"rank {self.rank}, which listens on {where}, met the other ranks but could not connect to them. Unless "
             "one has failed, set GLOO_SOCKET_IFNAME on each host to the network interface that leads to the others "
-            f"(here: {_interfaces()}), and check that no firewall closes TCP ports between them."
+            f"(here: {_list_interfaces()}), and check that no firewall closes TCP ports between them."
         )
 
 
-def _interfaces() -> str:
+def _list_interfaces() -> str:
     return ", ".join(name for _, name in socket.if_nameindex())

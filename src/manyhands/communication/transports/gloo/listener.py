@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 #: In effect no deadline: longer than any run, and gloo can still count it in nanoseconds.
-EVER = timedelta(days=10_000)
+NO_TIMEOUT = timedelta(days=10_000)
 
 
 class Listener:
@@ -53,7 +53,7 @@ class Listener:
             work, buffer = task
             error = None
             try:
-                work.wait(EVER)
+                work.wait(NO_TIMEOUT)
             except RuntimeError as e:
                 error = e
             del work, task  # they would keep the group's connections open

@@ -14,11 +14,11 @@ from typing import Literal
 
 #: How long to wait for a notice. The launcher notices a death when the worker's pipe closes, as soon as the worker's
 #: peers do. Not tuned.
-PATIENCE_S = 2.0
-NAP_S = 0.005
+NOTICE_TIMEOUT_S = 2.0
+POLL_INTERVAL_S = 0.005
 
 
-class Notices:
+class FailureNotices:
     """The failure notices of the worker group whose rendezvous file is ``rendezvous``; ranks are world ranks."""
 
     def __init__(self, rendezvous: str | os.PathLike[str]) -> None:
@@ -28,17 +28,17 @@ class Notices:
         """Write a notice, which is never removed."""
         self._file(what, rank).touch()
 
-    def gone(self, rank: int) -> bool:
+    def is_dead(self, rank: int) -> bool:
         """Return whether a notice says that the others continue without ``rank``."""
         return self._file("gone", rank).exists()
 
     def wait_for(self, rank: int) -> bool:
-        """Wait for a notice about ``rank`` and return `gone`; False if none comes within `PATIENCE_S`."""
-        end = time.monotonic() + PATIENCE_S
-        while not self.gone(rank):
+        """Wait for a notice about ``rank`` and return `is_dead`; False if none comes within `NOTICE_TIMEOUT_S`."""
+        end = time.monotonic() + NOTICE_TIMEOUT_S
+        while not self.is_dead(rank):
             if self._file("failed", rank).exists() or time.monotonic() > end:
                 return False
-            time.sleep(NAP_S)
+            time.sleep(POLL_INTERVAL_S)
         return True
 
     def _file(self, kind: Literal["gone", "failed"], rank: int) -> Path:

@@ -7,8 +7,8 @@ import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from manyhands.communication.transport import Missing, Seat, Start, Transport
-from manyhands.communication.transports.mpi.launcher import ANOTHER_MPI, mpiexec, mpiexec_path
+from manyhands.communication.transport import StartMethod, Transport, UnavailableReason, WorkerSlot
+from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, find_mpiexec, mpiexec
 from manyhands.errors import BadInput
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ class Mpi(Transport):
     """Processes of ``mpiexec``, each of which imports torch."""
 
     name = "mpi"
-    start = Start.MPIEXEC
+    start = StartMethod.MPIEXEC
     one_sided = True
     launchers = ("mpi", "slurm")
     measurable = True
@@ -33,14 +33,14 @@ class Mpi(Transport):
             yield "MPI's launcher opens listeners on all interfaces of this machine while it runs"
 
     @classmethod
-    def missing(cls) -> Missing | None:
+    def get_unavailable_reason(cls) -> UnavailableReason | None:
         cure = "pip install mpi4py mpich: an MPI from a wheel"
         if importlib.util.find_spec("mpi4py") is None:
-            return Missing("mpi4py is not installed", cure)
-        return None if mpiexec_path() else Missing("there is no mpiexec", cure)
+            return UnavailableReason("mpi4py is not installed", cure)
+        return None if find_mpiexec() else UnavailableReason("there is no mpiexec", cure)
 
     @classmethod
-    def join(cls, seat: Seat) -> Communicator:
+    def join(cls, seat: WorkerSlot) -> Communicator:
         from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 
         return MpiCommunicator.join(timeout_s=seat.timeout_s)
@@ -65,4 +65,4 @@ def _check_alone() -> None:
             "--mpi=pmi2 for MPICH and --mpi=pmix for Open MPI."
         )
     if ranks not in (None, "1"):
-        raise BadInput(f"transport mpi under mpirun with {ranks} ranks: {ANOTHER_MPI}")
+        raise BadInput(f"transport mpi under mpirun with {ranks} ranks: {MPI_MISMATCH_MESSAGE}")

@@ -18,9 +18,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import Board, Lock, Received, Window, Work, wrong_length
-from manyhands.communication.reduction import coefficients, slices
-from manyhands.communication.transports.external import Pending
+from manyhands.communication.communicator import Board, Lock, OneSidedWindow, Received, Work, make_length_error
+from manyhands.communication.reduction import compute_slice_bounds, normalize_weights
+from manyhands.communication.transports.external import PendingWork
 from manyhands.communication.transports.mpi import Mpi, window_capacity
 from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator
 from manyhands.communication.transports.mpi.window import WORD_B, MpiBoard, MpiLock, MpiWindow
@@ -72,7 +72,7 @@ class MpiCommunicator(PollingCommunicator):
 
     # -- memory ----------------------------------------------------------------------------------------------------
 
-    def window(self, size_B: int) -> Window:
+    def window(self, size_B: int) -> OneSidedWindow:
         return MpiWindow(self, self._open_window(size_B))
 
     def locks(self, count: int) -> list[Lock]:
@@ -88,7 +88,7 @@ class MpiCommunicator(PollingCommunicator):
         """Allocate an MPI window of ``size_B`` zeroed bytes on this rank, open to all ranks until freed. Collective."""
         self._barrier()  # all ranks are here, so the collective MPI calls that follow do not wait long
         self._check_room(size_B)
-        with self._translating("window"):
+        with self._translate_errors("window"):
             # A window uses up one of MPI's communicators. MPICH 5.0.2 crashes if none is left, unless one is duplicated
             # first.
             self._comm.Dup().Free()
@@ -101,10 +101,10 @@ class MpiCommunicator(PollingCommunicator):
         return window
 
     def _check_room(self, size_B: int) -> None:
-        own = np.array(window_capacity.request(self._mpi.Get_processor_name(), size_B), np.int64)
+        own = np.array(window_capacity.make_request(self._mpi.Get_processor_name(), size_B), np.int64)
         requests = np.empty((self.size, len(own)), np.int64)
         self._await(self._comm.Iallgather(own, requests), "window")
-        window_capacity.check([window_capacity.Request(*row) for row in requests.tolist()])
+        window_capacity.check_capacity([window_capacity.WindowRequest(*row) for row in requests.tolist()])
 
     def _free_windows(self, keep: int = 0) -> None:
         """Free all windows but the first ``keep``. Collective; MPI frees none by itself."""
@@ -112,7 +112,7 @@ class MpiCommunicator(PollingCommunicator):
         del self._windows[keep:]
         if freed and not self._world._failed:
             self._barrier()
-            with self._translating("release"):
+            with self._translate_errors("release"):
                 for window in freed:
                     window.Unlock_all()
                     window.Free()
@@ -131,11 +131,11 @@ class MpiCommunicator(PollingCommunicator):
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         summand = self._summand(x, weight, "all_reduce")
         request = self._comm.Iallreduce(self._mpi.IN_PLACE, self._numbers(summand))
-        return Pending(self, "all_reduce", request, None if summand is x else lambda: x.copy_(summand))
+        return PendingWork(self, "all_reduce", request, None if summand is x else lambda: x.copy_(summand))
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         summand = self._summand(x, weight, "reduce_scatter")
-        bounds = slices(x.numel(), self.size)
+        bounds = compute_slice_bounds(x.numel(), self.size)
         lo, hi = bounds[self.rank]
         result = torch.empty(hi - lo, dtype=summand.dtype)
         lengths = [b - a for a, b in bounds]
@@ -148,7 +148,7 @@ class MpiCommunicator(PollingCommunicator):
         wide = x if x.dtype in self._sums else x.to(torch.float32)
         if weight is None:
             return wide
-        factor = (coefficients(self._gather_number(weight, torch.float64, doing)) or [])[self.rank]
+        factor = (normalize_weights(self._gather_number(weight, torch.float64, doing)) or [])[self.rank]
         if factor == 0:
             wide.zero_()  # whatever it holds
         elif factor != 1:
@@ -166,7 +166,7 @@ class MpiCommunicator(PollingCommunicator):
         lengths = [(hi - lo) * width for lo, hi in bounds]
         starts = [lo * width for lo, _ in bounds]
         whole = [_bytes(x), lengths, starts, self._mpi.BYTE]
-        return Pending(self, "all_gather", self._comm.Iallgatherv(self._mpi.IN_PLACE, whole))
+        return PendingWork(self, "all_gather", self._comm.Iallgatherv(self._mpi.IN_PLACE, whole))
 
     def _all_to_all(self, x: Tensor) -> Tensor:
         result = torch.empty_like(x)
@@ -174,7 +174,7 @@ class MpiCommunicator(PollingCommunicator):
         return result
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
-        return Pending(self, "broadcast", self._comm.Ibcast(self._raw(x), root))
+        return PendingWork(self, "broadcast", self._comm.Ibcast(self._raw(x), root))
 
     def _barrier(self) -> None:
         self._await(self._comm.Ibarrier(), "barrier")
@@ -183,7 +183,7 @@ class MpiCommunicator(PollingCommunicator):
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:
         self._check_tag(tag)
-        return Pending(self, "send", self._comm.Isend(self._raw(x), to, tag), peer=to)
+        return PendingWork(self, "send", self._comm.Isend(self._raw(x), to, tag), peer=to)
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         self._check_tag(tag)
@@ -193,11 +193,11 @@ class MpiCommunicator(PollingCommunicator):
         source = status.Get_source()
         sent_B = status.Get_count(self._mpi.BYTE)
         if sent_B != like.nbytes:
-            raise wrong_length(self._names[self.rank], self._names[source], tag, sent_B, like)
+            raise make_length_error(self._names[self.rank], self._names[source], tag, sent_B, like)
         return Received(source, like)
 
     def _arrived(self, tag: int) -> bool:
-        with self._translating("arrived"):
+        with self._translate_errors("arrived"):
             return bool(self._comm.Iprobe(self._mpi.ANY_SOURCE, tag))
 
     def _check_tag(self, tag: int) -> None:
@@ -216,7 +216,7 @@ class MpiCommunicator(PollingCommunicator):
         return self._group(self._mpi.COMM_SELF.Dup, [self.rank])
 
     def _group(self, make: Callable[[], Any], members: list[int]) -> MpiCommunicator:
-        with self._translating("split"):
+        with self._translate_errors("split"):
             engine = make()
         group = MpiCommunicator(engine, self._control, timeout_s=self.timeout_s, within=(self, members))
         self._split_off.append(group)

@@ -14,9 +14,9 @@ from pathlib import Path
 from manyhands.errors import BadInput
 
 #: ``mpiexec --version`` takes 5 ms from a local disk; this leaves time for a cluster's file system.
-VERSION_S = 10.0
+VERSION_TIMEOUT_S = 10.0
 
-ANOTHER_MPI = (
+MPI_MISMATCH_MESSAGE = (
     "each rank sees only itself, because mpi4py has loaded another MPI than the launcher's. Keep only one of them, or "
     "name the launcher's library: MPI4PY_LIBMPI=/path/to/libmpi.so"
 )
@@ -34,7 +34,7 @@ _DEFAULTS = {
 _SHARED_MEMORY = {"UCX_TLS": "self,posix,sysv,cma", "OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,vader"}
 
 
-def mpiexec_path() -> str | None:
+def find_mpiexec() -> str | None:
     """Return the path of the MPI wheel's ``mpiexec``, else of the one on PATH, else None."""
     beside = Path(sys.executable).with_name("mpiexec")
     return str(beside) if beside.exists() else shutil.which("mpiexec")
@@ -42,13 +42,13 @@ def mpiexec_path() -> str | None:
 
 def mpiexec(size: int) -> list[str]:
     """Return the command that starts ``size`` ranks on this host."""
-    program = mpiexec_path()
+    program = find_mpiexec()
     if program is None:
         raise BadInput("transport mpi: there is no mpiexec. Install one with: pip install mpich")
     return [program, *_options(_version(program)), "-n", str(size)]
 
 
-def variables() -> dict[str, str]:
+def build_environment() -> dict[str, str]:
     """Build the environment for `mpiexec`, without the variables by which ranks would join an enclosing srun."""
     inherited = {
         name: value
@@ -72,7 +72,11 @@ def _version(program: str) -> str:
     """Return the output of ``--version``; empty if the program does not run, which starting it will report."""
     try:
         answer = subprocess.run(
-            [program, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_S, check=False
+            [program, "--version"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=VERSION_TIMEOUT_S,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""

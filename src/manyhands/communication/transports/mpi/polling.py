@@ -25,9 +25,9 @@ from manyhands.communication.transports.external import ExternalCommunicator
 from manyhands.errors import CommunicationError, DeadlineExceeded
 
 #: How often the processor is yielded before the first sleep: about a millisecond, as measured above.
-YIELDS = 1000
+MAX_YIELDS = 1000
 #: The shortest sleep is the kernel's minimum (its timer slack); the longest is too short for a user to notice.
-NAP_S = (50e-6, 1e-3)
+SLEEP_RANGE_S = (50e-6, 1e-3)
 FAILED_TAG = 1
 
 _give_way = getattr(os, "sched_yield", lambda: time.sleep(0))  # Windows has none
@@ -41,9 +41,11 @@ class PollingCommunicator(ExternalCommunicator):
 
     def _await(self, request: Any, doing: str, peer: int | None = None, status: Any = None) -> None:
         whom = None if peer is None else [peer]
-        with self._translating(doing, peer), self._spending(doing):
+        with self._translate_errors(doing, peer), self._count_time(doing):
             try:
-                self._poll(functools.partial(request.Test, status), doing, lambda s: self._late(doing, s, whom))
+                self._poll(
+                    functools.partial(request.Test, status), doing, lambda s: self._make_deadline_error(doing, s, whom)
+                )
             except CommunicationError:
                 if doing == "recv":  # a late message must not be written to the caller's tensor
                     request.Cancel()
@@ -51,19 +53,19 @@ class PollingCommunicator(ExternalCommunicator):
                 raise
 
     @contextlib.contextmanager
-    def _translating(self, doing: str, peer: int | None = None) -> Iterator[None]:
+    def _translate_errors(self, doing: str, peer: int | None = None) -> Iterator[None]:
         """Turn MPI's exceptions into this package's."""
         try:
             yield
         except self._mpi.Exception as e:
             if "PROC_FAILED" in e.Get_error_string().upper():
-                raise self._lost(doing, peer) from e
+                raise self._make_peer_lost_error(doing, peer) from e
             raise CommunicationError(f"rank {self._names[self.rank]} failed in {doing}: {e.Get_error_string()}") from e
 
     def _poll(self, done: Callable[[], bool], doing: str, late: Callable[[float], DeadlineExceeded]) -> None:
         """Return when ``done``; raise `PeerLost` when a rank reports its failure, and ``late`` at the deadline."""
         t0 = time.perf_counter()
-        for _ in range(YIELDS):
+        for _ in range(MAX_YIELDS):
             if done():
                 return
             _give_way()
@@ -71,7 +73,7 @@ class PollingCommunicator(ExternalCommunicator):
             waited_s = time.perf_counter() - t0
             news = self._mpi.Status()
             if self._control.Iprobe(self._mpi.ANY_SOURCE, FAILED_TAG, news):
-                raise self._world._lost(doing, news.Get_source())
+                raise self._world._make_peer_lost_error(doing, news.Get_source())
             if waited_s > self.timeout_s:
                 raise late(waited_s)
-            time.sleep(min(max(waited_s / 20, NAP_S[0]), NAP_S[1]))
+            time.sleep(min(max(waited_s / 20, SLEEP_RANGE_S[0]), SLEEP_RANGE_S[1]))

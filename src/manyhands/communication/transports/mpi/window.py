@@ -31,7 +31,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import At
+from manyhands.communication.communicator import WindowOffset
 from manyhands.communication.transports.mpi.polling import PollingCommunicator
 from manyhands.errors import CommunicationError
 
@@ -60,21 +60,21 @@ class _OneSided:
 
 
 class MpiWindow(_OneSided):
-    """A `communicator.Window` on an MPI window."""
+    """A `communicator.OneSidedWindow` on an MPI window."""
 
-    def get(self, frm: int, *parts: tuple[At, Tensor]) -> None:
+    def get(self, frm: int, *parts: tuple[WindowOffset, Tensor]) -> None:
         self._access("get", self._window.Get, frm, parts)
 
-    def put(self, to: int, *parts: tuple[At, Tensor]) -> None:
+    def put(self, to: int, *parts: tuple[WindowOffset, Tensor]) -> None:
         self._access("put", self._window.Put, to, parts)
 
     def _access(
-        self, operation: str, transfer: Callable[..., None], target: int, parts: tuple[tuple[At, Tensor], ...]
+        self, operation: str, transfer: Callable[..., None], target: int, parts: tuple[tuple[WindowOffset, Tensor], ...]
     ) -> None:
         comm = self._comm
         byte = self._mpi.BYTE
         types = []
-        with comm._translating(operation, target), comm._spending(operation):
+        with comm._translate_errors(operation, target), comm._count_time(operation):
             for at, x in parts:
                 if not x.numel():
                     continue
@@ -107,8 +107,10 @@ class MpiLock(_OneSided):
 
     def __enter__(self) -> None:
         comm = self._comm
-        with comm._translating(self._doing), comm._waiting():
-            comm._poll(self._take, self._doing, lambda s: comm._late(self._doing, s, [int(self._holder[0]) - 1]))
+        with comm._translate_errors(self._doing), comm._count_wait_time():
+            comm._poll(
+                self._take, self._doing, lambda s: comm._make_deadline_error(self._doing, s, [int(self._holder[0]) - 1])
+            )
 
     def _take(self) -> bool:
         window = self._window
@@ -119,7 +121,7 @@ class MpiLock(_OneSided):
     def __exit__(self, *_: object) -> None:
         window = self._window
         me = self._comm.rank
-        with self._comm._translating(self._doing):
+        with self._comm._translate_errors(self._doing):
             window.Compare_and_swap(self._no_holder, self._own_number, self._result, self._target, self._offset_B)
             window.Flush(self._target)
         if self._holder[0] != me + 1:
@@ -138,12 +140,12 @@ class MpiBoard(_OneSided):
 
     def post(self, value: int) -> None:
         (_, new), (_, old) = self._words(value), self._words(0)
-        with self._comm._translating("board"):
+        with self._comm._translate_errors("board"):
             self._window.Fetch_and_op(new, old, 0, self._comm.rank * WORD_B, self._mpi.REPLACE)
             self._window.Flush(0)
 
     def read(self) -> list[int]:
-        with self._comm._translating("board"):
+        with self._comm._translate_errors("board"):
             return self._read()
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
@@ -157,9 +159,11 @@ class MpiBoard(_OneSided):
     def _until(self, behind: Callable[[list[int]], list[int]], doing: str) -> None:
         """Return when ``behind``, called with the current counters, names no rank."""
         comm = self._comm
-        with comm._translating(doing), comm._waiting():
+        with comm._translate_errors(doing), comm._count_wait_time():
             comm._poll(
-                lambda: not behind(self._read()), doing, lambda s: comm._late(doing, s, behind(self._counters.tolist()))
+                lambda: not behind(self._read()),
+                doing,
+                lambda s: comm._make_deadline_error(doing, s, behind(self._counters.tolist())),
             )
 
     def _read(self) -> list[int]:

@@ -19,7 +19,7 @@ from manyhands.errors import BadInput
 BUFFERS_B = 2 * 2**20
 
 
-class Request(NamedTuple):
+class WindowRequest(NamedTuple):
     """One rank's part of a window, and the ``/dev/shm`` of its host, whose ``total_B`` is 0 if it has no limit."""
 
     host: int
@@ -28,12 +28,12 @@ class Request(NamedTuple):
     free_B: int
 
 
-def request(host: str, size_B: int) -> Request:
+def make_request(host: str, size_B: int) -> WindowRequest:
     """Build this rank's request from integers that the ranks can gather."""
-    return Request(zlib.crc32(host.encode()), size_B, *(quota.shm_room() or (0, 0)))
+    return WindowRequest(zlib.crc32(host.encode()), size_B, *(quota.get_shm_space() or (0, 0)))
 
 
-def check(requests: Sequence[Request]) -> None:
+def check_capacity(requests: Sequence[WindowRequest]) -> None:
     """Raise `BadInput` if any host lacks room. All ranks have the same requests, so all raise or none does."""
     by_host = defaultdict(list)
     for part in requests:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from manyhands.communication.transport import Missing
+from manyhands.communication.transport import UnavailableReason
 from manyhands.communication.transports.torch_distributed import TorchTransport
 from manyhands.errors import Problem
 
@@ -17,7 +17,7 @@ class Nccl(TorchTransport):
 
     name = "nccl"
     devices = ("cuda",)
-    hears_anyone = False
+    supports_recv_from_any = False
 
     @classmethod
     def communicator(cls) -> type[NcclCommunicator]:
@@ -26,7 +26,7 @@ class Nccl(TorchTransport):
         return NcclCommunicator
 
     @classmethod
-    def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
+    def find_problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
         if workers <= gpus:
             return None
         return Problem(
@@ -36,11 +36,11 @@ class Nccl(TorchTransport):
         )
 
     @classmethod
-    def missing(cls) -> Missing | None:
+    def get_unavailable_reason(cls) -> UnavailableReason | None:
         import torch
 
         if not torch.cuda.is_available():
-            return Missing("torch sees no CUDA device here")
+            return UnavailableReason("torch sees no CUDA device here")
         if not torch.distributed.is_nccl_available():
-            return Missing("this torch was built without NCCL", "install torch with CUDA from pytorch.org")
+            return UnavailableReason("this torch was built without NCCL", "install torch with CUDA from pytorch.org")
         return None

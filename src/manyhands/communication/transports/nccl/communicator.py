@@ -18,18 +18,18 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import end_coalescing, set_options_timeout, start_coalescing
 from manyhands.communication.communicator import Received, Work
-from manyhands.communication.gpus import take_gpu
+from manyhands.communication.gpus import select_gpu
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 from manyhands.communication.transports.nccl import Nccl
 from manyhands.communication.transports.torch_distributed.communicator import TorchCommunicator, dist
 from manyhands.errors import BadInput
 
 #: torch's watchdog aborts the process at its deadline, so it gets one that never comes; `_await` keeps ours.
-WATCHDOG = timedelta(days=365)
+WATCHDOG_TIMEOUT = timedelta(days=365)
 #: A wait polls without a pause for this long. torch's own sleeps 1 ms at a time, longer than most exchanges take.
 SPIN_S = 0.01
 #: Later it pauses for this fraction of the time waited so far, which also bounds the added delay.
-PAUSE = 0.01
+PAUSE_FRACTION = 0.01
 
 
 class NcclCommunicator(TorchCommunicator):
@@ -43,10 +43,10 @@ class NcclCommunicator(TorchCommunicator):
     _used = False  # whether NCCL has been asked for anything
 
     @classmethod
-    def _place(cls, local_rank: int) -> torch.device:
+    def _select_device(cls, local_rank: int) -> torch.device:
         if not (torch.cuda.is_available() and dist.is_nccl_available()):
             raise BadInput("transport nccl: it needs a CUDA build of torch and one GPU for each rank. Else use gloo.")
-        return torch.device("cuda", take_gpu(local_rank))
+        return torch.device("cuda", select_gpu(local_rank))
 
     def _connect(self) -> Any:
         self.context.gpu = self._device.index
@@ -62,7 +62,7 @@ class NcclCommunicator(TorchCommunicator):
             within=(self, range(self.size)),
         )
         options = dist.ProcessGroupNCCL.Options()
-        set_options_timeout(options, WATCHDOG)
+        set_options_timeout(options, WATCHDOG_TIMEOUT)
         return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
 
     def _check_own_gpus(self) -> None:
@@ -124,13 +124,13 @@ class NcclCommunicator(TorchCommunicator):
 
     def _await(self, works: Sequence[Any], doing: str, peer: int | None) -> None:
         start_s = time.perf_counter()
-        with self._calling(doing, peer):
+        with self._guard_backend_call(doing, peer):
             for work in works:
                 while not work.is_completed():
                     waited_s = time.perf_counter() - start_s
                     if waited_s > self.timeout_s:
                         raise RuntimeError("timed out")
-                    time.sleep(0 if waited_s < SPIN_S else waited_s * PAUSE)
+                    time.sleep(0 if waited_s < SPIN_S else waited_s * PAUSE_FRACTION)
                 work.wait()  # raises its error, and orders the current stream after it
 
     def close(self) -> None:

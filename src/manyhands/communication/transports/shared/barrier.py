@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from manyhands._internal.host import cpus, futex
-from manyhands.communication.topology import name_ranks
+from manyhands.communication.topology import format_ranks
 from manyhands.communication.transports.shared import calls
 from manyhands.communication.transports.shared.segment import Region, Segment
 from manyhands.errors import CommunicationError, DeadlineExceeded, PeerLost
@@ -39,12 +39,12 @@ SPIN_S = 0.0002
 #: After this time of spinning, check the cores. The peer may be on the very core that this rank spins on, where it
 #: cannot arrive before the spinning ends. The kernel leaves two such processes together for a second and more (seen:
 #: 229 µs per barrier instead of 5), so the spinning rank moves away.
-SUSPICIOUS_S = 0.00002
+CORE_CHECK_AFTER_S = 0.00002
 #: A sleeper wakes this often to check for failed peers and its deadline.
-NAP_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
-def words_needed(size: int) -> int:
+def count_barrier_words(size: int) -> int:
     """Count the words of the control block: three lines per rank (arrivals, sleep flag, core), and a release line."""
     return (3 * size + 1) * LINE_WORDS
 
@@ -64,13 +64,13 @@ class SharedBarrier:
         self._cores = 2 * size * LINE_WORDS  # a rank's core is at this offset + that of its arrival word
         self._release = 3 * size * LINE_WORDS
         self._release_address = region.address + self._release * 8
-        self.spins = size <= cpus.cores()
-        self._arrived_fence = futex.fence if self.spins else futex.give_way
+        self.spins = size <= cpus.count_usable_cores()
+        self._arrived_fence = futex.fence if self.spins else futex.yield_core
         self.wait_s = 0.0
         self._passes_without_the_gone = False
 
     @contextmanager
-    def passing_without_the_gone(self) -> Iterator[None]:
+    def skip_dead_ranks(self) -> Iterator[None]:
         """Skip ranks that the launcher has reported dead inside this context; later waits for one raise `PeerLost`.
 
         So if a rank dies inside, too late for the others to agree on its loss, no later exchange uses the data that it
@@ -106,9 +106,9 @@ class SharedBarrier:
             self._wake_sleepers()
         for p in self._peers:
             if words[p + compare] != what:
-                raise self._mismatch(p, what, words[p + compare])
+                raise self._make_mismatch_error(p, what, words[p + compare])
 
-    def _mismatch(self, p: int, own_call: int, peers_call: int) -> CommunicationError:
+    def _make_mismatch_error(self, p: int, own_call: int, peers_call: int) -> CommunicationError:
         me = self._names[self.rank]
         peer = self._names[p // LINE_WORDS]
         return CommunicationError(
@@ -116,7 +116,7 @@ class SharedBarrier:
             "of a group must call the same collectives in the same order, with equal shapes and dtypes"
         )
 
-    def _keep_apart(self, missing: list[int]) -> None:
+    def _leave_shared_core(self, missing: list[int]) -> None:
         """Move this rank to another core if a missing peer was last seen on its core."""
         core = futex.fence()
         if any(self._words[self._cores + p] == core for p in missing):
@@ -136,7 +136,7 @@ class SharedBarrier:
         clock = time.perf_counter
         if self.spins:
             end = t0 + SPIN_S
-            suspicious = t0 + SUSPICIOUS_S
+            suspicious = t0 + CORE_CHECK_AFTER_S
             while True:
                 for _ in range(20):
                     while words[missing[-1]] >= n:
@@ -148,11 +148,11 @@ class SharedBarrier:
                     break
                 if now > suspicious:
                     suspicious = end
-                    self._keep_apart(missing)
+                    self._leave_shared_core(missing)
                 if meanwhile is not None and not meanwhile():
                     meanwhile = None
         own_flag = self._asleep[self.rank]
-        nap = NAP_S
+        nap = POLL_INTERVAL_S
         try:
             while True:
                 words[own_flag] = n
@@ -166,21 +166,23 @@ class SharedBarrier:
                         nap = 0.001
                     else:
                         meanwhile = None
-                        nap = NAP_S
+                        nap = POLL_INTERVAL_S
                 futex.wait(self._release_address, seen, nap)
                 failed = self._segment.failed
                 me = self._names[self.rank]
-                gone = [p for p in missing if self._segment.gone(self._names[p // LINE_WORDS])]
+                gone = [p for p in missing if self._segment.is_dead(self._names[p // LINE_WORDS])]
                 if gone and self._passes_without_the_gone:
                     self._peers = [p for p in self._peers if p not in gone]
                     missing = [p for p in missing if p not in gone]
                 elif gone:
-                    raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, calls.operation(what))
+                    raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, calls.decode_operation(what))
                 if failed is not None and failed != me and any(words[p] < n for p in missing):
-                    raise PeerLost(me, failed, step, calls.operation(what))
+                    raise PeerLost(me, failed, step, calls.decode_operation(what))
                 if clock() - t0 > self.timeout_s:
                     late = [self._names[p // LINE_WORDS] for p in missing if words[p] < n]
                     if late:
-                        raise DeadlineExceeded(me, name_ranks(sorted(late)), step, clock() - t0, calls.operation(what))
+                        raise DeadlineExceeded(
+                            me, format_ranks(sorted(late)), step, clock() - t0, calls.decode_operation(what)
+                        )
         finally:
             words[own_flag] = 0

@@ -17,9 +17,9 @@ import time
 from collections.abc import Callable, Sequence
 
 from manyhands._internal.host import cpus, futex
-from manyhands.communication.communicator import NEVER
-from manyhands.communication.counting import Context
-from manyhands.communication.transports.shared.barrier import LINE_WORDS, NAP_S, SPIN_S
+from manyhands.communication.communicator import FAILED_RANK_COUNTER
+from manyhands.communication.counting import CommContext
+from manyhands.communication.transports.shared.barrier import LINE_WORDS, POLL_INTERVAL_S, SPIN_S
 from manyhands.communication.transports.shared.segment import Region, Segment
 from manyhands.errors import DeadlineExceeded, PeerLost
 
@@ -33,7 +33,14 @@ class SharedBoard:
     """A `communicator.Board` in shared memory; ``names`` are the members' ranks in the world."""
 
     def __init__(
-        self, region: Region, segment: Segment, rank: int, names: Sequence[int], context: Context, *, timeout_s: float
+        self,
+        region: Region,
+        segment: Segment,
+        rank: int,
+        names: Sequence[int],
+        context: CommContext,
+        *,
+        timeout_s: float,
     ) -> None:
         self._words = region.words()
         self._segment = segment
@@ -46,7 +53,7 @@ class SharedBoard:
         self._asleep = [(self._size + p) * LINE_WORDS for p in range(self._size)]
         self._release = 2 * self._size * LINE_WORDS
         self._release_address = region.address + self._release * 8
-        self._spins = self._size <= cpus.cores()
+        self._spins = self._size <= cpus.count_usable_cores()
 
     def post(self, value: int) -> None:
         words = self._words
@@ -57,28 +64,30 @@ class SharedBoard:
             futex.wake(self._release_address)
 
     def read(self) -> list[int]:
-        """Return all counters in rank order; a dead rank's is `NEVER`, so that no rank waits for it."""
-        gone = self._segment.gone
-        return [NEVER if gone(self._names[p]) else self._words[p * LINE_WORDS] for p in range(self._size)]
+        """Return all counters in rank order; a dead rank's is `FAILED_RANK_COUNTER`, so that no rank waits for it."""
+        gone = self._segment.is_dead
+        return [FAILED_RANK_COUNTER if gone(self._names[p]) else self._words[p * LINE_WORDS] for p in range(self._size)]
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        self._until(functools.partial(self._behind, least, self._others if rank is None else (rank,)), doing)
+        self._wait_until(
+            functools.partial(self._find_rank_behind, least, self._others if rank is None else (rank,)), doing
+        )
         return min(self.read())
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        self._until(functools.partial(self._none_reached, least), doing)
+        self._wait_until(functools.partial(self._find_rank_unless_any_reached, least), doing)
 
-    def _behind(self, least: int, among: Sequence[int]) -> int | None:
+    def _find_rank_behind(self, least: int, among: Sequence[int]) -> int | None:
         """Return a living rank in ``among`` whose counter is below ``least``, or None."""
         behind = (p for p in among if self._words[p * LINE_WORDS] < least)
-        return next((p for p in behind if not self._segment.gone(self._names[p])), None)
+        return next((p for p in behind if not self._segment.is_dead(self._names[p])), None)
 
-    def _none_reached(self, least: int) -> int | None:
+    def _find_rank_unless_any_reached(self, least: int) -> int | None:
         """Return None if some counter has reached ``least``, else a rank to name in the error."""
         counters = (self._words[p * LINE_WORDS] for p in range(self._size))
         return None if max(counters) >= least else (self._others or [self._rank])[0]
 
-    def _until(self, missing: Callable[[], int | None], doing: str) -> None:
+    def _wait_until(self, missing: Callable[[], int | None], doing: str) -> None:
         """Return when ``missing`` returns None."""
         if missing() is None:
             return
@@ -96,7 +105,7 @@ class SharedBoard:
                 behind = missing()
                 if behind is None:
                     return
-                futex.wait(self._release_address, seen, NAP_S)
+                futex.wait(self._release_address, seen, POLL_INTERVAL_S)
                 me = self._names[self._rank]
                 failed = self._segment.failed
                 waited_s = time.perf_counter() - t0

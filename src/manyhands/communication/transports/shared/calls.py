@@ -18,24 +18,24 @@ ROOT = 1 << 12
 NUMEL = 1 << 24
 
 
-def payload(x: Tensor) -> int:
+def encode_tensor(x: Tensor) -> int:
     """Encode the dtype and length of ``x`` as bits of a call word."""
     return DTYPE[x.dtype] + x.numel() * NUMEL
 
 
-def allocation(numel: int, dtype: torch.dtype = torch.uint8, *, common: bool = False) -> int:
+def encode_allocation(numel: int, dtype: torch.dtype = torch.uint8, *, common: bool = False) -> int:
     """Encode an allocation as a call word."""
     return ALLOCATE + DTYPE[dtype] + (COMMON if common else 0) + numel * NUMEL
 
 
-def operation(word: int) -> str:
+def decode_operation(word: int) -> str:
     """Decode the name of the operation from a call word."""
     return (_PLAIN + _WITH_TENSOR)[word % 16]
 
 
 def describe(word: int) -> str:
     """Format a call word for an error message, as ``all_reduce(3 float32, weighted)``."""
-    name = operation(word)
+    name = decode_operation(word)
     dtype = DTYPES[word // 16 % 128]
     if name in _PLAIN:
         return name

@@ -28,13 +28,13 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
-from manyhands.communication.reduction import coefficients, reduce_into, slices
+from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
 from manyhands.communication.transports.shared import Shared, calls, mutex
-from manyhands.communication.transports.shared.barrier import LINE_WORDS, SharedBarrier, words_needed
+from manyhands.communication.transports.shared.barrier import LINE_WORDS, SharedBarrier, count_barrier_words
 from manyhands.communication.transports.shared.board import SharedBoard, board_B
-from manyhands.communication.transports.shared.mailbox import Mailbox, Outgoing, bytes_needed
-from manyhands.communication.transports.shared.segment import FIRST_B, PAGE_B, Region, Segment
-from manyhands.communication.transports.shared.symmetric import Symmetric, SymmetricMemory
+from manyhands.communication.transports.shared.mailbox import Mailbox, OutgoingMessage, bytes_needed
+from manyhands.communication.transports.shared.segment import FIRST_REGION_B, PAGE_B, Region, Segment
+from manyhands.communication.transports.shared.symmetric import SymmetricMemory, SymmetricTensor
 from manyhands.errors import BadInput
 
 #: Bytes of one staging buffer of one rank; larger tensors are split into chunks.
@@ -49,10 +49,10 @@ SLOT_SHIFT_B = 21 * 64
 _NAN = math.nan
 _INFINITY = math.inf
 #: Bits of an integer that a float64 holds exactly.
-_BITS = 52
+_RANKS_PER_MASK = 52
 
 
-class _Control(NamedTuple):
+class _ControlLayout(NamedTuple):
     """Byte offsets within a group's control region."""
 
     exchange: int  # two alternating 64-bit words per rank, to send a number to all
@@ -61,23 +61,23 @@ class _Control(NamedTuple):
     end: int
 
     @classmethod
-    def for_size(cls, size: int) -> _Control:
-        exchange = words_needed(size) * 8
+    def for_size(cls, size: int) -> _ControlLayout:
+        exchange = count_barrier_words(size) * 8
         steps = exchange + 2 * size * LINE_WORDS * 8
         mailbox = -(-(steps + size * 8) // PAGE_B) * PAGE_B
         return cls(exchange, steps, mailbox, mailbox + bytes_needed(size))
 
 
-class _Sending:
+class _PendingSend:
     """The `Work` of a message that did not fit into the ring at once."""
 
-    def __init__(self, comm: SharedCommunicator, message: Outgoing) -> None:
+    def __init__(self, comm: SharedCommunicator, message: OutgoingMessage) -> None:
         self._comm = comm
         self._message = message
 
     def wait(self) -> None:
         comm = self._comm
-        with comm._exchanging(comm._mail):
+        with comm._count_message_time(comm._mail):
             comm._mail.wait_until_sent(self._message, comm.step)
 
 
@@ -86,7 +86,7 @@ class SharedCommunicator(Communicator):
 
     transport: ClassVar[str] = Shared.name
     shares_memory: ClassVar[bool] = Shared.shares_memory
-    counts_moved: ClassVar[bool] = True
+    counts_moved_bytes: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class SharedCommunicator(Communicator):
         self._within = within
         #: The world's rank of each rank of this group.
         self._names: Sequence[int] = range(size) if within is None else [within[0]._names[r] for r in within[1]]
-        self._layout = _Control.for_size(size)
+        self._layout = _ControlLayout.for_size(size)
         self._control = segment.map(control_offset, self._layout.end)
         self._doubles = self._control.doubles()
         self._words = self._control.words()
@@ -121,13 +121,13 @@ class SharedCommunicator(Communicator):
     @staticmethod
     def control_B(size: int) -> int:
         """Return the bytes to reserve for the control region of a group of ``size``."""
-        return _Control.for_size(size).end
+        return _ControlLayout.for_size(size).end
 
     @staticmethod
-    def step_of(segment: Segment, rank: int, size: int) -> int | None:
+    def read_step(segment: Segment, rank: int, size: int) -> int | None:
         """Return the training step that ``rank`` of the world published last; for a launcher whose worker has died."""
-        layout = _Control.for_size(size)
-        word = segment.map(FIRST_B, layout.mailbox).words()[layout.steps // 8 + rank]
+        layout = _ControlLayout.for_size(size)
+        word = segment.map(FIRST_REGION_B, layout.mailbox).words()[layout.steps // 8 + rank]
         return word - 1 if word else None
 
     def fail(self) -> None:
@@ -139,7 +139,7 @@ class SharedCommunicator(Communicator):
     def _publish_step(self, step: int | None) -> None:
         self._words[self._layout.steps // 8 + self.rank] = 0 if step is None else step + 1
 
-    def _meet(self, call: int) -> None:
+    def _synchronize(self, call: int) -> None:
         mailbox = self._mailbox
         self._enter(call, self.context.step, mailbox.progress if mailbox is not None else None)
 
@@ -149,7 +149,7 @@ class SharedCommunicator(Communicator):
         base = self._layout.exchange // 8 + self._turn * self.size * LINE_WORDS
         doubles = self._doubles
         doubles[base + self.rank * LINE_WORDS] = _NAN if value is None else value if value == value else _INFINITY
-        self._meet(call)
+        self._synchronize(call)
         numbers = doubles[base : base + self.size * LINE_WORDS : LINE_WORDS].tolist()
         return [None if x != x else x for x in numbers]
 
@@ -159,15 +159,15 @@ class SharedCommunicator(Communicator):
         used_B = max(numel * dtype.itemsize, 1)
         stride_B = 0 if common else -(-used_B // PAGE_B) * PAGE_B + SLOT_SHIFT_B
         total_B = used_B + stride_B * (self.size - 1)
-        region = self._reserve(total_B, calls.allocation(numel, dtype, common=common))
+        region = self._reserve(total_B, calls.encode_allocation(numel, dtype, common=common))
         start = stride_B * self.rank
         self._symmetric.add(region, start, used_B, common=common, stride_B=stride_B)
         return region.tensor(start, numel, dtype)
 
     def _reserve(self, size_B: int, call: int) -> Region:
-        return self._segment.map(self._agree_on_offset(size_B, call), size_B)
+        return self._segment.map(self._reserve_and_broadcast(size_B, call), size_B)
 
-    def _agree_on_offset(self, size_B: int, call: int, *, leader: int = 0) -> int:
+    def _reserve_and_broadcast(self, size_B: int, call: int, *, leader: int = 0) -> int:
         """Reserve ``size_B`` bytes of the memory file on rank ``leader``, and return their offset on all ranks."""
         own = float(self._segment.reserve(size_B)) if self.rank == leader else None
         offset = self._exchange(own, call)[leader]
@@ -177,11 +177,11 @@ class SharedCommunicator(Communicator):
     def locks(self, count: int) -> list[Lock]:
         """Create robust mutexes in a separate region."""
         size_B = max(count, 1) * mutex.LINE_B
-        region = self._reserve(size_B, calls.allocation(size_B))
+        region = self._reserve(size_B, calls.encode_allocation(size_B))
         if self.rank == 0:
             for i in range(count):
-                mutex.initialise(region.address + i * mutex.LINE_B)
-        self._meet(calls.allocation(size_B))
+                mutex.initialize(region.address + i * mutex.LINE_B)
+        self._synchronize(calls.encode_allocation(size_B))
         return [
             mutex.RobustMutex(region, i, self._names[self.rank], self.context, timeout_s=self.timeout_s)
             for i in range(count)
@@ -190,7 +190,7 @@ class SharedCommunicator(Communicator):
     def board(self) -> Board:
         """Create a board in a separate region."""
         size_B = board_B(self.size)
-        region = self._reserve(size_B, calls.allocation(size_B))
+        region = self._reserve(size_B, calls.encode_allocation(size_B))
         return SharedBoard(region, self._segment, self.rank, self._names, self.context, timeout_s=self.timeout_s)
 
     def mark(self) -> int:
@@ -208,16 +208,16 @@ class SharedCommunicator(Communicator):
             self._staging = None
             self._staged_views.clear()
         # Keep only weak references while checking which regions are still used elsewhere.
-        held = self._symmetric.let_go(mark)
-        end = self._segment.mapped_until(mark)
+        held = self._symmetric.detach_allocations(mark)
+        end = self._segment.find_mapped_end(mark)
         if end > mark:
             gc.collect()
-            end = self._segment.mapped_until(mark)
+            end = self._segment.find_mapped_end(mark)
         end = max(int(e or 0) for e in self._exchange(float(end), calls.RELEASE))
-        self._symmetric.take_back(held)
+        self._symmetric.restore_allocations(held)
         if self.rank == 0:
             self._segment.truncate(end)
-        self._meet(calls.RELEASE)
+        self._synchronize(calls.RELEASE)
 
     def is_common(self, x: Tensor) -> bool:
         symmetric = self._find(x)
@@ -239,10 +239,10 @@ class SharedCommunicator(Communicator):
 
     # -- collectives -------------------------------------------------------------------------------------------
 
-    def _locate(self, x: Tensor, operation: int, weight: float | None) -> tuple[Symmetric | None, int]:
+    def _locate(self, x: Tensor, operation: int, weight: float | None) -> tuple[SymmetricTensor | None, int]:
         """Return the counterparts of ``x`` (None if it is not symmetric) and the call word of the reduction."""
         symmetric = self._find(x)
-        payload = calls.payload(x) if symmetric is None else symmetric.payload
+        payload = calls.encode_tensor(x) if symmetric is None else symmetric.payload
         return symmetric, operation + payload + (0 if weight is None else calls.WEIGHTED)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
@@ -251,11 +251,11 @@ class SharedCommunicator(Communicator):
         symmetric, call = self._locate(x, calls.ALL_REDUCE, weight)
         if symmetric is not None and symmetric.common:
             self._reduce_common(symmetric.slices[self.rank], weight, call)
-            self._meet(call)
+            self._synchronize(call)
         elif symmetric is not None and x.numel() * x.element_size() > ONE_SHOT_B:
-            factors = coefficients(self._exchange(weight, call))
+            factors = normalize_weights(self._exchange(weight, call))
             self._reduce_everywhere(symmetric.slices[self.rank], factors)
-            self._meet(call)
+            self._synchronize(call)
         else:
             self._staged_all_reduce(x, weight, call)
         self._account(t0, waited)
@@ -275,7 +275,7 @@ class SharedCommunicator(Communicator):
 
     def _reduce_common(self, parts: list[Tensor], weight: float | None, call: int) -> None:
         """Replace this rank's slice of common memory by the sum over ranks, all of which contribute that slice."""
-        factors = coefficients(self._exchange(weight, call))
+        factors = normalize_weights(self._exchange(weight, call))
         scratch = torch.empty_like(parts[0])  # a running sum would read itself
         reduce_into(scratch, parts, factors)
         parts[0].copy_(scratch)
@@ -288,13 +288,13 @@ class SharedCommunicator(Communicator):
             stage = self._stage(x.dtype, part.numel(), call)
             stage[self.rank].copy_(part)
             self.counters.moved_B += part.nbytes
-            factors = coefficients(self._exchange(weight, call))
+            factors = normalize_weights(self._exchange(weight, call))
             if part.nbytes <= ONE_SHOT_B:
                 reduce_into(part, [s if p != self.rank else part for p, s in enumerate(stage)], factors)
             else:
-                lo, hi = slices(part.numel(), self.size)[self.rank]
+                lo, hi = compute_slice_bounds(part.numel(), self.size)[self.rank]
                 self._reduce_everywhere([s[lo:hi] for s in stage], factors)
-                self._meet(call)
+                self._synchronize(call)
                 part.copy_(stage[self.rank])
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
@@ -306,7 +306,7 @@ class SharedCommunicator(Communicator):
         elif symmetric.common:
             self._reduce_common(symmetric.slices[self.rank], weight, call)
         else:
-            factors = coefficients(self._exchange(weight, call))
+            factors = normalize_weights(self._exchange(weight, call))
             parts = symmetric.slices[self.rank]
             reduce_into(parts[self.rank], parts, factors)
         self._account(t0, waited)
@@ -315,16 +315,16 @@ class SharedCommunicator(Communicator):
         t0 = time.perf_counter()
         waited = self._enter.wait_s
         symmetric = self._find(x)
-        call = calls.ALL_GATHER + (calls.payload(x) if symmetric is None else symmetric.payload)
+        call = calls.ALL_GATHER + (calls.encode_tensor(x) if symmetric is None else symmetric.payload)
         if symmetric is not None and symmetric.common:
-            self._meet(call)
+            self._synchronize(call)
         elif symmetric is not None:
-            self._meet(call)
+            self._synchronize(call)
             for p, (lo, hi) in enumerate(bounds):
                 if p != self.rank and hi > lo:
                     x[lo:hi].copy_(symmetric.slots[p][lo:hi])
                     self.counters.moved_B += (hi - lo) * x.element_size()
-            self._meet(call)
+            self._synchronize(call)
         else:
             self._staged_all_gather(x, bounds, call)
         self._account(t0, waited)
@@ -339,7 +339,7 @@ class SharedCommunicator(Communicator):
             lo, hi = ranges[self.rank]
             stage[self.rank][: hi - lo].copy_(x[lo:hi])
             self.counters.moved_B += (hi - lo) * x.element_size()
-            self._meet(call)
+            self._synchronize(call)
             for p, (lo, hi) in enumerate(ranges):
                 if p != self.rank:
                     x[lo:hi].copy_(stage[p][: hi - lo])
@@ -347,7 +347,7 @@ class SharedCommunicator(Communicator):
     def _all_to_all(self, x: Tensor) -> Tensor:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        call = calls.ALL_TO_ALL + calls.payload(x)
+        call = calls.ALL_TO_ALL + calls.encode_tensor(x)
         result = torch.empty_like(x)
         outgoing = x.view(self.size, -1)
         incoming = result.view(self.size, -1)
@@ -356,7 +356,7 @@ class SharedCommunicator(Communicator):
             part = outgoing[:, at : at + chunk]
             stage = [s.view(self.size, -1) for s in self._stage(x.dtype, part.numel(), call)]
             stage[self.rank].copy_(part)
-            self._meet(call)
+            self._synchronize(call)
             for p in range(self.size):
                 incoming[p, at : at + chunk].copy_(stage[p][self.rank])
             self.counters.moved_B += part.nbytes
@@ -366,9 +366,9 @@ class SharedCommunicator(Communicator):
     def _broadcast(self, x: Tensor, root: int) -> Work:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        call = calls.BROADCAST + calls.payload(x) + calls.ROOT * root
+        call = calls.BROADCAST + calls.encode_tensor(x) + calls.ROOT * root
         if self.is_common(x):
-            self._meet(call)
+            self._synchronize(call)
             self._account(t0, waited)
             return DONE
         chunk = STAGING_B // x.element_size()
@@ -378,7 +378,7 @@ class SharedCommunicator(Communicator):
             if self.rank == root:
                 stage.copy_(part)
                 self.counters.moved_B += part.nbytes
-            self._meet(call)
+            self._synchronize(call)
             if self.rank != root:
                 part.copy_(stage)
         self._account(t0, waited)
@@ -387,7 +387,7 @@ class SharedCommunicator(Communicator):
     def _barrier(self) -> None:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        self._meet(calls.BARRIER)
+        self._synchronize(calls.BARRIER)
         self._account(t0, waited)
 
     def _account(self, t0: float, waited_before: float) -> None:
@@ -410,19 +410,19 @@ class SharedCommunicator(Communicator):
         pending = self._mail.send(x, to, tag, self.step)
         self.counters.moved_B += x.nbytes
         self.counters.communicate_s += time.perf_counter() - t0
-        return DONE if pending is None else _Sending(self, pending)
+        return DONE if pending is None else _PendingSend(self, pending)
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         mail = self._mail
-        with self._exchanging(mail):
+        with self._count_message_time(mail):
             source = mail.recv(like, frm, tag, self.step)
         return Received(source, like)
 
     def _arrived(self, tag: int) -> bool:
-        return self._mail.arrived(tag)
+        return self._mail.has_message(tag)
 
     @contextlib.contextmanager
-    def _exchanging(self, mail: Mailbox) -> Iterator[None]:
+    def _count_message_time(self, mail: Mailbox) -> Iterator[None]:
         """Count the time inside as waiting or communicating, as ``mail`` reports it; also after an error."""
         t0 = time.perf_counter()
         waited = mail.wait_s
@@ -435,35 +435,35 @@ class SharedCommunicator(Communicator):
 
     # -- groups ------------------------------------------------------------------------------------------------
 
-    def lost(self) -> list[int]:
+    def get_failed_ranks(self) -> list[int]:
         """Return the ranks that the launcher has marked as dead in the memory file."""
-        return [p for p in range(self.size) if self._segment.gone(self._names[p])]
+        return [p for p in range(self.size) if self._segment.is_dead(self._names[p])]
 
-    def agree_on_lost(self) -> list[int]:
+    def sync_failed_ranks(self) -> list[int]:
         """Run two barriers that skip dead ranks; at the second, every rank contributes the dead ranks it knows."""
         if self.size == 1:
             return []
-        with self._enter.passing_without_the_gone():
-            self._meet(calls.AGREE_ON_LOST)
-            gone = self.lost()
-            return [p for first in range(0, self.size, _BITS) for p in self._said_to_be(gone, first)]
+        with self._enter.skip_dead_ranks():
+            self._synchronize(calls.AGREE_ON_LOST)
+            gone = self.get_failed_ranks()
+            return [p for first in range(0, self.size, _RANKS_PER_MASK) for p in self._gather_dead_ranks(gone, first)]
 
-    def _said_to_be(self, gone: Sequence[int], first: int) -> list[int]:
-        """Return the ranks that any rank knows to be dead, among the `_BITS` ranks from ``first`` on.
+    def _gather_dead_ranks(self, gone: Sequence[int], first: int) -> list[int]:
+        """Return the ranks that any rank knows to be dead, among the `_RANKS_PER_MASK` ranks from ``first`` on.
 
         The numbers exchanged here are negative. A rank that has died meanwhile may have left a number of another
         exchange, which is not negative, or an older one of this kind, which names no living rank.
         """
-        mask_of_gone = sum(1 << p - first for p in gone if first <= p < first + _BITS)
+        mask_of_gone = sum(1 << p - first for p in gone if first <= p < first + _RANKS_PER_MASK)
         numbers = self._exchange(float(-1 - mask_of_gone), calls.AGREE_ON_LOST)
         masks = [int(-1 - x) for x in numbers if x is not None and -math.inf < x < 0]
-        return [first + bit for bit in range(_BITS) if any(mask >> bit & 1 for mask in masks)]
+        return [first + bit for bit in range(_RANKS_PER_MASK) if any(mask >> bit & 1 for mask in masks)]
 
-    def without(self, lost: Sequence[int]) -> Communicator:
-        """Create a group of the remaining ranks, as `split` does."""
+    def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
+        """Create a group of the remaining ranks, as `split_text` does."""
         members = [p for p in range(self.size) if p not in lost]
-        with self._enter.passing_without_the_gone():
-            offset = self._agree_on_offset(self.control_B(len(members)), calls.WITHOUT, leader=members[0])
+        with self._enter.skip_dead_ranks():
+            offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.WITHOUT, leader=members[0])
         group = self._group(offset, members)
         group.context = self.context
         return group
@@ -471,7 +471,7 @@ class SharedCommunicator(Communicator):
     def _split(self, color: int) -> Communicator:
         colors = [int(c or 0) for c in self._exchange(float(color), calls.SPLIT)]
         members = [p for p in range(self.size) if colors[p] == color]
-        offset = self._agree_on_offset(self.control_B(len(members)), calls.SPLIT, leader=members[0])
+        offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.SPLIT, leader=members[0])
         return self._group(offset, members)
 
     def _alone(self) -> Communicator:

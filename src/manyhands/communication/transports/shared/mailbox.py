@@ -24,8 +24,8 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import cpus, futex
-from manyhands.communication.communicator import wrong_length
-from manyhands.communication.transports.shared.barrier import LINE_WORDS, NAP_S, SPIN_S
+from manyhands.communication.communicator import make_length_error
+from manyhands.communication.transports.shared.barrier import LINE_WORDS, POLL_INTERVAL_S, SPIN_S
 from manyhands.communication.transports.shared.segment import Region, Segment
 from manyhands.errors import DeadlineExceeded, PeerLost
 
@@ -44,7 +44,7 @@ def bytes_needed(size: int) -> int:
 
 
 @dataclass
-class Outgoing:
+class OutgoingMessage:
     """A message that is being written to a ring."""
 
     to: int
@@ -54,7 +54,7 @@ class Outgoing:
 
 
 @dataclass
-class _Incoming:
+class _IncomingMessage:
     """A message that is being read from a ring."""
 
     tag: int
@@ -63,11 +63,11 @@ class _Incoming:
 
 
 @dataclass
-class _Box:
+class _Inbox:
     """Messages from one rank that no `recv` has taken yet, oldest first, and the one still arriving."""
 
     complete: deque[tuple[int, Tensor]] = field(default_factory=deque)
-    arriving: _Incoming | None = None
+    arriving: _IncomingMessage | None = None
     header: bytearray = field(default_factory=bytearray)
 
 
@@ -85,19 +85,19 @@ class Mailbox:
         self._capacity = ring_B(size)
         self._rings_B = size * LINE_WORDS * 8
         self._region = region
-        self._outgoing: dict[int, deque[Outgoing]] = {}
-        self._boxes = [_Box() for _ in range(size)]
-        self._spins = size <= cpus.cores()
+        self._outgoing: dict[int, deque[OutgoingMessage]] = {}
+        self._boxes = [_Inbox() for _ in range(size)]
+        self._spins = size <= cpus.count_usable_cores()
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
-    def send(self, x: Tensor, to: int, tag: int, step: int | None) -> Outgoing | None:
+    def send(self, x: Tensor, to: int, tag: int, step: int | None) -> OutgoingMessage | None:
         """Start sending; return None if everything is in the ring already, else a message for `wait_until_sent`."""
-        if self._segment.gone(self._names[to]):
+        if self._segment.is_dead(self._names[to]):
             raise PeerLost(self._names[self.rank], self._names[to], step, "send")
         body = x.view(torch.uint8).numpy().data if x.numel() else memoryview(b"")
         header = tag.to_bytes(8, "little", signed=True) + len(body).to_bytes(8, "little")
-        message = Outgoing(to, header, body)
+        message = OutgoingMessage(to, header, body)
         queue = self._outgoing.setdefault(to, deque())
         queue.append(message)
         self._push(to, queue)
@@ -110,7 +110,7 @@ class Mailbox:
                 self._push(to, queue)
         return any(self._outgoing.values())
 
-    def wait_until_sent(self, message: Outgoing, step: int | None) -> None:
+    def wait_until_sent(self, message: OutgoingMessage, step: int | None) -> None:
         """Block until all of ``message`` is in the ring, so that its tensor may be changed again."""
         total = HEADER_B + len(message.body)
 
@@ -125,8 +125,8 @@ class Mailbox:
                 self._outgoing[message.to].clear()  # otherwise every later wait would try to send it
                 raise
 
-    def _push(self, to: int, queue: deque[Outgoing]) -> None:
-        base = self._ring(self.rank, to)
+    def _push(self, to: int, queue: deque[OutgoingMessage]) -> None:
+        base = self._get_ring_offset(self.rank, to)
         words = self._words
         head = base // 8
         tail = base // 8 + LINE_WORDS
@@ -150,7 +150,7 @@ class Mailbox:
                 break
             queue.popleft()
         if moved:
-            self._ring_bell(to)
+            self._notify(to)
 
     # -- receiving -------------------------------------------------------------------------------------------------
 
@@ -184,12 +184,12 @@ class Mailbox:
         if frm is None:
             self._served = source
         if body.numel() != like.nbytes:
-            raise wrong_length(self._names[self.rank], self._names[source], tag, body.numel(), like)
+            raise make_length_error(self._names[self.rank], self._names[source], tag, body.numel(), like)
         if like.numel():
             like.copy_(body.view(like.dtype))
         return source
 
-    def arrived(self, tag: int) -> bool:
+    def has_message(self, tag: int) -> bool:
         """Return whether a complete message with ``tag`` has arrived from any rank."""
         self.progress()
         for source in range(self.size):
@@ -197,7 +197,7 @@ class Mailbox:
         return any(t == tag for box in self._boxes for t, _ in box.complete)
 
     def _pull(self, source: int) -> None:
-        base = self._ring(source, self.rank)
+        base = self._get_ring_offset(source, self.rank)
         words = self._words
         head = base // 8
         tail = base // 8 + LINE_WORDS
@@ -213,7 +213,7 @@ class Mailbox:
                 if len(box.header) == HEADER_B:
                     tag = int.from_bytes(box.header[:8], "little", signed=True)
                     length = int.from_bytes(box.header[8:], "little")
-                    box.arriving = _Incoming(tag, torch.empty(length, dtype=torch.uint8))
+                    box.arriving = _IncomingMessage(tag, torch.empty(length, dtype=torch.uint8))
                     box.header.clear()
             else:
                 incoming = box.arriving
@@ -226,14 +226,14 @@ class Mailbox:
                 box.complete.append((box.arriving.tag, box.arriving.body))
                 box.arriving = None
         if moved:
-            self._ring_bell(source)
+            self._notify(source)
 
     # -- waiting ---------------------------------------------------------------------------------------------------
 
-    def _ring(self, source: int, to: int) -> int:
+    def _get_ring_offset(self, source: int, to: int) -> int:
         return self._rings_B + (source * self.size + to) * (RING_HEADER_B + self._capacity)
 
-    def _ring_bell(self, rank: int) -> None:
+    def _notify(self, rank: int) -> None:
         if rank != self.rank:
             # Two ranks may ring at the same time and count as one; the receiver wakes all the same, and checks every
             # few ms anyway.
@@ -248,7 +248,9 @@ class Mailbox:
         bell = self.rank * LINE_WORDS
         while True:
             seen = self._words[bell]
-            gone = bool(ranks) and all(self._segment.gone(self._names[p]) for p in ranks)  # read before the last check
+            gone = bool(ranks) and all(
+                self._segment.is_dead(self._names[p]) for p in ranks
+            )  # read before the last check
             futex.fence()
             if ready():
                 break
@@ -267,5 +269,5 @@ class Mailbox:
             if self._spins and elapsed < SPIN_S:
                 continue
             futex.wait(self._region.address + bell * 8, seen, nap)
-            nap = min(2 * nap, NAP_S)
+            nap = min(2 * nap, POLL_INTERVAL_S)
         self.wait_s += clock() - t0

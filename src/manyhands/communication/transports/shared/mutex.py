@@ -16,8 +16,8 @@ import errno
 import sys
 import time
 
-from manyhands._internal.host.futex import timespec
-from manyhands.communication.counting import Context
+from manyhands._internal.host.futex import make_timespec
+from manyhands.communication.counting import CommContext
 from manyhands.communication.transports.shared.segment import Region
 from manyhands.errors import CommunicationError, DeadlineExceeded
 
@@ -40,7 +40,7 @@ if sys.platform == "linux":
     _timedlock.argtypes = (ctypes.c_void_p, ctypes.c_void_p)
 
 
-def initialise(address: int) -> None:
+def initialize(address: int) -> None:
     """Make the 48 bytes at ``address`` an unlocked robust mutex; called by one process, before any other uses it."""
     attributes = ctypes.create_string_buffer(16)
     _check(_libc.pthread_mutexattr_init(attributes))
@@ -58,7 +58,7 @@ def _check(code: int) -> None:
 class RobustMutex:
     """One rank's view of a lock; a context manager. The same rank must not take it twice."""
 
-    def __init__(self, region: Region, index: int, rank: int, context: Context, *, timeout_s: float) -> None:
+    def __init__(self, region: Region, index: int, rank: int, context: CommContext, *, timeout_s: float) -> None:
         self._region = region  # keeps the memory mapped
         self._address = region.address + index * LINE_B
         self._words = region.words()
@@ -90,7 +90,7 @@ class RobustMutex:
         t0 = time.perf_counter()
         try:
             while True:
-                until = timespec(time.clock_gettime(time.CLOCK_REALTIME) + _NAP_S)
+                until = make_timespec(time.clock_gettime(time.CLOCK_REALTIME) + _NAP_S)
                 code: int = _timedlock(self._address, ctypes.byref(until))
                 if code != errno.ETIMEDOUT:
                     return code

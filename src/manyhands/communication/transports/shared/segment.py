@@ -27,7 +27,7 @@ from torch import Tensor
 
 PAGE_B = mmap.PAGESIZE
 #: Offset of the region that is reserved first, directly after the header.
-FIRST_B = PAGE_B
+FIRST_REGION_B = PAGE_B
 _FREE, _FAILED, _GONE_COUNT, _FIRST_RANK = 0, 1, 2, 8
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2  # linux/falloc.h
 
@@ -57,7 +57,7 @@ class Segment:
         fd = os.memfd_create("manyhands", os.MFD_CLOEXEC)
         os.ftruncate(fd, PAGE_B)
         segment = cls(fd)
-        segment._words[_FREE] = FIRST_B
+        segment._words[_FREE] = FIRST_REGION_B
         return segment
 
     def reserve(self, size_B: int) -> int:
@@ -85,7 +85,7 @@ class Segment:
         """Where the next region will begin."""
         return self._words[_FREE]
 
-    def mapped_until(self, offset: int) -> int:
+    def find_mapped_end(self, offset: int) -> int:
         """Return the end of the last region that this process still uses, also through tensors; at least ``offset``."""
         self._mapped = [(end, memory) for end, memory in self._mapped if memory() is not None]
         return max([offset, *(end for end, _ in self._mapped)])
@@ -108,14 +108,14 @@ class Segment:
         if not self._words[_FAILED]:
             self._words[_FAILED] = rank + 1
 
-    def report_gone(self, rank: int) -> None:
+    def report_dead(self, rank: int) -> None:
         """Publish, from the launcher, that ``rank``'s process has died and the others continue."""
         if _FIRST_RANK + rank < len(self._words) and not self._words[_FIRST_RANK + rank]:
             self._words[_FIRST_RANK + rank] = 1
             self._words[_GONE_COUNT] += 1
 
-    def gone(self, rank: int) -> bool:
-        """Return whether `report_gone` was called for ``rank``."""
+    def is_dead(self, rank: int) -> bool:
+        """Return whether `report_dead` was called for ``rank``."""
         return bool(self._words[_GONE_COUNT]) and bool(self._words[_FIRST_RANK + rank])
 
     def close(self) -> None:

@@ -12,15 +12,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.communication.reduction import slices
+from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.communication.transports.shared import calls
 from manyhands.communication.transports.shared.segment import Region
 
 #: Number of tensors whose counterparts are cached; a training step uses a handful.
-CACHED = 1024
+MAX_CACHED_TENSORS = 1024
 
 
-class Symmetric(NamedTuple):
+class SymmetricTensor(NamedTuple):
     """A tensor in symmetric memory, with its counterparts on all ranks."""
 
     common: bool
@@ -37,7 +37,7 @@ class _Allocation(NamedTuple):
     stride_B: int
 
 
-class _Held(NamedTuple):
+class _WeakAllocation(NamedTuple):
     """An allocation that a tensor or a group elsewhere may still use, with a weak reference to its memory."""
 
     memory: weakref.ref[mmap.mmap]
@@ -56,14 +56,14 @@ class SymmetricMemory:
         self._size = size
         self._within = within
         self._allocations: list[_Allocation] = []  # by address
-        self._cache: dict[tuple[int, int, torch.dtype], Symmetric] = {}
+        self._cache: dict[tuple[int, int, torch.dtype], SymmetricTensor] = {}
 
     def add(self, region: Region, start_B: int, used_B: int, *, common: bool, stride_B: int) -> None:
         """Register this rank's part of ``region``, from ``start_B`` on; the ranks' parts are ``stride_B`` apart."""
         first = region.address + start_B
         bisect.insort(self._allocations, _Allocation(first, first + used_B, common, region, stride_B))
 
-    def find(self, x: Tensor) -> Symmetric | None:
+    def find(self, x: Tensor) -> SymmetricTensor | None:
         """Return ``x`` with its counterparts on all ranks, or None if it is not in symmetric memory."""
         key = (x.data_ptr(), x.numel(), x.dtype)
         try:
@@ -82,17 +82,17 @@ class SymmetricMemory:
             slots = [wider.slots[r] for r in self._within[1]]
         else:
             return None
-        if len(self._cache) >= CACHED:
+        if len(self._cache) >= MAX_CACHED_TENSORS:
             self._cache.clear()
-        parts = [[s[lo:hi] for s in slots] for lo, hi in slices(key[1], self._size)]
-        symmetric = self._cache[key] = Symmetric(common, calls.payload(x), slots, parts)
+        parts = [[s[lo:hi] for s in slots] for lo, hi in compute_slice_bounds(key[1], self._size)]
+        symmetric = self._cache[key] = SymmetricTensor(common, calls.encode_tensor(x), slots, parts)
         return symmetric
 
-    def let_go(self, mark: int) -> list[_Held]:
-        """Keep only weak references to what is beyond ``mark`` in the memory file, and return them for `take_back`."""
+    def detach_allocations(self, mark: int) -> list[_WeakAllocation]:
+        """Keep only weak references to what is beyond ``mark`` in the memory file, and return them for `restore_allocations`."""
         self._cache.clear()
         held = [
-            _Held(
+            _WeakAllocation(
                 memory=weakref.ref(a.region.memory),
                 offset=a.region.offset,
                 size_B=a.region.size_B,
@@ -107,7 +107,7 @@ class SymmetricMemory:
         self._allocations = [a for a in self._allocations if a.region.offset < mark]
         return held
 
-    def take_back(self, held: Sequence[_Held]) -> None:
+    def restore_allocations(self, held: Sequence[_WeakAllocation]) -> None:
         """Register again those allocations that are still used elsewhere."""
         for a in held:
             memory = a.memory()

@@ -6,21 +6,21 @@ from abc import abstractmethod
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.communication.rendezvous_folder import TeamFolder
-from manyhands.communication.transport import Rendezvous, Seat, Start, Transport
+from manyhands.communication.rendezvous_folder import RendezvousFolder
+from manyhands.communication.transport import Rendezvous, StartMethod, Transport, WorkerSlot
 
 if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
     from manyhands.communication.transports.torch_distributed.communicator import TorchCommunicator
 
 #: The file in the rendezvous folder through which workers find each other.
-MEETING = "rendezvous"
+RENDEZVOUS_FILE = "rendezvous"
 
 
 class TorchTransport(Transport):
     """Locally started workers find each other through a file, and those of a launcher as it specifies."""
 
-    start = Start.FORKED
+    start = StartMethod.FORKED
     overlaps = True
     launchers = ("torchrun", "slurm")
 
@@ -31,11 +31,11 @@ class TorchTransport(Transport):
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
-        return TeamFolder()
+        return RendezvousFolder()
 
     @classmethod
-    def join(cls, seat: Seat) -> Communicator:
-        file = Path(seat.folder) / MEETING
+    def join(cls, seat: WorkerSlot) -> Communicator:
+        file = Path(seat.folder) / RENDEZVOUS_FILE
         return cls.communicator().join_file(file, seat.rank, seat.size, timeout_s=seat.timeout_s)
 
     @classmethod

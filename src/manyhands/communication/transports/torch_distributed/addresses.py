@@ -17,19 +17,19 @@ LOOPBACK = "127.0.0.1"
 _ANY_PORT = 9
 
 
-def own(store_host: str) -> str:
+def find_own_address(store_host: str) -> str:
     """Return the address of this host's name, else that on the route to ``store_host``; "" if neither is reachable."""
-    for family, (address, *_) in _resolved(socket.gethostname()):
+    for family, (address, *_) in _resolve(socket.gethostname()):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))  # the name may stand for an address that this host does not have
             return str(address)
-    return towards([store_host] if store_host else [])
+    return find_source_address([store_host] if store_host else [])
 
 
-def towards(hosts: Iterable[str]) -> str:
+def find_source_address(hosts: Iterable[str]) -> str:
     """Return this host's address on the route to the first of ``hosts`` not reached by loopback, else ""."""
     for host in hosts:
-        for family, target in _resolved(host):
+        for family, target in _resolve(host):
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect(target)  # for UDP this only chooses a route
                 if _is_reachable(address := probe.getsockname()[0]):
@@ -37,7 +37,7 @@ def towards(hosts: Iterable[str]) -> str:
     return ""
 
 
-def _resolved(host: str) -> Iterator[tuple[int, Any]]:
+def _resolve(host: str) -> Iterator[tuple[int, Any]]:
     """Yield the family and socket address for each address of ``host`` that other hosts can use."""
     with contextlib.suppress(OSError, UnicodeError):
         for family, *_, target in socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM):

@@ -41,19 +41,19 @@ import torch.distributed
 from torch import Tensor
 
 from manyhands._internal.torch_compat import source_rank
-from manyhands.communication.communicator import Bulletin, GatherRows, Received, Work, wrong_length
-from manyhands.communication.reduction import coefficients, reduce_into, slices
-from manyhands.communication.transports.external import ExternalCommunicator, Pending
+from manyhands.communication.communicator import GatherRows, ProgressCounters, Received, Work, make_length_error
+from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
+from manyhands.communication.transports.external import ExternalCommunicator, PendingWork
 from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, rendezvous
 from manyhands.communication.transports.torch_distributed.framing import frame, unframe
-from manyhands.communication.transports.torch_distributed.store_board import StoreBulletin
+from manyhands.communication.transports.torch_distributed.store_board import StoreCounters
 from manyhands.errors import BadInput, CommunicationError, Deadlock
 
 #: Tags from here on are reserved, one for each successive exchange; the user's are lower. No message has the first.
-FIRST_OWN_TAG = 2**30
+FIRST_RESERVED_TAG = 2**30
 
 #: The last reserved tag, which no exchange uses.
-LAST_OWN_TAG = 2**31 - 1
+LAST_RESERVED_TAG = 2**31 - 1
 
 #: Untyped, because its type hints leave out the stores and the backends. ``import torch`` has already imported it.
 dist: Any = torch.distributed
@@ -65,7 +65,7 @@ class TorchCommunicator(ExternalCommunicator):
     """The common part of gloo and NCCL: everything except making a backend and placing tensors."""
 
     overlaps: ClassVar[bool] = TorchTransport.overlaps
-    gathers_aside: ClassVar[bool] = True
+    supports_out_of_band_gather: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class TorchCommunicator(ExternalCommunicator):
         # A backend that still exists when the interpreter ends sometimes kills the process ("terminate called without
         # an active exception", torch 2.13), so it must be deleted before.
         self._errors: list[str] = []
-        self._backends = [self._meet()] if size > 1 else []
+        self._backends = [self._join_group()] if size > 1 else []
         self._hang_up = weakref.finalize(self, _hang_up, self._backends, self._errors)
 
     @classmethod
@@ -103,7 +103,7 @@ class TorchCommunicator(ExternalCommunicator):
                 f"transport {cls.transport}: rank {rank} cannot reach the others through the file {os.fspath(path)}, "
                 "because its folder does not exist. Create the folder; the first rank creates the file."
             )
-        device = cls._place(rank)
+        device = cls._select_device(rank)
         # A store's destructor counts itself as finished, then drops its reference, and removes the file if that was the
         # last reference and the first count had reached the number given here. The two steps are not atomic: with
         # ``size``, a rank that finishes early but drops its reference last leaves the file behind. With 1, the
@@ -115,21 +115,21 @@ class TorchCommunicator(ExternalCommunicator):
     @classmethod
     def join_launcher(cls, *, timeout_s: float = 60.0) -> Self:
         """Join as the variables of torchrun or srun specify, or through an initialized group's store."""
-        me = rendezvous.this_rank(cls.transport, timeout_s)
-        device = cls._place(me.local_rank)
-        store, address = rendezvous.meet(me, timeout_s)
+        me = rendezvous.connect_to_launcher(cls.transport, timeout_s)
+        device = cls._select_device(me.local_rank)
+        store, address = rendezvous.wait_for_ranks(me, timeout_s)
         return cls(store, me.rank, me.size, timeout_s=timeout_s, one_host=me.one_host, address=address, device=device)
 
     @classmethod
     @abstractmethod
-    def _place(cls, local_rank: int) -> torch.device:
+    def _select_device(cls, local_rank: int) -> torch.device:
         """Select the device on which the backend needs tensors; raise `BadInput` if it is missing."""
 
     @abstractmethod
     def _connect(self) -> Any:
         """Create and connect the backend of this group."""
 
-    def _meet(self) -> Any:
+    def _join_group(self) -> Any:
         t0 = time.perf_counter()
         try:
             self._store.set(f"here/{self.rank}", "")
@@ -139,11 +139,13 @@ class TorchCommunicator(ExternalCommunicator):
             seconds = time.perf_counter() - t0
             with suppress(RuntimeError):  # the store may have ended with rank 0
                 missing = [r for r in range(self.size) if not self._store.check([f"here/{r}"])]
-            raise (self._late("join", seconds, missing) if missing else self._not_connected(e, seconds)) from e
+            raise (
+                self._make_deadline_error("join", seconds, missing) if missing else self._make_connect_error(e, seconds)
+            ) from e
 
-    def _not_connected(self, e: RuntimeError, seconds: float) -> CommunicationError:
+    def _make_connect_error(self, e: RuntimeError, seconds: float) -> CommunicationError:
         """Build the error for ranks that have all arrived but could not connect."""
-        return self._error_for(e, "join", seconds)
+        return self._translate_error(e, "join", seconds)
 
     @property
     def _backend(self) -> Any:
@@ -160,16 +162,16 @@ class TorchCommunicator(ExternalCommunicator):
 
             def second_half() -> None:
                 reduce_slice()
-                self._all_gather(on_device, slices(on_device.numel(), self.size)).wait()
+                self._all_gather(on_device, compute_slice_bounds(on_device.numel(), self.size)).wait()
                 _copy_back(on_device, x)
 
-            return Pending(self, "all_reduce", works, second_half)
+            return PendingWork(self, "all_reduce", works, second_half)
         if weight is None:
-            with self._calling("all_reduce"):
+            with self._guard_backend_call("all_reduce"):
                 works = [self._backend.allreduce([on_device])] if x.numel() else []
-            return Pending(self, "all_reduce", works, lambda: _copy_back(on_device, x))
+            return PendingWork(self, "all_reduce", works, lambda: _copy_back(on_device, x))
         framed = frame(on_device, weight, self.rank)
-        with self._calling("all_reduce"):
+        with self._guard_backend_call("all_reduce"):
             works = [self._backend.allreduce([framed])]
 
         def mean() -> None:
@@ -178,26 +180,26 @@ class TorchCommunicator(ExternalCommunicator):
                 self._broadcast(on_device, only).wait()
             _copy_back(on_device, x)
 
-        return Pending(self, "all_reduce", works, mean)
+        return PendingWork(self, "all_reduce", works, mean)
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         on_device = x.to(self._device)
         works, reduce_slice = self._start_slices("reduce_scatter", on_device, weight)
-        Pending(self, "reduce_scatter", works, reduce_slice).wait()
-        lo, hi = slices(x.numel(), self.size)[self.rank]
+        PendingWork(self, "reduce_scatter", works, reduce_slice).wait()
+        lo, hi = compute_slice_bounds(x.numel(), self.size)[self.rank]
         _copy_back(on_device[lo:hi], x[lo:hi])
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         on_device = x.to(self._device)
         lo, hi = bounds[self.rank]
         works = self._exchange("all_gather", [on_device[lo:hi]] * self.size, [on_device[a:b] for a, b in bounds])
-        return Pending(self, "all_gather", works, lambda: _copy_back(on_device, x))
+        return PendingWork(self, "all_gather", works, lambda: _copy_back(on_device, x))
 
     def _all_to_all(self, x: Tensor) -> Tensor:
         on_device = x.to(self._device).view(self.size, -1) if x.numel() else x.view(self.size, 0)
         result = torch.empty_like(on_device)
         result[self.rank].copy_(on_device[self.rank])
-        Pending(self, "all_to_all", self._exchange("all_to_all", on_device.unbind(), result.unbind())).wait()
+        PendingWork(self, "all_to_all", self._exchange("all_to_all", on_device.unbind(), result.unbind())).wait()
         return result.view(-1).to(x.device)
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
@@ -205,21 +207,21 @@ class TorchCommunicator(ExternalCommunicator):
         options.rootRank = root
         options.rootTensor = 0
         on_device = x.to(self._device)
-        with self._calling("broadcast"):
+        with self._guard_backend_call("broadcast"):
             works = [self._backend.broadcast([on_device], options)] if x.numel() else []
-        return Pending(self, "broadcast", works, lambda: _copy_back(on_device, x))
+        return PendingWork(self, "broadcast", works, lambda: _copy_back(on_device, x))
 
     def _barrier(self) -> None:
-        with self._calling("barrier"):
+        with self._guard_backend_call("barrier"):
             works = [self._backend.barrier()]
-        Pending(self, "barrier", works).wait()
+        PendingWork(self, "barrier", works).wait()
 
     def _start_slices(self, doing: str, x: Tensor, weight: float | None) -> tuple[list[Any], Callable[[], None]]:
         """Start sending every rank its slice of ``x``; return the works and a function to call when they have ended.
 
         The function reduces this rank's own slice of ``x``.
         """
-        bounds = slices(x.numel(), self.size)
+        bounds = compute_slice_bounds(x.numel(), self.size)
         own_slice = x[slice(*bounds[self.rank])]
         parts = [own_slice if p == self.rank else torch.empty_like(own_slice) for p in range(self.size)]
         works = self._exchange(doing, [x[lo:hi] for lo, hi in bounds], parts)
@@ -228,16 +230,16 @@ class TorchCommunicator(ExternalCommunicator):
         weights = torch.full((self.size,), weight, dtype=torch.float64, device=x.device)
         own = weights[:1].clone()
         works += self._exchange(doing, [own] * self.size, weights.view(-1, 1).unbind())
-        return works, lambda: reduce_into(own_slice, parts, coefficients(weights.tolist()))
+        return works, lambda: reduce_into(own_slice, parts, normalize_weights(weights.tolist()))
 
     def _exchange(self, doing: str, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> list[Any]:
         """Start sending ``outgoing[p]`` to every other rank p, and receiving ``incoming[p]`` from it."""
         self._exchanges += 1
-        tag = FIRST_OWN_TAG + 1 + self._exchanges % (2**30 - 2)
+        tag = FIRST_RESERVED_TAG + 1 + self._exchanges % (2**30 - 2)
         # Every rank begins with the next rank, so that not all send to rank 0 first.
         others = [(self.rank + k) % self.size for k in range(1, self.size)]
         receive = [(incoming[p], p, tag) for p in others if incoming[p].numel()]
-        with self._calling(doing):
+        with self._guard_backend_call(doing):
             return self._start_messages([(outgoing[p], p, tag) for p in others if outgoing[p].numel()], receive)
 
     def _start_messages(
@@ -252,10 +254,10 @@ class TorchCommunicator(ExternalCommunicator):
         _check_tag(tag)
         if to == self.rank:  # the backends have no connection to the rank itself
             self._to_myself[tag].append(x.clone())
-            return Pending(self, "send", [])
-        with self._calling("send", to):
+            return PendingWork(self, "send", [])
+        with self._guard_backend_call("send", to):
             works = [self._backend.send([x.to(self._device)], to, tag)]
-        return Pending(self, "send", works, peer=to)
+        return PendingWork(self, "send", works, peer=to)
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         _check_tag(tag)
@@ -265,19 +267,19 @@ class TorchCommunicator(ExternalCommunicator):
             message = self._to_myself[tag].popleft()
             if message.nbytes != like.nbytes:
                 me = self._names[self.rank]
-                raise wrong_length(me, me, tag, message.nbytes, like)
+                raise make_length_error(me, me, tag, message.nbytes, like)
             like.copy_(message)
             return Received(self.rank, like)
         on_device = like.to(self._device)
-        with self._calling("recv", frm):
+        with self._guard_backend_call("recv", frm):
             work = self._start_receive(on_device, frm, tag)
-        Pending(self, "recv", [work], lambda: _copy_back(on_device, like), peer=frm).wait()
+        PendingWork(self, "recv", [work], lambda: _copy_back(on_device, like), peer=frm).wait()
         return Received(source_rank(work) if frm is None else frm, like)
 
     def _start_receive(self, here: Tensor, frm: int | None, tag: int) -> Any:
         return self._backend.recv_anysource([here], tag) if frm is None else self._backend.recv([here], frm, tag)
 
-    def gather_aside(self, value: int, within_s: float) -> list[int]:
+    def gather_out_of_band(self, value: int, within_s: float) -> list[int]:
         """Gather every rank's ``value`` through the store."""
         self._gathers_aside += 1
         names = [f"aside/{self._gathers_aside}/{rank}" for rank in range(self.size)]
@@ -286,27 +288,27 @@ class TorchCommunicator(ExternalCommunicator):
         return [int(self._store.get(name)) for name in names]
 
     @contextmanager
-    def bulletin(self) -> Iterator[Bulletin]:
+    def open_progress_counters(self) -> Iterator[ProgressCounters]:
         self._side_channels += 1
         store = dist.PrefixStore(f"bulletin/{self._side_channels}", self._store)
-        with closing(StoreBulletin(store, self.rank, self.size, self._check_peers)) as bulletin:
+        with closing(StoreCounters(store, self.rank, self.size, self._check_peers)) as bulletin:
             yield bulletin
 
     def _check_peers(self) -> None:
         """Raise `PeerLost` if a connection is broken, where the backend can tell without waiting."""
 
-    def short_rows(self) -> AbstractContextManager[GatherRows | None]:
+    def open_small_gather(self) -> AbstractContextManager[GatherRows | None]:
         def translate(error: OSError, peer: int) -> Exception:
             self.usable = False
             known = peer or self.size == 2  # rank 0 may only be waiting for another rank
             if isinstance(error, TimeoutError):
-                return self._late("a roll call", self.timeout_s, [peer] if known else None)
-            return self._lost("a roll call", peer if known else None)
+                return self._make_deadline_error("a roll call", self.timeout_s, [peer] if known else None)
+            return self._make_peer_lost_error("a roll call", peer if known else None)
 
         self._side_channels += 1
         store = dist.PrefixStore(f"rows/{self._side_channels}", self._store)
         self.barrier()  # which notices a rank that has died, as the store would not
-        return local_rows.connected(store, self.rank, self.size, self.timeout_s, translate)
+        return local_rows.open_socket_gather(store, self.rank, self.size, self.timeout_s, translate)
 
     # -- groups and ends -------------------------------------------------------------------------------------------
 
@@ -349,33 +351,35 @@ class TorchCommunicator(ExternalCommunicator):
 
     def _await(self, works: Sequence[Any], doing: str, peer: int | None) -> None:
         deadline = time.perf_counter() + self.timeout_s
-        with self._calling(doing, peer):
+        with self._guard_backend_call(doing, peer):
             for work in works:
                 left_s = deadline - time.perf_counter()
                 work.wait(timedelta(seconds=max(left_s, 0.001)))  # 0 would mean forever
 
     @contextmanager
-    def _calling(self, doing: str, peer: int | None = None) -> Iterator[None]:
+    def _guard_backend_call(self, doing: str, peer: int | None = None) -> Iterator[None]:
         """Count the time inside, and turn the backend's exceptions into this package's."""
         t0 = time.perf_counter()
         try:
-            with self._spending(doing):
+            with self._count_time(doing):
                 yield
         except RuntimeError as e:
             self._errors.append(doing)
             self.usable = False
-            raise self._error_for(e, doing, time.perf_counter() - t0, peer) from e
+            raise self._translate_error(e, doing, time.perf_counter() - t0, peer) from e
 
-    def _error_for(self, e: RuntimeError, doing: str, seconds: float, peer: int | None = None) -> CommunicationError:
+    def _translate_error(
+        self, e: RuntimeError, doing: str, seconds: float, peer: int | None = None
+    ) -> CommunicationError:
         """Translate a backend's error by its text (see gloo/transport/tcp and c10d/ProcessGroup*.cpp)."""
         text = str(e).lower()
         me = f"rank {self._names[self.rank]}"
         if "pair closure" in text and len(self._errors) > 1:
             return CommunicationError(f"{me} cannot {doing}: this group ended when its {self._errors[0]} failed")
         if any(phrase in text for phrase in ("timed out", "timeout")):
-            return self._late(doing, seconds, None if peer is None else [peer])
+            return self._make_deadline_error(doing, seconds, None if peer is None else [peer])
         if any(phrase in text for phrase in ("peer", "broken pipe", "connection", "socket", "aborted")):
-            return self._lost(doing, peer)
+            return self._make_peer_lost_error(doing, peer)
         return CommunicationError(f"{me} failed in {doing}: {str(e).splitlines()[0]}")
 
 
@@ -394,5 +398,5 @@ def _copy_back(on_device: Tensor, x: Tensor) -> None:
 
 
 def _check_tag(tag: int) -> None:
-    if not 0 <= tag < FIRST_OWN_TAG:
-        raise BadInput(f"tag {tag}: a tag is an integer from 0 to {FIRST_OWN_TAG - 1}.")
+    if not 0 <= tag < FIRST_RESERVED_TAG:
+        raise BadInput(f"tag {tag}: a tag is an integer from 0 to {FIRST_RESERVED_TAG - 1}.")

@@ -15,11 +15,13 @@ from typing import Any
 from manyhands.communication.communicator import GatherRows
 
 #: Turns an error of the socket to a rank into one that names ranks and step.
-Translate = Callable[[OSError, int], Exception]
+ErrorTranslator = Callable[[OSError, int], Exception]
 
 
 @contextlib.contextmanager
-def connected(store: Any, rank: int, size: int, timeout_s: float, translate: Translate) -> Iterator[GatherRows | None]:
+def open_socket_gather(
+    store: Any, rank: int, size: int, timeout_s: float, translate: ErrorTranslator
+) -> Iterator[GatherRows | None]:
     """Provide a gather function, or None on all ranks if one cannot reach rank 0 (another host). Collective."""
     if not hasattr(socket, "AF_UNIX"):  # Windows
         yield None

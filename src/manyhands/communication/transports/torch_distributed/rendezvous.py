@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch.distributed
 
 from manyhands._internal.torch_compat import default_store
-from manyhands.communication.topology import name_ranks
+from manyhands.communication.topology import format_ranks
 from manyhands.communication.transports.torch_distributed import addresses, slurm
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
 
@@ -38,16 +38,16 @@ class LaunchedRank(NamedTuple):
     one_host: bool
 
 
-def this_rank(transport: str, timeout_s: float) -> LaunchedRank:
+def connect_to_launcher(transport: str, timeout_s: float) -> LaunchedRank:
     """Connect to the store of an initialized group, or to the one that the variables of torchrun or srun name."""
     missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
-    task = slurm.this_task() if missing else None
+    task = slurm.read_current_task() if missing else None
     if dist.is_initialized():
         store = default_store()
         rank = dist.get_rank()
         size = dist.get_world_size()
     elif task is not None:
-        store = slurm.store_of(task, timeout_s)
+        store = slurm.connect_to_store(task, timeout_s)
         rank = task.rank
         size = task.size
     elif missing:
@@ -66,31 +66,31 @@ def this_rank(transport: str, timeout_s: float) -> LaunchedRank:
     return LaunchedRank(store, rank, size, local_rank, one_host)
 
 
-def meet(me: LaunchedRank, timeout_s: float) -> tuple[Any, str]:
+def wait_for_ranks(me: LaunchedRank, timeout_s: float) -> tuple[Any, str]:
     """Wait for all ranks; return an unused part of the store, and the address at which they reach this host."""
-    address = addresses.LOOPBACK if me.one_host else addresses.own(_host_of(me.store))
+    address = addresses.LOOPBACK if me.one_host else addresses.find_own_address(_get_store_host(me.store))
     try:
-        store, all_addresses = _Meeting(me, timeout_s).attend(address)
+        store, all_addresses = _RendezvousRound(me, timeout_s).attend(address)
     except dist.DistError as e:
         raise CommunicationError(
             f"rank {me.rank} lost the launcher's store while in join: rank 0 or its launcher has ended"
         ) from e
-    return store, address or addresses.towards(filter(None, all_addresses)) or addresses.LOOPBACK
+    return store, address or addresses.find_source_address(filter(None, all_addresses)) or addresses.LOOPBACK
 
 
-def arrivals(store: Any, rank: int) -> int:
+def count_arrivals(store: Any, rank: int) -> int:
     """Count the rendezvous rounds in the launcher's store that ``rank`` has joined."""
     return int(store.add(f"manyhands/tickets/{rank}", 0))
 
 
-def _host_of(store: Any) -> str:
+def _get_store_host(store: Any) -> str:
     """Return the host that serves the store; empty for a file, unless ``MASTER_ADDR`` names one."""
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     return str(getattr(store, "host", os.environ.get("MASTER_ADDR", "")))
 
 
-class _Meeting:
+class _RendezvousRound:
     """One rank's side of one rendezvous round; all its waits share one deadline."""
 
     def __init__(self, me: LaunchedRank, timeout_s: float) -> None:
@@ -129,6 +129,6 @@ class _Meeting:
         while not done():
             waited_s = time.monotonic() - self._began
             if waited_s > self._timeout_s and (ranks := missing()):
-                raise DeadlineExceeded(self._rank, name_ranks(ranks), None, waited_s, "join")
+                raise DeadlineExceeded(self._rank, format_ranks(ranks), None, waited_s, "join")
             time.sleep(pause_s)
             pause_s = min(1.2 * pause_s, LONGEST_PAUSE_S)

@@ -30,7 +30,7 @@ PORTS_PER_JOB = 64
 
 
 @dataclass(frozen=True)
-class Task:
+class SlurmTask:
     """One process of ``srun``, and the address of its rendezvous."""
 
     rank: int
@@ -42,7 +42,7 @@ class Task:
     step: str  # job and step, as Slurm writes them: 77.0
 
 
-def this_task() -> Task | None:
+def read_current_task() -> SlurmTask | None:
     """Read this process's task from Slurm's variables; return None outside a job step."""
     env = os.environ
     size = env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS"))
@@ -52,16 +52,16 @@ def this_task() -> Task | None:
     job = int(env.get("SLURM_JOB_ID", 0))
     step = int(env["SLURM_STEP_ID"])
     one_host = env.get("SLURM_STEP_NUM_NODES", env.get("SLURM_NNODES")) == "1"
-    host = LOOPBACK if one_host else env.get("MASTER_ADDR") or first_host(env.get("SLURM_STEP_NODELIST", ""))
+    host = LOOPBACK if one_host else env.get("MASTER_ADDR") or parse_first_host(env.get("SLURM_STEP_NODELIST", ""))
     if not host:
         raise BadInput("srun has not set SLURM_STEP_NODELIST, so tasks cannot meet. Set MASTER_ADDR to task 0's host.")
     port = env.get("MASTER_PORT") or str(PORTS[(job * PORTS_PER_JOB + step) % len(PORTS)])
     if not port.isdecimal() or not 0 < int(port) < 2**16:
         raise BadInput(f"MASTER_PORT={port}: a port is a number from 1 to 65535. Under srun it can be left out.")
-    return Task(rank, int(size), int(env.get("SLURM_LOCALID", rank)), one_host, host, int(port), f"{job}.{step}")
+    return SlurmTask(rank, int(size), int(env.get("SLURM_LOCALID", rank)), one_host, host, int(port), f"{job}.{step}")
 
 
-def first_host(nodes: str) -> str:
+def parse_first_host(nodes: str) -> str:
     """Return the first name in one of Slurm's lists of hosts.
 
     >>> first_host("rack[2-3]-gpu[007,010-012],login")
@@ -70,7 +70,7 @@ def first_host(nodes: str) -> str:
     return re.sub(r"\[(\w+)[^]]*]", r"\1", nodes).partition(",")[0]
 
 
-def store_of(task: Task, timeout_s: float) -> Any:
+def connect_to_store(task: SlurmTask, timeout_s: float) -> Any:
     """Connect to the store of the task's job step; task 0 starts it first."""
     if task.rank == 0:
         _serve(task)
@@ -83,7 +83,7 @@ def store_of(task: Task, timeout_s: float) -> Any:
 
 
 @functools.cache
-def _serve(task: Task) -> Any:
+def _serve(task: SlurmTask) -> Any:
     """Start the store. It lasts as long as the process, because other tasks may join again before this one does."""
     try:
         # The store's own socket listens on all interfaces, whatever host it is given.

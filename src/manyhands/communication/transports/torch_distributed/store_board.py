@@ -9,13 +9,13 @@ from collections.abc import Callable
 from typing import Any
 
 #: A thread writes the counter at most this often: a store takes longer than a small step, and its file only grows.
-EVERY_S = 0.05
+WRITE_INTERVAL_S = 0.05
 #: A reader checks this often that the others are alive; the counter of a dead rank would only stand still.
-CHECK_S = 0.5
+PEER_CHECK_INTERVAL_S = 0.5
 
 
-class StoreBulletin:
-    """A `communicator.Bulletin` in a store; ``check_peers`` raises if another rank has died."""
+class StoreCounters:
+    """A `communicator.ProgressCounters` in a store; ``check_peers`` raises if another rank has died."""
 
     def __init__(self, store: Any, rank: int, size: int, check_peers: Callable[[], None]) -> None:
         self._check_peers = check_peers
@@ -41,7 +41,7 @@ class StoreBulletin:
         except RuntimeError:
             self._check_peers()  # the store may have ended with the rank that held it
             raise
-        if time.monotonic() - self._checked_at > CHECK_S:
+        if time.monotonic() - self._checked_at > PEER_CHECK_INTERVAL_S:
             self._checked_at = time.monotonic()
             self._check_peers()
         return values
@@ -59,5 +59,5 @@ class StoreBulletin:
 
     def _keep_writing(self) -> None:
         with contextlib.suppress(RuntimeError):  # the store has ended, which the next read reports
-            while not self._closed.wait(EVERY_S):
+            while not self._closed.wait(WRITE_INTERVAL_S):
                 self._write()

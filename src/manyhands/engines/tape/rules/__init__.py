@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from manyhands._internal.torch_compat import operator_name, operator_namespace
 from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import Instruction, TorchCall, Unsupported, View
+from manyhands.engines.tape.ir import Instruction, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.rules import (
     attention,
     convolution,
@@ -80,7 +80,7 @@ def _lower_call(call: TorchCall, builder: Builder) -> bool:
             continue
         try:
             rule(builder, results, *call.args, **call.kwargs)
-        except Unsupported:
+        except UnsupportedOperator:
             del builder.code[done:]
         else:
             return True

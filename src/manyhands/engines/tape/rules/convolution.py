@@ -13,36 +13,36 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
-from manyhands.engines.tape.ir import TorchCall, Unsupported, View, channels_last
+from manyhands.engines.tape.ir import TorchCall, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.origins import find_last_write
 from manyhands.engines.tape.rules.products import emit_product
 from manyhands.operators.convolution import scheduling
 from manyhands.operators.convolution.native import encode_plan
-from manyhands.operators.convolution.problem import Axis, Pass, Problem
+from manyhands.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem
 
-CHANNELS_LAST = channels_last(4)
+CHANNELS_LAST = get_channels_last_order(4)
 #: Inputs with fewer channels are read as planes where they lie, as the first layer's are.
 MIN_INTERLEAVED_CHANNELS = 8
 
 
 @dataclass(frozen=True)
-class _Layer:
+class _ConvGeometry:
     """A plain convolution. Its kernel is cropped to the taps that are not always in the padding."""
 
-    problem: Problem
+    problem: ConvProblem
     first_taps: tuple[int, int]
     flops: int
 
     @classmethod
-    def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _Layer:
+    def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _ConvGeometry:
         """Describe a layer by its views as images, and by its strides, paddings and dilations."""
         axes = [
-            Axis(x.shape[dim], y.shape[dim], weight.shape[dim], *(values[dim - 2] for values in settings))
+            ConvAxis(x.shape[dim], y.shape[dim], weight.shape[dim], *(values[dim - 2] for values in settings))
             for dim in (2, 3)
         ]
         (top, vertical), (left, horizontal) = map(_crop_axis, axes)
         inputs, outputs = weight.shape[1], weight.shape[0] // groups
-        problem = Problem(x.shape[0], groups, inputs, outputs, vertical, horizontal, True, False, threads=1)
+        problem = ConvProblem(x.shape[0], groups, inputs, outputs, vertical, horizontal, True, False, threads=1)
         return cls(problem, (top, left), flops=2 * y.size * weight.size // weight.shape[0])
 
     def crop(self, weight: View) -> View:
@@ -58,7 +58,7 @@ class _Layer:
         return is_pointwise and self.problem.groups == 1
 
 
-def _crop_axis(axis: Axis) -> tuple[int, Axis]:
+def _crop_axis(axis: ConvAxis) -> tuple[int, ConvAxis]:
     """Return the first tap that is used, and the axis without unused ones."""
     first = max(0, (axis.padding - (axis.output - 1) * axis.stride + axis.dilation - 1) // axis.dilation)
     last = min(axis.kernel - 1, (axis.padding + axis.input - 1) // axis.dilation)
@@ -101,7 +101,7 @@ def _to_matrix(x: View) -> View:
 
 
 @contextlib.contextmanager
-def _open_target(builder: Builder, layer: _Layer, out: View) -> Iterator[View]:
+def _open_target(builder: Builder, layer: _ConvGeometry, out: View) -> Iterator[View]:
     """Yield a view that the layer's kernels can write; it ends in ``out``."""
     if _has_channels_last(out) and not layer.is_product:
         yield out
@@ -110,23 +110,25 @@ def _open_target(builder: Builder, layer: _Layer, out: View) -> Iterator[View]:
             yield dense
 
 
-def _prepare_source(builder: Builder, layer: _Layer, x: View, *, may_be_planar: bool = False) -> View:
+def _prepare_source(builder: Builder, layer: _ConvGeometry, x: View, *, may_be_planar: bool = False) -> View:
     is_planar = may_be_planar and x.shape[1] < MIN_INTERLEAVED_CHANNELS and layer.problem.groups == 1
     is_usable = (_has_channels_last(x) or is_planar) and not layer.is_product
     return x if is_usable else builder.dense(x, CHANNELS_LAST)
 
 
-def _emit_pass(builder: Builder, layer: _Layer, which: Pass, operands: Sequence[View], bias: View | None) -> None:
+def _emit_pass(
+    builder: Builder, layer: _ConvGeometry, which: ConvPass, operands: Sequence[View], bias: View | None
+) -> None:
     x, weight, y = operands
-    written = {Pass.FORWARD: y, Pass.INPUT_GRADIENT: x, Pass.WEIGHT_GRADIENT: weight}[which]
+    written = {ConvPass.FORWARD: y, ConvPass.INPUT_GRADIENT: x, ConvPass.WEIGHT_GRADIENT: weight}[which]
     problem = layer.problem._replace(
         channels_last=_has_channels_last(x),
         weight_channels_last=not weight.is_dense(),
         threads=builder.threads if layer.flops >= MIN_PARALLEL_FLOPS else 1,
     )
-    _, name, schedule = scheduling.choose(problem, which)
+    _, name, schedule = scheduling.choose_kernel(problem, which)
     plan = builder.constant(encode_plan(problem, which, schedule, _get_strides(x) + _get_strides(y)), torch.int64)
-    has_parts = which is Pass.WEIGHT_GRADIENT and schedule.parts > 1
+    has_parts = which is ConvPass.WEIGHT_GRADIENT and schedule.parts > 1
     partial_sums = View.new((schedule.parts - 1, weight.size)) if has_parts else None
     builder.kernel(name, plan, x, weight, y, bias, partial_sums, writes=[written, partial_sums], flops=layer.flops)
 
@@ -136,10 +138,17 @@ def _get_weight_order(weight: View) -> list[int] | None:
 
 
 def _emit_images(
-    builder: Builder, layer: _Layer, which: Pass, *, source: View, weight: View, out: View, bias: View | None = None
+    builder: Builder,
+    layer: _ConvGeometry,
+    which: ConvPass,
+    *,
+    source: View,
+    weight: View,
+    out: View,
+    bias: View | None = None,
 ) -> None:
     """Emit the outputs, or the gradient of the inputs."""
-    is_forward = which is Pass.FORWARD
+    is_forward = which is ConvPass.FORWARD
     weight = layer.crop(weight)
     weight = builder.dense(weight, _get_weight_order(weight))
     bias = bias and builder.dense(bias)
@@ -153,7 +162,7 @@ def _emit_images(
             _emit_pass(builder, layer, which, operands, bias)
 
 
-def _emit_weight_gradient(builder: Builder, layer: _Layer, *, x: View, gradient: View, out: View) -> None:
+def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gradient: View, out: View) -> None:
     used = layer.crop(out)
     if used.size < out.size:
         builder.assign(out, 0.0)
@@ -163,7 +172,7 @@ def _emit_weight_gradient(builder: Builder, layer: _Layer, *, x: View, gradient:
         if layer.is_product:
             emit_product(builder, _to_matrix(target), _to_matrix(gradient).permute(1, 0), _to_matrix(x))
         else:
-            _emit_pass(builder, layer, Pass.WEIGHT_GRADIENT, (x, target, gradient), None)
+            _emit_pass(builder, layer, ConvPass.WEIGHT_GRADIENT, (x, target, gradient), None)
 
 
 def _lower_convolution(
@@ -182,8 +191,8 @@ def _lower_convolution(
     require(bias is None or (bias.dtype is torch.float32 and len(bias.shape) == 1))
     settings = _to_pairs(len(x.shape), stride, padding, dilation)
     x, weight, y = _to_images([x, weight, results[0]])
-    layer = _Layer.of(y if transposed else x, weight, x if transposed else y, settings=settings, groups=groups)
-    which = Pass.INPUT_GRADIENT if transposed else Pass.FORWARD
+    layer = _ConvGeometry.of(y if transposed else x, weight, x if transposed else y, settings=settings, groups=groups)
+    which = ConvPass.INPUT_GRADIENT if transposed else ConvPass.FORWARD
     _emit_images(builder, layer, which, source=x, weight=weight, out=y, bias=bias)
 
 
@@ -191,7 +200,7 @@ def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_f
     """Compute only those outputs of a causal convolution that are left after its end has been sliced off."""
     call = find_last_write(builder.origins.code, x) if len(x.shape) == 3 else None
     if not isinstance(call, TorchCall) or operator_name(call.operator) != "convolution":
-        raise Unsupported
+        raise UnsupportedOperator
     _, _, _, _, _, _, transposed, _, _ = call.args
     whole = call.results[0]
     require(not transposed and len(whole.shape) == 3 and x.shape[2] < whole.shape[2])
@@ -235,14 +244,14 @@ def _lower_convolution_backward(
     if not _has_channels_last(gradient):
         gradient = builder.dense(gradient, CHANNELS_LAST)
     inputs, outputs = (gradient, x) if transposed else (x, gradient)
-    layer = _Layer.of(inputs, weight, outputs, settings=settings, groups=groups)
+    layer = _ConvGeometry.of(inputs, weight, outputs, settings=settings, groups=groups)
     if of_bias is not None:
         builder.assign_sum(of_bias.unsqueeze(0, 2, 3), gradient, over=gradient)
     # The inputs' gradient comes last, since the next instruction reads it.
     for out in _to_images([of_weight]):
         _emit_weight_gradient(builder, layer, x=inputs, gradient=outputs, out=out)
     for out in _to_images([of_x]):
-        which = Pass.FORWARD if transposed else Pass.INPUT_GRADIENT
+        which = ConvPass.FORWARD if transposed else ConvPass.INPUT_GRADIENT
         _emit_images(builder, layer, which, source=gradient, weight=weight, out=out)
 
 

@@ -61,7 +61,7 @@ def _fill_around(builder: Builder, out: View, value: float, *, dim: int, start: 
     return out.narrow(dim, start, length)
 
 
-class Patch(NamedTuple):
+class SliceGradient(NamedTuple):
     """The gradient of a slice: ``values`` at these ``indices`` of a dim, and zero elsewhere."""
 
     values: View
@@ -73,18 +73,18 @@ class Patch(NamedTuple):
         return whole.narrow(self.dim, self.indices.start, len(self.indices), self.indices.step)
 
 
-def find_slice_patch(g: View, shape: Sequence[int], dim: int, *bounds: int | None) -> Patch:
+def find_slice_patch(g: View, shape: Sequence[int], dim: int, *bounds: int | None) -> SliceGradient:
     """Return the patch for the arguments of ``slice_backward``."""
-    return Patch(g, dim % len(shape), range(shape[dim])[slice(*bounds)])
+    return SliceGradient(g, dim % len(shape), range(shape[dim])[slice(*bounds)])
 
 
-def find_select_patch(g: View, shape: Sequence[int], dim: int, index: int) -> Patch:
+def find_select_patch(g: View, shape: Sequence[int], dim: int, index: int) -> SliceGradient:
     """Return the patch for the arguments of ``select_backward``."""
     index %= shape[dim]
     return find_slice_patch(g.unsqueeze(dim % len(shape)), shape, dim, index, index + 1)
 
 
-def _assign_patch(builder: Builder, out: View, patch: Patch) -> None:
+def _assign_patch(builder: Builder, out: View, patch: SliceGradient) -> None:
     indices = patch.indices
     if indices.step == 1 and 2 * len(indices) > out.shape[patch.dim]:
         _fill_around(builder, out, 0, dim=patch.dim, start=indices.start, length=len(indices))

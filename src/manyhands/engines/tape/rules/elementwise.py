@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import Formula, Operand, Unsupported, View
+from manyhands.engines.tape.ir import Formula, Operand, UnsupportedOperator, View
 
 #: A power with an integer exponent up to this one is a product.
 MAX_MULTIPLIED_EXPONENT = 8
@@ -111,7 +111,7 @@ def _compute_logit(x: View, eps: float | None = None) -> Formula:
 
 def _compute_remainder(x: View | float, divisor: object) -> Operand:
     if not isinstance(x, View) or divisor != 1:  # 1 is the test for integers in `torch.distributions`
-        raise Unsupported
+        raise UnsupportedOperator
     return x - floor(x) if x.dtype.is_floating_point else 0
 
 

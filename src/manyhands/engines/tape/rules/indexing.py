@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
-from manyhands.engines.tape.ir import View, buffers_of
+from manyhands.engines.tape.ir import View, get_buffers
 
 #: As in ``program_indexing.cpp``.
 MAX_DIMS = 5
@@ -113,7 +113,7 @@ def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | f
     """Fill the table from ``start``, and then write or add ``values``; the last of equal indices wins."""
     out = lookup.table
     require(out.dtype == values.dtype == torch.float32 and out.is_dense(out.order))
-    require(out.buffer not in buffers_of([values, *lookup.indices]))
+    require(out.buffer not in get_buffers([values, *lookup.indices]))
     values = _broadcast(values, lookup.shape)
     arguments, row = _describe(builder, lookup, values, range(len(lookup.shape)))
     if start != out:
@@ -135,7 +135,7 @@ def _lower_embedding(
     _emit_take(builder, results[0], _look_up_slices(weight, [indices]))
 
 
-def _embedding_backward(
+def _lower_embedding_backward(
     builder: Builder,
     results: Sequence[View],
     gradient: View,
@@ -149,11 +149,11 @@ def _embedding_backward(
     _emit_put(builder, lookup, gradient, start=0.0, accumulates=True)
 
 
-def _index(builder: Builder, results: Sequence[View], x: View, indices: Sequence[View | None]) -> None:
+def _lower_index(builder: Builder, results: Sequence[View], x: View, indices: Sequence[View | None]) -> None:
     _emit_take(builder, results[0], _look_up_slices(x, indices, wraps=True))
 
 
-def _index_put(
+def _lower_index_put(
     builder: Builder,
     results: Sequence[View],
     x: View,
@@ -165,11 +165,11 @@ def _index_put(
     _emit_put(builder, _look_up_slices(results[0], indices, wraps=True), values, start=x, accumulates=accumulate)
 
 
-def _index_select(builder: Builder, results: Sequence[View], x: View, dim: int, index: View) -> None:
+def _lower_index_select(builder: Builder, results: Sequence[View], x: View, dim: int, index: View) -> None:
     _emit_take(builder, results[0], _look_up_along(x, dim, index))
 
 
-def _index_add(
+def _lower_index_add(
     builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View, *, alpha: float = 1
 ) -> None:
     require(source.dtype == torch.float32)
@@ -178,13 +178,13 @@ def _index_add(
     _emit_put(builder, _look_up_along(results[0], dim, index), source, start=x, accumulates=True)
 
 
-def _gather(
+def _lower_gather(
     builder: Builder, results: Sequence[View], x: View, dim: int, index: View, *, sparse_grad: bool = False
 ) -> None:
     _emit_take(builder, results[0], _look_up_elements(x, dim, index))
 
 
-def _scatter(
+def _lower_scatter(
     accumulates: bool, builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View | float
 ) -> None:
     if isinstance(source, View):
@@ -196,7 +196,7 @@ def _scatter(
     _emit_put(builder, _look_up_elements(results[0], dim, index), values, start=x, accumulates=accumulates)
 
 
-def _find_extreme(
+def _lower_extreme(
     sign: float, builder: Builder, results: Sequence[View], x: View, dim: Any, keepdim: bool = False
 ) -> None:
     """Lower ``max`` or ``min`` along a dim, or ``argmax`` or ``argmin``, which have only the second result."""
@@ -216,18 +216,18 @@ def _find_extreme(
 
 
 RULES: dict[str, Callable[..., object]] = {
-    "argmax": functools.partial(_find_extreme, 1.0),
-    "argmin": functools.partial(_find_extreme, -1.0),
+    "argmax": functools.partial(_lower_extreme, 1.0),
+    "argmin": functools.partial(_lower_extreme, -1.0),
     "embedding": _lower_embedding,
-    "embedding_dense_backward": _embedding_backward,
-    "gather": _gather,
-    "index": _index,
-    "index_add": _index_add,
-    "index_put": _index_put,
-    "index_put_impl": _index_put,
-    "index_select": _index_select,
-    "max": functools.partial(_find_extreme, 1.0),
-    "min": functools.partial(_find_extreme, -1.0),
-    "scatter": functools.partial(_scatter, False),
-    "scatter_add": functools.partial(_scatter, True),
+    "embedding_dense_backward": _lower_embedding_backward,
+    "gather": _lower_gather,
+    "index": _lower_index,
+    "index_add": _lower_index_add,
+    "index_put": _lower_index_put,
+    "index_put_impl": _lower_index_put,
+    "index_select": _lower_index_select,
+    "max": functools.partial(_lower_extreme, 1.0),
+    "min": functools.partial(_lower_extreme, -1.0),
+    "scatter": functools.partial(_lower_scatter, False),
+    "scatter_add": functools.partial(_lower_scatter, True),
 }

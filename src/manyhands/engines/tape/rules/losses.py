@@ -10,18 +10,18 @@ from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, requi
 from manyhands.engines.tape.ir import View
 
 #: Torch's numbers for two reductions.
-NONE = 0
-SUM = 2
+REDUCTION_NONE = 0
+REDUCTION_SUM = 2
 
 
 def _describe_samples(
     builder: Builder, scores: View, target: View, loss: View, *, reduction: int, ignored: int
 ) -> View:
-    """Return ``Samples`` of ``program_losses.cpp``."""
+    """Return ``SamplesToTarget`` of ``program_losses.cpp``."""
     require(scores.dtype == loss.dtype == torch.float32 and target.dtype == torch.int64)
     if len(scores.shape) == 1:  # a single sample has a total weight even without a reduction
         scores = scores.unsqueeze(0)
-        reduction = SUM if reduction == NONE else reduction
+        reduction = REDUCTION_SUM if reduction == REDUCTION_NONE else reduction
     batch, classes, *plane = scores.shape
     require(target.size * classes == scores.size)
     strides = [(scores.stride[0], *scores.stride[2:]), target.stride, loss.stride]
@@ -29,7 +29,7 @@ def _describe_samples(
     return builder.constant([*fields, *(n for stride in strides for n in (*stride, 0, 0, 0)[:3])], torch.int64)
 
 
-def _nll_loss(
+def _lower_nll_loss(
     builder: Builder, results: Sequence[View], x: View, target: View, weight: View | None, reduction: int, ignored: int
 ) -> None:
     loss, total_weight = results
@@ -42,7 +42,7 @@ def _nll_loss(
     kernel.is_parallel &= target.size >= MIN_PARALLEL_ELEMENTS // 8  # a sample costs as much as several elements
 
 
-def _nll_loss_backward(
+def _lower_nll_loss_backward(
     builder: Builder,
     results: Sequence[View],
     gradient: View,
@@ -55,15 +55,15 @@ def _nll_loss_backward(
 ) -> None:
     (out,) = results
     samples = _describe_samples(builder, out, target, gradient, reduction=reduction, ignored=ignored)
-    require(gradient.shape == (target.shape if reduction == NONE else ()))
+    require(gradient.shape == (target.shape if reduction == REDUCTION_NONE else ()))
     weight = weight and builder.dense(weight)
     builder.assign(out, 0.0)
     builder.kernel("nll_loss_backward", samples, out, target, weight, gradient, total_weight, writes=results)
 
 
 RULES: dict[str, Callable[..., object]] = {
-    "nll_loss_forward": _nll_loss,
-    "nll_loss_backward": _nll_loss_backward,
-    "nll_loss2d_forward": _nll_loss,
-    "nll_loss2d_backward": _nll_loss_backward,
+    "nll_loss_forward": _lower_nll_loss,
+    "nll_loss_backward": _lower_nll_loss_backward,
+    "nll_loss2d_forward": _lower_nll_loss,
+    "nll_loss2d_backward": _lower_nll_loss_backward,
 }

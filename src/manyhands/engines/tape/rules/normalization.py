@@ -15,8 +15,8 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import Formula, Operand, View, channels_last
-from manyhands.engines.tape.origins import Origins
+from manyhands.engines.tape.ir import Formula, Operand, View, get_channels_last_order
+from manyhands.engines.tape.origins import ValueOrigins
 
 #: ``Sums`` in ``program_normalization.cpp`` pads the channels to a multiple of this.
 CHANNEL_PADDING = 16
@@ -35,13 +35,13 @@ def _require_floats(*views: View | None) -> None:
     require(all(view is None or view.dtype == torch.float32 for view in views))
 
 
-def _spread(vector: View, x: View) -> View:
+def _broadcast_over_channels(vector: View, x: View) -> View:
     """Return a vector for the channels of ``x`` that broadcasts over it."""
     return vector.unsqueeze(*range(1, len(x.shape) - 1))
 
 
 def _has_channels_last(x: View) -> bool:
-    return x.shape[1] > 1 and x.is_dense(channels_last(len(x.shape)))
+    return x.shape[1] > 1 and x.is_dense(get_channels_last_order(len(x.shape)))
 
 
 def _new_sums(builder: Builder, channels: int) -> View:
@@ -62,7 +62,7 @@ def _scale_and_shift(x: Operand, weight: View | None, bias: View | None) -> Oper
     return x if bias is None else x + bias
 
 
-def _batch_norm(
+def _lower_batch_norm(
     builder: Builder,
     results: Sequence[View],
     x: View,
@@ -90,7 +90,9 @@ def _batch_norm(
         kernel.reads |= {vector.buffer for vector in running}
     else:
         if training:
-            variance = replace(_emit_moments(builder, x, _spread(mean, x)), shape=(channels,), stride=(1,))
+            variance = replace(
+                _emit_moments(builder, x, _broadcast_over_channels(mean, x)), shape=(channels,), stride=(1,)
+            )
             for average, new in ((running_mean, mean), (running_variance, variance * (rows / (rows - 1)))):
                 if average is not None:
                     builder.assign(average, new * momentum + average * (1 - momentum))
@@ -100,10 +102,10 @@ def _batch_norm(
         builder.assign(scale, 1 / Formula("sqrt", variance + eps))
         builder.assign(slope, _scale_and_shift(scale, weight, None))
         builder.assign(shift, _scale_and_shift(-mean, slope, bias))
-    builder.assign(y, x * _spread(slope, x) + _spread(shift, x))
+    builder.assign(y, x * _broadcast_over_channels(slope, x) + _broadcast_over_channels(shift, x))
 
 
-def _find_clamp(origins: Origins, gradient: View, x: View, mean: View) -> Clamp | None:
+def _find_clamp(origins: ValueOrigins, gradient: View, x: View, mean: View) -> Clamp | None:
     """Return the ReLU or hardtanh through which ``gradient`` has just come, if it directly follows this BatchNorm."""
     forward = origins.find(mean, "native_batch_norm")
     backward = origins.find(gradient, "threshold_backward", "hardtanh_backward")
@@ -132,7 +134,7 @@ def _allow_overwriting(gradient: View, dx: View, x: View) -> None:
         dx.buffer.replaces = gradient.buffer
 
 
-def _batch_norm_backward(
+def _lower_batch_norm_backward(
     builder: Builder,
     results: Sequence[View | None],
     gradient: View,
@@ -150,7 +152,7 @@ def _batch_norm_backward(
     dx, dweight, dbias = results
     channels = x.shape[1]
     rows = x.size // channels
-    order = channels_last(len(x.shape))
+    order = get_channels_last_order(len(x.shape))
     if training and _has_channels_last(x):
         require(mean.is_dense() and scale.is_dense())
         clamp = _find_clamp(builder.origins, gradient, x, mean) or Clamp(builder.dense(gradient, order))
@@ -169,11 +171,11 @@ def _batch_norm_backward(
         assert running_variance is not None
         mean = running_mean
         scale = builder.assign(View.new([channels]), 1 / Formula("sqrt", running_variance + eps))
-    centered = x - _spread(mean, x)
+    centered = x - _broadcast_over_channels(mean, x)
     dbias = dbias or View.new([channels])
     along = View.new([channels])
-    builder.assign_sum(_spread(dbias, x), gradient, over=x)
-    builder.assign_sum(_spread(along, x), gradient * centered, over=x)
+    builder.assign_sum(_broadcast_over_channels(dbias, x), gradient, over=x)
+    builder.assign_sum(_broadcast_over_channels(along, x), gradient * centered, over=x)
     dweight = builder.assign(dweight or View.new([channels]), along * scale)
     if dx is not None:
         slope = builder.assign(View.new([channels]), _scale_and_shift(scale, weight, None))
@@ -181,8 +183,8 @@ def _batch_norm_backward(
         if training:
             of_x = builder.assign(View.new([channels]), dweight * scale / -rows)
             constant = builder.assign(View.new([channels]), dbias / -rows)
-            inner = centered * _spread(of_x, x) + _spread(constant, x) + gradient
-        builder.assign(dx, inner * _spread(slope, x))
+            inner = centered * _broadcast_over_channels(of_x, x) + _broadcast_over_channels(constant, x) + gradient
+        builder.assign(dx, inner * _broadcast_over_channels(slope, x))
 
 
 def _split_channels(x: View, groups: int, dim: int = 1) -> View:
@@ -196,7 +198,7 @@ def _append_dims(x: View, count: int) -> View:
     return x.unsqueeze(*range(len(x.shape), len(x.shape) + count))
 
 
-def _group_norm(
+def _lower_group_norm(
     builder: Builder,
     results: Sequence[View],
     x: View,
@@ -231,7 +233,7 @@ def _group_norm(
     builder.assign(results[0], x * _append_dims(slope, plane) + _append_dims(shift, plane))
 
 
-def _group_norm_backward(
+def _lower_group_norm_backward(
     builder: Builder,
     results: Sequence[View | None],
     gradient: View,
@@ -277,8 +279,8 @@ def _group_norm_backward(
 
 
 RULES: dict[str, Callable[..., object]] = {
-    "native_batch_norm": _batch_norm,
-    "native_batch_norm_backward": _batch_norm_backward,
-    "native_group_norm": _group_norm,
-    "native_group_norm_backward": _group_norm_backward,
+    "native_batch_norm": _lower_batch_norm,
+    "native_batch_norm_backward": _lower_batch_norm_backward,
+    "native_group_norm": _lower_group_norm,
+    "native_group_norm_backward": _lower_group_norm_backward,
 }

@@ -1,6 +1,6 @@
 """Rules for pooling, upsampling and padding along the last two dims, and their gradients.
 
-Each is described by one `Axis` for the rows and one for the columns. The gradient of a weighted sum is the weighted sum
+Each is described by one `ResamplingAxis` for the rows and one for the columns. The gradient of a weighted sum is the weighted sum
 with the transposed axes.
 """
 
@@ -15,11 +15,11 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import Kernel, Unsupported, View, channels_last
+from manyhands.engines.tape.ir import Kernel, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.origins import find_last_write
 from manyhands.engines.tape.rules import elementwise
 
-ORDER = channels_last(4)
+ORDER = get_channels_last_order(4)
 #: Lowering takes about a microsecond for each tap of an axis.
 MAX_AXIS_SIZE = 2**14
 #: A pixel's taps are added one by one in float32, which loses digits over many more.
@@ -28,22 +28,22 @@ MAX_WINDOW_SIZE = 2**12
 MIN_PADDED_CHANNELS = 8
 
 
-class Axis(NamedTuple):
+class ResamplingAxis(NamedTuple):
     """A resampling along one dim: for each output position, the input positions and their weights."""
 
     taps: list[list[tuple[int, float]]]
     source_size: int
 
-    def transpose(self) -> Axis:
+    def transpose(self) -> ResamplingAxis:
         """Return the axis of the gradient."""
         taps: list[list[tuple[int, float]]] = [[] for _ in range(self.source_size)]
         for place, window in enumerate(self.taps):
             for source, weight in window:
                 taps[source].append((place, weight))
-        return Axis(taps, len(self.taps))
+        return ResamplingAxis(taps, len(self.taps))
 
     def to_table(self, builder: Builder) -> View:
-        """Return ``Axis`` of ``program_pooling.cpp``."""
+        """Return ``ResamplingAxis`` of ``program_pooling.cpp``."""
         starts = itertools.accumulate(map(len, self.taps), initial=0)
         places = (place for window in self.taps for place, _ in window)
         return builder.constant([len(self.taps), self.source_size, *starts, *places], torch.int32)
@@ -54,7 +54,7 @@ class Axis(NamedTuple):
 
 
 #: Takes the dim (0 for the rows, 1 for the columns), the sizes of source and result, and the operator's options.
-DescribeAxis = Callable[..., Axis]
+DescribeAxis = Callable[..., ResamplingAxis]
 
 
 def _pick(option: int | Sequence[int], dim: int) -> int:
@@ -70,12 +70,12 @@ def _describe_max_pool(
     padding: Any = 0,
     dilation: Any = 1,
     ceil: bool = False,
-) -> Axis:
+) -> ResamplingAxis:
     starts = (i * _pick(stride or kernel, dim) - _pick(padding, dim) for i in range(size))
     offsets = [k * _pick(dilation, dim) for k in range(_pick(kernel, dim))]
     taps = [[(start + k, 1.0) for k in offsets if 0 <= start + k < source] for start in starts]
     require(all(taps))
-    return Axis(taps, source)
+    return ResamplingAxis(taps, source)
 
 
 def _describe_average_pool(
@@ -88,7 +88,7 @@ def _describe_average_pool(
     ceil: bool = False,
     counts_padding: bool = True,
     divisor: int | None = None,
-) -> Axis:
+) -> ResamplingAxis:
     taps = []
     for i in range(size):
         start = i * _pick(stride or kernel, dim) - _pick(padding, dim)
@@ -98,12 +98,12 @@ def _describe_average_pool(
         if divisor is not None:
             count = divisor if dim else 1
         taps.append([(place, 1 / count) for place in window])
-    return Axis(taps, source)
+    return ResamplingAxis(taps, source)
 
 
-def _describe_adaptive_pool(dim: int, source: int, size: int, output_size: Any = None) -> Axis:
+def _describe_adaptive_pool(dim: int, source: int, size: int, output_size: Any = None) -> ResamplingAxis:
     windows = (range(i * source // size, -(-(i + 1) * source // size)) for i in range(size))
-    return Axis([[(place, 1 / len(window)) for place in window] for window in windows], source)
+    return ResamplingAxis([[(place, 1 / len(window)) for place in window] for window in windows], source)
 
 
 def _require_exact_scale(source: int, size: int, scales: Sequence[float | None], dim: int) -> None:
@@ -112,32 +112,34 @@ def _require_exact_scale(source: int, size: int, scales: Sequence[float | None],
     require(scale is None or scale * source == size)
 
 
-def _describe_nearest(dim: int, source: int, size: int, output_size: Any, *scales: float | None) -> Axis:
+def _describe_nearest(dim: int, source: int, size: int, output_size: Any, *scales: float | None) -> ResamplingAxis:
     _require_exact_scale(source, size, scales, dim)
     # Torch computes the places in float32, which for some ratios moves a border between two of them.
     places = (torch.arange(size, dtype=torch.float32, device="cpu") * (source / size)).long().tolist()
     require(places == [i * source // size for i in range(size)])
-    return Axis([[(place, 1.0)] for place in places], source)
+    return ResamplingAxis([[(place, 1.0)] for place in places], source)
 
 
-def _describe_linear(dim: int, source: int, size: int, output_size: Any, aligns: bool, *scales: float | None) -> Axis:
+def _describe_linear(
+    dim: int, source: int, size: int, output_size: Any, aligns: bool, *scales: float | None
+) -> ResamplingAxis:
     _require_exact_scale(source, size, scales, dim)
     if source == size:
-        return Axis([[(i, 1.0)] for i in range(size)], source)
+        return ResamplingAxis([[(i, 1.0)] for i in range(size)], source)
     taps = []
     for i in range(size):
         position = i * (source - 1) / max(size - 1, 1) if aligns else max((i + 0.5) * source / size - 0.5, 0)
         left = min(int(position), source - 1)
         taps.append([(left, 1 - (position - left)), (min(left + 1, source - 1), position - left)])
-    return Axis(taps, source)
+    return ResamplingAxis(taps, source)
 
 
-def _describe_padding(reflects: bool, dim: int, source: int, size: int, padding: Sequence[int]) -> Axis:
+def _describe_padding(reflects: bool, dim: int, source: int, size: int, padding: Sequence[int]) -> ResamplingAxis:
     require(min(padding) >= 0)
     before = padding[0 if dim else 2]
     last = source - 1
     places = (last - abs(last - abs(i)) if reflects else min(max(i, 0), last) for i in range(-before, size - before))
-    return Axis([[(place, 1.0)] for place in places], source)
+    return ResamplingAxis([[(place, 1.0)] for place in places], source)
 
 
 _REFLECTION = functools.partial(_describe_padding, True)
@@ -152,13 +154,15 @@ def _as_images(x: View, ndim: int = 2) -> View:
     return x
 
 
-def _describe_axes(describe: DescribeAxis, x: View, y: View, options: Sequence[Any], ndim: int = 2) -> list[Axis]:
+def _describe_axes(
+    describe: DescribeAxis, x: View, y: View, options: Sequence[Any], ndim: int = 2
+) -> list[ResamplingAxis]:
     require(x.dtype == y.dtype == torch.float32)
     axes = [describe(dim, x.shape[2 + dim], y.shape[2 + dim], *options) for dim in range(2 - ndim, 2)]
-    return axes if ndim == 2 else [Axis([[(0, 1.0)]], 1), *axes]
+    return axes if ndim == 2 else [ResamplingAxis([[(0, 1.0)]], 1), *axes]
 
 
-def _emit_resampling(builder: Builder, x: View, y: View, axes: Sequence[Axis]) -> None:
+def _emit_resampling(builder: Builder, x: View, y: View, axes: Sequence[ResamplingAxis]) -> None:
     rows, columns = (max(map(len, axis.taps)) for axis in axes)
     require(rows * columns <= MAX_WINDOW_SIZE)
     tables = [*(axis.to_table(builder) for axis in axes), *(axis.to_weights(builder) for axis in axes)]
@@ -184,7 +188,7 @@ def _resample_backward(
     _emit_resampling(builder, gradient, dx, [axis.transpose() for axis in axes])
 
 
-def _max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[View], x: View, *options: Any) -> None:
+def _lower_max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[View], x: View, *options: Any) -> None:
     floor = -torch.inf
     relu = builder.origins.find(x, "relu")
     if relu is not None and builder.origins.are_unchanged(relu.args[:1], after=relu):
@@ -202,12 +206,14 @@ def _max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[View],
     builder.kernel("widen_winners", winners, indices, batch, height * width, channels, *strides, writes=[indices])
 
 
-def _max_pool_backward(builder: Builder, results: Sequence[View], gradient: View, x: View, *arguments: Any) -> None:
+def _lower_max_pool_backward(
+    builder: Builder, results: Sequence[View], gradient: View, x: View, *arguments: Any
+) -> None:
     indices = arguments[-1]
     forward = builder.origins.find(indices, *MAX_POOLS)
     widening = find_last_write(builder.code, indices)
     if forward is None or not isinstance(widening, Kernel):
-        raise Unsupported
+        raise UnsupportedOperator
     dx, gradient = _as_images(results[0]), _as_images(gradient)
     require(x.shape == forward.args[0].shape)
     axes = _describe_axes(MAX_POOLS[operator_name(forward.operator)], dx, gradient, forward.args[1:])
@@ -217,19 +223,21 @@ def _max_pool_backward(builder: Builder, results: Sequence[View], gradient: View
         builder.kernel("max_pool_backward", *operands, *dx.shape[:2], *tables, writes=[out])
 
 
-def _threshold_backward(builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float) -> None:
+def _lower_threshold_backward(
+    builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float
+) -> None:
     """Mask the gradient of a pooled ReLU before it is unpooled: the selected inputs equal the pooled values."""
     origins = builder.origins
     backward = origins.find(gradient, *(f"{name}_backward" for name in MAX_POOLS))
     forward = backward and origins.find(backward.args[-1], *MAX_POOLS)
     if backward is None or forward is None:
-        raise Unsupported
+        raise UnsupportedOperator
     incoming, pooled = backward.args[0], forward.results[0]
     require(forward.args[0] == x and x.shape == gradient.shape and x.dtype == torch.float32)
     require(origins.are_unchanged([x, pooled], after=forward) and origins.are_unchanged([incoming], after=backward))
     masked = View.new(pooled.shape, pooled.order)
     elementwise.RULES["threshold_backward"](builder, [masked], incoming, pooled, threshold)
-    _max_pool_backward(builder, results, masked, *backward.args[1:])
+    _lower_max_pool_backward(builder, results, masked, *backward.args[1:])
 
 
 MAX_POOLS: dict[str, DescribeAxis] = {
@@ -253,7 +261,7 @@ RESAMPLINGS: dict[str, tuple[DescribeAxis, int]] = {
 RULES: dict[str, Callable[..., object]] = {
     **{name: functools.partial(_resample, *entry) for name, entry in RESAMPLINGS.items()},
     **{f"{name}_backward": functools.partial(_resample_backward, *entry) for name, entry in RESAMPLINGS.items()},
-    **{name: functools.partial(_max_pool, describe) for name, describe in MAX_POOLS.items()},
-    **{f"{name}_backward": _max_pool_backward for name in MAX_POOLS},
-    "threshold_backward": _threshold_backward,
+    **{name: functools.partial(_lower_max_pool, describe) for name, describe in MAX_POOLS.items()},
+    **{f"{name}_backward": _lower_max_pool_backward for name in MAX_POOLS},
+    "threshold_backward": _lower_threshold_backward,
 }

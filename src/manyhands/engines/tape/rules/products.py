@@ -24,7 +24,7 @@ MAX_NARROW_COLUMNS = 4
 MIN_NARROW_DEPTH = 256
 
 
-class Split(enum.IntEnum):
+class ProductSplit(enum.IntEnum):
     """The dim of a matrix product that is split among threads, as in ``program_product.cpp``."""
 
     ROWS = 0
@@ -65,7 +65,7 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
     depth = a.shape[2]
     flops = 2 * out.size * depth
     split = _choose_split(a, b, builder.threads)
-    parts = View.new((builder.threads - 1, rows, columns)) if split is Split.DEPTH else None
+    parts = View.new((builder.threads - 1, rows, columns)) if split is ProductSplit.DEPTH else None
     kernel = builder.kernel(
         "matrix_product",
         *(batch, rows, columns, depth),
@@ -81,19 +81,19 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
         kernel.reads.add(bias.buffer)
 
 
-def _choose_split(a: View, b: View, threads: int) -> Split:
+def _choose_split(a: View, b: View, threads: int) -> ProductSplit:
     """Divide the samples where possible, since each core's cache holds its own; they are a weight gradient's depth."""
     batch, rows, depth = a.shape
     columns = b.shape[2]
     if threads == 1 or batch > 1:
-        return Split.ROWS
+        return ProductSplit.ROWS
     is_weight_gradient = a.stride[1] == 1 and b.stride[2] == 1
     min_depth = threads * (min(rows, columns) if is_weight_gradient else 4 * max(rows, columns))
     if depth >= min_depth and rows * columns <= MAX_PARTIAL_ELEMENTS:
-        return Split.DEPTH
+        return ProductSplit.DEPTH
     if rows < threads or (rows < min(columns, MIN_ROWS_PER_THREAD * threads) and b.size > MAX_CACHED_ELEMENTS):
-        return Split.COLUMNS
-    return Split.ROWS
+        return ProductSplit.COLUMNS
+    return ProductSplit.ROWS
 
 
 def _expand(x: View, shape: tuple[int, ...]) -> View:
@@ -106,7 +106,7 @@ def _expand(x: View, shape: tuple[int, ...]) -> View:
 
 def measure_peak_flops() -> float:
     """Measure how many float32 operations per second one core can do with the loaded library. It takes about 20 ms."""
-    run = kernels.kernel("mh_run_peak_flops", "l", "l")
+    run = kernels.load_kernel("mh_run_peak_flops", "l", "l")
     rates = []
     for _ in range(100):
         began = time.perf_counter()

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import Kernel, Unrecordable, Unsupported, View
+from manyhands.engines.tape.ir import Kernel, UnrecordableStep, UnsupportedOperator, View
 from manyhands.engines.tape.origins import find_last_write
-from manyhands.operators.recurrence.fused import Fused, divide
-from manyhands.operators.recurrence.stack import Stack
+from manyhands.operators.recurrence.fused import FusedSweep, split_among_threads
+from manyhands.operators.recurrence.stack import StackShape
 
 #: oneDNN's number for this kind of layer.
 LSTM_MODE = 2
@@ -23,7 +23,7 @@ LSTM_MODE = 2
 TAPE_ARGUMENT = 10
 
 
-class Operands(NamedTuple):
+class LstmOperands(NamedTuple):
     """The fields of ``LayerCall`` that are tensors. In backward, ``y`` and ``state`` are gradients."""
 
     tape: View | None
@@ -35,7 +35,7 @@ class Operands(NamedTuple):
     dx: View | None = None
 
 
-class Layer:
+class LstmLayerEmitter:
     """Emits the passes of a layer over ``x`` [steps, batch, features]."""
 
     def __init__(self, builder: Builder, x: View, *, hidden: int, has_biases: bool, reverse: bool) -> None:
@@ -43,8 +43,8 @@ class Layer:
         self.builder = builder
         self.reverse = reverse
         self.rows = steps * batch
-        self.stack = Stack("LSTM", 1, 1, inputs, hidden, has_biases, dropout=0, steps=steps, batch=batch)
-        self.kernels = Fused(self.stack, "fused", builder.threads)
+        self.stack = StackShape("LSTM", 1, 1, inputs, hidden, has_biases, dropout=0, steps=steps, batch=batch)
+        self.kernels = FusedSweep(self.stack, "fused", builder.threads)
 
     def load_state(self, parts: Sequence[View | None]) -> tuple[View, list[View]]:
         """Return the kernels' padded state with h and c from ``parts``, where None is zero, and views of these two."""
@@ -56,11 +56,11 @@ class Layer:
                 self.builder.assign(view, part)
         return state, views
 
-    def emit(self, operands: Operands, *, writes: Sequence[View | None]) -> None:
+    def emit(self, operands: LstmOperands, *, writes: Sequence[View | None]) -> None:
         """Emit backward if there are gradients, else forward."""
         stack = self.stack
         is_backward = operands.dx is not None
-        division = divide(stack, "fused", self.builder.threads)
+        division = split_among_threads(stack, "fused", self.builder.threads)
         scratch = View.new([self.kernels.scratch_size(self.rows, forward=not is_backward, backward=is_backward)])
         parameters = [self.builder.dense(parameter) for parameter in operands.parameters[: stack.per_layer]]
         arguments: list[Any] = [int(is_backward), stack.inputs, stack.hidden, stack.batch, stack.steps]
@@ -76,43 +76,43 @@ class Layer:
         kernel.is_parallel = division.threads > 1
 
 
-def _lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any) -> None:
+def _lower_lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any) -> None:
     x, *parameters, h, c = tensors = arguments[:7]
     reverse, batch_sizes, mode, hidden, _, has_biases, *_ = arguments[7:]
     y, last_h, last_c, workspace = results
     require(mode == LSTM_MODE and not batch_sizes and all(view.dtype == torch.float32 for view in tensors))
     require(len(x.shape) == 3 and x.is_dense() and y.is_dense() and h.shape == c.shape == (x.shape[1], hidden))
-    layer = Layer(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
+    layer = LstmLayerEmitter(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
     state, views = layer.load_state([h, c])
     tape = workspace and View.new([layer.kernels.tape_size(layer.rows)])
-    layer.emit(Operands(tape, state, parameters, x, y), writes=[tape, y])
+    layer.emit(LstmOperands(tape, state, parameters, x, y), writes=[tape, y])
     for out, view in zip((last_h, last_c), views, strict=True):
         builder.assign(out, view)
 
 
-def _lstm_layer_backward(builder: Builder, results: Sequence[View], *arguments: Any) -> None:
+def _lower_lstm_layer_backward(builder: Builder, results: Sequence[View], *arguments: Any) -> None:
     x, *parameters = arguments[:5]
     y, _, _, dy, dh, dc, reverse, _, hidden, _, has_biases, *_, workspace = arguments[7:]
     require(workspace.buffer.storage is None and find_last_write(builder.code, workspace) is None)
     forward = find_last_write(builder.code, y)
     try:
         if not isinstance(forward, Kernel) or forward.name != "lstm_layer":
-            raise Unsupported
+            raise UnsupportedOperator
         dx, *gradients, first_dh, first_dc = results
         require(all(view.is_dense() for view in (dx, *gradients)))
-        layer = Layer(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
+        layer = LstmLayerEmitter(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
         state, views = layer.load_state([dh, dc])
         if reverse:  # the kernels then add to what the other direction has written
             builder.assign(dx, 0.0)
-        operands = Operands(forward.arguments[TAPE_ARGUMENT], state, parameters, x, dy, gradients, dx)
+        operands = LstmOperands(forward.arguments[TAPE_ARGUMENT], state, parameters, x, dy, gradients, dx)
         layer.emit(operands, writes=[dx, *gradients])
         for out, view in zip((first_dh, first_dc), views, strict=True):
             builder.assign(out, view)
-    except Unsupported:
-        raise Unrecordable("only the forward pass of an LSTM could be native") from None
+    except UnsupportedOperator:
+        raise UnrecordableStep("only the forward pass of an LSTM could be native") from None
 
 
 RULES: dict[str, Callable[..., object]] = {
-    "mkldnn_rnn_layer": _lstm_layer,
-    "mkldnn_rnn_layer_backward": _lstm_layer_backward,
+    "mkldnn_rnn_layer": _lower_lstm_layer,
+    "mkldnn_rnn_layer_backward": _lower_lstm_layer_backward,
 }

@@ -10,9 +10,9 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import Formula, Instruction, TorchCall, Unsupported, View
-from manyhands.engines.tape.origins import Origins
-from manyhands.engines.tape.rules.copies import Patch, find_select_patch, find_slice_patch
+from manyhands.engines.tape.ir import Formula, Instruction, TorchCall, UnsupportedOperator, View
+from manyhands.engines.tape.origins import ValueOrigins
+from manyhands.engines.tape.rules.copies import SliceGradient, find_select_patch, find_slice_patch
 
 #: Smaller gradients are added as they are.
 MIN_PATCHED_ELEMENTS = 1024
@@ -20,12 +20,12 @@ MAX_PATCHES = 4
 
 
 def _find_patches(
-    origins: Origins, x: object, before: Instruction | None = None, limit: int = MAX_PATCHES
-) -> list[Patch]:
+    origins: ValueOrigins, x: object, before: Instruction | None = None, limit: int = MAX_PATCHES
+) -> list[SliceGradient]:
     """Return the gradients of slices of which ``x`` is the sum."""
     call = origins.find(x, "add", "select_backward", "slice_backward", before=before) if isinstance(x, View) else None
     if call is None or call.kwargs or limit < 1:
-        raise Unsupported
+        raise UnsupportedOperator
     name = operator_name(call.operator)
     if name == "add":
         a, b = call.args[:2]
@@ -58,18 +58,18 @@ class _Dropout(NamedTuple):
     factor: float
 
 
-def _find_dropout(origins: Origins, x: View, noise: View) -> _Dropout:
+def _find_dropout(origins: ValueOrigins, x: View, noise: View) -> _Dropout:
     """Return the dropout that has multiplied ``x`` by ``noise``."""
     scaling = origins.find(noise, "div_")
     if scaling is None or scaling.kwargs or not origins.find(noise, "bernoulli_", before=scaling):
-        raise Unsupported
+        raise UnsupportedOperator
     kept_fraction = scaling.args[1]
     require(isinstance(kept_fraction, float) and 0 < kept_fraction <= 1)
     for call in origins.code[origins.code.index(scaling) :]:
         if isinstance(call, TorchCall) and call.args == [x, noise] and operator_name(call.operator) == "mul":
             require(call.results[0].shape == x.shape and origins.are_unchanged([x, call.results[0]], after=call))
             return _Dropout(call.results[0], 1 / kept_fraction)
-    raise Unsupported
+    raise UnsupportedOperator
 
 
 def _differentiate_relu_and_dropout(
@@ -78,7 +78,7 @@ def _differentiate_relu_and_dropout(
     """Use dropout's result, which is positive where both let the gradient pass. Neither x nor the mask is kept."""
     product = builder.origins.find(gradient, "mul")
     if product is None or threshold != 0 or not all(isinstance(factor, View) for factor in product.args):
-        raise Unsupported
+        raise UnsupportedOperator
     incoming, noise = product.args
     require(incoming.dtype == x.dtype == noise.dtype == torch.float32)
     require(builder.origins.are_unchanged([incoming, noise], after=product))

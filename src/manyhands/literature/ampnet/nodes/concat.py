@@ -13,11 +13,11 @@ from manyhands.literature.ampnet.message import (
     Message,
     Payload,
     add_gradients,
-    join_gradients,
-    mark_like,
-    only_tensor,
+    concat_gradients,
+    get_single_tensor,
+    inherit_requires_grad,
 )
-from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
+from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,22 +28,22 @@ class Concat(Node):
     dim: int | None = None
 
     @property
-    def ways_in(self) -> int:
+    def num_inputs(self) -> int:
         return self.ways
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         messages = store.join(message.state, port, message, self.ways)
         if messages is None:
             return []
         if self.dim is None:
-            store.keep(message.state, [len(m.payload) for m in messages])
+            store.save(message.state, [len(m.payload) for m in messages])
             return [(0, Message(tuple(x for m in messages for x in m.payload), message.state))]
-        parts = [only_tensor(m) for m in messages]
-        store.keep(message.state, [x.shape[self.dim] for x in parts])
-        return [(0, Message((mark_like(torch.cat(parts, self.dim), parts),), message.state))]
+        parts = [get_single_tensor(m) for m in messages]
+        store.save(message.state, [x.shape[self.dim] for x in parts])
+        return [(0, Message((inherit_requires_grad(torch.cat(parts, self.dim), parts),), message.state))]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
-        sizes = store.take(message.state)
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        sizes = store.pop(message.state)
         if self.dim is None:
             parts = _split_payload(message.payload, sizes)
         else:
@@ -51,7 +51,7 @@ class Concat(Node):
             parts = [(None,)] * self.ways if g is None else [(x,) for x in g.split_with_sizes(sizes, self.dim)]
         return [(i, Message(part, message.state)) for i, part in enumerate(parts)]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         if self.dim != -1 or None in input_widths:
             return [None]
         return [sum(w for w in input_widths if w is not None)]
@@ -68,10 +68,10 @@ class Split(Node):
     dim: int | None = None
 
     @property
-    def ways_out(self) -> int:
+    def num_outputs(self) -> int:
         return len(self.sizes)
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         if self.dim is None:
             if len(message.payload) != sum(self.sizes):
                 raise BadInput(
@@ -79,23 +79,23 @@ class Split(Node):
                 )
             parts = _split_payload(message.payload, self.sizes)
         else:
-            x = only_tensor(message)
-            parts = [(mark_like(part, [x]),) for part in x.split_with_sizes(list(self.sizes), self.dim)]
-        store.keep(message.state, [None if self.dim is None else part[0] for part in parts])
+            x = get_single_tensor(message)
+            parts = [(inherit_requires_grad(part, [x]),) for part in x.split_with_sizes(list(self.sizes), self.dim)]
+        store.save(message.state, [None if self.dim is None else part[0] for part in parts])
         return [(i, Message(part, message.state)) for i, part in enumerate(parts)]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
-        gradients = store.join(message.state, port, message, self.ways_out)
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        gradients = store.join(message.state, port, message, self.num_outputs)
         if gradients is None:
             return []
-        likes = store.take(message.state)
+        likes = store.pop(message.state)
         if self.dim is None:
             return [(0, Message(tuple(g for m in gradients for g in m.payload), message.state))]
-        return [(0, Message((join_gradients([m.payload[0] for m in gradients], likes, self.dim),), message.state))]
+        return [(0, Message((concat_gradients([m.payload[0] for m in gradients], likes, self.dim),), message.state))]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         if self.dim != -1:
-            return [None] * self.ways_out
+            return [None] * self.num_outputs
         if input_widths[0] is not None and input_widths[0] != sum(self.sizes):
             raise ValueError(f"splits {sum(self.sizes)} features and is sent {input_widths[0]}")
         return list(self.sizes)
@@ -108,21 +108,21 @@ class Broadcast(Node):
     ways: int = 2
 
     @property
-    def ways_out(self) -> int:
+    def num_outputs(self) -> int:
         return self.ways
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
-        store.keep(message.state, None)
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        store.save(message.state, None)
         return [(i, message) for i in range(self.ways)]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         gradients = store.join(message.state, port, message, self.ways)
         if gradients is None:
             return []
-        store.take(message.state)
+        store.pop(message.state)
         return [(0, Message(add_gradients([m.payload for m in gradients]), message.state))]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         return [input_widths[0]] * self.ways
 
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.message import Message, State
-from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
+from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
 
 
 @dataclass(frozen=True, eq=False)
@@ -22,19 +22,19 @@ class Cond(Node):
     ways: int = 2
 
     @property
-    def ways_out(self) -> int:
+    def num_outputs(self) -> int:
         return self.ways
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         way = int(self.choose(message.state))
         if not 0 <= way < self.ways:
             raise BadInput(f"a branch chose way {way} for {message.state}; it has ways 0 to {self.ways - 1}.")
         return [(way, message)]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         return [(0, message)]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         return [input_widths[0]] * self.ways
 
 
@@ -47,17 +47,17 @@ class Phi(Node):
     ways: int = 2
 
     @property
-    def ways_in(self) -> int:
+    def num_inputs(self) -> int:
         return self.ways
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
-        store.keep(message.state, port)
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        store.save(message.state, port)
         return [(0, message)]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
-        return [(store.take(message.state), message)]
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        return [(store.pop(message.state), message)]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         known = {w for w in input_widths if w is not None}
         if len(known) > 1:
             raise ValueError(f"joins branches of {' and '.join(map(str, sorted(known)))} features")
@@ -72,7 +72,7 @@ class Add:
     by: int = 1
 
     def __call__(self, state: State) -> State:
-        return state.put(**{self.name: state[self.name] + self.by})
+        return state.with_counters(**{self.name: state[self.name] + self.by})
 
     @property
     def inverse(self) -> Add:
@@ -90,7 +90,7 @@ class Begin:
     def __call__(self, state: State) -> State:
         if self.name in state:
             raise BadInput(f"Begin({self.name!r}) adds a counter that {state} already has.")
-        return state.put(**{self.name: self.value})
+        return state.with_counters(**{self.name: self.value})
 
     @property
     def inverse(self) -> Drop:
@@ -108,7 +108,7 @@ class Drop:
         object.__setattr__(self, "names", names)
 
     def __call__(self, state: State) -> State:
-        return state.without(*self.names)
+        return state.without_counters(*self.names)
 
 
 @dataclass(frozen=True, eq=False)
@@ -126,11 +126,11 @@ class Isu(Node):
     def _inverse_change(self) -> Callable[[State], State] | None:
         return self.inverse or getattr(self.change, "inverse", None)
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         after = self.change(message.state)
         inverse = self._inverse_change
         if inverse is None:
-            store.keep(after, message.state)
+            store.save(after, message.state)
         elif inverse(after) != message.state:
             raise BadInput(
                 f"the inverse of a change of state must restore the state: it turns {after} into {inverse(after)}, not "
@@ -138,11 +138,11 @@ class Isu(Node):
             )
         return [(0, Message(message.payload, after))]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
-        before = store.take(message.state) if self._inverse_change is None else self._inverse_change(message.state)
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        before = store.pop(message.state) if self._inverse_change is None else self._inverse_change(message.state)
         return [(0, Message(message.payload, before))]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         return [input_widths[0]]
 
     def __str__(self) -> str:

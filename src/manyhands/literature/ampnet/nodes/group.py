@@ -14,25 +14,25 @@ from manyhands.literature.ampnet.message import (
     Payload,
     State,
     add_gradients,
-    join_gradients,
-    mark_like,
-    tensor,
+    concat_gradients,
+    inherit_requires_grad,
+    require_tensor,
 )
-from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
+from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
 
 #: Maps a message's state and payload to the states of the messages that it becomes.
-ToStates = Callable[[State, Payload], Sequence[State]]
+StateExpander = Callable[[State, Payload], Sequence[State]]
 
 
 @dataclass(frozen=True, eq=False)
 class Ungroup(Node):
     """Splits a message into one for each row of its tensors, with the states ``to``; rows keep their first dim."""
 
-    to: ToStates
+    to: StateExpander
     changes_state: ClassVar[bool] = True
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
-        states = _distinct(self.to(message.state, message.payload), message.state)
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        states = _validate_child_states(self.to(message.state, message.payload), message.state)
         tensors = [x for x in message.payload if x is not None]
         if len(tensors) != len(message.payload) or any(len(x) != len(states) for x in tensors):
             raise BadInput(
@@ -40,20 +40,21 @@ class Ungroup(Node):
                 "rows: each row needs a state."
             )
         for i, state in enumerate(states):
-            store.keep(state, (message.state, i, states, tensors))
+            store.save(state, (message.state, i, states, tensors))
         return [
-            (0, Message(tuple(mark_like(x[i : i + 1], [x]) for x in tensors), state)) for i, state in enumerate(states)
+            (0, Message(tuple(inherit_requires_grad(x[i : i + 1], [x]) for x in tensors), state))
+            for i, state in enumerate(states)
         ]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         parent, i, states, tensors = store.held[message.state]
         returned = store.join(parent, i, message, len(states))
         if returned is None:
             return []
         for state in states:
-            store.take(state)
+            store.pop(state)
         gradients = [
-            join_gradients([m.payload[k] for m in returned], [x[:1]] * len(states), 0) for k, x in enumerate(tensors)
+            concat_gradients([m.payload[k] for m in returned], [x[:1]] * len(states), 0) for k, x in enumerate(tensors)
         ]
         return [(0, Message(tuple(gradients), parent))]
 
@@ -62,25 +63,25 @@ class Ungroup(Node):
 class Flatmap(Node):
     """Sends a whole message once for each of the states ``to``; the gradients are added in their order."""
 
-    to: ToStates
+    to: StateExpander
     changes_state: ClassVar[bool] = True
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
-        states = _distinct(self.to(message.state, message.payload), message.state)
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        states = _validate_child_states(self.to(message.state, message.payload), message.state)
         for i, state in enumerate(states):
-            store.keep(state, (message.state, i, states))
+            store.save(state, (message.state, i, states))
         return [(0, Message(message.payload, state)) for state in states]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         parent, i, states = store.held[message.state]
         gradients = store.join(parent, i, message, len(states))
         if gradients is None:
             return []
         for state in states:
-            store.take(state)
+            store.pop(state)
         return [(0, Message(add_gradients([m.payload for m in gradients]), parent))]
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         return [input_widths[0]]
 
 
@@ -96,22 +97,22 @@ class Group(Node):
     count: Callable[[State], int]
     changes_state: ClassVar[bool] = True
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         state = self.by(message.state)
         messages = store.join(state, self.place(message.state), message, self.count(state))
         if messages is None:
             return []
-        columns = [[tensor(m.payload[k]) for m in messages] for k in range(len(message.payload))]
-        store.keep(state, ([m.state for m in messages], [len(x) for x in columns[0]]))
-        return [(0, Message(tuple(mark_like(torch.cat(column), column) for column in columns), state))]
+        columns = [[require_tensor(m.payload[k]) for m in messages] for k in range(len(message.payload))]
+        store.save(state, ([m.state for m in messages], [len(x) for x in columns[0]]))
+        return [(0, Message(tuple(inherit_requires_grad(torch.cat(column), column) for column in columns), state))]
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
-        states, sizes = store.take(message.state)
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
+        states, sizes = store.pop(message.state)
         columns = [[None] * len(states) if g is None else g.split_with_sizes(sizes) for g in message.payload]
         return [(0, Message(tuple(column[i] for column in columns), state)) for i, state in enumerate(states)]
 
 
-def _distinct(states: Sequence[State], parent: State) -> list[State]:
+def _validate_child_states(states: Sequence[State], parent: State) -> list[State]:
     distinct = list(states)
     if not distinct or len(set(distinct)) < len(distinct) or any(s.key != parent.key for s in distinct):
         raise BadInput(

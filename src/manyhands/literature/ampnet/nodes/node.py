@@ -6,7 +6,7 @@ of its payload, or with None where no gradient is needed. A node stores what it 
 message that comes back frees it. So when an instance's messages are back where they came from, no node holds anything
 of it.
 
-A node is a description; what it holds in one run lies in a `Store`. Structural nodes use only operations of torch, so a
+A node is a description; what it holds in one run lies in a `NodeStore`. Structural nodes use only operations of torch, so a
 graph may also be run with autograd through all nodes (`Graph.forward`).
 """
 
@@ -19,22 +19,24 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.message import Message, State
 
 #: Messages by the port they leave through (forward: an out port, backward: an in port).
-Sent = list[tuple[int, Message]]
+PortMessages = list[tuple[int, Message]]
 
 
+@keep_old_names(empty="is_empty", keep="save", left="describe_pending", take="pop")
 @dataclass
-class Store:
+class NodeStore:
     """One node's data during a run: what it saved for backward, and messages that wait in a join."""
 
     learning: bool = True
     held: dict[Hashable, Any] = field(default_factory=dict)
     joining: dict[Hashable, dict[int, Message]] = field(default_factory=dict)
 
-    def keep(self, state: Hashable, what: Any) -> None:
+    def save(self, state: Hashable, what: Any) -> None:
         """Save ``what`` until the gradient of ``state`` comes back; does nothing in evaluation."""
         if not self.learning:
             return
@@ -44,7 +46,7 @@ class Store:
             )
         self.held[state] = what
 
-    def take(self, state: Hashable) -> Any:
+    def pop(self, state: Hashable) -> Any:
         """Remove and return what was saved for ``state``."""
         if state not in self.held:
             raise BadInput(f"a gradient of {state} came back, but the node holds nothing for it.")
@@ -62,11 +64,11 @@ class Store:
         return [waiting[i] for i in range(ways)]
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether nothing of any instance is left."""
         return not self.held and not self.joining
 
-    def left(self) -> str:
+    def describe_pending(self) -> str:
         """Describe the first thing that the node is waiting for, for error messages."""
         if self.joining:
             state, messages = next(iter(self.joining.items()))
@@ -74,6 +76,7 @@ class Store:
         return f"waits for the gradient of {next(iter(self.held))}"
 
 
+@keep_old_names(ways_in="num_inputs", ways_out="num_outputs", widths="infer_widths")
 class Node(ABC):
     """Base class of the nodes of an AMPNet graph. Ports are numbered from 0."""
 
@@ -81,34 +84,35 @@ class Node(ABC):
     changes_state: ClassVar[bool] = False
 
     @property
-    def ways_in(self) -> int:
+    def num_inputs(self) -> int:
         """The number of ports by which messages enter."""
         return 1
 
     @property
-    def ways_out(self) -> int:
+    def num_outputs(self) -> int:
         """The number of ports by which messages leave."""
         return 1
 
     @abstractmethod
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         """Process a ``message`` from input ``port``; return the messages to send, with their output ports."""
 
     @abstractmethod
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         """Process a gradient ``message`` from output ``port``; return the gradients to send, with their input ports."""
 
-    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         """Return the size of the last dim at each output port, given that at each input port; None is unknown.
 
         Raises ValueError where they do not fit.
         """
-        return [None] * self.ways_out
+        return [None] * self.num_outputs
 
     def __str__(self) -> str:
         return type(self).__name__
 
 
+@keep_old_names(begin="make_message")
 @dataclass(frozen=True, eq=False)
 class Source(Node):
     """The node where instances enter; ``pick(inputs)`` returns the tensors and counters for an instance's inputs.
@@ -120,18 +124,18 @@ class Source(Node):
     pick: Callable[[Any], tuple[tuple[Tensor, ...], dict[str, int]]]
 
     @property
-    def ways_in(self) -> int:
+    def num_inputs(self) -> int:
         return 0
 
-    def begin(self, key: int, inputs: Any) -> Message:
+    def make_message(self, key: int, inputs: Any) -> Message:
         """Create the first message of instance ``key``."""
         payload, counters = self.pick(inputs)
-        return Message(tuple(payload), State.of(key, **counters))
+        return Message(tuple(payload), State.from_counters(key, **counters))
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         raise AssertionError("nothing leads to a source")
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         return []
 
 
@@ -143,11 +147,11 @@ class Loss(Node):
     """
 
     @property
-    def ways_out(self) -> int:
+    def num_outputs(self) -> int:
         return 0
 
-    def forward(self, port: int, message: Message, store: Store) -> Sent:
+    def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         raise AssertionError("the runtime takes what comes to the loss")
 
-    def backward(self, port: int, message: Message, store: Store) -> Sent:
+    def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         raise AssertionError("gradients begin at the loss")

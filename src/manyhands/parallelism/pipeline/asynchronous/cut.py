@@ -9,13 +9,13 @@ from typing import cast
 
 from torch import nn
 
-from manyhands.communication.counting import reference_B
-from manyhands.parallelism.cut import Held, MakesReplica, Workload
+from manyhands.communication.counting import compute_reference_bytes
+from manyhands.parallelism.cut import RankOutline, ReplicaFactory, Workload
 from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
 from manyhands.parallelism.pipeline.asynchronous.weight_stashing import StashingReplica
 from manyhands.parallelism.pipeline.cut import PipelineCut
-from manyhands.parallelism.pipeline.options import Pipelining, parse
-from manyhands.parallelism.pipeline.scheduling.pipedream import versions_of_stage
+from manyhands.parallelism.pipeline.options import PipelineOptions, parse_pipeline_options
+from manyhands.parallelism.pipeline.scheduling.pipedream import compute_stage_versions
 
 
 @dataclass(frozen=True)
@@ -28,8 +28,8 @@ class PipeDreamCut(PipelineCut):
         return cast(PipeDream, self.asked.strategy)
 
     @property
-    def pipelining(self) -> Pipelining:
-        return parse(self.asked.pipeline, self.strategy)
+    def pipeline_options(self) -> PipelineOptions:
+        return parse_pipeline_options(self.asked.pipeline, self.strategy)
 
     @property
     def supports_engine(self) -> bool:
@@ -37,7 +37,7 @@ class PipeDreamCut(PipelineCut):
         return False
 
     @property
-    def makes_replica(self) -> MakesReplica:
+    def replica_factory(self) -> ReplicaFactory:
         return functools.partial(StashingReplica, strategy=self.strategy)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
@@ -49,13 +49,15 @@ class PipeDreamCut(PipelineCut):
             )
         return resolved
 
-    def stashed(self, stage: int) -> int:
-        return len(versions_of_stage(self.schedule, stage, vertical_sync=self.strategy.vertical_sync).outlived)
+    def count_stashed_versions(self, stage: int) -> int:
+        return len(
+            compute_stage_versions(self.schedule, stage, vertical_sync=self.strategy.vertical_sync).stashed_until
+        )
 
-    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+    def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         """Yield the base outline plus the bytes that replicas send to average each micro-batch's gradients."""
-        updates = min(self.micro_batches, self.share(workload))
-        for outline in super().outline(model, workload, ranks):
+        updates = min(self.micro_batches, self.replica_batch_size(workload))
+        for outline in super().outline_ranks(model, workload, ranks):
             trainable_B = sum(p.nbytes for p in outline.model.parameters() if p.requires_grad)
-            averaged_B = updates * reference_B("all_reduce", trainable_B, self.asked.mesh["data"])
+            averaged_B = updates * compute_reference_bytes("all_reduce", trainable_B, self.asked.mesh["data"])
             yield outline._replace(sent_B=outline.sent_B + averaged_B)

@@ -16,13 +16,13 @@ from typing import ClassVar
 
 from manyhands._internal.registry import Reference
 from manyhands.errors import Problem
-from manyhands.interfaces import Exchange, Partners, Setting
-from manyhands.parallelism.common.self_updating import SelfUpdating
+from manyhands.interfaces import Exchange, Partners, PlanContext
+from manyhands.parallelism.common.self_updating import SelfUpdatingStrategy
 from manyhands.parallelism.pipeline.scheduling.pipedream import PAPER
 
 
 @dataclass(frozen=True)
-class PipeDream(SelfUpdating):
+class PipeDream(SelfUpdatingStrategy):
     """Stages update after every micro-batch, which passes forward and backward with the same weights at each stage.
 
     A step's batch is divided into the plan's ``micro_batches`` (the paper's mini-batches), each with its own mean and
@@ -51,9 +51,9 @@ class PipeDream(SelfUpdating):
     identical: ClassVar[bool] = True
     exchange: ClassVar[Exchange] = Exchange(Partners.STAGES)
     cut: ClassVar[str] = "manyhands.parallelism.pipeline.asynchronous.cut:PipeDreamCut"
-    steadier: ClassVar[str] = "with pipedream, a smaller in_flight="
+    divergence_hint: ClassVar[str] = "with pipedream, a smaller in_flight="
 
-    def problems(self, setting: Setting) -> list[Problem]:
+    def problems(self, setting: PlanContext) -> list[Problem]:
         """Reject gradient clipping and a ``vertical_sync`` that is not boolean."""
         problems = []
         if self.vertical_sync not in (True, False):

@@ -21,16 +21,16 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import NonFiniteLoss
-from manyhands.interfaces import Batch, Piece, Ready, is_finite
+from manyhands.interfaces import Batch, GradientReadyHook, Piece, is_finite
 from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
 from manyhands.parallelism.pipeline.replica import PipelineReplica
-from manyhands.parallelism.pipeline.scheduling.pipedream import Versions, versions_of_stage
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule
-from manyhands.replica.updates.slice_update import Span, shaped
-from manyhands.replica.views import Homes
+from manyhands.parallelism.pipeline.scheduling.pipedream import StageVersions, compute_stage_versions
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
+from manyhands.replica.updates.slice_update import ParameterSpan, view_as_parameter
+from manyhands.replica.views import StorageTracker
 
 
-class Visit(NamedTuple):
+class VersionRecord(NamedTuple):
     """The weight versions that one micro-batch used at a stage. A version counts the updates since the run began."""
 
     stage: int
@@ -45,26 +45,26 @@ class Visit(NamedTuple):
         return self.newest - self.backward
 
 
-class _Copy(NamedTuple):
+class _WeightCopy(NamedTuple):
     """A copy of a stage's flat buffers, and the parameters' views into it."""
 
     flats: list[Tensor]
     views: list[Tensor]
 
 
-class Stash:
+class WeightStash:
     """The versions of a stage's weights, by number; the newest is in the flat buffers."""
 
-    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
+    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]]) -> None:
         self.newest = 0
-        self.at = 0  # the version that the model uses now
-        self.copies: dict[int, _Copy] = {}
-        self._spare: list[_Copy] = []
+        self.active_version = 0  # the version that the model uses now
+        self.copies: dict[int, _WeightCopy] = {}
+        self._spare: list[_WeightCopy] = []
         self._pieces = pieces
         self.spans = [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
         self._own = self._current = [s.parameter.data for _, s in self.spans]
 
-    def keep(self) -> None:
+    def stash_newest(self) -> None:
         """Copy the newest version, unless there is a copy already."""
         if self.newest not in self.copies:
             copy = self.copies[self.newest] = self._spare.pop() if self._spare else self._allocate()
@@ -78,16 +78,16 @@ class Stash:
         if values is not self._current:
             for (_, span), value in zip(self.spans, values, strict=True):
                 span.parameter.data = value
-        self.at = version
+        self.active_version = version
         self._current = values
 
     def drop(self, version: int) -> None:
         """Release the copy of ``version``, which is no longer needed."""
         self._spare.append(self.copies.pop(version))
 
-    def _allocate(self) -> _Copy:
+    def _allocate(self) -> _WeightCopy:
         flats = [torch.empty_like(piece.flat) for piece in self._pieces]
-        return _Copy(flats, [shaped(flats[i][s.start : s.stop], s.parameter) for i, s in self.spans])
+        return _WeightCopy(flats, [view_as_parameter(flats[i][s.start : s.stop], s.parameter) for i, s in self.spans])
 
 
 class StashingReplica(PipelineReplica):
@@ -97,27 +97,27 @@ class StashingReplica(PipelineReplica):
         super().__init__(*arguments, **options)
         self._stage = next(iter(self.pipeline.stages))
         self._vertical_sync = strategy.vertical_sync
-        self.pipeline.apart = self
-        self._stash = Stash(self.pieces, self.spans)
+        self.pipeline.hooks = self
+        self._stash = WeightStash(self.pieces, self.spans)
         #: One record for each micro-batch of the last step.
-        self.log: list[Visit] = []
+        self.log: list[VersionRecord] = []
         self.staleness: Counter[int] = Counter()
-        self._stage_replicas = self._comm.over(frozenset({"data"}))  # the same stage of other replicas
-        self._order: Schedule | None = None  # the schedule of the current batch
-        self._versions = Versions({}, {})
+        self._stage_replicas = self._comm.get_axis_group(frozenset({"data"}))  # the same stage of other replicas
+        self._order: PipelineSchedule | None = None  # the schedule of the current batch
+        self._versions = StageVersions({}, {})
         self._version_at_start = 0  # the newest version when the step began
-        self._used_forward: dict[int, int] = {}  # by micro-batch in flight: the version of its forward
-        self._weights: dict[int, float] = {}  # by micro-batch: this replica's fraction of it
+        self._forward_versions: dict[int, int] = {}  # by micro-batch in flight: the version of its forward
+        self._fractions: dict[int, float] = {}  # by micro-batch: this replica's fraction of it
         self._finite = True
 
-    def update_state(self) -> dict[str, Any]:
+    def get_update_state(self) -> dict[str, Any]:
         """Return the number of updates; between steps nothing is in flight and nothing is stashed."""
         return {"updates": self._stash.newest}
 
     def load_update_state(self, state: Mapping[str, Any]) -> None:
         self._stash.newest = state["updates"]
 
-    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         """Run all micro-batches forward and backward, updating after each. Collective.
 
         Unlike `Replica.gradients` it leaves no gradient in the flat buffers. Raises `NonFiniteLoss` on all ranks if a
@@ -126,85 +126,87 @@ class StashingReplica(PipelineReplica):
         t0 = time.perf_counter()
         for piece in self.pieces:
             piece.grad.zero_()
-        for parameter in self._left_out:
+        for parameter in self._unoptimized:
             parameter.grad = None
         self.log = []
         self._finite = True
         self._version_at_start = self._stash.newest
         n = self._stage_replicas.size
         others = () if n == 1 or batch.total is None else (batch.total // n, -(-batch.total // n))
-        self._whole.begin(batch)
-        with self._whole, self._watch() if self.watching else contextlib.nullcontext():
-            loss, self.count, _ = self._through(batch, others)
+        self._whole_batch.begin(batch)
+        with self._whole_batch, self._track_usage() if self.watching else contextlib.nullcontext():
+            loss, self.count, _ = self._run_pipeline(batch, others)
         assert not self._stash.copies, "at the end of a step nothing is in flight"
         self._stash.use(self._stash.newest)
         self.compute_s += time.perf_counter() - t0
-        if not self._all_finite():
+        if not self._is_finite_on_all_ranks():
             raise NonFiniteLoss(self._comm.step)
         return torch.tensor(loss, dtype=torch.float64), self.count
 
-    def _all_finite(self) -> bool:
+    def _is_finite_on_all_ranks(self) -> bool:
         """Return whether losses and gradients were finite at all stages of all replicas. Collective."""
         bad = torch.tensor([float(not self._finite)])
-        with self._comm.counting("control"):
+        with self._comm.count_as("control"):
             self._comm.all_reduce(bad).wait()
         return not bad.item()
 
-    # -- hooks that the pipeline calls (`runtime.Apart`) ---------------------------------------------------------------
+    # -- hooks that the pipeline calls (`runtime.MicroBatchHooks`) ---------------------------------------------------------------
 
-    def begin(self, order: Schedule) -> None:
+    def begin(self, order: PipelineSchedule) -> None:
         if order is not self._order:
             self._order = order
-            self._versions = versions_of_stage(order, self._stage, vertical_sync=self._vertical_sync)
-        self._weights.clear()
+            self._versions = compute_stage_versions(order, self._stage, vertical_sync=self._vertical_sync)
+        self._fractions.clear()
 
     @contextlib.contextmanager
-    def around(self, action: Action) -> Iterator[None]:
+    def wrap_action(self, action: PipelineAction) -> Iterator[None]:
         """Select the micro-batch's weights for ``action``, and update after its backward."""
         i = action.micro_batch
         stash = self._stash
-        version = self._versions.by[i]
+        version = self._versions.by_micro_batch[i]
         if action.kind == "F":
-            if version in self._versions.outlived and self._version_at_start + version == stash.newest:
-                stash.keep()
+            if version in self._versions.stashed_until and self._version_at_start + version == stash.newest:
+                stash.stash_newest()
             stash.use(self._version_at_start + version)
-            self._used_forward[i] = stash.at
-            storage = Homes(span.parameter for _, span in stash.spans)
+            self._forward_versions[i] = stash.active_version
+            storage = StorageTracker(span.parameter for _, span in stash.spans)
             yield
-            storage.bring_back()
+            storage.restore_storage()
             if self._stage_replicas.size > 1 and self._stage == self.pipeline.schedule.stages - 1:
-                self._part(i, 1.0 if self._sums() else 0.0)  # in case no sample of it was here
+                self._get_replica_fraction(
+                    i, 1.0 if self._is_loss_summed() else 0.0
+                )  # in case no sample of it was here
             return
         stash.use(self._version_at_start + version)
-        storage = Homes(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass
+        storage = StorageTracker(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass
         yield
-        storage.bring_back()
-        record = Visit(self._stage, i, self._used_forward.pop(i), stash.at, stash.newest)
+        storage.restore_storage()
+        record = VersionRecord(self._stage, i, self._forward_versions.pop(i), stash.active_version, stash.newest)
         self.log.append(record)
         self.staleness[record.staleness] += 1
-        if stash.newest - self._version_at_start in self._versions.outlived:
-            stash.keep()
+        if stash.newest - self._version_at_start in self._versions.stashed_until:
+            stash.stash_newest()
         self._update_stage()
-        if self._versions.outlived.get(version) == i:
+        if self._versions.stashed_until.get(version) == i:
             stash.drop(self._version_at_start + version)
 
-    def objective(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
+    def scale_loss(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
         """Scale ``mean`` so that the replicas' gradients add up to the gradient of their joint mean."""
         if not math.isfinite(mean.item()):
             self._finite = False
             return mean * math.nan  # so that no stage applies its gradient
-        return mean if self._stage_replicas.size == 1 else mean * self._part(micro_batch, weight)
+        return mean if self._stage_replicas.size == 1 else mean * self._get_replica_fraction(micro_batch, weight)
 
-    def _part(self, micro_batch: int, weight: float) -> float:
+    def _get_replica_fraction(self, micro_batch: int, weight: float) -> float:
         """Return this replica's fraction of a micro-batch that all replicas share. Collective among the last stages."""
-        if micro_batch not in self._weights:
+        if micro_batch not in self._fractions:
             t0 = time.perf_counter()
             total = torch.tensor([weight], dtype=torch.float64)
-            with self._comm.counting("control"):
+            with self._comm.count_as("control"):
                 self._stage_replicas.all_reduce(total).wait()
-            self._weights[micro_batch] = weight / (total.item() or 1.0)
+            self._fractions[micro_batch] = weight / (total.item() or 1.0)
             self.pipeline.times.compute_s -= time.perf_counter() - t0  # a forward, which is being timed, calls this
-        return self._weights[micro_batch]
+        return self._fractions[micro_batch]
 
     def _update_stage(self) -> None:
         """Apply the optimizer to this micro-batch's gradient, summed over replicas; then set gradients to zero."""
@@ -213,7 +215,7 @@ class StashingReplica(PipelineReplica):
                 self._stage_replicas.all_reduce(piece.grad).wait()
         if self.watching:
             reached = self.reached()
-            with self._comm.counting("control"):
+            with self._comm.count_as("control"):
                 for seen in reached.values():
                     self._stage_replicas.all_reduce(seen).wait()
             self.settle(reached)

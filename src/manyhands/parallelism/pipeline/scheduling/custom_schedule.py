@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from manyhands._internal import files
 from manyhands.errors import BadInput
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, parse
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule, parse_schedule_text
 
 
-def written(ranks: int, micro_batches: int, *, rows: str | None = None, file: str | None = None) -> Schedule:
+def custom_schedule(
+    ranks: int, micro_batches: int, *, rows: str | None = None, file: str | None = None
+) -> PipelineSchedule:
     """Parse the schedule in ``rows`` or in the text file ``file``, such as ``rows="F0 F1 B0 B1 / F0 B0 F1 B1"``.
 
     There is a row for each rank; ``/`` or a new line separates them. The form is that of `manyhands plan`, see
-    `schedule.parse`. The schedule determines the number of micro-batches.
+    `schedule.parse_schedule_text`. The schedule determines the number of micro-batches.
     """
-    text = text_of(rows, file)
-    order = parse(text.replace("/", "\n"))
+    text = read_schedule_text(rows, file)
+    order = parse_schedule_text(text.replace("/", "\n"))
     if order.ranks != ranks:
         mesh = (
             f"Use mesh=pipeline={order.ranks} (--mesh pipeline={order.ranks}), or write" if order.ranks > 1 else "Write"
@@ -33,7 +35,7 @@ def written(ranks: int, micro_batches: int, *, rows: str | None = None, file: st
     return order
 
 
-def text_of(rows: str | None, file: str | None) -> str:
+def read_schedule_text(rows: str | None, file: str | None) -> str:
     """Return the schedule's text from ``rows`` or ``file``; raise `BadInput` for both, neither or a bad file."""
     if (rows is None) == (file is None) or not isinstance(rows if file is None else file, str):
         raise BadInput(

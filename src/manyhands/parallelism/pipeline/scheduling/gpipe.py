@@ -12,21 +12,31 @@ With p stages, m micro-batches and equal stages, for any cost of a forward and a
 from __future__ import annotations
 
 from manyhands._internal.registry import Reference
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule, schedule, sizes
+from manyhands.parallelism.pipeline.scheduling.schedule import (
+    PipelineAction,
+    PipelineSchedule,
+    make_schedule,
+    validate_sizes,
+)
 
 
-def gpipe(ranks: int, micro_batches: int) -> Schedule:
+def gpipe(ranks: int, micro_batches: int) -> PipelineSchedule:
     """Build the GPipe schedule: all forwards, then all backwards.
 
     Backwards run in the order of the forwards, so that gradients add up in the order of one worker's micro-batches. The
     paper's figure has them in reverse; the bubble is the same.
     """
-    sizes("gpipe", ranks, micro_batches)
+    validate_sizes("gpipe", ranks, micro_batches)
     order = range(micro_batches)
-    return schedule([[*(Action("F", r, i) for i in order), *(Action("B", r, i) for i in order)] for r in range(ranks)])
+    return make_schedule(
+        [
+            [*(PipelineAction("F", r, i) for i in order), *(PipelineAction("B", r, i) for i in order)]
+            for r in range(ranks)
+        ]
+    )
 
 
-def bubble(ranks: int, micro_batches: int) -> float:
+def bubble_fraction(ranks: int, micro_batches: int) -> float:
     """Return GPipe's idle fraction in closed form, for equal stages."""
     return (ranks - 1) / (micro_batches + ranks - 1)
 

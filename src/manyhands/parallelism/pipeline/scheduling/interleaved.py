@@ -12,28 +12,35 @@ With v stages (chunks) on each of p ranks, stage s on rank s mod p, and m a mult
 
 from __future__ import annotations
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule, schedule, sizes
+from manyhands.parallelism.pipeline.scheduling.schedule import (
+    PipelineAction,
+    PipelineSchedule,
+    make_schedule,
+    validate_sizes,
+)
 
 
-def interleaved(ranks: int, micro_batches: int, *, chunks: int = 2) -> Schedule:
+def interleaved(ranks: int, micro_batches: int, *, chunks: int = 2) -> PipelineSchedule:
     """Build the interleaved 1F1B schedule, with ``chunks`` stages on each rank.
 
     Micro-batches go in groups of ``ranks``. If their number is no multiple of ``ranks``, the order is that of the next
     multiple without the micro-batches that do not exist: correct, with a somewhat larger bubble.
     """
-    sizes("interleaved", ranks, micro_batches)
-    whole("pipeline schedule interleaved: chunks", chunks)
+    validate_sizes("interleaved", ranks, micro_batches)
+    check_integer("pipeline schedule interleaved: chunks", chunks)
     padded = -(-micro_batches // ranks) * ranks
-    order = schedule([_rank(r, ranks, padded, chunks) for r in range(ranks)])
-    return order.without(range(micro_batches, padded))
+    order = make_schedule([_build_rank_actions(r, ranks, padded, chunks) for r in range(ranks)])
+    return order.drop_micro_batches(range(micro_batches, padded))
 
 
-def _rank(r: int, ranks: int, micro_batches: int, chunks: int) -> list[Action]:
+def _build_rank_actions(r: int, ranks: int, micro_batches: int, chunks: int) -> list[PipelineAction]:
     groups = [range(first, first + ranks) for first in range(0, micro_batches, ranks)]
-    forwards = [Action("F", c * ranks + r, i) for group in groups for c in range(chunks) for i in group]
-    backwards = [Action("B", c * ranks + r, i) for group in groups for c in reversed(range(chunks)) for i in group]
+    forwards = [PipelineAction("F", c * ranks + r, i) for group in groups for c in range(chunks) for i in group]
+    backwards = [
+        PipelineAction("B", c * ranks + r, i) for group in groups for c in reversed(range(chunks)) for i in group
+    ]
     # Forwards before a rank's first backward: its micro-batch passes all chunks, and goes to the last rank and back,
     # which takes 2·(p − 1 − r) steps.
     warmup = min(len(forwards), 2 * (ranks - 1 - r) + (chunks - 1) * ranks)
@@ -43,12 +50,12 @@ def _rank(r: int, ranks: int, micro_batches: int, chunks: int) -> list[Action]:
     return row
 
 
-def bubble(ranks: int, micro_batches: int, chunks: int = 2) -> float:
+def bubble_fraction(ranks: int, micro_batches: int, chunks: int = 2) -> float:
     """Return the idle fraction in closed form, for equal stages and ``micro_batches`` a multiple of ``ranks``."""
     return (ranks - 1) / (chunks * micro_batches + ranks - 1)
 
 
-def in_flight(ranks: int, micro_batches: int, chunks: int = 2) -> list[int]:
+def max_in_flight(ranks: int, micro_batches: int, chunks: int = 2) -> list[int]:
     """Return the peak number of (stage, micro-batch) pairs that each rank holds, in closed form."""
     return [min(chunks * micro_batches, (chunks + 1) * ranks - 2 * r - 1) for r in range(ranks)]
 

@@ -12,26 +12,33 @@ Stage k of p does min(p − 1 − k, m) forwards, then a forward and a backward 
 from __future__ import annotations
 
 from manyhands._internal.registry import Reference
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule, schedule, sizes
+from manyhands.parallelism.pipeline.scheduling.schedule import (
+    PipelineAction,
+    PipelineSchedule,
+    make_schedule,
+    validate_sizes,
+)
 
 
-def one_f_one_b(ranks: int, micro_batches: int) -> Schedule:
+def one_f_one_b(ranks: int, micro_batches: int) -> PipelineSchedule:
     """Build the 1F1B schedule: after a warm-up, each stage alternates forwards and backwards."""
-    sizes("one_f_one_b", ranks, micro_batches)
-    return schedule([alternating(k, min(ranks - 1 - k, micro_batches), micro_batches) for k in range(ranks)])
+    validate_sizes("one_f_one_b", ranks, micro_batches)
+    return make_schedule(
+        [build_1f1b_actions(k, min(ranks - 1 - k, micro_batches), micro_batches) for k in range(ranks)]
+    )
 
 
-def alternating(stage: int, warmup: int, micro_batches: int) -> list[Action]:
+def build_1f1b_actions(stage: int, warmup: int, micro_batches: int) -> list[PipelineAction]:
     """Return the actions of ``stage``: ``warmup`` forwards, then alternating forwards and backwards."""
-    row = [Action("F", stage, i) for i in range(warmup)]
+    row = [PipelineAction("F", stage, i) for i in range(warmup)]
     for i in range(micro_batches):
         if warmup + i < micro_batches:
-            row.append(Action("F", stage, warmup + i))
-        row.append(Action("B", stage, i))
+            row.append(PipelineAction("F", stage, warmup + i))
+        row.append(PipelineAction("B", stage, i))
     return row
 
 
-def in_flight(ranks: int, micro_batches: int) -> list[int]:
+def max_in_flight(ranks: int, micro_batches: int) -> list[int]:
     """Return the peak number of micro-batches that each rank holds, in closed form."""
     return [min(ranks - k, micro_batches) for k in range(ranks)]
 

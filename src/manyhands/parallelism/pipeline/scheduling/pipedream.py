@@ -16,32 +16,34 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.parallelism.pipeline.scheduling.one_f_one_b import alternating
-from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, schedule, sizes
+from manyhands.parallelism.pipeline.scheduling.one_f_one_b import build_1f1b_actions
+from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule, make_schedule, validate_sizes
 
 
-def pipedream(ranks: int, micro_batches: int, *, in_flight: int | None = None) -> Schedule:
+def pipedream(ranks: int, micro_batches: int, *, in_flight: int | None = None) -> PipelineSchedule:
     """Build PipeDream's schedule for ``micro_batches`` mini-batches, each with its own update.
 
     ``in_flight``: how many are in flight at once, from 1 (one after the other) to the number of stages.
     """
-    sizes("pipedream", ranks, micro_batches)
+    validate_sizes("pipedream", ranks, micro_batches)
     if in_flight is None:
         in_flight = ranks
-    whole("pipeline schedule pipedream: in_flight", in_flight)
+    check_integer("pipeline schedule pipedream: in_flight", in_flight)
     if in_flight > ranks:
         raise BadInput(
             f"pipedream with in_flight={in_flight} on {ranks} stages: {ranks} micro-batches in flight keep all stages "
             f"busy, and more would only add staleness. Use in_flight={ranks} at most, or leave it out."
         )
-    rows = [alternating(k, min(ranks - 1 - k, in_flight - 1, micro_batches), micro_batches) for k in range(ranks)]
-    return schedule(rows)
+    rows = [
+        build_1f1b_actions(k, min(ranks - 1 - k, in_flight - 1, micro_batches), micro_batches) for k in range(ranks)
+    ]
+    return make_schedule(rows)
 
 
-def versions(schedule: Schedule, *, vertical_sync: bool = False) -> dict[tuple[int, int], int]:
+def compute_weight_versions(schedule: PipelineSchedule, *, vertical_sync: bool = False) -> dict[tuple[int, int], int]:
     """Map (stage, mini-batch) to the weight version that it uses, counted in updates of that stage."""
     result = {}
     for row in schedule.rows:
@@ -56,24 +58,24 @@ def versions(schedule: Schedule, *, vertical_sync: bool = False) -> dict[tuple[i
     return result
 
 
-class Versions(NamedTuple):
+class StageVersions(NamedTuple):
     """The versions of its weights that one stage uses in a batch."""
 
     #: Mini-batch → the version it uses.
-    by: dict[int, int]
+    by_micro_batch: dict[int, int]
     #: Version that is still needed after the next update → the mini-batch that uses it last.
-    outlived: dict[int, int]
+    stashed_until: dict[int, int]
 
 
-def versions_of_stage(schedule: Schedule, stage: int, *, vertical_sync: bool = False) -> Versions:
+def compute_stage_versions(schedule: PipelineSchedule, stage: int, *, vertical_sync: bool = False) -> StageVersions:
     """Return the versions that ``stage`` uses and has to keep. Backwards come in the order of forwards."""
-    all_versions = versions(schedule, vertical_sync=vertical_sync)
+    all_versions = compute_weight_versions(schedule, vertical_sync=vertical_sync)
     order = [a.micro_batch for a in schedule.rows[schedule.stage_rank(stage)] if a.kind == "B" and a.stage == stage]
     version_of = {i: all_versions[stage, i] for i in order}
-    return Versions(version_of, {version_of[i]: i for updates, i in enumerate(order) if version_of[i] < updates})
+    return StageVersions(version_of, {version_of[i]: i for updates, i in enumerate(order) if version_of[i] < updates})
 
 
-def staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
+def steady_state_staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
     """Return how many updates a forward at ``stage`` lacks once the pipeline is full, in closed form."""
     ahead = (ranks if in_flight is None else in_flight) - 1
     return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)

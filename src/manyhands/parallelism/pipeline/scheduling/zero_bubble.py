@@ -13,38 +13,43 @@ costs f, i, w, and m ≥ p:
 from __future__ import annotations
 
 from manyhands._internal.registry import Reference
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule, schedule, sizes
+from manyhands.parallelism.pipeline.scheduling.schedule import (
+    PipelineAction,
+    PipelineSchedule,
+    make_schedule,
+    validate_sizes,
+)
 
 
-def zero_bubble(ranks: int, micro_batches: int) -> Schedule:
+def zero_bubble(ranks: int, micro_batches: int) -> PipelineSchedule:
     """Build the zero-bubble schedule ZB-H1, which computes weight gradients in idle time."""
-    sizes("zero_bubble", ranks, micro_batches)
-    return schedule([_stage(k, ranks, micro_batches) for k in range(ranks)])
+    validate_sizes("zero_bubble", ranks, micro_batches)
+    return make_schedule([_build_stage_actions(k, ranks, micro_batches) for k in range(ranks)])
 
 
-def _stage(k: int, ranks: int, micro_batches: int) -> list[Action]:
+def _build_stage_actions(k: int, ranks: int, micro_batches: int) -> list[PipelineAction]:
     warmup = min(ranks - 1 - k, micro_batches)
-    row = [Action("F", k, i) for i in range(warmup)]
+    row = [PipelineAction("F", k, i) for i in range(warmup)]
     done = 0  # weight gradients so far
     for i in range(micro_batches):
         forward = warmup + i < micro_batches
         if forward:
-            row.append(Action("F", k, warmup + i))
-        row.append(Action("I", k, i))
+            row.append(PipelineAction("F", k, warmup + i))
+        row.append(PipelineAction("I", k, i))
         # While there are forwards, k weight gradients are postponed; then one fills each wait for the next I.
         if done <= i - k or not forward:
-            row.append(Action("W", k, done))
+            row.append(PipelineAction("W", k, done))
             done += 1
-    return [*row, *(Action("W", k, i) for i in range(done, micro_batches))]
+    return [*row, *(PipelineAction("W", k, i) for i in range(done, micro_batches))]
 
 
-def bubble(ranks: int, micro_batches: int, f: float = 1, i: float = 1, w: float = 1) -> float:
+def bubble_fraction(ranks: int, micro_batches: int, f: float = 1, i: float = 1, w: float = 1) -> float:
     """Return the idle fraction in closed form, for equal stages, ``micro_batches`` ≥ ``ranks`` and w ≤ min(f, i)."""
     idle = (ranks - 1) * (f + i - w)
     return idle / (micro_batches * (f + i + w) + idle)
 
 
-def in_flight(ranks: int, micro_batches: int) -> list[int]:
+def max_in_flight(ranks: int, micro_batches: int) -> list[int]:
     """Return an upper bound on the micro-batches that each rank holds, each until its W is done."""
     return [min(ranks, micro_batches)] * ranks
 

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 
 
-def balance(
+def balance_stages(
     costs: Sequence[float],
     parameters: Sequence[int],
     stages: int,
@@ -24,8 +24,8 @@ def balance(
     Ties go to the smallest maximum of ``parameters``. No run begins at a ``forbidden`` index, and each contains
     an item that ``trains`` marks (None: all are marked).
     """
-    seconds, sizes = _sums(costs), _sums(parameters)
-    trainable = _sums([True] * len(costs) if trains is None else trains)
+    seconds, sizes = _prefix_sums(costs), _prefix_sums(parameters)
+    trainable = _prefix_sums([True] * len(costs) if trains is None else trains)
 
     def is_allowed(lo: int, hi: int) -> bool:
         return trainable[hi] > trainable[lo] and (lo == 0 or lo not in forbidden)
@@ -33,20 +33,20 @@ def balance(
     def cost(lo: int, hi: int) -> float:
         return seconds[hi] - seconds[lo] if is_allowed(lo, hi) else math.inf
 
-    max_cost = cheapest_runs(len(costs), stages, cost)[0] * (1 + 1e-9)
+    max_cost = minimize_max_run_cost(len(costs), stages, cost)[0] * (1 + 1e-9)
 
     def size(lo: int, hi: int) -> float:
         return sizes[hi] - sizes[lo] if cost(lo, hi) <= max_cost else math.inf
 
-    return cheapest_runs(len(costs), stages, size)[1]
+    return minimize_max_run_cost(len(costs), stages, size)[1]
 
 
-def _sums(values: Sequence[float]) -> list[float]:
+def _prefix_sums(values: Sequence[float]) -> list[float]:
     """Return the sums of the first 0, 1, 2 … values."""
     return list(itertools.accumulate(values, initial=0))
 
 
-def cheapest_runs(n: int, count: int, cost: Callable[[int, int], float]) -> tuple[float, list[int]]:
+def minimize_max_run_cost(n: int, count: int, cost: Callable[[int, int], float]) -> tuple[float, list[int]]:
     """Split ``n`` items into ``count`` contiguous runs; return the smallest possible maximum cost and the starts.
 
     ``cost(lo, hi)`` is infinite for a run that is not allowed; some division must be allowed. Takes count · n² steps.

@@ -16,11 +16,11 @@ from torch import nn
 
 from manyhands._internal.torch_compat import backward_hooks, forward_hooks, forward_pre_hooks, own_children
 from manyhands.errors import BadInput
-from manyhands.parallelism.common.inspection import parameter_names, parents_and_self
+from manyhands.parallelism.common.inspection import get_parameter_names, get_path_prefixes
 
 
 @dataclass(frozen=True)
-class Tied:
+class TiedParameter:
     """A parameter that several parts use, from the first of them to the last."""
 
     names: tuple[str, ...]
@@ -28,68 +28,70 @@ class Tied:
     last: int
 
 
-class Parts(ABC):
+class ModelParts(ABC):
     """A model as a sequence of parts, between which stage boundaries can be placed."""
 
     model: nn.Module
     names: list[str]  # of the module that each part begins with
     starts: dict[str, int]  # the part with which a module begins, by the module's name
-    closed: Mapping[str, str] = {}  # modules that stay whole, and why torch.fx cannot trace them
+    untraceable: Mapping[str, str] = {}  # modules that stay whole, and why torch.fx cannot trace them
 
     def __len__(self) -> int:
         return len(self.names)
 
     @abstractmethod
-    def module(self, lo: int, hi: int) -> nn.Module:
+    def build_module(self, lo: int, hi: int) -> nn.Module:
         """Return parts ``[lo, hi)`` as one module, whose input and output are a tensor or a tuple."""
 
     @functools.cached_property
     def parameters(self) -> list[list[nn.Parameter]]:
         """The parameters of each part."""
-        return [list(self.module(k, k + 1).parameters()) for k in range(len(self))]
+        return [list(self.build_module(k, k + 1).parameters()) for k in range(len(self))]
 
-    def why_one_part(self, name: str) -> str:
+    def explain_indivisible(self, name: str) -> str:
         """Explain, for an error message, why the module ``name`` cannot be split and what would work."""
         kind = type(self.model.get_submodule(name)).__name__
-        if name not in self.closed:
+        if name not in self.untraceable:
             return f"{name} ({kind}) cannot be divided. Cut before it, or before what comes after it."
         return (
-            f"{name} ({kind}) cannot be divided, because torch.fx cannot trace its forward ({self.closed[name]}). To "
+            f"{name} ({kind}) cannot be divided, because torch.fx cannot trace its forward ({self.untraceable[name]}). To "
             "cut inside it, move the code that cannot be traced into a module of its own."
         )
 
-    def refuse_inside(self, name: str) -> None:
+    def reject_split_inside(self, name: str) -> None:
         """Raise `BadInput` if ``name`` is a module that lies within a part."""
-        outer = [p for p in parents_and_self(name)[:-1] if p in self.names]
+        outer = [p for p in get_path_prefixes(name)[:-1] if p in self.names]
         if outer and any(name == existing for existing, _ in self.model.named_modules()):
-            raise BadInput(f"Cannot cut before {name}, which is inside {outer[-1]}. {self.why_one_part(outer[-1])}")
+            raise BadInput(
+                f"Cannot cut before {name}, which is inside {outer[-1]}. {self.explain_indivisible(outer[-1])}"
+            )
 
-    def trains(self) -> list[bool]:
+    def get_trainable_flags(self) -> list[bool]:
         """Return whether each part has trainable parameters."""
         return [any(p.requires_grad for p in parameters) for parameters in self.parameters]
 
-    def forbidden(self) -> set[int]:
+    def find_forbidden_starts(self) -> set[int]:
         """Return the parts with which no stage may begin, because two stages would share parameters."""
-        return {b for t in self.tied() for b in range(t.first + 1, t.last + 1)}
+        return {b for t in self.find_tied_parameters() for b in range(t.first + 1, t.last + 1)}
 
-    def most_stages(self) -> int:
+    def count_max_stages(self) -> int:
         """Return the largest number of stages that all have something to train."""
-        forbidden = self.forbidden()
-        trains = self.trains()
+        forbidden = self.find_forbidden_starts()
+        trains = self.get_trainable_flags()
         bounds = [*(b for b in range(len(self)) if b not in forbidden), len(self)]
         return sum(any(trains[lo:hi]) for lo, hi in itertools.pairwise(bounds))
 
-    def tied(self) -> list[Tied]:
+    def find_tied_parameters(self) -> list[TiedParameter]:
         """Return the parameters that more than one part uses."""
         users: dict[int, list[int]] = {}
         for k in range(len(self)):
             for p in self.parameters[k]:
                 users.setdefault(id(p), []).append(k)
-        names = parameter_names(self.model)
-        return [Tied(tuple(names[p]), min(parts), max(parts)) for p, parts in users.items() if len(parts) > 1]
+        names = get_parameter_names(self.model)
+        return [TiedParameter(tuple(names[p]), min(parts), max(parts)) for p, parts in users.items() if len(parts) > 1]
 
 
-def refuse_tied(model: nn.Module, tied: Sequence[Tied]) -> None:
+def raise_tied_parameters(model: nn.Module, tied: Sequence[TiedParameter]) -> None:
     """Raise `BadInput` that names the parameters that two stages would share."""
     shared = "; ".join(" = ".join(t.names) for t in tied)
     raise BadInput(
@@ -98,7 +100,7 @@ def refuse_tied(model: nn.Module, tied: Sequence[Tied]) -> None:
     )
 
 
-def in_mode(stage: nn.Module, model: nn.Module) -> nn.Module:
+def match_training_mode(stage: nn.Module, model: nn.Module) -> nn.Module:
     """Put a stage's new modules into the model's mode (training or evaluation); the model's own modules keep theirs."""
     model_modules = {id(m) for m in model.modules()}
     for m in stage.modules():
@@ -107,13 +109,13 @@ def in_mode(stage: nn.Module, model: nn.Module) -> nn.Module:
     return stage
 
 
-def is_chain(module: nn.Module) -> bool:
+def is_plain_sequential(module: nn.Module) -> bool:
     """Return whether ``module`` does nothing but call its children in order."""
     hooked = forward_hooks(module) or forward_pre_hooks(module) or backward_hooks(module)
     return isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not hooked
 
 
-class Chain(Parts):
+class SequentialParts(ModelParts):
     """The children of an `nn.Sequential`, with nested ones in place of their parents, or the layers of an encoder."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -131,11 +133,13 @@ class Chain(Parts):
                 continue
             self.starts[prefix + name] = len(self.names)
             layers = isinstance(child, nn.ModuleList) and type(module) is nn.TransformerEncoder
-            if (is_chain(child) or layers or type(child) is nn.TransformerEncoder) and len(own_children(child)):
+            if (is_plain_sequential(child) or layers or type(child) is nn.TransformerEncoder) and len(
+                own_children(child)
+            ):
                 self._walk(child, f"{prefix}{name}.")
             else:
                 self.names.append(prefix + name)
                 self.modules.append(child)
 
-    def module(self, lo: int, hi: int) -> nn.Module:
-        return in_mode(nn.Sequential(*self.modules[lo:hi]), self.model)
+    def build_module(self, lo: int, hi: int) -> nn.Module:
+        return match_training_mode(nn.Sequential(*self.modules[lo:hi]), self.model)

@@ -1,6 +1,6 @@
 """Splits a model into contiguous stages, by measured cost or at modules that the user names.
 
-Two kinds of models can be split unchanged: a `Chain`, and anything whose forward `torch.fx` can trace (`Traced`).
+Two kinds of models can be split unchanged: a `SequentialParts`, and anything whose forward `torch.fx` can trace (`TracedParts`).
 Tracing keeps only operations (see `tracing`). So a sequential model is traced only if the boundaries between its
 children do not suffice, and in other models only the forwards around a boundary are traced. `dry_run` detects what
 tracing loses.
@@ -20,48 +20,53 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.number_checks import whole
+from manyhands._internal.number_checks import check_integer
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.errors import BadInput, UnknownName
-from manyhands.parallelism.common.inspection import PARTITIONED_LAYERS, tensors_in
-from manyhands.parallelism.pipeline.splitting.balance import balance
-from manyhands.parallelism.pipeline.splitting.model_parts import Chain, Parts, is_chain, refuse_tied
-from manyhands.parallelism.pipeline.splitting.tracing import Traced
-from manyhands.parallelism.pipeline.state_guard import cuda_devices, undo_changes
+from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES, collect_tensors
+from manyhands.parallelism.pipeline.splitting.balance import balance_stages
+from manyhands.parallelism.pipeline.splitting.model_parts import (
+    ModelParts,
+    SequentialParts,
+    is_plain_sequential,
+    raise_tied_parameters,
+)
+from manyhands.parallelism.pipeline.splitting.tracing import TracedParts
+from manyhands.parallelism.pipeline.state_guard import find_cuda_devices, undo_changes
 
-_REPEATS = 3  # timings of each part, of which the fastest is used
-_INSIDE = "A cut lies between modules of a chain or of a forward that torch.fx can trace."
+_TIMING_REPEATS = 3  # timings of each part, of which the fastest is used
+_SPLIT_POINT_HINT = "A cut lies between modules of a chain or of a forward that torch.fx can trace."
 
 
 @dataclass(frozen=True)
-class Stages:
+class PipelineStages:
     """A model split into stages; prints the first module and the parameter count of each."""
 
     stages: tuple[nn.Module, ...]
     #: The names of the modules with which stages begin.
-    at: tuple[str, ...]
+    first_modules: tuple[str, ...]
 
     def __str__(self) -> str:
         lines = [
             f"stage {k} from {name}: {sum(p.numel() for p in stage.parameters()):,} parameters"
-            for k, (name, stage) in enumerate(zip(self.at, self.stages, strict=True))
+            for k, (name, stage) in enumerate(zip(self.first_modules, self.stages, strict=True))
         ]
         return "\n".join(lines)
 
 
-def cut_into_stages(model: nn.Module, at: str | Sequence[str]) -> Stages:
+def split_into_stages(model: nn.Module, at: str | Sequence[str]) -> PipelineStages:
     """Split ``model`` before the modules named in ``at``: ``"block2, head"`` makes three stages.
 
     Raises `BadInput` where the model cannot be split, has no such module, or stages would share parameters.
     """
     names = [x for x in (n.strip() for n in at.split(",")) if x] if isinstance(at, str) else list(at)
-    parts = _parts_from(model, names)
+    parts = _find_parts_starting_at(model, names)
     starts = [0]
     for name in names:
         start = parts.starts.get(name)
         if start is None:
-            parts.refuse_inside(name)
-            raise UnknownName("module to cut before", name, parts.starts, also=_INSIDE)
+            parts.reject_split_inside(name)
+            raise UnknownName("module to cut before", name, parts.starts, also=_SPLIT_POINT_HINT)
         if start <= starts[-1]:
             raise BadInput(
                 f'cut="{", ".join(names)}": {name} '
@@ -70,15 +75,15 @@ def cut_into_stages(model: nn.Module, at: str | Sequence[str]) -> Stages:
             )
         starts.append(start)
     bounds = list(itertools.pairwise([*starts, len(parts)]))
-    tied = parts.tied()
+    tied = parts.find_tied_parameters()
     for start in starts[1:]:
         crossing = [t for t in tied if t.first < start <= t.last]
         if crossing:
-            refuse_tied(model, crossing)
-    return Stages(tuple(parts.module(lo, hi) for lo, hi in bounds), tuple(parts.names[s] for s in starts))
+            raise_tied_parameters(model, crossing)
+    return PipelineStages(tuple(parts.build_module(lo, hi) for lo, hi in bounds), tuple(parts.names[s] for s in starts))
 
 
-def cut_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
+def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
     """Return the modules before which to split ``model`` into ``stages`` so that the slowest stage is fastest.
 
     Each part's forward and backward are timed on ``sample``, the inputs of one micro-batch; parameters, gradients,
@@ -88,87 +93,87 @@ def cut_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = Fals
     ``fused``: the engine fuses activations and pooling into the layer before them, so stages begin only with parts that
     have parameters.
     """
-    whole("pipeline: stages", stages)
-    parts = _parts(model, lambda parts: parts.most_stages() >= stages)
-    if parts.most_stages() < stages:
-        trainable = sum(parts.trains())
+    check_integer("pipeline: stages", stages)
+    parts = _find_parts(model, lambda parts: parts.count_max_stages() >= stages)
+    if parts.count_max_stages() < stages:
+        trainable = sum(parts.get_trainable_flags())
         if trainable >= stages:
-            refuse_tied(model, parts.tied())
+            raise_tied_parameters(model, parts.find_tied_parameters())
         raise BadInput(
             f"{type(model).__name__} cut into {stages} stages: it can be divided into {len(parts)} parts "
             f"({', '.join(parts.names)}), {trainable} of them with trainable parameters, and each stage needs at least "
             f"one of those. Use {trainable} stages or fewer."
-            + "".join(f" {parts.why_one_part(name)}" for name in parts.closed)
+            + "".join(f" {parts.explain_indivisible(name)}" for name in parts.untraceable)
         )
     costs = _time_parts(parts, sample)
     parameters = [sum(p.numel() for p in of_part) for of_part in parts.parameters]
-    forbidden = parts.forbidden() | {k for k, count in enumerate(parameters) if fused and not count}
-    starts = balance(costs, parameters, stages, forbidden, parts.trains())
+    forbidden = parts.find_forbidden_starts() | {k for k, count in enumerate(parameters) if fused and not count}
+    starts = balance_stages(costs, parameters, stages, forbidden, parts.get_trainable_flags())
     return [parts.names[start] for start in starts[1:]]
 
 
-def _parts(model: nn.Module, enough: Callable[[Parts], bool]) -> Parts:
+def _find_parts(model: nn.Module, enough: Callable[[ModelParts], bool]) -> ModelParts:
     """Return the children of a sequential model if they are ``enough``, otherwise the parts that tracing finds."""
-    if not (is_chain(model) or type(model) is nn.TransformerEncoder):
-        return Traced(model)
-    chain = Chain(model)
-    if not enough(chain) and any(map(_may_be_opened, chain.modules)):
+    if not (is_plain_sequential(model) or type(model) is nn.TransformerEncoder):
+        return TracedParts(model)
+    chain = SequentialParts(model)
+    if not enough(chain) and any(map(_is_user_container, chain.modules)):
         with contextlib.suppress(BadInput):
-            return Traced(model)
+            return TracedParts(model)
     return chain
 
 
-def _parts_from(model: nn.Module, names: Sequence[str]) -> Parts:
+def _find_parts_starting_at(model: nn.Module, names: Sequence[str]) -> ModelParts:
     """Return parts that begin at the modules ``names``, if possible, tracing as little as possible."""
 
-    def has_all_starts(parts: Parts) -> bool:
+    def has_all_starts(parts: ModelParts) -> bool:
         return all(name in parts.starts for name in names)
 
-    if not is_chain(model):
+    if not is_plain_sequential(model):
         with contextlib.suppress(BadInput):
-            parts = Traced(model, names)
+            parts = TracedParts(model, names)
             if has_all_starts(parts):
                 return parts
-    return _parts(model, has_all_starts)
+    return _find_parts(model, has_all_starts)
 
 
-def _may_be_opened(module: nn.Module) -> bool:
+def _is_user_container(module: nn.Module) -> bool:
     """Return whether ``module`` is a container defined by the user, which tracing may split further."""
-    from_library = type(module).__module__.startswith(("torch.", "manyhands.operators.", *PARTITIONED_LAYERS))
+    from_library = type(module).__module__.startswith(("torch.", "manyhands.operators.", *PARTITIONED_LAYER_PACKAGES))
     return not from_library and next(module.children(), None) is not None
 
 
-def _time_parts(parts: Parts, sample: Any) -> list[float]:
+def _time_parts(parts: ModelParts, sample: Any) -> list[float]:
     """Time forward and backward of each part, in seconds, on the outputs of the previous part."""
     result = []
     inputs = sample
     with undo_changes(parts.model):
         for k in range(len(parts)):
-            module = parts.module(k, k + 1)
-            timings = [_time_once(module, inputs, parts.names[k]) for _ in range(_REPEATS)]
+            module = parts.build_module(k, k + 1)
+            timings = [_time_once(module, inputs, parts.names[k]) for _ in range(_TIMING_REPEATS)]
             result.append(min(seconds for seconds, _ in timings))
             inputs = timings[-1][1]
     return result
 
 
 def _time_once(module: nn.Module, inputs: Any, name: str) -> tuple[float, Any]:
-    leaves = tree_map_only(Tensor, _leaf, inputs)
+    leaves = tree_map_only(Tensor, _clone_with_grad, inputs)
     t0 = time.perf_counter()
     try:
         outputs = module(leaves)
     except Exception as e:
         raise BadInput(f"timing {name} on the sample failed: {type(e).__name__}: {e}") from e
-    roots = [x for x in tensors_in(outputs) if x.requires_grad]
-    targets = [x for x in tensors_in(leaves) if x.requires_grad]
+    roots = [x for x in collect_tensors(outputs) if x.requires_grad]
+    targets = [x for x in collect_tensors(leaves) if x.requires_grad]
     targets += [p for p in module.parameters() if p.requires_grad]
     if roots and targets:
         torch.autograd.grad(roots, targets, [torch.ones_like(x) for x in roots], allow_unused=True)
-    for device in cuda_devices(outputs):
+    for device in find_cuda_devices(outputs):
         torch.cuda.synchronize(device)
     seconds = time.perf_counter() - t0
     return seconds, tree_map_only(Tensor, Tensor.detach, outputs)
 
 
-def _leaf(x: Tensor) -> Tensor:
+def _clone_with_grad(x: Tensor) -> Tensor:
     # Not the leaf itself, because a module may overwrite its input.
     return x.detach().clone().requires_grad_().clone() if x.is_floating_point() else x

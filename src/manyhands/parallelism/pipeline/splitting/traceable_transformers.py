@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 
-def encoder(
+def encoder_forward(
     m: nn.TransformerEncoder, src: Any, mask: Any = None, src_key_padding_mask: Any = None, is_causal: Any = None
 ) -> Any:
     """Run `nn.TransformerEncoder.forward` without its checks of tensor values."""
@@ -23,7 +23,7 @@ def encoder(
     return src if m.norm is None else m.norm(src)
 
 
-def decoder(
+def decoder_forward(
     m: nn.TransformerDecoder,
     tgt: Any,
     memory: Any,
@@ -49,7 +49,7 @@ def decoder(
     return tgt if m.norm is None else m.norm(tgt)
 
 
-def transformer(
+def transformer_forward(
     m: nn.Transformer,
     src: Any,
     tgt: Any,
@@ -78,8 +78,8 @@ def transformer(
 
 
 #: By exact type, because a subclass may have its own forward.
-OPENED: Mapping[type[nn.Module], Callable[..., Any]] = {
-    nn.TransformerEncoder: encoder,
-    nn.TransformerDecoder: decoder,
-    nn.Transformer: transformer,
+TRACEABLE_FORWARDS: Mapping[type[nn.Module], Callable[..., Any]] = {
+    nn.TransformerEncoder: encoder_forward,
+    nn.TransformerDecoder: decoder_forward,
+    nn.Transformer: transformer_forward,
 }

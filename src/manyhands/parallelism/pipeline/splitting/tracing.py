@@ -24,18 +24,18 @@ from torch import fx, nn
 
 from manyhands.errors import BadInput
 from manyhands.operators.operator import Operator
-from manyhands.parallelism.common.inspection import PARTITIONED_LAYERS, parents_and_self
-from manyhands.parallelism.pipeline.splitting.model_parts import Parts, in_mode
-from manyhands.parallelism.pipeline.splitting.traceable_transformers import OPENED
+from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES, get_path_prefixes
+from manyhands.parallelism.pipeline.splitting.model_parts import ModelParts, match_training_mode
+from manyhands.parallelism.pipeline.splitting.traceable_transformers import TRACEABLE_FORWARDS
 from manyhands.parallelism.pipeline.state_guard import undo_changes
 
-CURE = (
+TRACING_HINT = (
     "A model that can be cut is an nn.Sequential, or has a forward of one argument without branches that depend on its "
     "values."
 )
 
 
-def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[str, str]]:
+def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[str, str]]:
     """Trace ``model``; return its graph and, by name, the modules that stay leaves, each with the reason.
 
     What the forward does to buffers and attributes while it is traced is undone.
@@ -45,7 +45,7 @@ def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[
     parameters = list(inspect.signature(model.forward).parameters.values())
     for p in parameters[1:]:
         if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
-            raise BadInput(f"{name} cannot be cut: its forward takes {p.name} beside the inputs. {CURE}")
+            raise BadInput(f"{name} cannot be cut: its forward takes {p.name} beside the inputs. {TRACING_HINT}")
         if p.default is not p.empty:
             defaults[p.name] = p.default
     leaves: dict[str, str] = {}  # modules left whole, and why
@@ -53,17 +53,17 @@ def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[
         graphs = []
         try:
             for mode in (False, True):
-                tracer = _Tracer(leaves, into)
-                with undo_changes(model), _len_recorded():
+                tracer = _StageTracer(leaves, into)
+                with undo_changes(model), _record_len_calls():
                     model.train(mode)
-                    graphs.append(_without_checks(tracer.trace(model, concrete_args=defaults or None)))
+                    graphs.append(_remove_fixed_arguments(tracer.trace(model, concrete_args=defaults or None)))
         except Exception as e:
             reason = str(e).partition("\n")[0]
             if tracer.failed:
                 leaves[tracer.failed] = reason
                 continue
-            raise BadInput(f"{name} cannot be cut: torch.fx cannot trace its forward ({reason}). {CURE}") from e
-        differing = _difference(*graphs)
+            raise BadInput(f"{name} cannot be cut: torch.fx cannot trace its forward ({reason}). {TRACING_HINT}") from e
+        differing = _find_first_difference(*graphs)
         if differing is None:
             return graphs[1], leaves
         if not differing[1]:
@@ -74,28 +74,30 @@ def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[
         leaves[differing[1]] = f"it does something else in training than in evaluation: {differing[0]}"
 
 
-class _Tracer(fx.Tracer):
+class _StageTracer(fx.Tracer):
     """A tracer that treats given modules as leaves and records the module in which tracing failed."""
 
     def __init__(self, leaves: Collection[str], into: Sequence[str] | None) -> None:
         super().__init__()
-        self._whole = leaves
-        self._into = into
+        self._leaf_modules = leaves
+        self._split_points = into
         self.failed = ""
 
     def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
         """Return whether ``m`` is not traced: library layers, given leaves, and modules without a split point."""
-        if self._into is not None and not any(name.startswith(f"{module_qualified_name}.") for name in self._into):
+        if self._split_points is not None and not any(
+            name.startswith(f"{module_qualified_name}.") for name in self._split_points
+        ):
             return True
-        if module_qualified_name in self._whole or type(m) in OPENED:
-            return module_qualified_name in self._whole
-        is_library_layer = isinstance(m, Operator) or type(m).__module__.startswith(PARTITIONED_LAYERS)
+        if module_qualified_name in self._leaf_modules or type(m) in TRACEABLE_FORWARDS:
+            return module_qualified_name in self._leaf_modules
+        is_library_layer = isinstance(m, Operator) or type(m).__module__.startswith(PARTITIONED_LAYER_PACKAGES)
         return is_library_layer or super().is_leaf_module(m, module_qualified_name)
 
     def call_module(self, m: nn.Module, forward: Any, args: Any, kwargs: Any) -> Any:
         """Trace a call, substituting traceable transformer forwards, and record the innermost module that fails."""
-        if type(m) in OPENED:
-            forward = functools.partial(OPENED[type(m)], m)
+        if type(m) in TRACEABLE_FORWARDS:
+            forward = functools.partial(TRACEABLE_FORWARDS[type(m)], m)
         try:
             return super().call_module(m, forward, args, kwargs)
         except Exception:
@@ -104,7 +106,7 @@ class _Tracer(fx.Tracer):
 
 
 @contextlib.contextmanager
-def _len_recorded() -> Iterator[None]:
+def _record_len_calls() -> Iterator[None]:
     """Record ``len`` of a traced value as an operation.
 
     Python accepts only an integer from ``len``, which torch.fx does not have.
@@ -123,29 +125,29 @@ def _len_recorded() -> Iterator[None]:
         builtins.len = builtin_len
 
 
-def _difference(evaluating: fx.Graph, training: fx.Graph) -> tuple[str, str] | None:
+def _find_first_difference(evaluating: fx.Graph, training: fx.Graph) -> tuple[str, str] | None:
     """Return the first difference between two graphs of one model: the operation, and the module that contains it.
 
     The module is "" for the model's own forward.
     """
     pairs = itertools.zip_longest(evaluating.nodes, training.nodes)
     for a, b in pairs:
-        if a is None or b is None or _description(a) != _description(b):
+        if a is None or b is None or _describe_node(a) != _describe_node(b):
             node = b if b is not None else a
             inside = list(node.meta.get("nn_module_stack", {}))
-            return _name(node.target), inside[-1] if inside else ""
+            return _get_target_name(node.target), inside[-1] if inside else ""
     return None
 
 
-def _description(node: fx.Node) -> tuple[str, str, str, str]:
-    return node.op, _name(node.target), str(node.args), str(node.kwargs)
+def _describe_node(node: fx.Node) -> tuple[str, str, str, str]:
+    return node.op, _get_target_name(node.target), str(node.args), str(node.kwargs)
 
 
-def _name(target: Any) -> str:
+def _get_target_name(target: Any) -> str:
     return str(getattr(target, "__name__", target))
 
 
-def _without_checks(graph: fx.Graph) -> fx.Graph:
+def _remove_fixed_arguments(graph: fx.Graph) -> fx.Graph:
     """Remove arguments that have fixed values, and the checks that these are their defaults."""
 
     def erase(node: fx.Node) -> None:
@@ -158,7 +160,7 @@ def _without_checks(graph: fx.Graph) -> fx.Graph:
     return graph
 
 
-class Traced(Parts):
+class TracedParts(ModelParts):
     """The operations of a traced forward, in parts that each begin with a module's first operation."""
 
     def __init__(self, model: nn.Module, into: Sequence[str] | None = None) -> None:
@@ -167,46 +169,49 @@ class Traced(Parts):
         ``into`` names the modules to split before; modules that contain none of them stay leaves. None traces all.
         """
         self.model = model
-        graph, self.closed = trace(model, into)
+        graph, self.untraceable = trace_forward(model, into)
         self._nodes = [n for n in graph.nodes if n.op not in ("placeholder", "output")]
         self._input = next(n for n in graph.nodes if n.op == "placeholder")
         self._output = next(n for n in graph.nodes if n.op == "output")
         self.names = []
         self.starts = {}
-        self._first: list[int] = []  # the node with which each part begins
+        self._first_nodes: list[int] = []  # the node with which each part begins
         for at, node in enumerate(self._nodes):
-            self._begin(at, node)
+            self._maybe_start_part(at, node)
         if not self.names:
             raise BadInput(f"{type(model).__name__} cannot be cut: its forward uses no module or parameter.")
-        self._first[0] = 0  # what comes before the first module belongs to it
-        self._place = {n: at for at, n in enumerate(self._nodes)} | {self._input: -1, self._output: len(self._nodes)}
+        self._first_nodes[0] = 0  # what comes before the first module belongs to it
+        self._node_index = {n: at for at, n in enumerate(self._nodes)} | {
+            self._input: -1,
+            self._output: len(self._nodes),
+        }
 
-    def _begin(self, at: int, node: fx.Node) -> None:
+    def _maybe_start_part(self, at: int, node: fx.Node) -> None:
         """Begin a part if ``node`` is the first operation of a module."""
         if node.op not in ("call_module", "get_attr"):
             return
-        paths = parents_and_self(str(node.target))
+        paths = get_path_prefixes(str(node.target))
         new = [p for p in (paths[:-1] if node.op == "get_attr" else paths) if p not in self.starts]
         if new:
             self.starts |= dict.fromkeys(new, len(self.names))
             lists = (nn.ModuleList, nn.ModuleDict)
             self.names.append(next(n for n in new if not isinstance(self.model.get_submodule(n), lists)))
-            self._first.append(at)
+            self._first_nodes.append(at)
 
-    def module(self, lo: int, hi: int) -> nn.Module:
+    def build_module(self, lo: int, hi: int) -> nn.Module:
         """Build a graph module of parts ``[lo, hi)``, which uses the model's own submodules."""
-        start = self._first[lo]
-        stop = self._first[hi] if hi < len(self) else len(self._nodes)
+        start = self._first_nodes[lo]
+        stop = self._first_nodes[hi] if hi < len(self) else len(self._nodes)
         graph = fx.Graph()
         copies: dict[fx.Node, fx.Node] = {}
-        received = self._live(start)
+        received = self._find_live_nodes(start)
         value = graph.placeholder("value")
         for k, node in enumerate(received):
             copies[node] = value if len(received) == 1 else graph.call_function(operator.getitem, (value, k))
 
         def copy_node(node: fx.Node) -> fx.Node:
             if node not in copies:  # fetched or computed again rather than handed over
-                assert _is_derived(node) or self._place[node] >= start
+                assert _is_derived(node) or self._node_index[node] >= start
                 copies[node] = graph.node_copy(node, copy_node)
             return copies[node]
 
@@ -216,11 +221,11 @@ class Traced(Parts):
         if stop == len(self._nodes):
             graph.output(fx.map_arg(self._output.args[0], copy_node))
         else:
-            outputs = [copy_node(node) for node in self._live(stop)]
+            outputs = [copy_node(node) for node in self._find_live_nodes(stop)]
             graph.output(outputs[0] if len(outputs) == 1 else tuple(outputs))
-        return in_mode(fx.GraphModule(self.model, graph, type(self.model).__name__), self.model)
+        return match_training_mode(fx.GraphModule(self.model, graph, type(self.model).__name__), self.model)
 
-    def _live(self, at: int) -> list[fx.Node]:
+    def _find_live_nodes(self, at: int) -> list[fx.Node]:
         """Return the nodes computed before index ``at`` and used from there on, in order."""
         if at == 0:
             return [self._input]
@@ -233,9 +238,9 @@ class Traced(Parts):
                 seen.add(node)
                 if _is_derived(node):
                     stack += node.all_input_nodes
-                elif self._place[node] < at:
+                elif self._node_index[node] < at:
                     needed.add(node)
-        return sorted(needed, key=self._place.__getitem__)
+        return sorted(needed, key=self._node_index.__getitem__)
 
 
 def _is_derived(node: fx.Node) -> bool:
