@@ -35,9 +35,9 @@ from manyhands.prediction.profiles import server_timing
 from manyhands.prediction.profiles.cache import decode_operation
 from manyhands.prediction.profiles.exchange_timing import select_patterns_and_sizes
 from manyhands.prediction.profiles.measure import max_over_ranks, run_measurement
+from manyhands.prediction.profiles.measured_step import ProfiledSteps, join_records, prepare_step_timer
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.profiles.step_profile import ProfiledSteps, join_records, prepare_step_timer
-from manyhands.prediction.step_time.compute_time import measure_fetch_s
+from manyhands.prediction.profiles.sources import measure_fetch_s
 from manyhands.simulation.sized.folded import AsymmetricRanksError
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task, from_table

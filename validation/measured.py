@@ -49,7 +49,7 @@ from manyhands.launch.worker_group import start_worker_group
 from manyhands.prediction import calibration, step_time
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.step_time.compute_time import correct_for_host_speed, get_step_profile
+from manyhands.prediction.profiles.sources import correct_for_host_speed, get_step_profile
 from manyhands.training.partitioning import fit_partitioning
 from validation import interleaved, page, scores
 

@@ -6,8 +6,8 @@ from manyhands._internal.lazy_exports import export_lazily
 from manyhands.communication.compression import compressors
 
 if TYPE_CHECKING:
-    from manyhands.communication.compression.common.entropy import Entropy as Entropy
     from manyhands.communication.compression.dgc import DeepGradientCompression as DeepGradientCompression
+    from manyhands.communication.compression.entropy import Entropy as Entropy
     from manyhands.communication.compression.flexpoint import Flexpoint as Flexpoint
     from manyhands.communication.compression.half import BFloat16 as BFloat16
     from manyhands.communication.compression.half import Float16 as Float16

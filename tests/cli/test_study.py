@@ -10,7 +10,7 @@ from manyhands.errors import BadInput
 from manyhands.studies import presets
 from manyhands.studies.grid import Study
 from manyhands.studies.runner import machine_noise
-from tests.studies.made import measurement
+from tests.studies.fakes import measurement
 
 FILE = """
 [study]

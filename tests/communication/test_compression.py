@@ -20,7 +20,7 @@ from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.compression.one_bit import compute_levels
 from manyhands.errors import BadInput, DamagedPayload, UnknownName
 from manyhands.testing import run_ranks
-from tests.communication.compressing import make_vector, run_aggregation
+from tests.communication.compression_jobs import make_vector, run_aggregation
 from tests.matrices import halved
 
 #: A row each: the schemes as they come, and the variants that take another path.

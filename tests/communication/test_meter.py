@@ -8,7 +8,7 @@ from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.meter import FIRST_MEASURED, MEASURE_EVERY, CompressionMeter
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.testing import run_ranks
-from tests.communication.compressing import make_vector
+from tests.communication.compression_jobs import make_vector
 
 N = 400
 

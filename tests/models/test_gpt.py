@@ -15,7 +15,7 @@ from manyhands.data import load
 from manyhands.errors import BadInput
 from manyhands.models import build
 from manyhands.models.losses import CrossEntropy
-from tests.models.test_answers import accuracy
+from tests.models.test_accuracy import accuracy
 
 HERE = "tests.models.test_gpt"
 TEXT = "markov(classes=4, length=16, characters=40000)"

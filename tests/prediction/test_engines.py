@@ -19,7 +19,7 @@ from manyhands.plan import Plan
 from manyhands.prediction.auto import engine_choice
 from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE, EngineChoice
 from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.step_time import compute_time
+from manyhands.prediction.profiles import sources
 from manyhands.task import Task
 from manyhands.testing import run_ranks
 from manyhands.user_loop import step_times
@@ -111,19 +111,19 @@ def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
 @pytest.mark.parametrize(("model", "is_chain"), [("residual", False), ("perceptron", True)])
 def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
     priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25)
-    monkeypatch.setattr(compute_time, "_find_nearest_rows", lambda *_: ((), 1, 1))
-    monkeypatch.setattr(compute_time.operator_tables, "estimate_step", lambda *_, **__: priced)
+    monkeypatch.setattr(sources, "_find_nearest_rows", lambda *_: ((), 1, 1))
+    monkeypatch.setattr(sources.operator_tables, "estimate_step", lambda *_, **__: priced)
     task = Task(model=MODELS[model](), data="digits")
     given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), False, None)
     eager, native = (
-        compute_time.get_step_profile(
+        sources.get_step_profile(
             given, resolve_for_machine(task, Plan(workers=1, engine=name)).plan, compute="operators", fresh=False
         )
         for name in ("eager", "native")
     )
     gain = eager.cost.compute_s / native.cost.compute_s
-    assert gain > compute_time.RECORDED_GAIN if is_chain else gain == pytest.approx(compute_time.RECORDED_GAIN)
-    assert (native.cost.update_s, native.spread) == (0.25, compute_time.GAIN_ERROR)
+    assert gain > sources.RECORDED_GAIN if is_chain else gain == pytest.approx(sources.RECORDED_GAIN)
+    assert (native.cost.update_s, native.spread) == (0.25, sources.GAIN_ERROR)
     assert f"{gain:.1f} times as fast as eager" in native.notes[0]
 
 

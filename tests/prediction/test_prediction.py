@@ -29,12 +29,11 @@ from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
 from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec
 from manyhands.plan import parse_strategy
 from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.profiles import cache
+from manyhands.prediction.profiles import cache, sources
+from manyhands.prediction.profiles import measured_step as profiles
 from manyhands.prediction.profiles import pipeline_stage as alone
-from manyhands.prediction.profiles import step_profile as profiles
 from manyhands.prediction.profiles.pipeline_stage import END_ACTION, MockHandover, mock_neighbors
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.step_time import compute_time
 from manyhands.replica.data_replica import DataReplica
 from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.simulation.costs.exchange import ExchangeCosts
@@ -315,7 +314,7 @@ def test_discarded_steps_still_count_for_exchange_frequency():
 def given_profile(monkeypatch):
     """Fix the profile at 1 ms of compute, 0.1 ms of update and 0.05 ms of everything else, for any task."""
     monkeypatch.setattr(
-        compute_time,
+        sources,
         "measure_profile",
         lambda given, plan, **_: profile(
             ranks=plan.workers, elements=NUMEL / plan.workers, samples=given.task.batch_size // plan.workers
@@ -491,7 +490,7 @@ def test_pipedream_update_is_counted_once(strategy, tmp_path, monkeypatch):
     plan = mh.Plan(mesh="pipeline=2", strategy=strategy, micro_batches=4, transport="shared", threads=1)
     result = []
     monkeypatch.setattr(
-        compute_time,
+        sources,
         "measure_profile",
         lambda *given, **how: result.append(profiles.measure_profile(*given, **how)) or result[0],
     )
@@ -520,7 +519,7 @@ def made(factors, *, exchanges=(), **more):
 def test_lockstep_ranks_wait_for_the_slowest_in_every_step(monkeypatch):
     factors = [[1, 3], [2, 1], [1, 1]]
     exchange = CommOperation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
-    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: made(factors, exchanges=[(exchange, 1.0)]))
+    monkeypatch.setattr(sources, "measure_profile", lambda *_, **__: made(factors, exchanges=[(exchange, 1.0)]))
     result = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
     prices = ExchangeCosts(HERE, 2, "shared")
     prices.begin()
@@ -534,7 +533,7 @@ def test_ranks_wait_only_in_steps_that_synchronize(monkeypatch):
     factors = [[1, 3], [3, 1], [1, 2], [1, 2]]
     exchange = CommOperation("all_reduce", 4000, 2, (0, 1), None, None, False, "step")
     monkeypatch.setattr(
-        compute_time, "measure_profile", lambda *_, **__: made(factors, exchanges=[(exchange, 0.5)], update_s=0)
+        sources, "measure_profile", lambda *_, **__: made(factors, exchanges=[(exchange, 0.5)], update_s=0)
     )
     result = mh.predict(TASK, mh.Plan(workers=2, transport="shared", shard=3), HERE, memory=False)
     prices = ExchangeCosts(HERE, 2, "shared")
@@ -547,7 +546,7 @@ def test_step_counts_one_update_on_worker_or_server(monkeypatch, strategy):
     steps = []
     for update_s in (0.0, 1e-3):
         given = made([[1, 1]] * 4, plain=True, update_s=update_s, elements=NUMEL)
-        monkeypatch.setattr(compute_time, "measure_profile", lambda *_, given=given, **__: given)
+        monkeypatch.setattr(sources, "measure_profile", lambda *_, given=given, **__: given)
         plan = mh.Plan(workers=2, strategy=strategy, transport="shared", threads=1)
         steps.append(mh.predict(TASK, plan, HERE, memory=False).step_s)
     assert steps[1] - steps[0] == pytest.approx(1e-3, rel=0.01)
@@ -555,7 +554,7 @@ def test_step_counts_one_update_on_worker_or_server(monkeypatch, strategy):
 
 def test_a_pipelines_step_is_its_longest_path(monkeypatch):
     actions = (("F", 0, 1e-3), ("B", 0, 2e-3), ("F", 1, 1e-3), ("B", 1, 2e-3))
-    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: made([[1, 1]], actions=actions, update_s=0.0))
+    monkeypatch.setattr(sources, "measure_profile", lambda *_, **__: made([[1, 1]], actions=actions, update_s=0.0))
     plan = mh.Plan(mesh="pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
     result = mh.predict(TASK, plan, HERE, memory=False)
     free = 3e-3 * (4 + 2 - 1)
@@ -569,7 +568,7 @@ def test_slower_stage_counts_once_in_the_critical_path(monkeypatch):
     steps = []
     for factors in ([[1, 1]] * 4, [[1.5, 0.5]] * 4):
         given = made(factors, actions=actions, update_s=0.0)
-        monkeypatch.setattr(compute_time, "measure_profile", lambda *_, given=given, **__: given)
+        monkeypatch.setattr(sources, "measure_profile", lambda *_, given=given, **__: given)
         steps.append(mh.predict(TASK, plan, HERE, memory=False).step_s)
     assert steps[0] == steps[1]
 
@@ -585,7 +584,7 @@ def test_a_stage_of_pipedream_updates_after_each_backward(monkeypatch):
         (END_ACTION, 1, 5e-4),
     )
     given = made([[1, 1]], compute_s=4 * 3.5e-3, actions=actions, update_s=0.0)
-    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: given)
+    monkeypatch.setattr(sources, "measure_profile", lambda *_, **__: given)
     plan = mh.Plan(mesh="pipeline=2", strategy="pipedream", micro_batches=4, transport="shared", threads=1)
     free = compute_makespan(pipedream(2, 4), {"F": 1.5e-3, "B": 2e-3}) + 5e-4
     assert free < mh.predict(TASK, plan, HERE, memory=False).step_s < free * 1.05
@@ -603,7 +602,7 @@ def test_partitioned_stages_exchange_within_their_actions(monkeypatch):
     for times in (0.0, 3.0):  # beside 12 ms: a quarter more
         exchanged = {"cut_exchanges": ((exchange, times),), "curves": (curve,)}
         given = made([[1] * 4], actions=actions, compute_s=12e-3, update_s=0.0, **exchanged)
-        monkeypatch.setattr(compute_time, "measure_profile", lambda *_, given=given, **__: given)
+        monkeypatch.setattr(sources, "measure_profile", lambda *_, given=given, **__: given)
         steps.append(mh.predict(TASK, plan, of_four, memory=False).step_s)
     assert steps[1] - steps[0] == pytest.approx(0.25 * 3e-3 * (4 + 2 - 1))
 
@@ -614,7 +613,7 @@ def test_exchanges_inside_a_model_use_freshly_measured_curves(monkeypatch):
         transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,)
     )
     given = made([[1, 1]], cut_exchanges=((exchange, 3.0),), curves=(here,), update_s=0.0)
-    monkeypatch.setattr(compute_time, "measure_profile", lambda *_, **__: given)
+    monkeypatch.setattr(sources, "measure_profile", lambda *_, **__: given)
     result = mh.predict(TASK, mh.Plan(mesh="tensor=2", transport="shared", threads=1), HERE, memory=False)
     assert result.summary.step_parts_s.communicate == pytest.approx(6e-4)
     assert result.step_s == pytest.approx(1.6e-3)

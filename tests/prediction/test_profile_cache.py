@@ -17,7 +17,7 @@ from manyhands.errors import BadInput
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.memory import process
 from manyhands.prediction.memory.footprint import predict_memory
-from manyhands.prediction.profiles import cache, step_profile
+from manyhands.prediction.profiles import cache, measured_step
 from manyhands.prediction.profiles.fingerprints import fingerprint_data
 from manyhands.studies.runner.simulated_cells import load_cluster
 
@@ -56,7 +56,7 @@ def test_cached_equals_fresh_after_another_cluster(monkeypatch):
     exchanges = [["all_reduce", 4000, 2, [0, 1], None, None, False, "cut", 2.0]]
     calls = []
     monkeypatch.setattr(
-        step_profile, "_measure", lambda *a: calls.append(a) or [step_profile.join_records([make_record(exchanges)])]
+        measured_step, "_measure", lambda *a: calls.append(a) or [measured_step.join_records([make_record(exchanges)])]
     )
     plan = mh.Plan(mesh="tensor=2")
     slow = mh.predict(TASK, plan, make_cluster(1), memory=False)
@@ -73,7 +73,7 @@ def test_cached_equals_fresh_after_another_cluster(monkeypatch):
 
 def test_exchanges_of_later_pipeline_stages_count():
     exchange = ["all_reduce", 40, 2, [2, 3], None, None, False, "cut", 4.0]
-    joined = step_profile.join_records([make_record(), make_record([exchange])])
+    joined = measured_step.join_records([make_record(), make_record([exchange])])
     assert joined.cut_exchanges == ((cache.decode_operation(exchange[:-1]), 2.0),)
 
 
@@ -93,9 +93,9 @@ def test_exchanges_of_later_pipeline_stages_count():
     ids=str,
 )
 def test_a_faster_link_is_faster_for_every_partition(model, plan, monkeypatch):
-    monkeypatch.setattr(step_profile, "MEASUREMENT_S", 0.02)
+    monkeypatch.setattr(measured_step, "MEASUREMENT_S", 0.02)
     monkeypatch.setattr(
-        step_profile, "can_measure_exchanges", lambda _: False
+        measured_step, "can_measure_exchanges", lambda _: False
     )  # the links count, not this machine's transport
     task = dataclasses.replace(TASK, model=model)
     measured = Measurements(when="2026-01-01") if "shard" in plan else None  # sharding needs a calibrated cluster
@@ -106,7 +106,7 @@ def test_a_faster_link_is_faster_for_every_partition(model, plan, monkeypatch):
 
     first_s = predict_s(1)
     cache.PROFILES.clear_memory()
-    monkeypatch.setattr(step_profile, "_measure", lambda *_: pytest.fail("the cached profile serves every cluster"))
+    monkeypatch.setattr(measured_step, "_measure", lambda *_: pytest.fail("the cached profile serves every cluster"))
     steps_s = [predict_s(speed) for speed in (1, 10, 100)]
     assert steps_s[0] == first_s
     assert all(slower > faster for slower, faster in itertools.pairwise(steps_s))
@@ -171,7 +171,7 @@ def test_the_key_changes_with_a_live_model():
 def test_an_entry_that_includes_a_clusters_cost_is_not_read(tmp_path):
     given = PredictionContext(TASK, load("wan"), *api.build_model_and_data(TASK, None), here=False)
     plan = api.resolve_for_machine(TASK, mh.Plan(workers=2)).plan
-    cache.store(given, plan, step_profile.join_records([make_record()]))
+    cache.store(given, plan, measured_step.join_records([make_record()]))
     cache.PROFILES.clear_memory()
     assert cache.load(given, plan) is not None
     (file,) = (tmp_path / "profiles").iterdir()

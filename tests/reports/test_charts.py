@@ -20,7 +20,7 @@ from manyhands.reports.formatting import format_number
 from manyhands.reports.svg import BACKGROUND_COLOR, SERIES_COLORS
 from manyhands.strategies import strategies
 from tests.matrices import halved
-from tests.studies.reported import CHARTS, EVIL, series
+from tests.studies.fake_report import CHARTS, EVIL, series
 
 SVG = "{http://www.w3.org/2000/svg}"
 TAGS = {"svg", "g", "path", "defs", "use", "text", "title", "pattern", "rect", "clipPath"}

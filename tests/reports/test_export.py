@@ -9,8 +9,8 @@ import pytest
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.reports.csv import format_csv
 from manyhands.studies.export import export, flatten_rows
-from tests.studies.made import cell, row
-from tests.studies.reported import rows_of
+from tests.studies.fake_report import rows_of
+from tests.studies.fakes import cell, row
 
 ROWS = rows_of()
 

@@ -14,7 +14,7 @@ from manyhands.studies.analysis.plan_stats import collect_plan_stats
 from manyhands.studies.analysis.sentences import describe_anomalies
 from manyhands.studies.analysis.sentences import describe_fastest as fastest
 from manyhands.studies.report.cell_table import build_cell_table, convert_listing
-from tests.studies.made import cell, measurement, row
+from tests.studies.fakes import cell, measurement, row
 
 ONE, TWO, FOUR = (cell(workers=n) for n in (1, 2, 4))
 

@@ -6,7 +6,7 @@ import pytest
 
 from manyhands import api
 from manyhands.studies.runner import machine_noise
-from tests.studies.made import measurement
+from tests.studies.fakes import measurement
 
 
 @pytest.fixture(autouse=True)

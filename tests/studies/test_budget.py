@@ -14,7 +14,7 @@ from manyhands.studies.grid import Cell, FactorGrid, parse_study
 from manyhands.studies.lookup import find_study
 from manyhands.studies.runner import machine_noise, rounds
 from manyhands.studies.runner.budget import RunDeadline, StudyBudget, prioritize_cells
-from tests.studies.made import TINY, measurement, row, study
+from tests.studies.fakes import TINY, measurement, row, study
 
 SHORT = ("default", "compare", "scaling", "spectrum", "compression", "xin-ma")
 

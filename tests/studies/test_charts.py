@@ -8,8 +8,8 @@ from manyhands.interfaces import StepParts
 from manyhands.studies.analysis import charts
 from manyhands.studies.analysis.charts import format_title
 from manyhands.studies.analysis.curves import is_within_noise
-from tests.studies.made import cell, measurement, row
-from tests.studies.made_curves import Runs
+from tests.studies.fake_curves import Runs
+from tests.studies.fakes import cell, measurement, row
 
 BATCH = {"batch_size": 400}
 

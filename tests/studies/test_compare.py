@@ -17,8 +17,8 @@ from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.analysis.curves import compute_mean_curve, find_cost_to_target, find_crossing
 from manyhands.studies.analysis.plan_stats import collect_plan_stats, estimate_paired_ratio
 from manyhands.studies.fits import compute_t_quantile
-from tests.studies.made import cell, row, study
-from tests.studies.made_curves import EPOCH, Runs, history
+from tests.studies.fake_curves import EPOCH, Runs, history
+from tests.studies.fakes import cell, row, study
 
 
 def analyze_runs(runs):

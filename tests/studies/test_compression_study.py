@@ -15,7 +15,7 @@ from manyhands.literature.compression_study.settings import SETTINGS, get_recomm
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.lookup import find_study
 from manyhands.studies.report.cell_table import COMPRESSION_COLUMNS, build_cell_table
-from tests.studies.made import measurement, row
+from tests.studies.fakes import measurement, row
 
 N = 28_938
 

@@ -1,8 +1,8 @@
 """Tests of the general analysis: summary sentences, charts and scaling laws."""
 
 from manyhands.studies.analysis import general
-from tests.studies.made import study
-from tests.studies.made_curves import Runs
+from tests.studies.fake_curves import Runs
+from tests.studies.fakes import study
 
 
 def analyze_runs(runs):

@@ -8,7 +8,7 @@ from manyhands.errors import BadInput, UnknownName
 from manyhands.studies import studies
 from manyhands.studies.grid import FACTORS, MEASURES, PLAN_KEYS, TASK_KEYS, Cell, FactorGrid, Study, parse_study
 from manyhands.studies.lookup import find_study
-from tests.studies.made import study
+from tests.studies.fakes import study
 
 FILE = """
 [study]

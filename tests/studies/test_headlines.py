@@ -6,8 +6,8 @@ import re
 import pytest
 
 from manyhands.studies.analysis import compare, general
-from tests.studies.made import study
-from tests.studies.made_curves import Runs
+from tests.studies.fake_curves import Runs
+from tests.studies.fakes import study
 
 pytestmark = pytest.mark.parametrize("kind", [general, compare], ids=["general", "compare"])
 

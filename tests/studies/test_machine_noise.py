@@ -14,7 +14,7 @@ from manyhands._internal import timing
 from manyhands._internal.host import cpus
 from manyhands.studies.runner import machine_noise
 from manyhands.studies.runner.machine_noise import INITIAL_LOOPS, MAX_DISTURBANCE, NoiseMonitor, measure_contention
-from tests.studies.made import measurement, study
+from tests.studies.fakes import measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

@@ -10,7 +10,7 @@ from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.result import build_result
 from manyhands.studies.runner import machine_noise, resolved_cells
 from manyhands.studies.store import read_rows
-from tests.studies.made import cell, measurement, row, study
+from tests.studies.fakes import cell, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

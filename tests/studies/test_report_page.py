@@ -18,8 +18,8 @@ from manyhands.reports.document import Analysis, AnalysisTable, Chart, Point, Se
 from manyhands.reports.formatting import format_number
 from manyhands.studies import result as reporting
 from manyhands.studies.grid import FactorGrid, Study
-from tests.studies.made import TINY, row
-from tests.studies.reported import ANALYSIS, CHARTS, EVIL, result, rows_of, written
+from tests.studies.fake_report import ANALYSIS, CHARTS, EVIL, result, rows_of, written
+from tests.studies.fakes import TINY, row
 
 VOID = {"meta", "link", "br", "wbr"}
 OMITTED = {"td", "th", "tr", "thead", "tbody"}  # their end tags may be left out

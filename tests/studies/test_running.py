@@ -17,7 +17,7 @@ from manyhands.studies.runner import machine_noise
 from manyhands.studies.runner.progress import RemainingTimeEstimator
 from manyhands.studies.runner.rounds import RoundLimiter, iter_runs, resolve_study
 from manyhands.studies.store import RowStore, read_rows
-from tests.studies.made import TINY, measurement, study
+from tests.studies.fakes import TINY, measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -308,7 +308,7 @@ def test_failed_checkpoint_write_keeps_the_row(tmp_path, trained, caplog):
 
 
 def test_a_model_that_breaks_is_a_failed_row_with_its_traceback(tmp_path):
-    broken = study({"task.model": ["tests.studies.made:Broken", "logistic"]}, repeats=1, plan={"workers": 1})
+    broken = study({"task.model": ["tests.studies.fakes:Broken", "logistic"]}, repeats=1, plan={"workers": 1})
     result = studies.run(broken, out=tmp_path)
     assert [row.status for row in result.rows] == ["failed", "done"]
     assert "one too many" in result.rows[0].reason

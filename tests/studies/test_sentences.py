@@ -5,8 +5,8 @@ import dataclasses
 import pytest
 
 from manyhands.studies.analysis import plan_stats, sentences
-from tests.studies.made import measurement
-from tests.studies.made_curves import Runs
+from tests.studies.fake_curves import Runs
+from tests.studies.fakes import measurement
 
 
 def test_equal_learning_is_reported():

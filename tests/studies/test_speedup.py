@@ -13,7 +13,7 @@ from manyhands.data.built_in import mnist
 from manyhands.operators.bindings import library
 from manyhands.studies import presets
 from manyhands.studies import result as reporting
-from tests.studies.made import TINY, row, study
+from tests.studies.fakes import TINY, row, study
 
 BASELINE = "one process (PyTorch)"
 

@@ -14,7 +14,7 @@ from manyhands.plan import parse_strategy
 from manyhands.strategies import strategies
 from manyhands.strategies.robust import aggregations
 from manyhands.studies import presets
-from tests.studies.made import measurement, row
+from tests.studies.fakes import measurement, row
 
 DOCS = Path(__file__).parents[2] / "docs"
 pytestmark = pytest.mark.skipif(not DOCS.is_dir(), reason="the documentation is not here")

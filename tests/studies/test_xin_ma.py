@@ -15,7 +15,7 @@ from manyhands.literature.xin_ma.trials import collect_trials, estimate_ratio
 from manyhands.studies import studies
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import parse_study
-from tests.studies.made import measurement, row
+from tests.studies.fakes import measurement, row
 
 
 @pytest.mark.parametrize("quick", [True, False])

@@ -275,7 +275,7 @@ def test_nonfinite_loss_still_stops_the_survivors(tmp_path, strategy, transport,
 @pytest.mark.parametrize("transport", ["shared", "gloo"])
 @pytest.mark.parametrize("strategy", ["gossip", "push_sum"])
 def test_stop_notice_racing_a_worker_loss_ends_the_run_by_the_deadline(tmp_path, strategy, transport):
-    """The gap in `strategies.common.neighbours`: worker 1 dies in the step in which worker 2's loss is not finite."""
+    """The gap in `strategies.common.neighbors`: worker 1 dies in the step in which worker 2's loss is not finite."""
     with pytest.raises((NonFiniteLoss, DeadlineExceeded), match=r"at step|waited"):
         train(
             strategy, tmp_path, model="doomed_beside_diverging(step=9)", workers=5, transport=transport, timeout_s=5.0

@@ -35,7 +35,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
 from manyhands.interfaces import Batch, Parameters, PlanContext, Reference, Replica, Traffic, Worker
 from manyhands.strategies.common.independent import IndependentWorker
-from manyhands.strategies.common.neighbours import GraphStrategy
+from manyhands.strategies.common.neighbors import GraphStrategy
 from manyhands.strategies.common.peer_memory import PeerRows
 
 Choice = Literal["complete", "ring", "torus", "random_regular"]

@@ -65,7 +65,7 @@ from manyhands.communication.reduction import reduce_into
 from manyhands.errors import Problem
 from manyhands.interfaces import Batch, PlanContext, Reference, Replica, Traffic, Worker
 from manyhands.strategies.common.compressed import CompressibleStrategy, PayloadCodec, get_buffer_layout, make_layout
-from manyhands.strategies.common.neighbours import GraphStrategy, NeighborWorker
+from manyhands.strategies.common.neighbors import GraphStrategy, NeighborWorker
 
 Choice = Literal["ring", "torus", "exponential", "complete", "random_regular", "one_peer", "matching"]
 

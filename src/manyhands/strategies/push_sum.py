@@ -37,7 +37,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.graphs import MixingRound
 from manyhands.communication.reduction import reduce_into
 from manyhands.interfaces import Parameters, Reference, Replica, Worker
-from manyhands.strategies.common.neighbours import GraphStrategy, NeighborWorker
+from manyhands.strategies.common.neighbors import GraphStrategy, NeighborWorker
 
 Choice = Literal["one_peer", "exponential", "directed_ring", "random_directed"]
 

@@ -30,12 +30,12 @@ from manyhands.plan.partitioning import build_cut
 from manyhands.prediction import step_time
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles.grid import interpolate_profiles
+from manyhands.prediction.profiles.measured_step import count_co_runners, measure_profiles
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.profiles.step_profile import count_co_runners, measure_profiles
+from manyhands.prediction.profiles.sources import get_step_profile
 from manyhands.prediction.search.memory_filter import MemoryFilter, to_plain_plan
 from manyhands.prediction.search.ranker import PlanCostModel
 from manyhands.prediction.step_time import ERRORS_BY_SOURCE, Prediction, Source
-from manyhands.prediction.step_time.compute_time import get_step_profile
 from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.simulation.costs.exchange import ExchangeCosts
 from manyhands.simulation.replica import FlatBufferSpec

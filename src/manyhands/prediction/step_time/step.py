@@ -32,7 +32,7 @@ from manyhands.prediction.memory.footprint import predict_memory
 from manyhands.prediction.memory.gpu import list_gpu_memory_notes, predict_gpu_peak_B
 from manyhands.prediction.memory.parts import PlanMemory
 from manyhands.prediction.profiles.profile import Source, StepProfile
-from manyhands.prediction.step_time.compute_time import get_step_profile
+from manyhands.prediction.profiles.sources import get_step_profile
 from manyhands.prediction.step_time.step_cost import CostEstimate, compute_step_cost, list_requested_operations
 from manyhands.simulation.spans import VirtualTrace
 

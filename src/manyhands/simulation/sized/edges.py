@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.communication import graphs
-from manyhands.strategies.common.neighbours import GraphStrategy
+from manyhands.strategies.common.neighbors import GraphStrategy
 
 #: One round: column p holds the ranks to which p sends, in rank order.
 Receivers = NDArray[np.int64]

@@ -27,7 +27,7 @@ from manyhands.simulation.sized import edges, lockstep, miniature, over_graph
 from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.sized.folded import AsymmetricRanksError, FoldedCommunicator
 from manyhands.simulation.sized.run import SizedRun
-from manyhands.strategies.common.neighbours import GraphStrategy
+from manyhands.strategies.common.neighbors import GraphStrategy
 
 HORIZON_STEPS = 500
 # The limits of an exact simulation, each chosen to keep it to about half a minute and a few hundred MB.

@@ -26,7 +26,7 @@ from manyhands.simulation.result import SimulationOutcome
 from manyhands.simulation.sized import edges
 from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.sized.folded import AllRanks, FoldedCommunicator, Vector
-from manyhands.strategies.common.neighbours import GraphStrategy
+from manyhands.strategies.common.neighbors import GraphStrategy
 
 
 class GraphCommunicator(FoldedCommunicator):

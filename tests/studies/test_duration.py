@@ -8,7 +8,7 @@ from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.studies.grid import FactorGrid, Study
 from manyhands.studies.runner import duration
 from manyhands.studies.runner.duration import ProbeTiming, estimate_study
-from tests.studies.made import TINY, study
+from tests.studies.fakes import TINY, study
 
 GRID = {"plan.strategy": ["synchronous", "slice_update"], "plan.workers": [1, 2]}
 
@@ -148,7 +148,7 @@ def test_real_dry_run_detects_a_broken_model_and_missing_data():
     broken, lost = estimate_study(
         study(
             {"task.data": ["digits(limit=200)", "no_such_data"], "plan.workers": [1]},
-            task={"model": "tests.studies.made:Broken"},
+            task={"model": "tests.studies.fakes:Broken"},
         )
     ).cells
     assert "one too many" in broken.untimed

@@ -6,7 +6,7 @@ import pytest
 
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.report.cell_table import build_cell_table
-from tests.studies.made import cell, measurement, noise_row, row, slower
+from tests.studies.fakes import cell, measurement, noise_row, row, slower
 
 ONE, TWO = cell(workers=1), cell(workers=2)
 

@@ -8,8 +8,8 @@ import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.studies.analysis.target_samples import samples_to_target
 from manyhands.studies.store import RowStore
-from tests.studies.made import TINY, study
-from tests.studies.made_curves import Runs
+from tests.studies.fake_curves import Runs
+from tests.studies.fakes import TINY, study
 
 TASK = mh.Task(**(TINY | {"batch_size": 100}))
 

@@ -35,8 +35,8 @@ from manyhands.prediction.operator_tables.collection import (
 from manyhands.prediction.operator_tables.interpolation import fit_nonnegative, interpolate_inverse_distance
 from manyhands.prediction.operator_tables.nearest import OperatorTable, format_options, get_operator_key
 from manyhands.prediction.operator_tables.networks import NETWORKS, OPTIMIZERS, BenchmarkNetwork, list_workloads
+from manyhands.prediction.profiles import sources
 from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.step_time import compute_time
 from manyhands.simulation.costs.compute import ComputeCost
 
 LOSS = losses.build("cross_entropy")
@@ -320,7 +320,7 @@ def test_fetch_time_uses_whole_batches_and_the_plans_threads(monkeypatch):
     ticks = itertools.accumulate(itertools.count())  # of four fetches the first takes 2 s, the others 4, 6 and 8
     monkeypatch.setattr(timing, "time", SimpleNamespace(perf_counter=lambda: float(next(ticks))))
     data, before = Counted(), torch.get_num_threads()
-    result = compute_time.measure_fetch_s(data, 30, threads=3, seconds=0.0)
+    result = sources.measure_fetch_s(data, 30, threads=3, seconds=0.0)
     assert data.asked == [(30, 3)] * 4
     assert torch.get_num_threads() == before
     assert result == 6.0
@@ -328,7 +328,7 @@ def test_fetch_time_uses_whole_batches_and_the_plans_threads(monkeypatch):
 
 def test_slowdown_scales_compute_time_but_not_fetch_time():
     calculated = StepProfile(compute_s=2.0, update_s=0.5, rest_s=0.0, samples=10, elements=100, source="operators")
-    result = compute_time.correct_for_host_speed(calculated, 3.0, 0.25)
+    result = sources.correct_for_host_speed(calculated, 3.0, 0.25)
     assert (result.compute_s, result.update_s, result.rest_s) == (6.0, 1.5, 0.25)
 
 

@@ -13,8 +13,8 @@ from manyhands.literature.compression_study import report as compression
 from manyhands.studies.analysis import compare, general, primary_metric
 from manyhands.studies.analysis.curves import compute_default_target, is_no_worse
 from manyhands.studies.analysis.target_samples import samples_to_target
-from tests.studies.made import cell, measurement, row, study
-from tests.studies.made_curves import Runs, history
+from tests.studies.fake_curves import Runs, history
+from tests.studies.fakes import cell, measurement, row, study
 
 
 def with_metric(of, name, value, higher):

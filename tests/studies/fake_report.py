@@ -8,7 +8,7 @@ from manyhands.studies import result as reporting
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import FactorGrid, Study
 from manyhands.studies.report.cell_table import build_cell_table
-from tests.studies.made import TINY, measurement, row
+from tests.studies.fakes import TINY, measurement, row
 
 EVIL = "<script>alert('x')</script> & \"quoted\" {{ 7 * 7 }}"
 WORKERS = (1, 2, 4, 8, 16)

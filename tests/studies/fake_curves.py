@@ -5,7 +5,7 @@ import dataclasses
 from manyhands.interfaces import StepParts
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.analysis.plan_stats import collect_plan_stats
-from tests.studies.made import cell, measurement, row
+from tests.studies.fakes import cell, measurement, row
 
 #: Samples of an epoch of the made runs.
 EPOCH = 1000

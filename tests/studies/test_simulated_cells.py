@@ -10,7 +10,7 @@ from manyhands.studies.grid import Cell, FactorGrid, parse_study
 from manyhands.studies.lookup import find_study
 from manyhands.studies.result import build_result
 from manyhands.studies.runner import machine_noise, simulated_cells
-from tests.studies.made import TINY, measurement, row, study
+from tests.studies.fakes import TINY, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

@@ -13,7 +13,7 @@ import pytest
 
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.studies.store import DATABASE_FILE, JSONL_FILE, STUDY_FILE, RowStore, find_finished_runs, read_rows
-from tests.studies.made import cell, measurement, noise_row, row, study
+from tests.studies.fakes import cell, measurement, noise_row, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

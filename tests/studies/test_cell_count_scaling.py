@@ -6,7 +6,7 @@ from manyhands.studies.analysis import cell_summary
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import Cell
 from manyhands.studies.runner.resolved_cells import ResolvedCell, format_cell_names
-from tests.studies.made import row, study
+from tests.studies.fakes import row, study
 
 
 def count_calls(monkeypatch, module, name, work, *arguments) -> int:

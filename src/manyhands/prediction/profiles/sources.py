@@ -32,8 +32,8 @@ from manyhands.prediction.analytic import data_sheet, operations
 from manyhands.prediction.auto.engine_choice import find_chain_gain
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.operator_tables import optimizer_step
+from manyhands.prediction.profiles.measured_step import measure_profile
 from manyhands.prediction.profiles.profile import Source, StepProfile
-from manyhands.prediction.profiles.step_profile import measure_profile
 
 #: Seconds that fetching of samples is measured.
 FETCH_MEASUREMENT_S = 0.02
