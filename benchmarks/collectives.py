@@ -91,7 +91,7 @@ class GroupCandidate:
     def __call__(self, steps: int, warm: int) -> list[Burst]:
         """Time one burst."""
         start_at = time.perf_counter() + 0.002
-        return [Burst(*b) for b in self._crew.run("collectives:team_burst", self._size, steps, warm, start_at)]
+        return [Burst(*b) for b in self._crew.run("collectives:group_burst", self._size, steps, warm, start_at)]
 
 
 def start_mpi_group(stack: ExitStack, report: Report) -> WorkerGroup | None:

@@ -93,12 +93,12 @@ def measure_layer(layer: Layer, batch: int, rounds: int) -> tuple[str, list[Roun
     """The chosen algorithm, and the rounds after the choice."""
     module, images = build(layer, batch)
     operator, timers = ours(module), build_torch_candidates(module, images)
-    names = ["depthwise"] if layer.groups > 1 else [name for name in LIKELY if operator.takes(name, images)]
+    names = ["depthwise"] if layer.groups > 1 else [name for name in LIKELY if operator.supports(name, images)]
     if "winograd4" in names and layer.inputs > IMAGE[0]:
         names.remove("implicit_gemm")  # it takes three times as long
     timers |= {name: timer(ours(module, name), images) for name in names}
     chosen = run_rounds({name: timers[name] for name in (NCHW, *names)}, min(rounds, 2)).fastest([NCHW, *names])
-    rule = operator.by_rule(images)
+    rule = operator.suggest_algorithm(images)
     roles = {NCHW: NCHW, LAST: LAST, CHOSEN: chosen, RULE: NCHW if rule == TORCH else rule}
     measured = run_rounds({name: timers[name] for name in roles.values()}, rounds).every
     by_role = [

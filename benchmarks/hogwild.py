@@ -150,7 +150,7 @@ class GroupCandidate:
     def __call__(self, steps: int, warm: int) -> list[Burst]:
         """Time one burst."""
         start_at = time.perf_counter() + 0.002
-        return [Burst(*b) for b in self._crew.run("hogwild:team_burst", self._lock, steps, warm, start_at)]
+        return [Burst(*b) for b in self._crew.run("hogwild:group_burst", self._lock, steps, warm, start_at)]
 
 
 def compute_seconds_per_sample(ranks: Sequence[Burst]) -> float:

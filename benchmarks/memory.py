@@ -171,7 +171,7 @@ def main() -> None:
     print(f"  {'transport':<12}{columns}  of parameters + state")
     for transport, workers, update in cases:
         with start_worker_group(transport, workers, threads=1) as worker_group:
-            ranks = worker_group.run("memory:held", hidden, update, deadline_s=300.0)
+            ranks = worker_group.run("memory:measure_held_memory", hidden, update, deadline_s=300.0)
         parameters_B = ranks[0]["parameters_B"]
         private_B, shared_B = sum(r["anonymous_B"] for r in ranks), sum(r["shared_B"] for r in ranks)
         gradients_B = workers * parameters_B

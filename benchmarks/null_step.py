@@ -146,7 +146,7 @@ class GroupCandidate:
     def __call__(self, steps: int, warm: int) -> list[Burst]:
         """Time one burst."""
         start_at = time.perf_counter() + 0.002
-        return [Burst(*b) for b in self._crew.run("null_step:team_burst", self._name, steps, warm, start_at)]
+        return [Burst(*b) for b in self._crew.run("null_step:group_burst", self._name, steps, warm, start_at)]
 
 
 def build_targets(measured: Rounds) -> list[Target]:

@@ -32,7 +32,10 @@ PROGRAMS = {
     "torchrun": [sys.executable, "-m", "torch.distributed.run"],
 }
 #: The modules that the manual's reference documents.
-PUBLIC = {"manyhands", *(f"manyhands.{name}" for name in ("api", "data", "testing", "interfaces", "errors"))}
+PUBLIC = {
+    "manyhands",
+    *(f"manyhands.{name}" for name in ("api", "data", "testing", "extend", "strategies", "compressors", "errors")),
+}
 DEADLINE_S = 240
 
 pytestmark = pytest.mark.timeout(2 * DEADLINE_S)

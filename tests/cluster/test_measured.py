@@ -27,24 +27,24 @@ def make_curve(points, **more):
 def test_a_curve_goes_through_its_knots_and_stays_between_them(points, size):
     subject = make_curve(points)
     for n, s in points:
-        assert subject.at(n) == pytest.approx(s, rel=1e-12)
+        assert subject.interpolate_time_s(n) == pytest.approx(s, rel=1e-12)
     around = [s for n, s in points if n <= size][-1:] + [s for n, s in points if n >= size][:1]
     if len(around) == 2:
-        assert min(around) * (1 - 1e-9) <= subject.at(size) <= max(around) * (1 + 1e-9)
+        assert min(around) * (1 - 1e-9) <= subject.interpolate_time_s(size) <= max(around) * (1 + 1e-9)
 
 
 def test_curve_is_log_log_between_knots_and_linear_beyond():
     subject = curve(seconds=(1e-5, 2e-5, 4e-4))
-    assert subject.at(512) == pytest.approx(math.sqrt(1e-5 * 2e-5))
+    assert subject.interpolate_time_s(512) == pytest.approx(math.sqrt(1e-5 * 2e-5))
     slope = (4e-4 - 2e-5) / (2**20 - 4096)
-    assert subject.at(2**22) == pytest.approx(4e-4 + slope * (2**22 - 2**20))
-    assert subject.at(0) == 1e-5
+    assert subject.interpolate_time_s(2**22) == pytest.approx(4e-4 + slope * (2**22 - 2**20))
+    assert subject.interpolate_time_s(0) == 1e-5
     assert (subject.get_spread(1), subject.get_spread(2**30)) == (0.02, 0.02)
 
 
 def test_curve_is_linear_next_to_zero():
-    assert make_curve([(0, 1e-6), (100, 3e-6)]).at(50) == pytest.approx(2e-6)
-    assert make_curve([(64, 0.0), (192, 4e-6)]).at(128) == pytest.approx(2e-6)
+    assert make_curve([(0, 1e-6), (100, 3e-6)]).interpolate_time_s(50) == pytest.approx(2e-6)
+    assert make_curve([(64, 0.0), (192, 4e-6)]).interpolate_time_s(128) == pytest.approx(2e-6)
 
 
 def test_operation_names_match_the_transports():

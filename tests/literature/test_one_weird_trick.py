@@ -50,7 +50,7 @@ def batch(step, samples):
 
 def dry_run(model, option):
     """Dry-run the partition of ``model`` on two workers."""
-    return build_cut(mh.Plan(mesh="data=2", tensor=option)).rehearse(model.float(), torch.zeros(1, 2, 6, 6))
+    return build_cut(mh.Plan(mesh="data=2", tensor=option)).dry_run(model.float(), torch.zeros(1, 2, 6, 6))
 
 
 def train_rank(comm, how, counts, *, update="replicated", loss=F.cross_entropy, clip=None, poison=None):

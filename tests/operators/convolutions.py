@@ -68,7 +68,7 @@ def assert_matches_torch(layer, x):
         exact = plain(layer).double()
         exact.weight.data = exact.weight.data.clone(memory_format=torch.contiguous_format)
         assert_close(ours, results(exact, x.double().clone(memory_format=torch.contiguous_format)))
-        if any(axis.padding >= axis.kernel for axis in (layer.problem(x).y, layer.problem(x).x)):
+        if any(axis.padding >= axis.kernel for axis in (layer.get_problem(x).y, layer.get_problem(x).x)):
             return  # with so much padding, torch 2.13 can crash in float32 with channels last
         theirs = plain(layer)(x)
     assert all(a == b or size == 1 for a, b, size in zip(ours[0].stride(), theirs.stride(), theirs.shape, strict=True))

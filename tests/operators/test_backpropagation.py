@@ -36,7 +36,7 @@ def test_it_equals_autograd_on_the_perceptron(form, activation, hidden):
 def test_it_equals_finite_differences(form):
     model = build_model(f"backpropagation(hidden=2, activation=sigmoid, form={form})")
     x = torch.randn(2, 6, dtype=torch.float64, requires_grad=True)
-    assert "Passes" in model(x).grad_fn.name()
+    assert "_BackpropagationFunction" in model(x).grad_fn.name()
     assert torch.autograd.gradcheck(lambda x, *_: model(x), (x, *model.parameters()), atol=1e-6, rtol=0)
 
 

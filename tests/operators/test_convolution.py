@@ -145,7 +145,7 @@ def test_the_source_for_other_processors_gives_torchs_results(flags, tmp_path, m
     monkeypatch.setattr(build, "sources", lambda: sources)
     build.build(tmp_path, sets=["avx2"], flags=flags)
     monkeypatch.setattr(library, "FOLDER", tmp_path)
-    for module, name in ((library, "_search"), (kernels, "_library"), (kernels, "kernel")):
+    for module, name in ((library, "_search"), (kernels, "_load_library"), (kernels, "load_kernel")):
         monkeypatch.setattr(module, name, functools.cache(getattr(module, name).__wrapped__))
     for name in ("direct", "implicit_gemm", "depthwise", "winograd2", "winograd4"):
         check_odd_sizes(name, 25)

@@ -139,7 +139,7 @@ def replay_winograd(algorithm, problem, touch):
 def replay_unrolled(algorithm, problem, touch):
     L, sources, targets = panels(problem)
     patch, side = list(product(sources, TAPS)), isqrt(touch.__self__.free // 3)
-    for pixels, window in boxes(problem, algorithm.box(problem)):
+    for pixels, window in boxes(problem, algorithm.choose_box(problem)):
         touch(L, *(("window", c, i) for c in sources for i in window.values()))
         for c, (pixel, i) in product(sources, window.items()):
             touch(L, ("x", c, pixel), ("window", c, i))

@@ -32,7 +32,7 @@ def peak_B(function, *arguments):
 def test_each_pass_allocates_what_it_states(name, layout, count):
     layer, x = make_layer(name, 12, 40).to(memory_format=layout), torch.randn(4, 12, 13, 15).to(memory_format=layout)
     with threads(count), torch.no_grad():
-        problem, tensors = layer.problem(x), ConvOperands(x, layer.weight, layer(x))
+        problem, tensors = layer.get_problem(x), ConvOperands(x, layer.weight, layer(x))
         for which in ConvPass:
             stated_B = get_conv_algorithm(name).workspace_B(problem, which)
             least_B = 0.7 * stated_B if name == "fft" else stated_B  # its copies depend on torch's library of FFTs
@@ -53,6 +53,6 @@ def test_call_with_input_copies_stays_within_its_workspace(name, mode):
 
 def test_workspace_is_zero_for_direct_and_grows_only_for_im2col_and_fft():
     with threads(2):
-        small, large = (make_layer("direct").workspaces(torch.empty(n, 20, 56, 56)) for n in (32, 64))
+        small, large = (make_layer("direct").get_workspaces(torch.empty(n, 20, 56, 56)) for n in (32, 64))
     assert large["direct"] == 0
     assert {name for name in small if large[name] > small[name]} == {"im2col", "fft"}

@@ -28,7 +28,7 @@ def int8(inputs, outputs, **options):
 @torch.no_grad()
 def check(module, x):
     """Compare with the formulas and the bound; returns the largest share of the bound that an error has."""
-    assert module.algorithm_for(x) == "int8"
+    assert module.choose_algorithm(x) == "int8"
     y, operands = module(x), (x, *module.parameters())
     assert_close(y, reference(*operands), rtol=2e-7, atol=2e-45)  # a fused multiply-add may move the last bit
     share = ((y - F.linear(*(t.double() for t in operands))).abs() / error_bound(*operands)).max()
@@ -61,7 +61,7 @@ def test_any_magnitude_is_within_the_bound(of_inputs, of_weights):
 def test_longest_sums_are_exact_and_longer_ones_fall_back_to_torch():
     module, signs = int8(MAX_IN_FEATURES, 2, bias=False), torch.tensor([[1.0], [-1.0]])
     module.weight.copy_(signs)
-    assert module.algorithm_for(module.weight) == "int8"
+    assert module.choose_algorithm(module.weight) == "int8"
     assert torch.equal(module(module.weight), MAX_IN_FEATURES * signs * signs.T)
     assert int8(MAX_IN_FEATURES + 1, 1).choose_algorithm(torch.ones(MAX_IN_FEATURES + 1)) == "torch"
 
@@ -108,7 +108,7 @@ def test_nonfinite_values_affect_only_their_own_outputs(number, place):
 
 def test_it_is_only_for_evaluation_without_gradients():
     module, x = int8(8, 4), torch.randn(2, 8)
-    assert module.algorithm_for(x.clone().requires_grad_()) == module.train().choose_algorithm(x) == "torch"
+    assert module.choose_algorithm(x.clone().requires_grad_()) == module.train().choose_algorithm(x) == "torch"
     module.eval()(x)
     module.bias.requires_grad_()
     assert module(x).requires_grad

@@ -27,7 +27,7 @@ def results(y, operands, dy):
 
 def check(module, x, call=None):
     """Outputs and gradients against float64."""
-    assert module.algorithm_for(x) == "blocked"
+    assert module.choose_algorithm(x) == "blocked"
     operands = [x, *module.parameters()]
     exact = [t.detach().double().requires_grad_(t.requires_grad) for t in operands]
     y = (call or module)(x)

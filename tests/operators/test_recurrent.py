@@ -47,7 +47,7 @@ def compare(examples):
     @given(cases, divisions)
     def check(case, division):
         module, arguments = case.make()
-        assert module.algorithm_for(*arguments) == "fused"
+        assert module.choose_algorithm(*arguments) == "fused"
         with divided(*division):
             ours, again = results(module, arguments), results(module, arguments)
             torch.manual_seed(1)
@@ -124,10 +124,10 @@ def test_triton_computes_the_same_when_asked():
 for kind, form in zip(KINDS, ("batch_first", "plain", "unbatched", "strided")):
     case = Case(kind, form=form, steps=3, batch=2, bias=kind != "gru", bidirectional=kind == "lstm", dropout=0.3)
     module, arguments = case.make("triton")
-    assert module.algorithm_for(*arguments) == "triton" != module.by_rule(*arguments)
+    assert module.choose_algorithm(*arguments) == "triton" != module.suggest_algorithm(*arguments)
     assert_close(results(module, arguments), exact(case))
 module, arguments = Case(form="packed").make("triton")
-assert module.algorithm_for(*arguments) == "torch"
+assert module.choose_algorithm(*arguments) == "torch"
 """
     in_new_process(code, TRITON_INTERPRET="1")
 
@@ -190,7 +190,7 @@ def test_extreme_numbers_spread_as_in_torch(kind, value):
 def test_a_live_module_becomes_an_operator_and_reads_its_parameters_anew():
     module, x = nn.GRU(4, 8, 2), torch.randn(32, 4, 4)
     module.__class__ = GRU
-    assert module.algorithm_for(x) == "fused"
+    assert module.choose_algorithm(x) == "fused"
     module(x)
     module.weight_hh_l1.detach().numpy()[:] *= 2
     file = io.BytesIO()

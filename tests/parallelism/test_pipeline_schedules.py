@@ -228,7 +228,7 @@ def test_unparsable_action_is_rejected():
 @pytest.mark.parametrize("name", BUILT_IN)
 @pytest.mark.parametrize("sizes", [(0, 1), (1, 0), (True, 2), (2, 1.5)])
 def test_sizes_must_be_positive_integers(name, sizes):
-    with pytest.raises(BadInput, match="whole number"):
+    with pytest.raises(BadInput, match="integer"):
         schedules.load(name)(*sizes)
 
 

@@ -85,5 +85,5 @@ def test_workers_learn_what_a_plain_loop_learns(name, transport, workers, tmp_pa
     for key, value in theirs.items():
         torch.testing.assert_close(ours[key], value, rtol=1e-5, atol=1e-5, msg=lambda m, key=key: f"{key}: {m}")
     assert any(not torch.equal(value, theirs[key]) for key, value in before.items())
-    if project.read_test_set and not project.is_fed:
+    if project.tested and not project.is_fed:
         assert result.history[-1]["test_loss"] == pytest.approx(compute_final_loss(project, plain), rel=1e-4)

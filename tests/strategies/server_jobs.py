@@ -47,7 +47,7 @@ def push_and_add(comm: Communicator, text: str, spec: dict, steps: int) -> dict:
         for sum_, piece in zip(accrued, worker.replica.pieces, strict=True):
             sum_ += piece.grad
     left = getattr(worker, "accrued", [torch.zeros_like(p.flat) for p in worker.replica.pieces])
-    left = [x if getattr(worker, "_is_loss_summed", False) else torch.zeros_like(x) for x in left]
+    left = [x if getattr(worker, "_sums", False) else torch.zeros_like(x) for x in left]
     end = worker.consensus()
     start = jobs.vector(jobs.build(spec)[0].parameters())
     comm.barrier()

@@ -98,7 +98,7 @@ def overflow(comm: Communicator) -> str:
     worker.steps = 5
     change = torch.full((4,), math.inf if comm.rank == 1 else 1.0)
     with pytest.raises(NonFiniteLoss) as e:
-        worker.agreed_weights([change], 1.0)
+        worker.exchange_weights([change], 1.0)
     return str(e.value)
 
 
@@ -178,17 +178,17 @@ def springs(comm: Communicator, text: str, centres_weight: float) -> list[torch.
     replica = replica_of(comm)
     worker = parse_strategy(text).start(replica, comm)
     flats = [piece.flat for piece in replica.pieces]
-    worker._centre = [random_like(flat, 99) for flat in flats]
+    worker._center = [random_like(flat, 99) for flat in flats]
 
     def total() -> torch.Tensor:
         left = worker.state_dict()["compression"][0]["tensors"]["residual"]
-        return flats[0] + left + (centres_weight * worker._centre[0] if comm.rank == 0 else 0)
+        return flats[0] + left + (centres_weight * worker._center[0] if comm.rank == 0 else 0)
 
     before = total().clone()
     for _ in range(5):
         for flat, taken in zip(flats, worker._exchange(flats), strict=True):
             flat.sub_(taken)
-    return [before, total(), worker._centre[0]]
+    return [before, total(), worker._center[0]]
 
 
 @pytest.mark.parametrize(("centre_first", "centres_weight"), [(False, 1.0), (True, 0.1)])

@@ -51,7 +51,7 @@ def state_of(worker) -> dict:
 
 def assert_same(windows: list[dict], common: list[dict]) -> None:
     for mine, theirs in zip(windows, common, strict=True):
-        assert (mine.pop("store"), theirs.pop("store")) == ("WindowStore", "CommonStore")
+        assert (mine.pop("store"), theirs.pop("store")) == ("WindowStore", "SharedMemoryStore")
         for what in mine:
             if isinstance(mine[what], torch.Tensor):
                 assert mine[what].shape == theirs[what].shape
@@ -143,7 +143,7 @@ def moved_in_rounds(comm: Communicator, aggregate: str, steps: int) -> dict:
     """What windows move in rounds to which workers come in order, beyond pulls and the update."""
     worker = started(comm, f"backup_workers(backups=0, aggregate={aggregate})", problem())
     numel = sum(p.flat.numel() for p in worker.replica.pieces)
-    window, moved = worker.start_rounds.round._window, {"get": 0, "put": 0}
+    window, moved = worker.rounds.round._window, {"get": 0, "put": 0}
     for name in moved:
         access = getattr(window, name)
 
@@ -153,13 +153,13 @@ def moved_in_rounds(comm: Communicator, aggregate: str, steps: int) -> dict:
 
         setattr(window, name, counted)
     come = comm.board()
-    bring = worker.start_rounds.round.take
+    bring = worker.rounds.round.take
 
     def noted(*args, **how):
         bring(*args, **how)
         come.post(step + 1)
 
-    worker.start_rounds.round.take = noted
+    worker.rounds.round.take = noted
     for step, batch in enumerate(shares(comm, problem(), steps=steps)):
         if comm.rank:
             come.wait(step + 1, "the test", rank=comm.rank - 1)

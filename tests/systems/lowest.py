@@ -19,10 +19,10 @@ TESTS = {
     "rich": "tests/training/test_progress.py tests/reports/test_study_table.py",
     "jinja2": "tests/studies/test_report_page.py::test_every_string_is_escaped",
     "matplotlib": "tests/reports/test_charts.py::test_each_kind_of_chart_is_small_and_the_same_every_time "
-    "tests/training/test_outline.py::test_from_the_command_line",
+    "tests/training/test_outline.py::test_outline_works_from_the_command_line",
     "tomli-w": "tests/cluster/test_cluster.py",
     "jaxtyping": "tests/communication/test_graphs.py",
-    "greenlet": "tests/user_loop/test_losses.py tests/simulation/test_timing.py",
+    "greenlet": "tests/user_loop/test_losses.py",
     "shtab": "tests/cli/test_help.py",
     "mpi4py": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",

@@ -126,7 +126,7 @@ def test_a_traceback_has_only_the_frames_of_the_script():
     ],
 )
 def test_invalid_script_is_rejected_before_workers_start(name, content, message, monkeypatch):
-    monkeypatch.delattr(script, "start_worker_group")
+    monkeypatch.delattr(script, "start_script_workers")
     if content:
         Path(name).write_bytes(content)
     with pytest.raises(BadInput, match=message):

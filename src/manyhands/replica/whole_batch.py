@@ -129,7 +129,7 @@ class WholeBatch:
                 f"mh.gather of rows of shape {tuple(x.shape[1:])}: the workers' rows have {widths} elements, and only "
                 "rows of equal shape can be joined. Pad them to one length before."
             )
-        return _GatherRowsFunction.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
+        return GatherRowsFunction.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
 
     def _normalize(self, norm: nn.SyncBatchNorm, x: Tensor) -> Tensor:
         if not norm.training:
@@ -152,7 +152,7 @@ class WholeBatch:
         self._used = True
 
 
-class _GatherRowsFunction(torch.autograd.Function):
+class GatherRowsFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, step: WholeBatch, lengths: Sequence[int]) -> Tensor:
         start = sum(lengths[: step.group.rank])

@@ -10,8 +10,8 @@ from typing import ParamSpec, TypeVar
 import torch
 from torch import nn
 
-ApiParams = ParamSpec("Arguments")
-ApiResult = TypeVar("Returned")
+ApiParams = ParamSpec("ApiParams")
+ApiResult = TypeVar("ApiResult")
 
 
 def run_with_modules_on_cpu(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from manyhands.cluster import Cluster
 
 #: One logger for all API functions, so that a study can print a note once instead of once per run.
-log = logging.getLogger(__package__)
+log = logging.getLogger("manyhands.api")
 
 
 @dataclass

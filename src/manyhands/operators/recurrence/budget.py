@@ -23,7 +23,7 @@ from manyhands.errors import BadInput
 from manyhands.operators.operator import TORCH
 from manyhands.operators.recurrence.fused import FusedSweep
 from manyhands.operators.recurrence.schedule import RecomputationSchedule, compute_two_pass_memory, find_best_schedule
-from manyhands.operators.recurrence.stack import StackShape, Sweep
+from manyhands.operators.recurrence.stack import RecurrentSweep, StackShape
 from manyhands.operators.recurrence.stepwise import StepwiseSweep
 
 
@@ -41,7 +41,7 @@ class SweepMethod:
     algorithm: str
     threads: int
 
-    def make_sweep(self, group: StackShape) -> Sweep:
+    def make_sweep(self, group: StackShape) -> RecurrentSweep:
         """Create a sweep for a group of layers; it holds no memory yet."""
         return StepwiseSweep(group) if self.algorithm == TORCH else FusedSweep(group, self.algorithm, self.threads)
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from manyhands.operators.bindings.kernels import get_address, load_kernel
-from manyhands.operators.recurrence.stack import GATES, StackShape, Sweep, SweepOperands
+from manyhands.operators.recurrence.stack import GATES, RecurrentSweep, StackShape, SweepOperands
 
 #: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the L2 cache. Wide layers
 #: overflow that anyway, and gain up to 9 % from twice as many.
@@ -88,7 +88,7 @@ class _CallStruct(ctypes.Structure):
     ]
 
 
-class FusedSweep(Sweep):
+class FusedSweep(RecurrentSweep):
     """A sweep that runs on the native kernels."""
 
     def __init__(self, stack: StackShape, algorithm: str, threads: int) -> None:

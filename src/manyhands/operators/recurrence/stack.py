@@ -80,7 +80,7 @@ class SweepOperands(NamedTuple):
     gradients: Sequence[Tensor | None] = ()
 
 
-class Sweep(ABC):
+class RecurrentSweep(ABC):
     """Computes blocks of steps in one direction, in memory that it is given. Sizes count elements, not bytes.
 
     A state, and its gradient, is a tensor [h and c, layers, batch, `width`] that is updated in place.

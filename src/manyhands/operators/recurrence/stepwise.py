@@ -12,10 +12,10 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands.operators.recurrence.stack import StackShape, Sweep, SweepOperands
+from manyhands.operators.recurrence.stack import RecurrentSweep, StackShape, SweepOperands
 
 
-class StepwiseSweep(Sweep):
+class StepwiseSweep(RecurrentSweep):
     """A sweep on torch's elementary operators.
 
     A row of the tape holds a layer's gates (a GRU's are r, z, n and u_n), its output, and the previous state.

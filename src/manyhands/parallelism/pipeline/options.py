@@ -79,8 +79,9 @@ def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) 
 
     ``strategy``: the plan's strategy, if it has a schedule of its own.
     """
+    own_schedule = None if strategy is None else strategy.name
     if text is None:
-        text = DEFAULT_SCHEDULE if strategy is None else strategy.name
+        text = own_schedule or DEFAULT_SCHEDULE
     spec = parse_call(text, kind="pipeline")
     schedules.load(spec.name)
     if strategy is None and spec.name == PipeDream.name:
@@ -89,7 +90,7 @@ def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) 
             f"pipeline={text!r}: PipeDream updates after every micro-batch, so it is a strategy with its own "
             f"schedule. Use strategy=pipedream (--strategy pipedream), or one of these schedules: {others}."
         )
-    if strategy is not None and spec.name != strategy.name:
+    if strategy is not None and spec.name != own_schedule:
         raise BadInput(
             f"pipeline={text!r} with strategy={strategy}: this strategy has its own schedule. Leave pipeline out, or "
             "name the modules to cut before, e.g. pipeline=\"pipedream(cut='block2')\" (--pipeline)."

@@ -382,8 +382,12 @@ def _start_workers(task: Task, plan: ResolvedPlan) -> WorkerGroup:
     transport = plan.transport if on_own_transport else choose_process_transport()
     live = (task, plan)
     return start_worker_group(
-        transport, count_co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live
-    )  # type: ignore[arg-type]
+        transport,
+        count_co_runners(plan),
+        threads=plan.threads,
+        allocator=plan.allocator,  # type: ignore[arg-type]
+        live=live,
+    )
 
 
 def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:

@@ -63,7 +63,7 @@ class MockHandover:
         """Start timing a batch."""
         self._action_began, self._mirrored_s = time.perf_counter(), self._mirrored.here_s
 
-    def did(self, actions: int) -> None:
+    def post_progress(self, actions: int) -> None:
         """Record the time of an action that has ended."""
         since = self._action_began
         mirrored_s = self._mirrored_s

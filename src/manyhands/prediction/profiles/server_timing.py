@@ -128,7 +128,7 @@ class _TimedCommunicator:
     def locks(self, count: int) -> list[_TimedLock]:
         return [_TimedLock(self, lock) for lock in self._comm.locks(count)]
 
-    def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
+    def record_access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
         self._comm.record_access(operation, x, at=at)
         self._requests.append((operation, x.nbytes, time.perf_counter()))
 

@@ -46,7 +46,7 @@ class Shard(NamedTuple):
         return slice(*torch.searchsorted(rows, rows.new_tensor([self.first_row, self.hi // self.width])).tolist())
 
 
-class ShardUnit(NamedTuple):
+class ShardSpan(NamedTuple):
     """The part of one parameter that lies in one shard; it is always updated as a whole."""
 
     lo: int

@@ -30,7 +30,7 @@ from manyhands.interfaces import Parameters, Replica
 from manyhands.optim.update_rules import UpdateRule, find_server_rule
 from manyhands.strategies.common.compressed import PayloadCodec, get_buffer_layout
 from manyhands.strategies.parameter_server.rounds import RoundClient
-from manyhands.strategies.parameter_server.shards import Shard, ShardUnit, compute_shard_bounds
+from manyhands.strategies.parameter_server.shards import Shard, ShardSpan, compute_shard_bounds
 from manyhands.strategies.robust.aggregation import Aggregation
 
 
@@ -57,7 +57,7 @@ class ParameterStore(ABC):
         #: How many pushes had each staleness.
         self.staleness: Counter[int] = Counter()
         self.shards: list[Shard] = []
-        self.units: list[ShardUnit] = []
+        self.units: list[ShardSpan] = []
         self.parameters = 0
         self._parameters_of: list[slice] = []  # for each flat buffer, the numbers of its parameters
         for i, piece in enumerate(replica.pieces):
@@ -66,7 +66,7 @@ class ParameterStore(ABC):
                 first = len(self.units)
                 for p, (start, stop) in enumerate(spans):
                     if max(lo, start) < min(hi, stop):
-                        self.units.append(ShardUnit(max(lo, start), min(hi, stop), self.parameters + p))
+                        self.units.append(ShardSpan(max(lo, start), min(hi, stop), self.parameters + p))
                 self.shards.append(Shard(i, lo, hi, slice(first, len(self.units)), server, piece.width))
             self._parameters_of.append(slice(self.parameters, self.parameters + len(spans)))
             self.parameters += len(spans)

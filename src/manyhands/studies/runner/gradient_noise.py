@@ -112,9 +112,8 @@ def _get_pretrained_state(task: Task, data_dir: str | None) -> Mapping[str, Tens
 
 @functools.lru_cache(maxsize=1)  # consecutive cells of a grid differ only in the plan
 def _pretrain(fields: tuple[tuple[str, Any], ...], data_dir: str | None) -> Mapping[str, Tensor]:
-    alone = Plan(
-        workers=1, threads=1, transport=SINGLE_WORKER, device="cpu"
-    )  # one thread, for the same parameters everywhere
+    # One thread gives the same parameters everywhere.
+    alone = Plan(workers=1, threads=1, transport=SINGLE_WORKER, device="cpu")
     return api.train(Task(**dict(fields)), alone, data_dir=data_dir, evaluate="never", progress=False).state
 
 

@@ -109,8 +109,10 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
     run.replica.rest()
     parameters = run.worker.consensus()
     synced_buffers = buffer_policy.synchronize_buffers(
-        run.replica.places, get_replica_group(run.comm), run.plan.buffers
-    )  # type: ignore[arg-type]
+        run.replica.places,
+        get_replica_group(run.comm),
+        run.plan.buffers,  # type: ignore[arg-type]
+    )
     entries = TrainEntries(
         origin=_describe_origin(run),
         cursor=list(cursor),

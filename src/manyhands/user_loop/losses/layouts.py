@@ -19,6 +19,7 @@ from torch import nn
 from torch.autograd.function import BackwardCFunction
 
 from manyhands._internal.torch_compat import output_shape, saved_value
+from manyhands.replica.whole_batch import GatherRowsFunction
 from manyhands.user_loop.losses.graph import (
     ADDITIONS,
     RESHAPES,
@@ -118,12 +119,16 @@ class SampleLayoutResolver:
         if operation == "Mm":
             return sum(map(_is_weight, inputs)) == 1
         if isinstance(node, BackwardCFunction) or "DifferentiableGraph" in operation or operation == "CppFunction":
-            return len(inputs) != 1 or output_shape(*inputs[0]) != output_shape(*edge) or operation == "_Gathered"
+            return (
+                len(inputs) != 1
+                or output_shape(*inputs[0]) != output_shape(*edge)
+                or operation == GatherRowsFunction.__name__
+            )
         return any(name in operation for name in _LAYERS)
 
     def _infer_from_layer(self, edge: AutogradEdge, inputs: Sequence[AutogradEdge]) -> SampleLayout:
         kinds = {self._known[x].kind for x in inputs}
-        if get_operation_name(edge[0]) == "_Gathered" or kinds - {SampleDependence.PARAMETERS} == {
+        if get_operation_name(edge[0]) == GatherRowsFunction.__name__ or kinds - {SampleDependence.PARAMETERS} == {
             SampleDependence.GATHERED
         }:
             return _GATHERED

@@ -56,7 +56,7 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
     with (
         StderrDeduplicator() as held_lines,
         standard_input.serve() if has_processes else contextlib.nullcontext("") as input_address,
-        start_worker_group(plan) as workers,
+        start_script_workers(plan) as workers,
         signals.forward_signals(workers, plan.workers, lambda: len(progress.joins) == plan.workers),
     ):
 
@@ -108,7 +108,7 @@ class _ScriptProgress:
                 )
 
 
-def start_worker_group(plan: ResolvedPlan) -> WorkerGroup:
+def start_script_workers(plan: ResolvedPlan) -> WorkerGroup:
     """Start the plan's workers and servers."""
     size, allocator = plan.workers + count_server_ranks(plan), cast(Allocator, plan.allocator)
     return start_worker_group(

@@ -34,14 +34,14 @@ class LoopBatch(WholeBatch):
     def gather(self, x: Tensor) -> Tensor:
         if not torch.is_grad_enabled():  # an evaluation, which a worker may run alone
             return x
-        self._announce()
+        self._announce_call()
         return super().gather(x[:0] if self._has_filler and x.dim() else x)
 
     def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.AbstractContextManager[None]:
         """Return a context in which ``norm`` uses the statistics of all workers' samples while it trains."""
 
         def forward(x: Tensor) -> Tensor:
-            self._announce()
+            self._announce_call()
             if not self._has_filler:
                 return self._normalize(norm, x)
             nothing = self._normalize(norm, x[:0]).sum()  # backward has to reach the exchange, too
@@ -55,7 +55,7 @@ class LoopBatch(WholeBatch):
 
         return wrap_module_call(norm, call_module)
 
-    def _announce(self) -> None:
+    def _announce_call(self) -> None:
         self._coordinator.announce(Event.WHOLE_BATCH)
         self._coordinator.losses.gathers = True
 
