@@ -1,8 +1,8 @@
 """A whole training step (forward, mean cross-entropy, backward, SGD's update) as PyTorch does it, at its best.
 
 Each function settles its process, makes the step in every variant that may be the fastest here, lets them take turns
-for a moment and keeps the fastest. It returns the step together with `CandidateInfo`: which variant it is and the first losses,
-by which the benchmark sees that all candidates compute the same.
+for a moment and keeps the fastest. It returns the step together with `CandidateInfo`: which variant it is and the first
+losses, by which the benchmark sees that all candidates compute the same.
 """
 
 from __future__ import annotations

@@ -226,7 +226,7 @@ RESULTS = {EXACT: "exact", REPEATS: "repeats", RACES: "varies"}
 
 
 def table(rows: Sequence[Row]) -> str:
-    """A line for each strategy in the rows of a folder of `build_spectrum_study`, and the circumstances of the measurement."""
+    """A line for each strategy in a folder of `build_spectrum_study`, and the circumstances of the measurement."""
     runs: dict[tuple[str, int], dict[int, Measurement]] = defaultdict(dict)
     for row in rows:
         if row.measurement is not None:

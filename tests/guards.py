@@ -95,7 +95,8 @@ class Snapshot:
 def leaks(before: Snapshot, *, grace_s: float = 2.0) -> list[str]:
     """Describe the resources created since ``before``. Those that are being released get ``grace_s`` to disappear.
 
-    Files get `FILE_GRACE_FACTOR` times as long: they may belong to a test beside this one, which has killed its launcher.
+    Files get `FILE_GRACE_FACTOR` times as long: they may belong to a test beside this one, which has killed its
+    launcher.
     """
     start_s = time.monotonic()
 

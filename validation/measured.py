@@ -267,8 +267,8 @@ def report(every: Sequence[Row], command: str) -> list[str]:
     floors = sorted(r.floor for r in ran)
     p90 = floors[min(len(floors) - 1, int(0.9 * len(floors)))]
     output = [
-        f"{len(ran)} configurations on {cpus.count_usable_cores()} cores, `{command}`; torch {_torch()}. By how much runs of one "
-        f"configuration differ, the noise floor: median {statistics.median(floors):.1%}, mean "
+        f"{len(ran)} configurations on {cpus.count_usable_cores()} cores, `{command}`; torch {_torch()}. By how much "
+        f"runs of one configuration differ, the noise floor: median {statistics.median(floors):.1%}, mean "
         f"{statistics.fmean(floors):.1%}, 90 % under {p90:.1%}.",
         "",
     ]

@@ -5,9 +5,9 @@
 
 One run measures all networks in rounds: in each slot, steps with timestamps, from which tables are made, alternate with
 steps without, which are to be predicted. Then each network is held out in turn: a table is made from all others, and
-its step is traced on fake tensors, estimated, and compared with the measurement. `UNSEEN_NETWORKS` are in no table at all. If
-one batch size is held out, the table has the network at its other batch sizes. The noise floor is the deviation of a
-step's per-round medians, some minutes apart, from their median: no prediction can be more accurate.
+its step is traced on fake tensors, estimated, and compared with the measurement. `UNSEEN_NETWORKS` are in no table at
+all. If one batch size is held out, the table has the network at its other batch sizes. The noise floor is the deviation
+of a step's per-round medians, some minutes apart, from their median: no prediction can be more accurate.
 """
 
 from __future__ import annotations

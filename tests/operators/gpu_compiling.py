@@ -1,4 +1,4 @@
-"""Compiles Triton's kernels for a device that is not there, with the arguments that `recurrent.run_layer` gives them."""
+"""Compiles Triton's kernels for an absent device, with the arguments that `recurrent.run_layer` gives them."""
 
 import contextlib
 import re

@@ -96,7 +96,10 @@ class PlausibleRange:
         if not math.isfinite(value):
             return f"{value} {unit} is not a finite number."
         if not self.minimum <= value * UNITS[unit][1] <= self.maximum:
-            return f"{value:g} {unit} cannot be right: {self.description} lies between {self.format_range()}. Is the unit right?"
+            return (
+                f"{value:g} {unit} cannot be right: {self.description} lies between {self.format_range()}. Is the unit "
+                "right?"
+            )
         return None
 
 

@@ -22,7 +22,7 @@ from manyhands.errors import BadInput
 
 @runtime_checkable
 class Dataset(Protocol):
-    """An indexed data set, such as `Arrays` or `CollatedDataset`. Your own class with these methods is used directly."""
+    """An indexed data set, such as `Arrays` or `CollatedDataset`. Any class with these methods is used directly."""
 
     def __len__(self) -> int: ...
 

@@ -89,7 +89,7 @@ class SampleStream:
         return unpack_batch(self._get_example(0))
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
-        """Return the rows of a `BatchShard`; for sample indices, return as many example samples from the stream's start."""
+        """Return the rows of a `BatchShard`; for sample indices, return as many example samples from the start."""
         if isinstance(indices, BatchShard):
             return indices.inputs, indices.target
         numbers = indices.tolist()

@@ -1,7 +1,7 @@
 """Verify on this machine that many workers train as one process does, under each strategy.
 
-A small float64 model learns from batches that no number of workers divides evenly: once with torch alone (`train_reference_model`), and
-once on all workers with the strategy. Three promises are checked:
+A small float64 model learns from batches that no number of workers divides evenly: once with torch alone
+(`train_reference_model`), and once on all workers with the strategy. Three promises are checked:
 
     exact       parameters equal the plain ones to 1e-12, with one worker bit for bit
     identical   all replicas hold the same bits, if the strategy guarantees that

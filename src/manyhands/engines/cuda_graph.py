@@ -127,7 +127,8 @@ class GraphedForward:
             return None
         if not self._captures_left:
             self._warn(
-                f"torch computes batches of further shapes or settings, since at most {MAX_CAPTURED_SHAPES} are captured"
+                f"torch computes batches of further shapes or settings, since at most {MAX_CAPTURED_SHAPES} are "
+                "captured"
             )
             return None
         pool = next((capture.forward.pool() for capture in self._captures.values()), None)

@@ -61,7 +61,7 @@ class NativeEngine(Engine):
         return "" if other is None else f"it has parameters of {other}, and this engine computes in float32"
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """Return the program for ``model``; its layers are read at the first batch. `stop_native_engine` undoes this."""
+        """Return the program for ``model``; its layers are read at the first batch. `stop_native_engine` undoes it."""
         if library.load() is None:
             return Program(model)
         stop_native_engine(model)

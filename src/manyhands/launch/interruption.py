@@ -47,9 +47,10 @@ def interrupt_on_sigterm() -> Iterator[None]:
 def halt_on_signal(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callable[[], None]]:
     """Make the first SIGTERM or Ctrl-C inside call ``halt``, and the second raise `KeyboardInterrupt`.
 
-    The first raises it too if ``halt`` returns False, or if the run does not reach its last step within `HALT_TIMEOUT_S`;
-    the run reports that step by calling what this yields. Signals within ``once_s`` of the first count as one. After
-    the first, the block always ends with `KeyboardInterrupt`, however the run ends. Without effect off the main thread.
+    The first raises it too if ``halt`` returns False, or if the run does not reach its last step within
+    `HALT_TIMEOUT_S`; the run reports that step by calling what this yields. Signals within ``once_s`` of the first
+    count as one. After the first, the block always ends with `KeyboardInterrupt`, however the run ends. Without effect
+    off the main thread.
     """
     arrived = threading.Event()
     if threading.current_thread() is not threading.main_thread():

@@ -1,11 +1,11 @@
 """Start a group of workers on this machine.
 
-`start_worker_group(transport, size)` is a context manager. A group lasts until it is closed and runs one job after another. The first
-worker that fails ends the job for all, and the user sees that worker's own traceback, once.
+`start_worker_group(transport, size)` is a context manager. A group lasts until it is closed and runs one job after
+another. The first worker that fails ends the job for all, and the user sees that worker's own traceback, once.
 
-The transport decides where the workers run (`communication.transport.StartMethod`): in the caller's process, in processes
-from multiprocessing's forkserver, or in those of the mpi wheel's own ``mpiexec``, which report over a private Unix
-socket.
+The transport decides where the workers run (`communication.transport.StartMethod`): in the caller's process, in
+processes from multiprocessing's forkserver, or in those of the mpi wheel's own ``mpiexec``, which report over a private
+Unix socket.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ Sizes = tuple[Sequence[int], Sequence[int]]
 
 
 def get_halo_ranges(count: int, rank: int, size: int) -> Ranges:
-    """Return the neurons of a rank: its own block of `split_evenly` and the next; the last block is followed by the first."""
+    """Return the neurons of a rank: its own block of `split_evenly` and the next, wrapping around at the end."""
     blocks = split_evenly(count, size)
     return blocks[rank], blocks[(rank + 1) % size]
 

@@ -11,8 +11,8 @@ X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz (1989), "An efficient implemen
 on the Connection Machine CM-2", Advances in Neural Information Processing Systems 2. Their other grid axis, on which
 copies of the network see other patterns, is the mesh's ``data``.
 
-Messages go only to the right neighbor, with P−1 block shifts per product: `rotation_traffic_B`. The samples are on every rank,
-so the first layer shifts nothing; the last layer's outputs are joined on all ranks, (P−1)/P · n elements.
+Messages go only to the right neighbor, with P−1 block shifts per product: `rotation_traffic_B`. The samples are on
+every rank, so the first layer shifts nothing; the last layer's outputs are joined on all ranks, (P−1)/P · n elements.
 Guarantee: equal to the whole network, up to the order of summation. Weights, gradients and activations take 1/P of the
 memory.
 """

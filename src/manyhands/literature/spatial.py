@@ -14,8 +14,8 @@ A. Coates, B. Huval, T. Wang, D. J. Wu, A. Y. Ng & B. Catanzaro (2013), "Deep le
 Payload:
 
 - halo: (r − s) · W · C · n elements per layer, direction and border between two tiles, for n images of C channels and W
-  columns, which is 2 · halo · W · C · n at stride 1: `halo_traffic_B`. The images are on every rank, so the first layer sends
-  nothing
+  columns, which is 2 · halo · W · C · n at stride 1: `halo_traffic_B`. The images are on every rank, so the first layer
+  sends nothing
 - outputs: (P−1)/P · n elements to join those of the chain's last layer
 - weights: 2(P−1)/P · n elements per micro-batch to sum gradients over tiles, as weights are whole on all ranks
 - BatchNorm: two sums of a number per channel forward and two backward, for statistics over all tiles

@@ -6,8 +6,8 @@
     other      numbers, as in a regression            accuracy is undefined
 
 A few samples are not enough to distinguish these: a regression's target may also be 1. So each chunk is counted in
-every format that fits it. Counts and evidence are summed over chunks and workers, and `infer_target_format` then decides once for
-all of them.
+every format that fits it. Counts and evidence are summed over chunks and workers, and `infer_target_format` then
+decides once for all of them.
 """
 
 from __future__ import annotations

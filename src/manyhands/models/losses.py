@@ -87,9 +87,9 @@ class SquaredError:
     An integer target is a class and is compared one-hot. Because the loss is a sum, its gradient grows with the batch,
     as does the weight of the data against λ. So a learning rate is right for one global batch size only.
 
-    ``get_l2_coefficient`` is λ. The term λ/2·‖w‖² belongs to the parameters, not to a share of a batch, so ``__call__`` does *not*
-    include it. This object only stores the number. Whoever applies the update adds the gradient λ·w exactly once,
-    however many workers there are (P copies would give Pλ).
+    ``get_l2_coefficient`` is λ. The term λ/2·‖w‖² belongs to the parameters, not to a share of a batch, so ``__call__``
+    does *not* include it. This object only stores the number. Whoever applies the update adds the gradient λ·w exactly
+    once, however many workers there are (P copies would give Pλ).
     """
 
     l2: float = 0.0

@@ -47,7 +47,7 @@ def finalize_with(figure: Callable[..., float | None], *, higher_is_better: bool
 
 
 def classification_metric(metric: _F) -> _F:
-    """Mark a metric that takes a `DecodedBatch`; such a metric returns None for a target format that it does not support."""
+    """Mark a metric that takes a `DecodedBatch`; it returns None for a target format that it does not support."""
     vars(metric)["of_answers"] = True
     return metric
 

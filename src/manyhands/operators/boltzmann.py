@@ -10,9 +10,9 @@ matrix products.
 Hinton (2002) has the rule; Raina, Madhavan and Ng (2009), "Large-scale deep unsupervised learning using graphics
 processors", run it in batches. It approximates the gradient of −log likelihood, and is itself the gradient of no loss.
 
-A step costs 2k + 3 products of 2 · n · visible · hidden operations; autograd on free energies (`reference_cd_loss`) needs
-2k + 4. Guarantee: P synchronous workers draw the same noise as one (see `generate_row_noise`), unless there are micro-batches.
-So they equal one worker until rounding moves a probability across its u.
+A step costs 2k + 3 products of 2 · n · visible · hidden operations; autograd on free energies (`reference_cd_loss`)
+needs 2k + 4. Guarantee: P synchronous workers draw the same noise as one (see `generate_row_noise`), unless there are
+micro-batches. So they equal one worker until rounding moves a probability across its u.
 """
 
 from __future__ import annotations

@@ -121,7 +121,7 @@ class QuantizedWeights:
         )
 
     def forward(self, input: Tensor, threads: int) -> tuple[Tensor, int]:
-        """Return the outputs for a call that `is_valid_for`, and a flag that is set if the 8-bit weights turn out to be stale.
+        """Return the outputs for a call that `is_valid_for`, and a flag set if the 8-bit weights prove stale.
 
         Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
         as long as multiplying by them. So the kernel compares a sample with a copy: some numbers of every column, in

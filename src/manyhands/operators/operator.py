@@ -50,7 +50,7 @@ class Operator(nn.Module, ABC):
 
     @abstractmethod
     def supports(self, algorithm: str, *inputs: Any) -> bool:
-        """Return whether one of its own algorithms can compute this call. False for wrong inputs: torch reports them."""
+        """Return whether one of its algorithms can compute this call. False for wrong inputs: torch reports them."""
 
     @abstractmethod
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:

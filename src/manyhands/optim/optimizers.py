@@ -31,9 +31,9 @@ OptimizerSpec = str | Callable[..., Optimizer]
 #: Optimizers in which every element of the update depends only on that element of parameter, gradient and state, and on
 #: scalars that are the same for all (step count, learning rate). The list was read from torch 2.13's source and tested
 #: by updating in slices. The default and ``foreach`` forms are bit-identical however the parameters are divided,
-#: ``fused`` ones if the bounds are multiples of `FUSED_SLICE_ALIGNMENT`. Left out: Adafactor (row and column means), Muon
-#: (orthogonalizes a matrix), LBFGS (inner products), SparseAdam (sparse gradients). A subclass may do anything, so its
-#: own ``elementwise`` attribute decides.
+#: ``fused`` ones if the bounds are multiples of `FUSED_SLICE_ALIGNMENT`. Left out: Adafactor (row and column means),
+#: Muon (orthogonalizes a matrix), LBFGS (inner products), SparseAdam (sparse gradients). A subclass may do anything, so
+#: its own ``elementwise`` attribute decides.
 ELEMENTWISE: frozenset[type[Optimizer]] = frozenset(
     {
         torch.optim.SGD,
@@ -112,8 +112,8 @@ def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:
     parameters = inspect.signature(spec).parameters
     if "lr" not in parameters and not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         raise BadInput(
-            f"lr={lr} cannot be given to optimizer {get_spec_label(spec)}, which has no parameter lr; set it in the factory, or "
-            "use one that has it, such as functools.partial(torch.optim.SGD)."
+            f"lr={lr} cannot be given to optimizer {get_spec_label(spec)}, which has no parameter lr; set it in the "
+            "factory, or use one that has it, such as functools.partial(torch.optim.SGD)."
         )
     return functools.partial(spec, lr=lr)
 

@@ -49,7 +49,8 @@ def check_worker_memory(plan: Plan, workers: int, facts: PlanEnvironment, proble
         f"workers={workers}",
         f"a worker process takes {WORKER_OVERHEAD_B // 10**6} MB before it holds any model, and this machine has "
         f"{facts.memory_B / 1e9:.3g} GB.",
-        f"Use workers={facts.memory_B // WORKER_OVERHEAD_B} at most; more than one per core ({facts.cores}) is not faster.",
+        f"Use workers={facts.memory_B // WORKER_OVERHEAD_B} at most; more than one per core ({facts.cores}) is not "
+        "faster.",
     )
 
 

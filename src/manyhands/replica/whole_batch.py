@@ -153,6 +153,8 @@ class WholeBatch:
 
 
 class GatherRowsFunction(torch.autograd.Function):
+    """Gathers the rows of all workers, differentiably."""
+
     @staticmethod
     def forward(ctx: Any, x: Tensor, step: WholeBatch, lengths: Sequence[int]) -> Tensor:
         start = sum(lengths[: step.group.rank])

@@ -8,9 +8,9 @@ any cluster.
 Guarantee: the same operators run on the same shapes as on a real rank, in the same order. The values differ from
 training: a gradient stays this rank's own, and slices that others would update do not change.
 
-Anything but a collective raises `AsymmetricRanksError`, except for messages and servers in shared memory if the strategy declares
-that its ranks are symmetric in those. Work under such a server's lock has its own cost and does not count as this
-rank's computing.
+Anything but a collective raises `AsymmetricRanksError`, except for messages and servers in shared memory if the
+strategy declares that its ranks are symmetric in those. Work under such a server's lock has its own cost and does not
+count as this rank's computing.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class MirrorCommunicator(Communicator):
 
     - ``shares_memory``: as on the real transport
     - ``really``: a communicator between as many mirrors, for what they broadcast before the first step
-    - ``messages``: a receive returns the last similar tensor sent, for strategies whose ranks are `is_within_noise` in messages
+    - ``messages``: a receive returns the last similar tensor sent, for strategies whose ranks are `is_within_noise` in
+      messages
     - ``served``: locks are always free, and all ranks' counters equal this one's, for strategies that push to common
       memory
     """

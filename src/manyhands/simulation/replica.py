@@ -1,8 +1,8 @@
 """Replicas whose computing takes virtual time: one with values, one without.
 
 Strategies use both like the replica of real training. `TimedReplica` computes, and then advances the virtual clock as
-its `ComputeClock` says. Gradients are taken at the parameters of the beginning of that time and arrive at its end, so races
-happen at their virtual times. `SizeOnlyReplica` computes nothing: its flat buffers have a size but no values
+its `ComputeClock` says. Gradients are taken at the parameters of the beginning of that time and arrive at its end, so
+races happen at their virtual times. `SizeOnlyReplica` computes nothing: its flat buffers have a size but no values
 (`sized.tensors`), and its loss is 0.
 
 Compressing and decompressing take time, too (`CodecCost`). Not counted: clipping and averaging (a strategy's own

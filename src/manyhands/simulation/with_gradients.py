@@ -9,8 +9,8 @@ Strategies that share one copy of the parameters have one for all workers. Activ
 computes at a time. Every worker has its own gradient.
 
 Guarantee: with one worker, and with strategies that work in lock-step on equal shares, the parameters equal those of
-training on shared memory with the same engine, bit for bit (with `batched` gradients, from `batched.MIN_BATCHED_WORKERS` workers, up
-to summation order).
+training on shared memory with the same engine, bit for bit (with `batched` gradients, from
+`batched.MIN_BATCHED_WORKERS` workers, up to summation order).
 """
 
 from __future__ import annotations

@@ -171,7 +171,8 @@ class Elastic(CompressibleStrategy):
                         f"elastic(alpha={self.alpha}) with {setting.workers} workers",
                         f"when all workers pull at once, alpha must be at most 2/(workers + 1) = {most:.3g}. Beyond it "
                         "the centre oscillates with growing swings at any learning rate.",
-                        f"Leave alpha out (0.9/workers = {DEFAULT_BETA / setting.workers:.3g}), or use mode='round_robin'.",
+                        f"Leave alpha out (0.9/workers = {DEFAULT_BETA / setting.workers:.3g}), or use "
+                        "mode='round_robin'.",
                     )
                 )
         if self.momentum and not setting.stateless:

@@ -160,14 +160,15 @@ def _compute_global_batch(per_worker: Value, plan: Plan, table: Mapping[str, Val
     workers = plan.mesh.size if isinstance(plan.mesh, Mesh) and plan.workers is None else plan.workers
     if not isinstance(workers, int):
         raise BadInput(
-            f"{BATCH_PER_WORKER}={per_worker} without workers: the global batch is their product. Give plan.workers too."
+            f"{BATCH_PER_WORKER}={per_worker} without workers: the global batch is their product. Give plan.workers "
+            "too."
         )
     return per_worker * workers
 
 
 @dataclass(frozen=True)
 class Study:
-    """A named set of grids of tasks and plans, with the number of repeats. `parse_study` reads what `to_toml` writes."""
+    """A named set of grids of tasks and plans, with the repeat count. `parse_study` reads what `to_toml` writes."""
 
     name: str
     task: Mapping[str, Value] = field(default_factory=dict)

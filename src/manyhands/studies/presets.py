@@ -196,7 +196,7 @@ def _subsample_counts(counts: tuple[int, ...], most: int = 4) -> tuple[int, ...]
 
 
 def _choose_evaluation_interval(table: Mapping[str, Value], batch: Value | None) -> str | int:
-    """Choose an evaluation interval (``"epoch"`` or a number of steps) that gives about `EVALUATIONS_PER_RUN` evaluations.
+    """Choose an evaluation interval (``"epoch"`` or a number of steps) for about `EVALUATIONS_PER_RUN` evaluations.
 
     A few epochs are divided into steps only if the number of samples is cheap to know: for the embedded digits, and for
     the user's own data, which each run loads anyway. Data that cannot be loaded is rejected by its runs.
@@ -236,9 +236,9 @@ def build_spectrum_study(most: int | None = None, *, quick: bool = False) -> Stu
     """Every strategy, from lock-step to lock-free: the cost of agreeing on 2 workers, and whether they still learn.
 
     A perceptron trains for three epochs on MNIST with plain SGD, so that no strategy has optimizer state to lose, at
-    one learning rate for all strategies in `COMPARED_STRATEGIES`. There are three seeds; each runs under all strategies before the
-    next. One process runs beside them. ``most`` is the number of workers. ``quick``: one seed, one epoch on 10,000
-    images.
+    one learning rate for all strategies in `COMPARED_STRATEGIES`. There are three seeds; each runs under all strategies
+    before the next. One process runs beside them. ``most`` is the number of workers. ``quick``: one seed, one epoch on
+    10,000 images.
     """
     workers = most or 2
     shown = tuple(itertools.chain.from_iterable(SPECTRUM_VARIANTS.get(name, (name,)) for name in COMPARED_STRATEGIES))

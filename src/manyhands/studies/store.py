@@ -234,7 +234,7 @@ class RowStore:
         return bool(statuses.fetchone() == ("done",))
 
     def done(self) -> set[tuple[str, int]]:
-        """Return the (cell, repeat) pairs of all successful runs; see `find_finished_runs` for those that need not run again."""
+        """Return the (cell, repeat) pairs of successful runs; see `find_finished_runs` for those needing no rerun."""
         return set(self._db.execute("SELECT cell, repeat FROM rows WHERE status = ?", ("done",)))
 
     def load_value(self, name: str) -> float | None:
@@ -337,8 +337,8 @@ def _make_read_error(path: Path, e: Exception) -> BadInput:
         )
     if damaged:
         return BadInput(
-            f"{path} is damaged ({e}). {JSONL_FILE} beside it holds the same rows as text. Choose another folder with out= "
-            "(--out)."
+            f"{path} is damaged ({e}). {JSONL_FILE} beside it holds the same rows as text. Choose another folder with "
+            "out= (--out)."
         )
     return BadInput(f"{path} is not a file of rows ({e}). Choose another folder with out= (--out).")
 

@@ -1,7 +1,8 @@
 """Callbacks: user objects that are called after steps, evaluations and checkpoints, and may stop the run.
 
 They live in worker 0's process. If the strategy communicates in every step, all workers learn of a stop request in the
-same step; otherwise at the next synchronization (`STOP_CHECK_INTERVAL`). A run without callbacks sends no extra messages.
+same step; otherwise at the next synchronization (`STOP_CHECK_INTERVAL`). A run without callbacks sends no extra
+messages.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ def find_nonfinite_samples(share: BatchShare, inputs: Any, target: Any) -> Tenso
 
 
 def gather_nonfinite_indices(run: RunState, share: BatchShare, bad: Tensor | None) -> list[int]:
-    """Return the data set indices of the samples that `find_nonfinite_samples` has flagged on any worker. Collective."""
+    """Return the data set indices of the samples that `find_nonfinite_samples` flagged on any worker. Collective."""
     # Each rank fills its own row, so the sum holds all of them. Sample numbers are shifted by one: zero is a free slot.
     slots = torch.zeros((run.comm.size, MAX_REPORTED_SAMPLES), dtype=torch.int64)
     if bad is not None:

@@ -1,4 +1,4 @@
-"""What the workers of a run send to its launcher: reports on the way, and a `RunOutcome` or `RunHandover` at the end."""
+"""What a run's workers send to its launcher: reports on the way, and a `RunOutcome` or `RunHandover` at the end."""
 
 from __future__ import annotations
 

@@ -139,8 +139,8 @@ def load(
             if own["workers"] == comm.size and not migrations.is_same_strategy(own, learner.strategy):
                 coordinator.warn_main(
                     "strategy",
-                    f"the checkpoint was written with strategy={migrations.list_stored_strategies(own)[-1]}, and the script "
-                    f"continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
+                    f"the checkpoint was written with strategy={migrations.list_stored_strategies(own)[-1]}, and the "
+                    f"script continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
                 )
             learner.worker.reset_derived_state()
             run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)

@@ -29,12 +29,13 @@ def find_socket_dir() -> str:
             return folder
     raise BadInput(
         f"TMPDIR={usual}: processes connect through a socket in it, so it must be writable and have at most "
-        f"{MAX_SOCKET_PATH_B - _MAX_SUFFIX_B} bytes; {', '.join(FALLBACK_DIRS)} cannot be written instead. Set a shorter TMPDIR."
+        f"{MAX_SOCKET_PATH_B - _MAX_SUFFIX_B} bytes; {', '.join(FALLBACK_DIRS)} cannot be written instead. Set a "
+        "shorter TMPDIR."
     )
 
 
 def shorten_for_multiprocessing() -> None:
-    """Give multiprocessing a folder in `find_socket_dir` if its own is too long. Children inherit it; it is removed at exit."""
+    """Give multiprocessing a folder in `find_socket_dir` if its own is too long. Inherited; removed at exit."""
     config = vars(multiprocessing.current_process())["_config"]
     current = os.path.dirname(config.get("tempdir") or "") or tempfile.gettempdir()
     if sys.platform == "win32" or _is_short(current):  # Windows uses named pipes

@@ -21,7 +21,8 @@ from manyhands.training.sampling.sampler import steps_per_epoch
 MIN_FETCH_WAIT_S = 0.002
 #: The same if fetching computes: the processes then take cores from the step, which cost 6 ms on two cores.
 MIN_FETCH_COMPUTE_S = 0.01
-#: Samples that are quicker than `MIN_FETCH_WAIT_S` are timed in batches of this size, since collating costs more than one sample.
+#: Samples that are quicker than `MIN_FETCH_WAIT_S` are timed in batches of this size, since collating costs more than
+#: one sample.
 TIMING_BATCH_SIZE = 16
 #: If a run waits longer than this in total, processes gain more than it takes to start and end them.
 MIN_TOTAL_FETCH_S = 1.0

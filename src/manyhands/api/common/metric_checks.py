@@ -46,7 +46,8 @@ def probe_metrics(task: Task, model: torch.nn.Module, splits: Splits) -> MetricP
     cause = blind or ("the model returns its own loss, not its answers" if task.loss is None else "")
     if requested_metrics and cause:
         raise BadInput(
-            f"metrics={format_metric_specs(task.metrics)}: metrics compare answers with the targets of a test set, and {cause}."
+            f"metrics={format_metric_specs(task.metrics)}: metrics compare answers with the targets of a test set, and "
+            f"{cause}."
         )
     if splits.test is None or cause:
         return MetricProbe(blind, cause, {})

@@ -11,7 +11,10 @@ from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
 def build_document(advice: ScriptAdvice) -> Document:
     """Show where a step's time goes, the table of workers, the notes, and what to change."""
     first = advice.rows[0]
-    step = f"A step of {advice.command[0]} takes {format_ms(first.step_s)} ms in one process (mean of {first.steps:,} steps)"
+    step = (
+        f"A step of {advice.command[0]} takes {format_ms(first.step_s)} ms in one process (mean of {first.steps:,} "
+        "steps)"
+    )
     parts = [(name, f"{format_ms(s)} ms", f"{s / first.step_s:4.0%}") for name, s in first.parts_s.items()]
     head = "workers", "threads", "step", "speed-up", *first.parts_s, ""
     workers = Table(head, [_format_row(row, first) for row in advice.rows])

@@ -24,8 +24,9 @@ def build_tuning_document(model: str, tuning: TuningResult) -> Document:
             _build_layer_table(tuning),
         ),
         "",
-        f"These layers take {format_seconds(chosen.seconds)} and a workspace of {format_bytes(chosen.workspace_B)}{limit}. "
-        f"Torch takes {by_torch.seconds / chosen.seconds:.2f} times as long, and {format_bytes(by_torch.workspace_B)}.",
+        f"These layers take {format_seconds(chosen.seconds)} and a workspace of "
+        f"{format_bytes(chosen.workspace_B)}{limit}. Torch takes {by_torch.seconds / chosen.seconds:.2f} times as "
+        f"long, and {format_bytes(by_torch.workspace_B)}.",
         *(["Stored measurements were used; --fresh measures again."] if tuning.from_cache else []),
         f"To use the choice: mh.operators.replace(model, inputs{workspace})",
     ]
@@ -49,7 +50,10 @@ def build_deadline_document(model: str, result: DeadlineResult, *, has_weights: 
                 "late" if setting.p95_s > result.deadline_s else "",
             )
         )
-    title = f"{model}: inference within {format_seconds(result.deadline_s)} on {format_count(best.tuning.threads, 'thread')}"
+    title = (
+        f"{model}: inference within {format_seconds(result.deadline_s)} on "
+        f"{format_count(best.tuning.threads, 'thread')}"
+    )
     blocks: list[Element] = [Section(title, [*_build_layer_table(best.tuning), "", Table(head, rows)])]
     blocks += ["", *(f"Note: {note}." for note in best.tuning.notes)]
     if best.accuracy is not None:

@@ -99,7 +99,8 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
         rows.append(
             (
                 "memory",
-                f"{format_bytes(run.peak_memory_B)}, the largest worker: {_format_memory_breakdown(result.memory.largest)}",
+                f"{format_bytes(run.peak_memory_B)}, the largest worker: "
+                f"{_format_memory_breakdown(result.memory.largest)}",
             )
         )
     rows += _format_gpu_memory_rows(run)

@@ -5,8 +5,8 @@
 g is the gradient, r the residual, τ = ``threshold``. Each entry sends one τ per step; what exceeds it stays for the
 next steps. τ is *subtracted*. Public descriptions clear r_i instead, which loses the excess.
 
-Without ``threshold`` each worker chooses τ in every step and sends it along (`threshold.choose_threshold`): at most an eighth of
-the values reach it at first, and `MIN_DENSITY` of them after 8,000 steps.
+Without ``threshold`` each worker chooses τ in every step and sends it along (`threshold.choose_threshold`): at most an
+eighth of the values reach it at first, and `MIN_DENSITY` of them after 8,000 steps.
 
 Payload: 4 bytes per entry, 31 bits of index and one of sign; so a vector has at most 2³¹ values. Gathered, it is
 smaller than a dense exchange while fewer than 2/P of the values exceed τ; above that the decoded vector is all-reduced.

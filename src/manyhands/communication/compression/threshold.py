@@ -25,7 +25,8 @@ from manyhands.errors import DamagedPayload
 HEADER_B = 8
 #: Bits of the mantissa that distinguish candidate thresholds.
 MANTISSA_BITS = 2
-#: The density begins at `MAX_DENSITY`, and falls as `DENSITY_DECAY_SCALE` / step. Both are fitted to five small tasks of the tests.
+#: The density begins at `MAX_DENSITY`, and falls as `DENSITY_DECAY_SCALE` / step. Both are fitted to five small tasks
+#: of the tests.
 MAX_DENSITY = 1 / 8
 DENSITY_DECAY_SCALE = 8
 

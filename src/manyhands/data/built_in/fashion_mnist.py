@@ -2,8 +2,8 @@
 MNIST's.
 
 H. Xiao, K. Rasul, R. Vollgraf; MIT license. It is not part of the package and never downloaded: the four files are
-looked up in the folders of `iter_data_folders`, under ``fashion_mnist`` or a similar name. Their format is checked, and the
-labels, which distinguish them from MNIST. There are no checksums, except those in gzipped files.
+looked up in the folders of `iter_data_folders`, under ``fashion_mnist`` or a similar name. Their format is checked, and
+the labels, which distinguish them from MNIST. There are no checksums, except those in gzipped files.
 """
 
 from __future__ import annotations

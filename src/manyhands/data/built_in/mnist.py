@@ -1,8 +1,8 @@
 """MNIST: 60,000 + 10,000 handwritten digits of 28×28 pixels.
 
 Y. LeCun, C. Cortes, C. J. C. Burges; CC BY-SA 3.0. It is not part of the package: the four files are looked up in the
-folders of `iter_search_folders` (under ``mnist``), else downloaded into the cache. Wherever they come from, and under whatever
-names, their content must have the checksums below.
+folders of `iter_search_folders` (under ``mnist``), else downloaded into the cache. Wherever they come from, and under
+whatever names, their content must have the checksums below.
 """
 
 from __future__ import annotations

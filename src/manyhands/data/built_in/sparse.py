@@ -133,7 +133,10 @@ def ratings(
         inputs=(users + items,),
         classes=None,
         name="ratings",
-        source=f"ratings: {samples:,} + {test:,} entries of {shape}, Ω = 2, Δ = {compute_delta(train.inputs):.2g}, seed {seed}",
+        source=(
+            f"ratings: {samples:,} + {test:,} entries of {shape}, Ω = 2, Δ = {compute_delta(train.inputs):.2g}, seed "
+            f"{seed}"
+        ),
     )
 
 

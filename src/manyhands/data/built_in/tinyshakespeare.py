@@ -1,8 +1,8 @@
 """Tiny Shakespeare: 1,115,394 characters of his plays, 65 different ones; the usual text for character models.
 
 Public domain; collected by A. Karpathy. It is not part of the package: ``input.txt`` is looked up in the folders of
-`iter_data_folders` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have the
-checksum below.
+`iter_data_folders` (under ``tinyshakespeare``), else downloaded into the cache. Wherever it comes from, it must have
+the checksum below.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def _verify_checksum(text: bytes, *, where: str) -> bytes:
     if digest != SHA256:
         length = f"more than {FILE_SIZE_B:,}" if len(text) > FILE_SIZE_B else f"{len(text):,}"
         raise DamagedFile(
-            f"{where} is not Tiny Shakespeare, or damaged: it has {length} bytes; {FILE_SIZE_B:,} are expected. SHA-256: "
-            f"found {digest}, expected {SHA256}. Delete the file and get {FILE_NAME} of {NAME} again."
+            f"{where} is not Tiny Shakespeare, or damaged: it has {length} bytes; {FILE_SIZE_B:,} are expected. "
+            f"SHA-256: found {digest}, expected {SHA256}. Delete the file and get {FILE_NAME} of {NAME} again."
         )
     return text
 

@@ -1,9 +1,9 @@
 """Isolate the readers of a data set that holds an open handle, such as a file or a database. Two readers of one open
 file would get each other's records.
 
-Workers that are threads of one process share the data sets that they are given. So each gets a copy (`copy_dataset`), which
-opens its own file if the data set opens it at its first item or when it is copied. If it was open before, all copies
-share it, and then one thread at a time fetches items (`get_read_lock`). The samples themselves are never copied.
+Workers that are threads of one process share the data sets that they are given. So each gets a copy (`copy_dataset`),
+which opens its own file if the data set opens it at its first item or when it is copied. If it was open before, all
+copies share it, and then one thread at a time fetches items (`get_read_lock`). The samples themselves are never copied.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class NativeLoss:
 
 
 def lower_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
-    """Translate ``loss`` into its native form, or raise `UnsupportedModel`. ``logarithms``: the outputs are log probabilities."""
+    """Return ``loss`` in native form, or raise `UnsupportedModel`. ``logarithms``: outputs are log probabilities."""
     kind = type(loss)
     if kind is CrossEntropy and loss == CrossEntropy():
         return NativeLoss(CROSS_ENTROPY, classes=True)

@@ -1,7 +1,7 @@
 """The native engine on one stage of a pipeline.
 
-Consecutive chain layers become one autograd operator (`PartlyNativeSequential`), with separate activations for each micro-batch
-in flight. Other layers use `use_native_operators`. Torch computes the loss.
+Consecutive chain layers become one autograd operator (`PartlyNativeSequential`), with separate activations for each
+micro-batch in flight. Other layers use `use_native_operators`. Torch computes the loss.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ Runnable = Callable[[], None]
 
 
 class NativeProgram:
-    """Runs ``code`` on ``threads`` threads, part by part; a `PauseInstruction` ends a part. See `Arena.place` for the buffers."""
+    """Runs ``code`` on ``threads`` threads, in parts that a `PauseInstruction` ends. Buffers: see `Arena.place`."""
 
     def __init__(
         self,

@@ -64,6 +64,7 @@ class Capabilities(CommunicationPattern):
         """Whether the other workers continue when one on the same host is killed.
 
         This holds on the shared and gloo transports, except for worker 0. Workers that wait for the killed one are
-        notified, and the group shrinks at the next `Worker.synchronize`. If a worker dies during that call, the run ends.
+        notified, and the group shrinks at the next `Worker.synchronize`. If a worker dies during that call, the run
+        ends.
         """
         return self._communicates_with(Partners.SERVERS, Partners.MEMORY)

@@ -36,7 +36,7 @@ class RecoveryHooks:
         """
 
     def drop_failed_ranks(self) -> None:
-        """Continue without workers that were killed (see `Strategy.survives_worker_loss`); `synchronize` calls this first. Collective."""
+        """Continue without killed workers (`Strategy.survives_worker_loss`), as `synchronize` begins. Collective."""
         lost = self.comm.sync_failed_ranks()
         if lost:
             self.ranks = [rank for p, rank in enumerate(self.ranks) if p not in lost]
@@ -57,7 +57,7 @@ class RecoveryHooks:
         """
 
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Restore the parts of a state dict that stay valid after a worker has joined; follows `reset_derived_state`. Collective.
+        """Restore what is still valid of a state dict after a join; follows `reset_derived_state`. Collective.
 
         The parameters are the consensus. ``state`` is this rank's, or worker 0's if this worker ``is_new``.
         """

@@ -57,7 +57,7 @@ class SubprocessGroup(WorkerGroup):
         self._end_at = time.monotonic() + seconds
 
     def halt(self) -> bool:
-        """Request a halt (see `WorkerGroup.halt`). `run` sends it, since the signal may arrive in the middle of a message."""
+        """Request a halt (see `WorkerGroup.halt`). `run` sends it, since the signal may arrive mid-message."""
         self._halting = True
         return True
 

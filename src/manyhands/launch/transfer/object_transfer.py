@@ -4,7 +4,7 @@ PyTorch's own way shares one memory of a tensor among all processes, so what one
 appears in all others. It also needs a descriptor for each tensor, and a process has 250 of them. Here
 
     parameters and buffers of modules   are copied, through one file in memory
-    other tensors from `MIN_SHARED_TENSOR_B` on     stay where they are, and a worker that writes to one gets its own pages
+    other tensors from `MIN_SHARED_TENSOR_B` on     stay in place, and a worker that writes to one gets its own pages
     all others                          likewise, in one file in memory
 
 so that all workers share one copy of a data set's samples. Large tensors count among the others if ``/dev/shm`` is too

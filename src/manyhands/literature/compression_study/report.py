@@ -174,7 +174,8 @@ def _describe_task(
         fastest = min(good, key=lambda run: run.estimate_step_s(LINK))
         speed = (
             f"on {LINK_NAME} a step would be quickest with {fastest.compress}, as computed: "
-            f"{format_ms(fastest.estimate_step_s(LINK))} ms against {format_ms(dense[0].estimate_step_s(LINK))} ms dense"
+            f"{format_ms(fastest.estimate_step_s(LINK))} ms against {format_ms(dense[0].estimate_step_s(LINK))} ms "
+            "dense"
         )
         if any(run.line.noisy for run in (dense[0], *good)):
             speed = "which is quickest is not known, as other work disturbed the runs"

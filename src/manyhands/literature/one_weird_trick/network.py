@@ -61,8 +61,8 @@ def split_network(
     stages = split_into_stages(model, [layers[0][0]]).stages
     if not any(p.requires_grad for p in stages[0].parameters()):
         raise BadInput(
-            f"{_OPTION_TEXT}: nothing before {layers[0][0]} is trained, so there is no gradient to average. If all layers "
-            "are dense, use the mesh's tensor axis instead, e.g. --mesh tensor=2."
+            f"{_OPTION_TEXT}: nothing before {layers[0][0]} is trained, so there is no gradient to average. If all "
+            "layers are dense, use the mesh's tensor axis instead, e.g. --mesh tensor=2."
         )
     if group.size == 1:
         return SplitNetwork()
@@ -109,8 +109,8 @@ def find_dense_layers(model: nn.Module, dense: str, size: int) -> list[tuple[str
         if layer.out_features < size or path in tied:
             reason = "shares a parameter with another" if path in tied else f"has {layer.out_features} neurons"
             raise BadInput(
-                f"{_OPTION_TEXT}: {path} {reason}, and each of {size} workers needs neurons of its own. Use fewer workers, "
-                "or name a later module as dense=."
+                f"{_OPTION_TEXT}: {path} {reason}, and each of {size} workers needs neurons of its own. Use fewer "
+                "workers, or name a later module as dense=."
             )
     return layers
 

@@ -97,7 +97,10 @@ def plot_time_by_batch(runs: Sequence[XinMaTrial]) -> Chart | None:
     series.append(Series("slides, 2018", tuple(Point(b, y) for b, y in shape.items()), "published"))
     at_large = [p.y for s in series[:-1] for p in s.points if p.x == LARGE_BATCH]
     quiet = not any(t.row.noisy for t in select_trials(runs, design.TIME_BY_BATCH_GRID))
-    text = f"An epoch at batch {LARGE_BATCH} takes {_format_range(at_large)} of its time at batch {SMALL_BATCH}; on the slides it took "
+    text = (
+        f"An epoch at batch {LARGE_BATCH} takes {_format_range(at_large)} of its time at batch {SMALL_BATCH}; on the "
+        "slides it took "
+    )
     return Chart(
         "time-against-batch",
         f"{text}{shape[LARGE_BATCH]:.2f}" if at_large and quiet else "Time for an epoch against the batch size",
@@ -144,8 +147,8 @@ def plot_accuracy_by_nodes(runs: Sequence[XinMaTrial], setting: str) -> Chart | 
     least, most = series[0].points[0].x, series[0].points[-1].x
     return Chart(
         f"accuracy-against-nodes-{slugify(setting)}",
-        f"{setting}: {most} nodes instead of {least} change accuracy by {gains[0]} points at batch {SMALL_BATCH} and by "
-        f"{gains[1]} at batch {LARGE_BATCH}",
+        f"{setting}: {most} nodes instead of {least} change accuracy by {gains[0]} points at batch {SMALL_BATCH} and "
+        f"by {gains[1]} at batch {LARGE_BATCH}",
         "nodes",
         "test accuracy, %",
         series,
@@ -178,8 +181,8 @@ def plot_update_variance(runs: Sequence[XinMaTrial], setting: str) -> Chart | No
         log_x=True,
         log_y=True,
         note="64 updates after each of three trainings: their mean, the lowest and the highest. Batch "
-        f"{SMALL_BATCH} a node (U1, U2b, sharded) or in all (U1s, U2). U2b averages nothing: each slice has the noise of one "
-        "node's batch.",
+        f"{SMALL_BATCH} a node (U1, U2b, sharded) or in all (U1s, U2). U2b averages nothing: each slice has the noise "
+        "of one node's batch.",
     )
 
 

@@ -107,7 +107,10 @@ def evaluate_nodes_at_large_batch(runs: Sequence[XinMaTrial]) -> ConclusionResul
     for setting in list_settings(runs, design.ACCURACY_BY_NODES_GRID):
         large, small = (_fit_accuracy_gain(runs, setting, batch) for batch in (LARGE_BATCH, SMALL_BATCH))
         outcome = classify_interval(large, above=MAX_NEGLIGIBLE_GAIN, below=MAX_NEGLIGIBLE_GAIN)
-        evidence = f"{setting}: {_format_slope(large)} per doubling of the nodes, against {_format_slope(small)} at batch {SMALL_BATCH}"
+        evidence = (
+            f"{setting}: {_format_slope(large)} per doubling of the nodes, against {_format_slope(small)} at batch "
+            f"{SMALL_BATCH}"
+        )
         findings.append(SettingOutcome(setting, _OPPOSITE.get(outcome, outcome), evidence))
     return _build_result(
         findings,
@@ -147,9 +150,9 @@ def evaluate_nodes_at_small_batch(runs: Sequence[XinMaTrial]) -> ConclusionResul
         require_both(combine_outcomes(helps), combine_outcomes(overheads)),
         _join_evidence(findings),
         "Help: the slope of (b) at the small batch lies above 0. Overhead: the share of communication and waiting in a "
-        f"step of two nodes, batch {SMALL_BATCH} over batch {LARGE_BATCH}, lies beyond {MIN_OVERHEAD_RATIO:g} by its whole interval (Student's "
-        f"on logarithms, {MIN_REPEATS} repeats or more that nothing disturbed). Both must be supported; if "
-        "one is contradicted, so is the claim.",
+        f"step of two nodes, batch {SMALL_BATCH} over batch {LARGE_BATCH}, lies beyond {MIN_OVERHEAD_RATIO:g} by its "
+        f"whole interval (Student's on logarithms, {MIN_REPEATS} repeats or more that nothing disturbed). Both must be "
+        "supported; if one is contradicted, so is the claim.",
     )
     return ConclusionResult(
         verdict, tuple(findings), f"help {combine_outcomes(helps)}, overhead {combine_outcomes(overheads)}"

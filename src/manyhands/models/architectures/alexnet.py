@@ -47,7 +47,8 @@ def alexnet(
     if len(shape) != 3 or min(shape[1:]) < _compute_min_input_size(stride):
         raise BadInput(
             f"model alexnet: inputs={shape} does not fit; with stride={stride} it takes images (channels, height, "
-            f"width) of at least {_compute_min_input_size(stride)}×{_compute_min_input_size(stride)} pixels, with stride=1 from {_compute_min_input_size(1)}×"
+            f"width) of at least {_compute_min_input_size(stride)}×{_compute_min_input_size(stride)} pixels, with "
+            f"stride=1 from {_compute_min_input_size(1)}×"
             f'{_compute_min_input_size(1)}. E.g. --data "synthetic(inputs=(3, 64, 64))"; smaller images suit cnn.'
         )
     channels, height, width = shape

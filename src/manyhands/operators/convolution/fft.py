@@ -25,7 +25,8 @@ from manyhands.operators.convolution.traffic import count_cache_misses, count_ge
 
 #: Output channels of a group at a time.
 CHANNELS_PER_CHUNK = 32
-#: How many arrays as large as the spectra exist at once in `_compute_spectra` and in `_invert_spectra_`, its argument included.
+#: How many arrays as large as the spectra exist at once in `_compute_spectra` and in `_invert_spectra_`, its argument
+#: included.
 FFT_COPIES, IFFT_COPIES = 2, 5
 
 

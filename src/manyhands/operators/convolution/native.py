@@ -1,7 +1,8 @@
 """The base of the convolution algorithms in the native library: how a pass is split into blocks and jobs, and called.
 
 A pass reads *sources* and writes *targets*: the inputs and the outputs, or the reverse for the gradient of the inputs.
-The targets' pixels are split into boxes, their channels into panels of `get_panel_width` channels. See ``native/conv2d_job.h``.
+The targets' pixels are split into boxes, their channels into panels of `get_panel_width` channels. See
+``native/conv2d_job.h``.
 """
 
 from __future__ import annotations

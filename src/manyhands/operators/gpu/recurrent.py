@@ -103,7 +103,8 @@ def run_layer(
 ) -> tuple[Tensor, Tensor, Tensor | None]:
     """Run one layer on x [T, B, I]; return the outputs [T, B, H] and the last h and c [B, H]. Only an LSTM has c.
 
-    ``mode`` and the parameters are those of ``nn.RNNBase``. `reference` computes a call that `supports_tensors` rejects.
+    ``mode`` and the parameters are those of ``nn.RNNBase``. `reference` computes a call that `supports_tensors`
+    rejects.
     """
     _check_shapes(mode, x, h0, c0, w_ih, w_hh, b_ih, b_hh)
     if not supports_tensors(x, h0, c0, w_ih, w_hh, b_ih, b_hh):

@@ -78,7 +78,7 @@ class RecomputationPlan:
 
 @dataclass
 class BudgetUsage:
-    """What a call has taken so far, counted as it runs. After one backward, cells and peak equal the `RecomputationPlan`'s."""
+    """What a call has taken so far. After one backward, cells and peak equal the `RecomputationPlan`'s."""
 
     reserved_B: int = 0
     kept_B: int = 0

@@ -11,8 +11,9 @@ only its corners: k·N(m, r) steps can be done with none computed more than r ti
 
     N(m, r) = N(m − 1, r) + N(m, r − 1),   N(−1, r) = 1,   N(m, 0) = 0,   C(t, m) = Σ_r max(0, t − k·N(m, r)).
 
-`find_best_schedule` tries every division between k and m, in about O(t) time. It is optimal among schedules with one fixed division,
-which need no allocation during the run. The paper's mixed strategy divides anew at each split, in O(t² m) time.
+`find_best_schedule` tries every division between k and m, in about O(t) time. It is optimal among schedules with one
+fixed division, which need no allocation during the run. The paper's mixed strategy divides anew at each split,
+in O(t² m) time.
 
 Gruslys, Munos, Danihelka, Lanctot and Graves 2016, "Memory-efficient backpropagation through time", arXiv:1606.03401.
 """

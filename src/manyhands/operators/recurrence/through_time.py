@@ -1,4 +1,4 @@
-"""Backpropagation through time as an autograd function, which executes a `RecomputationSchedule` with a `RecurrentSweep`.
+"""Backpropagation through time as an autograd function that runs a `RecomputationSchedule` with a `RecurrentSweep`.
 
 Without a budget the schedule has a single block. All that backward needs is saved through autograd, so it is freed
 with the graph, and activation checkpointing and offloading see it.

@@ -51,8 +51,8 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
         whole, _record_passes(model, [model], sample)
     ):  # else the model differs from itself
         raise BadInput(
-            f"{type(model).__name__} cut before {', '.join(split.first_modules[1:])} would not train like the whole model. On a "
-            f"sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
+            f"{type(model).__name__} cut before {', '.join(split.first_modules[1:])} would not train like the whole "
+            f"model. On a sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
             "To cut inside a forward, torch.fx records its tensor operations and loses everything else: "
             "torch.no_grad(), autocast, a buffer or attribute that counts, an in-place change seen through another "
             "name, Python's random numbers. Move such code into a module that is not cut, or cut elsewhere."
@@ -159,9 +159,9 @@ def _reject_shared_buffers(model: nn.Module, split: PipelineStages, results: _Pa
         users = [k for k, stage in enumerate(split.stages) if any(b is buffer for b in stage.buffers())]
         if len(users) > 1:
             raise BadInput(
-                f"{type(model).__name__} cannot be cut before {', '.join(split.first_modules[1:])}: the forward changes buffer "
-                f"{name}, which stages {' and '.join(map(str, users))} use on different workers. Keep all modules "
-                "that use it in one stage."
+                f"{type(model).__name__} cannot be cut before {', '.join(split.first_modules[1:])}: the forward "
+                f"changes buffer {name}, which stages {' and '.join(map(str, users))} use on different workers. Keep "
+                "all modules that use it in one stage."
             )
 
 

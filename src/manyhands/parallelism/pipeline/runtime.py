@@ -84,7 +84,7 @@ class MicroBatchHooks(Protocol):
 
 
 def compute_measured_bubble(times: Sequence[PipelineTimes]) -> float:
-    """Return the fraction of all ranks' time not spent computing; compare it with `schedule.compute_bubble_fraction`."""
+    """Return the fraction of all ranks' time not spent computing; compare with `schedule.compute_bubble_fraction`."""
     total_s = len(times) * max(t.batch_s for t in times)
     return 1 - sum(t.compute_s for t in times) / total_s if total_s else 0.0
 

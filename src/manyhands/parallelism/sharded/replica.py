@@ -5,8 +5,8 @@ sample; in backward, the reverse. A rank that skips units still exchanges them, 
 or a share without samples, never leaves other ranks waiting.
 
 In backward a unit is needed when the first gradient reaches one of its parameters, or when autograd unpacks a parameter
-that it has saved in forward; a `_SavedParameterView` is saved in its place. Autograd runs through a graph in the reverse order of its
-creation, so all later units are finished by then.
+that it has saved in forward; a `_SavedParameterView` is saved in its place. Autograd runs through a graph in the
+reverse order of its creation, so all later units are finished by then.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Start with `cut.TensorParallelCut`; `rules` chooses the layers, and `modules` re
 
 A plan's ``tensor`` is rules, auto, or one of `schemes` with its options. A scheme partitions a whole network at once,
 instead of module by module. To add one, write a function ``(model, group, inputs, **options)`` in a file of its own and
-add a line here. It partitions the model in place and returns a `modules.PartitionedModules`, or raises `BadInput`; ``inputs``
-are a batch of one sample. A scheme that does more than partition layers is a class; see `parallelism.cut`.
+add a line here. It partitions the model in place and returns a `modules.PartitionedModules`, or raises `BadInput`;
+``inputs`` are a batch of one sample. A scheme that does more than partition layers is a class; see `parallelism.cut`.
 """
 
 import re

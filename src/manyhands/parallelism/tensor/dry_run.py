@@ -85,8 +85,8 @@ def plan_tensor_partition(
 
     - ``tensor``: the plan's option (None: auto)
     - ``inputs``: a batch of one sample
-    - ``check_outputs``: also run all ranks' parts together and compare their output with the whole model's, which takes the
-      memory of ``size`` models in float64 and two forward passes
+    - ``check_outputs``: also run all ranks' parts together and compare their output with the whole model's, which takes
+      the memory of ``size`` models in float64 and two forward passes
 
     A layer that does not fit is left whole if ``auto`` has found it, and raises `BadInput` if the user has named it.
     """

@@ -14,8 +14,8 @@ A pattern matches the end of a module's path, and ``*`` any text: ``mlp.up`` mat
     heads       split an nn.MultiheadAttention by heads; in a module with split projections, divide the head count
     whole       replicate a module that auto would split
 
-``auto`` uses `detect_rules`, which recognizes multi-head attention, projections and feed-forward parts by their usual names,
-and in an `nn.Sequential` pairs of layers with only elementwise functions between them.
+``auto`` uses `detect_rules`, which recognizes multi-head attention, projections and feed-forward parts by their usual
+names, and in an `nn.Sequential` pairs of layers with only elementwise functions between them.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ def detect_rules(model: nn.Module, size: int) -> dict[str, TensorRule]:
 
 
 def resolve_auto_rules(model: nn.Module, size: int, text: str) -> dict[str, TensorRule]:
-    """Return the rules of `detect_rules`, overridden by those in ``text``; ``whole`` removes a module and everything in it."""
+    """Return the rules of `detect_rules`, overridden by ``text``; ``whole`` removes a module and everything in it."""
     rules = detect_rules(model, size)
     for pattern, rule in parse_rules(text).items():
         for path in _find_matching_paths(model, pattern, rule):

@@ -41,8 +41,8 @@ def get_perceptron_layers(
 ) -> list[tuple[str, nn.Linear]]:
     """Return the Linear layers of a perceptron: a sequence of Flatten, Linear and functions of single elements.
 
-    Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``min_outputs`` outputs (one of
-    ``min_outputs`` parts would be empty) and, unless ``allow_dropout``, for a dropout between two layers.
+    Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``min_outputs`` outputs (one
+    of ``min_outputs`` parts would be empty) and, unless ``allow_dropout``, for a dropout between two layers.
     """
 
     def reject(reason: str) -> None:

@@ -9,7 +9,8 @@ any machine here can be traced. Each operator that torch would run is recorded w
                  element of the largest operand; copies, views and lookups: none
     bytes        each operand once, each result once: the least that must move. A view moves nothing.
 
-Only what leads to a gradient is counted: the first layer's input has none. The optimizer's part is `make_update_operator`.
+Only what leads to a gradient is counted: the first layer's input has none. The optimizer's part is
+`make_update_operator`.
 
 A model whose control flow depends on values (``if x.sum() > 0``, ``.item()``) cannot be traced. It is then run once on
 its batch with hooks on its layers, and `StepTrace.untraced` says at which operator tracing ended. In that case only

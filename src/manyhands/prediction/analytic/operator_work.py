@@ -29,11 +29,12 @@ _NO_WORK_OPERATORS = {
     "lift_fresh",
 }
 #: Operators that write their result without reading anything.
-FILL_OPERATORS = {"zeros", "ones", "full", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full", "fill_",
-          "zero_", "arange", "scalar_tensor"}  # fmt: skip
+FILL_OPERATORS = {"zeros", "ones", "full", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones",
+                  "new_full", "fill_", "zero_", "arange", "scalar_tensor"}  # fmt: skip
 #: Operators that move data but compute nothing.
-_COPY_OPERATORS = {"copy_", "clone", TO_COPY, "cat", "stack", "embedding", "index", "index_select", "gather", "contiguous",
-          "constant_pad_nd", "repeat", "roll", "flip", "tril", "triu", "slice_backward", "select_backward"}  # fmt: skip
+_COPY_OPERATORS = {"copy_", "clone", TO_COPY, "cat", "stack", "embedding", "index", "index_select", "gather",
+                   "contiguous", "constant_pad_nd", "repeat", "roll", "flip", "tril", "triu", "slice_backward",
+                   "select_backward"}  # fmt: skip
 
 #: Attention operators that are missing in torch's own table.
 _ATTENTION, _ATTENTION_BACKWARD = CPU_FLASH_ATTENTION, f"{CPU_FLASH_ATTENTION}_backward"

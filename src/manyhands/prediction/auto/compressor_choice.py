@@ -13,8 +13,9 @@ send nothing, for a quarter of a second over all candidates. link comes from a c
 workers that time the strategy's own messages or the collectives of a mean (`exchange_timing`).
 
 Candidates are schemes that need neither a threshold nor their own learning rate, with default options. An approximation
-must be worth it: a scheme that saves less than `MIN_TIME_SAVING` of the exchange is not taken. With an optimizer that scales
-steps by past gradients, schemes with feedback that postpone most of a gradient are left out (`delays_most_of_gradient`).
+must be worth it: a scheme that saves less than `MIN_TIME_SAVING` of the exchange is not taken. With an optimizer that
+scales steps by past gradients, schemes with feedback that postpone most of a gradient are left out
+(`delays_most_of_gradient`).
 
 Approximations: everything is exchanged after backward, although gloo's buckets overlap with it, which makes a dense
 exchange look a little slower than it is; and nobody waits for others at a server.
@@ -57,8 +58,8 @@ CANDIDATES = ("bfloat16", "int8", "one_bit", "qsgd", "top_k", "powersgd")
 MIN_TIME_SAVING = 0.25
 #: Seconds of measuring, over all candidates.
 BUDGET_S = 0.25
-#: Collectives are measured at sizes from the first to the second, each `SIZE_FACTOR` times the one before, up to the model's
-#: own; larger ones are extrapolated by a straight line.
+#: Collectives are measured at sizes from the first to the second, each `SIZE_FACTOR` times the one before, up to the
+#: model's own; larger ones are extrapolated by a straight line.
 MIN_MEASURED_B, MAX_MEASURED_B, SIZE_FACTOR = 1 << 10, 1 << 22, 8
 #: Steps and maximum number of workers to simulate if payloads go to neighbors or servers. With more workers, each
 #: still has the same number of neighbors or servers.
@@ -267,9 +268,9 @@ def _explain_no_compression(best: CompressorCost, dense: CompressorCost, where: 
     ratio = best.seconds / dense.seconds if dense.seconds else math.inf
     verdict = f"takes {ratio:.2g} times as long" if ratio > 1 else f"saves less than {MIN_TIME_SAVING:.0%}"
     return (
-        f"compress=auto takes none: {where} an exchange takes {_format_seconds(dense.seconds)} uncompressed. The fastest "
-        f"compressor, {best.compress}, {verdict}: {_format_seconds(best.seconds)} ({_format_seconds(best.coding_s)} of it compressing "
-        "and decompressing)"
+        f"compress=auto takes none: {where} an exchange takes {_format_seconds(dense.seconds)} uncompressed. The "
+        f"fastest compressor, {best.compress}, {verdict}: {_format_seconds(best.seconds)} "
+        f"({_format_seconds(best.coding_s)} of it compressing and decompressing)"
     )
 
 
@@ -279,8 +280,9 @@ def _explain_compression(
     second = "".join(f"; with {o.compress} it takes {_format_seconds(o.seconds)}" for o in others)
     return (
         f"compress=auto takes {best.compress}: {where} an exchange takes {_format_seconds(best.seconds)} "
-        f"({_format_seconds(best.coding_s)} of it compressing and decompressing) instead of {_format_seconds(dense.seconds)}{second}. A "
-        f"worker sends {best.sent_B:,} bytes instead of {dense.sent_B:,} (payloads: {best.route})"
+        f"({_format_seconds(best.coding_s)} of it compressing and decompressing) instead of "
+        f"{_format_seconds(dense.seconds)}{second}. A worker sends {best.sent_B:,} bytes instead of {dense.sent_B:,} "
+        f"(payloads: {best.route})"
     )
 
 

@@ -104,7 +104,7 @@ def look_up_calibration() -> CachedCalibration:
 
 
 def load_cached_cluster() -> Cluster | None:
-    """Return this machine's calibrated cluster, or None if there is no valid one; `look_up_calibration` gives the reason."""
+    """Return this machine's calibrated cluster, or None if there is no valid one; `look_up_calibration` says why."""
     return look_up_calibration().cluster
 
 

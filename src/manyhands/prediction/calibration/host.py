@@ -5,8 +5,9 @@
     dispatch     an operator on one number, averaged over runs of a hundred
     jitter       the same small workload, repeated on all cores: quantiles over the median
 
-Each runs on a worker group with one single-threaded process per core. `HostMeasurements` converts the results to the values of a
-cluster file. The latency α and the inverse bandwidth β of its link are fitted to a measured curve of messages,
+Each runs on a worker group with one single-threaded process per core. `HostMeasurements` converts the results to the
+values of a cluster file. The latency α and the inverse bandwidth β of its link are fitted to a measured curve of
+messages,
 
     t = α + βn      by least squares of the relative error, weights 1 / t²
 

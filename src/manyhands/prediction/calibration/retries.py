@@ -1,8 +1,8 @@
 """Handles noisy measurements: repeats a block, and if that does not help, widens its spread.
 
-An attempt is stable if the host's state did not change during it (`probe.has_state_changed`) and its medians are precise enough.
-A stable attempt is used as it is. If there is none, an attempt without a change of state is preferred, then the least
-noisy one; its spread is widened by how much the attempts differ.
+An attempt is stable if the host's state did not change during it (`probe.has_state_changed`) and its medians are
+precise enough. A stable attempt is used as it is. If there is none, an attempt without a change of state is preferred,
+then the least noisy one; its spread is widened by how much the attempts differ.
 """
 
 from __future__ import annotations

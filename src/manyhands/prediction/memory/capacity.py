@@ -115,7 +115,8 @@ def _describe_shortfall(
         return None
     return Problem(
         f"{_format_bytes(needed_B)} for {needed_for}",
-        f"there is {_format_bytes(room_B)}, of which {margin:.0%} stays free: {_format_bytes(needed_B - usable_B)} too much.",
+        f"there is {_format_bytes(room_B)}, of which {margin:.0%} stays free: {_format_bytes(needed_B - usable_B)} too "
+        "much.",
         f"{_describe_largest_part(largest)} Use a smaller batch, recompute=True in a pipeline, a higher "
         "shard (up to 3), or sgd instead of adam.",
     )

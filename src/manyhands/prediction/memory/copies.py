@@ -1,8 +1,8 @@
 """Measures how many copies of the parameters strategies and optimizers keep, by trying them on a small model.
 
-Their own code runs on real values, with as many workers as there will be (threads in virtual time, at most `MAX_SIMULATED_WORKERS`),
-and the tensors it allocates are recorded. Since these grow with the parameters, a small model is enough. Approximation:
-memory allocated by NumPy, in which compressors compute, and by the transport is not recorded.
+Their own code runs on real values, with as many workers as there will be (threads in virtual time, at most
+`MAX_SIMULATED_WORKERS`), and the tensors it allocates are recorded. Since these grow with the parameters, a small model
+is enough. Approximation: memory allocated by NumPy, in which compressors compute, and by the transport is not recorded.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
     temporaries                        of the update
     mapped                             shared memory beyond these: a worker reads others' slots
     data                               the data set in memory
-    process                            interpreter, torch and the code of the kernels that run (`get_process_memory`), measured
+    process                            interpreter, torch and the code of kernels run (`get_process_memory`), measured
     allocator                          what malloc keeps beyond what is live (`heap`)
 
 There are two totals. ``tensors_B`` is what a device's memory must hold. ``get_resident_B`` predicts a run's

@@ -1,7 +1,7 @@
 """Predicts steps that cannot run here, from tables of how long torch's operators take inside real training steps.
 
-`measure_operator_table` fills a table from real steps of various networks (`networks`); `estimate_step` looks up the time of any traced step.
-For each operator, it uses the first of these that is available:
+`measure_operator_table` fills a table from real steps of various networks (`networks`); `estimate_step` looks up the
+time of any traced step. For each operator, it uses the first of these that is available:
 
     hit             the same operator was measured on the same shapes
     interpolation   the operator was measured on other shapes: its roofline, corrected by its nearest neighbors

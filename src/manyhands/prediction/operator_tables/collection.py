@@ -221,7 +221,7 @@ class _InstrumentedTraining(host_slowdown.WorkloadTrainer):
         return len(self._operator_times[0])
 
     def record(self, slowdowns: Sequence[float]) -> dict[str, Any]:
-        """Return the fields of `NetworkMeasurement` as plain values; ``slowdowns`` is the machine's slowdown in each slot."""
+        """Return the fields of `NetworkMeasurement` as plain values; ``slowdowns`` is the host slowdown per slot."""
         course = self._course
         median = statistics.median
         counts = (len(course.operations), course.views, course.calls)

@@ -90,7 +90,8 @@ def make_reference_row(
 ) -> OperatorTime:
     """Return a reference workload's step time as a row of the table."""
     return OperatorTime(
-        name=cell.network.model, phase=REFERENCE_PHASE, operands=(), results=(), options=f"batch {cell.batch}, {cell.optimizer}",
+        name=cell.network.model, phase=REFERENCE_PHASE, operands=(), results=(),
+        options=f"batch {cell.batch}, {cell.optimizer}",
         dtype="", threads=threads, co_runners=co_runners, seconds=seconds, spread=spread,
     )  # fmt: skip
 

@@ -1,9 +1,10 @@
 """Times the operators inside a training step: a dispatch mode sees each operator below autograd, in backward, too.
 
 On CPU, backward runs in the caller's thread, so one mode sees everything. It slows a step by 10 to 30 µs per operator,
-but most of that lies outside the timed intervals. The part inside them, the path through Python, is `measure_timer_overhead_s`
-and is subtracted. Times measured like this add up to the step. Those of operators run alone in a loop do not (11 % less
-for recurrent layers, 6 % more for convolutions), since caches and memory are in another state.
+but most of that lies outside the timed intervals. The part inside them, the path through Python, is
+`measure_timer_overhead_s` and is subtracted. Times measured like this add up to the step. Those of operators run alone
+in a loop do not (11 % less for recurrent layers, 6 % more for convolutions), since caches and memory are in another
+state.
 """
 
 from __future__ import annotations

@@ -88,7 +88,8 @@ def select_patterns_and_sizes(
 ) -> dict[str, Sequence[int]]:
     """Return the patterns that cover ``operations``, and the sizes in bytes at which to measure each.
 
-    Covers operations between all ``ranks`` or between two of them, without those whose purpose is in `UNMEASURED_PURPOSES`.
+    Covers operations between all ``ranks`` or between two of them, without those whose purpose is in
+    `UNMEASURED_PURPOSES`.
     """
     relevant = [
         op

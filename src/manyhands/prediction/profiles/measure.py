@@ -1,7 +1,7 @@
 """Runs a measurement on a group of workers, and shares values between its ranks.
 
-A job is a module-level function, ``job(member, *arguments)``. The launcher calls `run_measurement`. Inside a job, decisions
-that all ranks must share (how many rounds, when to stop) are based on `gather_values` or `max_over_ranks`.
+A job is a module-level function, ``job(member, *arguments)``. The launcher calls `run_measurement`. Inside a job,
+decisions that all ranks must share (how many rounds, when to stop) are based on `gather_values` or `max_over_ranks`.
 """
 
 from __future__ import annotations

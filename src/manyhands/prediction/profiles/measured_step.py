@@ -11,8 +11,8 @@ later to make a whole step.
     curves                  how long these exchanges take between these workers, at their own sizes, if all of the
                             plan's workers are here; for shared-memory servers, the time under a lock (`server_timing`)
 
-Cost: starting the workers, `MEASUREMENT_S`, and a tenth of a second for each kind of exchange (`exchange_timing`); once a
-day, see `prediction.profiles.cache`.
+Cost: starting the workers, `MEASUREMENT_S`, and a tenth of a second for each kind of exchange (`exchange_timing`); once
+a day, see `prediction.profiles.cache`.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ VisitTimes = list[tuple[str, int, float]]
 
 
 class ServerVisitTimer:
-    """Times one worker's locked accesses to the parameter servers. Construction and `ServerVisitTimer.measure` are collective."""
+    """Times one worker's locked accesses to the parameter servers. Construction and `measure` are collective."""
 
     def __init__(self, strategy: Strategy, replica: Replica, comm: Communicator, kinds: Sequence[VisitKind]) -> None:
         self._comm = comm

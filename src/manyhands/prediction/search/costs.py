@@ -3,10 +3,10 @@
     setup      (workers side by side, threads of each): they slow each other down through caches and memory
     share      samples of one pass: ⌈⌈B / replicas⌉ / micro-batches⌉
 
-For each setup, at most `MAX_MEASURED_SHARES` shares are measured by one worker group; `prediction.profiles.grid` interpolates
-between them. They run a step of plain synchronous training, so a strategy's own arithmetic is not included. If a plan
-needs a different step (a partitioned model, or a compressor or rule that reads values), that step itself is measured,
-for at most `MAX_PROFILED_PLANS` plans.
+For each setup, at most `MAX_MEASURED_SHARES` shares are measured by one worker group; `prediction.profiles.grid`
+interpolates between them. They run a step of plain synchronous training, so a strategy's own arithmetic is not
+included. If a plan needs a different step (a partitioned model, or a compressor or rule that reads values), that step
+itself is measured, for at most `MAX_PROFILED_PLANS` plans.
 """
 
 from __future__ import annotations
@@ -167,8 +167,8 @@ def _check_measurable(plan: ResolvedPlan) -> None:
     if count_co_runners(plan) > max(cpus.count_usable_cores(), 2):
         raise BadInput(
             f"search with {plan.mesh}: the stages of a pipeline are measured at the same time, and {plan.workers} "
-            f"workers are more than this machine has cores ({cpus.count_usable_cores()}). Search at most workers={cpus.count_usable_cores()} "
-            "with pipelines (--workers)."
+            f"workers are more than this machine has cores ({cpus.count_usable_cores()}). Search at most "
+            f"workers={cpus.count_usable_cores()} with pipelines (--workers)."
         )
 
 

@@ -4,8 +4,8 @@
 
 t is the step of a run. A shared machine changes its speed by half within seconds, so plans run in rounds, and b takes
 out what all runs of a round have in common; a and b are fitted by least squares. σ is the standard deviation of the
-noise, n the runs of a plan. A plan stays in the race while the bars allow that it beats the leader by `MIN_GAIN`. This is
-successive elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
+noise, n the runs of a plan. A plan stays in the race while the bars allow that it beats the leader by `MIN_GAIN`. This
+is successive elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
 """
 
 from __future__ import annotations

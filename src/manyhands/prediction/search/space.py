@@ -111,7 +111,7 @@ class SearchSpace:
 
 
 def parse_search_lists(**options: Any) -> dict[str, Any]:
-    """Validate the options that are not None and convert them for `SearchSpace`. Raise `InvalidPlan` listing all problems."""
+    """Validate the options that are not None and convert them for `SearchSpace`; `InvalidPlan` lists all problems."""
     readers: dict[str, tuple[Callable[[Any], Any], str]] = {
         "strategies": (parse_strategy, "E.g. local(every=8)."),
         "compressors": (parse_compressor, "E.g. top_k."),
@@ -175,8 +175,8 @@ def list_plans(
     """List the plans of a search for this machine or for ``cluster``. Raise `BadInput` if there are none or over
     ``limit``.
 
-    By default there are as many workers as cores or devices (on `DEFAULT_NODES` nodes if the cluster's size is unlimited), but
-    at most ``most``, the samples of a batch.
+    By default there are as many workers as cores or devices (on `DEFAULT_NODES` nodes if the cluster's size is
+    unlimited), but at most ``most``, the samples of a batch.
     """
     available = cores if here else cluster.devices or DEFAULT_NODES * cluster.devices_per_node
     lists = {"workers": list_doublings(1, max(min(available, most), 1))} | lists

@@ -39,7 +39,7 @@ class ShortRun:
 
 
 def estimate_error(times_s: Sequence[float]) -> float:
-    """Estimate how far, relatively, another run may be from the median of ``times_s``; `BUSY_ERROR` for a single run."""
+    """Estimate how far, relatively, another run may be from the median of ``times_s``; `BUSY_ERROR` for one run."""
     runs = len(times_s)
     if runs == 1:
         return BUSY_ERROR

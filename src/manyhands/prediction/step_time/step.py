@@ -176,7 +176,8 @@ def _check_predictable(plan: ResolvedPlan) -> None:
     if plan.mesh["pipeline"] > 1 and plan.workers > MAX_PROFILED_WORKERS:
         raise BadInput(
             f"predict with {plan.mesh}: the stages of a pipeline are measured at the same time, each in a process on "
-            f"this machine, and {plan.workers} workers are more than {MAX_PROFILED_WORKERS}. Predict at most {MAX_PROFILED_WORKERS}."
+            f"this machine, and {plan.workers} workers are more than {MAX_PROFILED_WORKERS}. Predict at most "
+            f"{MAX_PROFILED_WORKERS}."
         )
 
 

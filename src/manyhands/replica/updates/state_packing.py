@@ -66,8 +66,9 @@ def unpack_parameter_state(parameter: str, saved: Mapping[str, Tensor], device: 
     for key, tensor in saved.items():
         if key.endswith(UNSTORABLE_SUFFIX):
             raise BadInput(
-                f"The optimizer's {key.removesuffix(UNSTORABLE_SUFFIX)} of parameter {parameter} could not be stored, so an exact "
-                "resume is not possible. Only tensors, numbers, text, lists, tuples and dicts can be stored."
+                f"The optimizer's {key.removesuffix(UNSTORABLE_SUFFIX)} of parameter {parameter} could not be stored, "
+                "so an exact resume is not possible. Only tensors, numbers, text, lists, tuples and dicts can be "
+                "stored."
             )
         if key.endswith(PACKED_SUFFIX):
             values[key.removesuffix(PACKED_SUFFIX)] = _unpack(key, saved, device)

@@ -1,10 +1,11 @@
 """Measure in this process how long payloads take to encode and to decode.
 
-- `measure_codec_cost`: seconds per value to encode and to decode, once for each compressor. This is a table for simulations,
-  which have too many ranks to run their exchanges, and also send payloads in other ways than by a mean. It is measured
-  on one thread, with a normally distributed vector of 512 × 512 values (`draw_sample`), unless given (`CodecCost`).
-- `measure_exchange_s`: one exchange of all ranks, on tensors of a model's own shapes. It includes the fixed cost of each call,
-  which is most of the time for a small model; so ``compress=auto`` uses it.
+- `measure_codec_cost`: seconds per value to encode and to decode, once for each compressor. This is a table for
+  simulations, which have too many ranks to run their exchanges, and also send payloads in other ways than by a mean. It
+  is measured on one thread, with a normally distributed vector of 512 × 512 values (`draw_sample`), unless given
+  (`CodecCost`).
+- `measure_exchange_s`: one exchange of all ranks, on tensors of a model's own shapes. It includes the fixed cost of
+  each call, which is most of the time for a small model; so ``compress=auto`` uses it.
 
 Some schemes are measured differently for the table. If workers create a payload together (PowerSGD, random-k), it is an
 exchange of two workers, half of it for encoding and half for decoding. For 16-bit floats, encoding is an exchange, too:
@@ -110,7 +111,7 @@ def measure_payload_s(compressor: Compressor, layout: VectorLayout, budget_s: fl
 
 
 def sample_layout(layout: VectorLayout) -> VectorLayout:
-    """Select the largest tensors of ``layout``, up to `MAX_SAMPLE_NUMEL` values in total; drop rows of a larger tensor."""
+    """Select the largest tensors of ``layout``, up to `MAX_SAMPLE_NUMEL` values in all; drop rows of a larger one."""
     shapes, remaining = list[Shape](), MAX_SAMPLE_NUMEL
     for shape in sorted(layout.shapes, key=math.prod, reverse=True):
         numel = math.prod(shape)

@@ -5,9 +5,9 @@
     servers, locks, relays       `miniature`
     anything else                every rank by itself, as in `sized.run`
 
-Of a long run only the first `HORIZON_STEPS` steps are simulated, rounded up to whole periods of the strategy, and the others
-are taken to go at the same pace. That is too slow for workers that never wait for each other, whose delays even out
-over a longer run, and it misses delays that are rarer than that. A strategy's warm-up is extended separately.
+Of a long run only the first `HORIZON_STEPS` steps are simulated, rounded up to whole periods of the strategy, and the
+others are taken to go at the same pace. That is too slow for workers that never wait for each other, whose delays even
+out over a longer run, and it misses delays that are rarer than that. A strategy's warm-up is extended separately.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Approximate many workers by a few: the strategy's own code on `MINIATURE_RANKS` ranks, with the costs of the full size.
+"""Approximate many workers by a few: the strategy's own code on `MINIATURE_RANKS` ranks, with full-size costs.
 
 Each rank is one of the P workers, evenly spaced, and stands for k of them.
 
@@ -161,7 +161,7 @@ def _shrink_strategy(strategy: Strategy, workers: int, ranks: int) -> Strategy:
 
 
 def run(sized: sized_run.SizedRun, prices: ExchangeCosts) -> SimulationOutcome:
-    """Simulate a run of two or more workers; raise `AsymmetricRanksError` for messages that a miniature cannot stand for."""
+    """Simulate a run of two or more workers; raise `AsymmetricRanksError` for messages a miniature cannot model."""
     world, workers = MiniatureWorld(sized, prices), sized.workers
     small = dataclasses.replace(sized, strategy=_shrink_strategy(sized.strategy, workers, world.size))
     shares_as = [*world.workers[:-1], 0] if world.tracks_slowest_worker else world.workers

@@ -4,10 +4,10 @@
     from H = γ I,   γ = sᵀy / yᵀy of the newest pair (1 where there is none)
 
 s is a displacement θ_{t+1} − θ_t, y = ∇f(θ_{t+1}) − ∇f(θ_t), and g the gradient (Nocedal 1980; Nocedal & Wright 2006,
-Numerical Optimization, algorithm 7.4 and equation 7.20). `run_two_loop_recursion` is that algorithm as printed. `compute_coefficients` is the
-same in terms of dot products alone (Chen, Wang & Zhou 2014, Large-scale L-BFGS using MapReduce, NeurIPS): d is a linear
-combination of the pairs and g. So a worker that holds a slice of all of them computes that slice of d, and only the
-products are exchanged.
+Numerical Optimization, algorithm 7.4 and equation 7.20). `run_two_loop_recursion` is that algorithm as printed.
+`compute_coefficients` is the same in terms of dot products alone (Chen, Wang & Zhou 2014, Large-scale L-BFGS using
+MapReduce, NeurIPS): d is a linear combination of the pairs and g. So a worker that holds a slice of all of them
+computes that slice of d, and only the products are exchanged.
 
 A step is θ ← θ − η d. H is positive definite, and d points uphill, as long as yᵀs > 0 for every pair.
 """
@@ -30,7 +30,7 @@ def has_positive_curvature(sy: float, ss: float, yy: float) -> bool:
 
 
 def run_two_loop_recursion(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
-    """Compute ``H · grad`` from pairs (s, y) of 1-dim vectors, oldest first; the reference for `compute_coefficients`."""
+    """Compute ``H · grad`` from pairs (s, y) of 1-dim vectors, oldest first; reference for `compute_coefficients`."""
     q, alphas = grad.clone(), []
     for s, y in reversed(pairs):
         alphas.append(s.dot(q) / y.dot(s))
@@ -95,7 +95,7 @@ class LBFGSHistory:
         return part
 
     def compute_direction(self, newest: Tensor) -> list[Tensor]:
-        """Return slices of H g, from the summed results of `add_gradient`; keeps the newest pair if it `has_positive_curvature`."""
+        """Return slices of H g from `add_gradient`'s sums; keep the newest pair if it `has_positive_curvature`."""
         m = self._max_pairs
         if has_positive_curvature(float(newest[0, -2]), float(newest[0, -3]), float(newest[1, -2])):
             slot = self.pair_count % m

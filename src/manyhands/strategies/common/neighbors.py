@@ -10,9 +10,9 @@ headers name the exchange by which every worker will know; the graph bounds that
 synchronize and stop. Until then the worker passes on its last parameters, which are finite. The header, which includes
 a scalar weight, is not counted as payload.
 
-A worker that is killed drops out of the graph (`Strategy.survives_worker_loss`): its neighbors notice that their edges to it are
-broken. No other worker needs to know, and none waits for it. The subclass decides what happens to the share that would
-have crossed the edge. A message that arrived only in part is dropped.
+A worker that is killed drops out of the graph (`Strategy.survives_worker_loss`): its neighbors notice that their edges
+to it are broken. No other worker needs to know, and none waits for it. The subclass decides what happens to the share
+that would have crossed the edge. A message that arrived only in part is dropped.
 
 At the next synchronization the graph is rebuilt for the remaining workers. Until then its diameter may be larger than
 before, or it may be disconnected, so the exchange by which a status reaches every worker is unknown. Once a worker is

@@ -12,7 +12,7 @@ from manyhands.communication.communicator import Communicator, WindowOffset
 
 
 class ServiceWindow:
-    """A `communicator.OneSidedWindow` of ``size_B`` bytes on this rank, whose transfers count as ``service``. Collective."""
+    """A `communicator.OneSidedWindow` of ``size_B`` bytes on this rank; transfers count as ``service``. Collective."""
 
     def __init__(self, comm: Communicator, size_B: int) -> None:
         self._comm, self._window = comm, comm.window(size_B)

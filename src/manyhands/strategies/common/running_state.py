@@ -32,8 +32,8 @@ from manyhands.strategies.common.step_sync import all_gather_json, all_gather_ro
 
 log = logging.getLogger(__name__)
 
-#: ``x.data.add_()`` can be detected only by the values. They are compared in the first ``INITIAL_COMPARED_STEPS`` steps, then every
-#: ``COMPARISON_INTERVAL`` steps.
+#: ``x.data.add_()`` can be detected only by the values. They are compared in the first ``INITIAL_COMPARED_STEPS``
+#: steps, then every ``COMPARISON_INTERVAL`` steps.
 INITIAL_COMPARED_STEPS = 8
 COMPARISON_INTERVAL = 64
 #: A buffer that has had more shapes than this follows the batch, so it is a table.

@@ -4,8 +4,8 @@ Shard j of every flat buffer lies on server j, the rank P + j of ``comm.servers`
 sends its requests to all servers at once and receives the answers in the servers' order, so no two of them can wait for
 each other.
 
-Payload is counted as ``push`` and ``pull``, as in `SharedMemoryStore`; the messages that carry it, with their headers, as
-``service``. If a server dies, waiting workers raise a `PeerLost` with its rank.
+Payload is counted as ``push`` and ``pull``, as in `SharedMemoryStore`; the messages that carry it, with their headers,
+as ``service``. If a server dies, waiting workers raise a `PeerLost` with its rank.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from manyhands.strategies.robust.aggregation import Aggregation
 
 
 class RemoteStore(ParameterStore, RoundClient):
-    """A `ParameterStore` whose servers are ranks. Rounds are only two more requests to them, so it is its own `RoundClient`."""
+    """A `ParameterStore` whose servers are ranks. Rounds are just two more requests, so it is its own `RoundClient`."""
 
     def _allocate_shards(self) -> None:
         comm = self.comm

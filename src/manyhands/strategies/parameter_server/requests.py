@@ -14,9 +14,9 @@
     STOP       from now on answers ask the workers to synchronize
     LEAVE      this worker sends no more requests
 
-A request is a `build_header` of float64, which represents every count and hyperparameter exactly, and then the payload that
-it announces. An answer begins with three numbers: version, lateness, stopped. So do answers to LOOK_UP, but not those
-to USE, KEEP and WAIT. In the answer to BRING the second number is the lateness, or minus the round's outcome.
+A request is a `build_header` of float64, which represents every count and hyperparameter exactly, and then the payload
+that it announces. An answer begins with three numbers: version, lateness, stopped. So do answers to LOOK_UP, but not
+those to USE, KEEP and WAIT. In the answer to BRING the second number is the lateness, or minus the round's outcome.
 """
 
 from __future__ import annotations

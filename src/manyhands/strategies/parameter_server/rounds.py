@@ -7,8 +7,8 @@ workers). The mean is accumulated, which takes one vector; a rule needs all n ve
 not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time
 and, by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
 
-`AggregationRound` has the state and the arithmetic. It lies in memory that the caller provides: shared memory under a lock
-(`shared_store`), a window (`window_store`), or a server rank's own memory (`server`).
+`AggregationRound` has the state and the arithmetic. It lies in memory that the caller provides: shared memory under a
+lock (`shared_store`), a window (`window_store`), or a server rank's own memory (`server`).
 """
 
 from __future__ import annotations

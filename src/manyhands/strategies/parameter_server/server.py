@@ -1,9 +1,9 @@
 """A parameter server on a rank of its own: it holds shards and answers workers, one after the other (survey §VI-A).
 
 Server ranks come after the workers' and are in no mesh. They know neither model nor data, only the description from
-rank 0, and they update shards with `SharedMemoryStore`'s own code. A server ends when all workers have left, or when one is
-lost without whom the others cannot go on (`Communicator.continues_without`). If the others can go on, an incomplete
-request of the lost worker is dropped.
+rank 0, and they update shards with `SharedMemoryStore`'s own code. A server ends when all workers have left, or when
+one is lost without whom the others cannot go on (`Communicator.continues_without`). If the others can go on, an
+incomplete request of the lost worker is dropped.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class ServerStrategy(Strategy):
     def open_store(
         self, replica: Replica, comm: Communicator, optimizer: Optimizer | None = None, *, scaled: bool = False
     ) -> ParameterStore:
-        """Create the `ParameterStore` that suits ``comm``: on server ranks, in MPI windows, or in shared memory. Collective."""
+        """Create the `ParameterStore` for ``comm``: on server ranks, in MPI windows or in shared memory. Collective."""
         kind = RemoteStore if comm.servers is not None else WindowStore if comm.one_sided else SharedMemoryStore
         return kind(replica, comm, self.shards, optimizer=optimizer, scaled=scaled, compressor=get_compressor(self))
 

@@ -5,14 +5,15 @@
     push   lock;  get θ, optimizer state and counts;  θ ← u(θ, g);  put them back;  unlock
 
 Shard s and its lock lie with worker s mod P, in a `communicator.OneSidedWindow`; the owner takes no part in the others'
-accesses. The pushing worker does the server's work on a copy, with `SharedMemoryStore`'s own code. Of a table with sparse
-gradients, only the rows that a batch uses are transferred, with their state, so the table's size does not matter.
+accesses. The pushing worker does the server's work on a copy, with `SharedMemoryStore`'s own code. Of a table with
+sparse gradients, only the rows that a batch uses are transferred, with their state, so the table's size does not
+matter.
 
-Guarantee: as for `SharedMemoryStore`, pushes to one shard happen one after the other, and none is lost. Payload is counted as
-there, as ``push`` and ``pull``. Transfers through windows are counted as ``service``: n elements for a pull and, with a
-state of k vectors, 2 (k + 1) n for a push, plus the counts; nothing for a worker's own shards. For the transfers of
-rounds see `WindowRound`. Words of locks and boards are not counted. Memory: beside its shards, each worker has a
-working copy of everything.
+Guarantee: as for `SharedMemoryStore`, pushes to one shard happen one after the other, and none is lost. Payload is
+counted as there, as ``push`` and ``pull``. Transfers through windows are counted as ``service``: n elements for a pull
+and, with a state of k vectors, 2 (k + 1) n for a push, plus the counts; nothing for a worker's own shards. For the
+transfers of rounds see `WindowRound`. Words of locks and boards are not counted. Memory: beside its shards, each worker
+has a working copy of everything.
 """
 
 from __future__ import annotations

@@ -75,7 +75,8 @@ class RobustWorker(Worker):
         if len(expected) < self.rule.min_vectors:
             self._warn_once(
                 "few",
-                f"only {len(expected)} workers have samples, {self.rule} needs {self.rule.min_vectors}: nothing is applied",
+                f"only {len(expected)} workers have samples, {self.rule} needs {self.rule.min_vectors}: nothing is "
+                "applied",
             )
         elif len(failed) > self.rule.count_tolerated(len(expected)):
             raise NonFiniteLoss(self.comm.step, what="loss or the gradient")

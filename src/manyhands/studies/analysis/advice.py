@@ -6,14 +6,14 @@
     gain         time of the best single process / time of the plan, run by run, with Student's 95 % interval, widened
                  for the number of plans that could have been the fastest (`plan_stats.estimate_mean`)
     it learns    its final accuracy is at least that of one process, or lower by no more than chance explains (at least
-                 one point, `curves.compute_accuracy_margin`), or, with three seeds or more, not significantly lower; if the task has a
-                 target: every run reached it
+                 one point, `curves.compute_accuracy_margin`), or, with three seeds or more, not significantly lower; if
+                 the task has a target: every run reached it
 
 The plan with the largest gain wins if its interval lies above 1. With three seeds or more this is an interval over the
 seeds' means; with fewer it is over runs, and each seed's own mean must lie above 1 too. If each plan ran once there is
-no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.MAX_NOISE_RATIO`). Learning is judged by the
-task's own metric (`primary_metric`). A task without a test set is judged by samples per second; the advice then says
-that learning is unknown.
+no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.MAX_NOISE_RATIO`). Learning is judged
+by the task's own metric (`primary_metric`). A task without a test set is judged by samples per second; the advice then
+says that learning is unknown.
 
 A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`headlines`).
 """

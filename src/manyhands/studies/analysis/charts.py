@@ -179,7 +179,10 @@ def plot_step_breakdown(plans: Sequence[PlanStats]) -> Chart | None:
         sorted((plan for plan in eligible if not plan.alone), key=compute_overhead_fraction, reverse=True)
         or eligible[:1]
     )
-    title = f"{ordered[0].short} spends {100 * compute_overhead_fraction(ordered[0]):.0f} % of its step communicating and waiting"
+    title = (
+        f"{ordered[0].short} spends {100 * compute_overhead_fraction(ordered[0]):.0f} % of its step communicating and "
+        "waiting"
+    )
     if len(ordered) > 1:
         title += f", {ordered[-1].short} {100 * compute_overhead_fraction(ordered[-1]):.0f} %"
     title = headlines.choose_title(title, "the parts of a step", [ordered[0], ordered[-1]])

@@ -89,8 +89,9 @@ def describe_recommendation(advice: PlanRecommendation) -> str:
     assert alone is not None
     if chosen is fastest:
         return (
-            f"Use {chosen.plan.name}{_describe_plan_time(chosen, advice)}, {_format_gain(chosen)} as the best single process "
-            f"({alone.plan.name}{_describe_baseline_time(alone, advice)}), because {_explain_gain(chosen, alone)}{_describe_uncertainty(chosen)}."
+            f"Use {chosen.plan.name}{_describe_plan_time(chosen, advice)}, {_format_gain(chosen)} as the best single "
+            f"process ({alone.plan.name}{_describe_baseline_time(alone, advice)}), because "
+            f"{_explain_gain(chosen, alone)}{_describe_uncertainty(chosen)}."
         )
     name = alone.plan.name.removeprefix("one process with ").replace(" at ", ", ")
     return f"Stay with one process ({name}{_describe_baseline_time(alone, advice)}): {_explain_single_process(advice)}."
@@ -208,7 +209,8 @@ def describe_learning(advice: PlanRecommendation) -> list[str]:
     best, alone, scale = advice.use, advice.alone, advice.scale
     if best is not None and alone is not None and best is not alone and best.learns == "as much":
         parts.append(
-            f"It still learns: {_format_final_metric(best, advice)} at the end against {_format_final_metric(alone, advice)} of the single process"
+            f"It still learns: {_format_final_metric(best, advice)} at the end against "
+            f"{_format_final_metric(alone, advice)} of the single process"
         )
     less = [candidate for candidate in advice.judged if candidate.learns == "less"]
     parallel = [candidate for candidate in advice.judged if not candidate.plan.alone]
@@ -301,9 +303,9 @@ def build_comparison_table(advice: PlanRecommendation, lines: Sequence[CellSumma
     note += (
         "In brackets: 95 % intervals by Student's t, over the means of three or more seeds, else over runs; that of "
         "the gain is widened, as the best of several plans was picked. [?]: the runs are too few or differ too much, "
-        f"so that the ends would be more than {MAX_INTERVAL_RATIO} times apart. Ratios and times to the target leave out disturbed "
-        "runs if two others remain. Parts of a step are means over worker 0's steps. Memory is the largest worker's, "
-        "sent/step the payload of one worker."
+        f"so that the ends would be more than {MAX_INTERVAL_RATIO} times apart. Ratios and times to the target leave "
+        "out disturbed runs if two others remain. Parts of a step are means over worker 0's steps. Memory is the "
+        "largest worker's, sent/step the payload of one worker."
     )
     return AnalysisTable("Every plan against one process", head, tuple(body), note)
 

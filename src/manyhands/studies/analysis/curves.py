@@ -39,7 +39,7 @@ RELATIVE_LOSS_MARGIN = 0.02
 
 
 def compute_default_target(finals: Sequence[float], scale: MetricName) -> float:
-    """Return a target that all these runs reach: the worst final value, relaxed by one point or `RELATIVE_LOSS_MARGIN`."""
+    """Return a target all these runs reach: the worst final value, relaxed by one point or `RELATIVE_LOSS_MARGIN`."""
     worst = min(finals, key=lambda value: to_score(scale, value))
     return worst - to_score(scale, MIN_ACCURACY_MARGIN if scale in POINT_METRICS else RELATIVE_LOSS_MARGIN * abs(worst))
 

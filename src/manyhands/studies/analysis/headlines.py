@@ -26,7 +26,10 @@ def find_objection(speed: PairedRatio | None, cores: int, explained: float = 1.0
     if speed.disturbed:
         return DISTURBED_TEXT
     if speed.value / speed.drift[0] > cores * explained * (1 + SPEED_TOLERANCE):
-        return f"a plan seems faster than {format_count(cores, 'core')} can explain, so one process was probably slowed down"
+        return (
+            f"a plan seems faster than {format_count(cores, 'core')} can explain, so one process was probably slowed "
+            "down"
+        )
     return ""
 
 

@@ -268,7 +268,7 @@ class PairedRatio(Estimate):
 
     @property
     def is_significantly_above_one(self) -> bool:
-        """Whether the interval lies above 1; with fewer than `MIN_SEEDS` seeds each seed's mean must lie above 1 too."""
+        """Whether the interval lies above 1; with fewer than `MIN_SEEDS` seeds each seed's mean must too."""
         seeds_agree = len(self.seeds) >= MIN_SEEDS or all(mean > 1 for mean in self.seeds.values())
         return self.low is not None and self.low > 1 and seeds_agree
 
@@ -288,11 +288,11 @@ def estimate_paired_ratio(
 ) -> PairedRatio | None:
     """Estimate the geometric mean of ``of`` / ``to`` over common runs, with Student's 95 % interval; None without any.
 
-    The interval is computed on logarithms (see `estimate_mean`), so that a ratio and its inverse agree. ``noisy`` runs are
-    left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
+    The interval is computed on logarithms (see `estimate_mean`), so that a ratio and its inverse agree. ``noisy`` runs
+    are left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
 
-    ``slowed``: `PlanStats.slowdowns` of a plan and its base. A base that may have run at half speed may have doubled the
-    ratio, however well the runs agree. The interval reaches at least that far, in logarithms divided by √pairs. One
+    ``slowed``: `PlanStats.slowdowns` of a plan and its base. A base that may have run at half speed may have doubled
+    the ratio, however well the runs agree. The interval reaches at least that far, in logarithms divided by √pairs. One
     pair gets this range alone, widened by `MAX_NOISE_RATIO`.
     """
     both = [run for run in of if run in to and of[run] > 0 and to[run] > 0]

@@ -68,8 +68,8 @@ def _make_metric_name(metric: str, higher: bool) -> MetricName:
 def get_record_value(record: Mapping[str, Any], scale: MetricName) -> float | None:
     """Return the metric's value in an evaluation record.
 
-    Unlike `training.evaluation.best.get_metric_value` this keeps NaN: a run that ends in NaN must not be judged by an earlier
-    record.
+    Unlike `training.evaluation.best.get_metric_value` this keeps NaN: a run that ends in NaN must not be judged by an
+    earlier record.
     """
     value = (record if scale in BUILTIN_METRICS else record.get("metrics", {})).get(scale)
     return None if value is None else float(value)

@@ -135,8 +135,8 @@ def _describe_repeats(done: Sequence[CellSummary]) -> str:
     how_many = f"{several[0]}" if max(several) == min(several) else f"{min(several)} to {max(several)}"
     others = "" if len(several) == len(seeds) else ", the others with one"
     return (
-        f"Every plan ran {_format_run_count([sum(runs) for runs in plans.values()])} in all, {len(several)} of {len(seeds)} plans "
-        f"with {how_many} seeds{others}"
+        f"Every plan ran {_format_run_count([sum(runs) for runs in plans.values()])} in all, {len(several)} of "
+        f"{len(seeds)} plans with {how_many} seeds{others}"
     )
 
 
@@ -153,7 +153,8 @@ def describe_failures(lines: Sequence[CellSummary]) -> list[str]:
     if refused:
         verb = "was" if len(refused) == 1 else "were"
         remarks.append(
-            f"{format_count(len(refused), 'plan')} {verb} refused ({_format_factors(refused[0])}: {_shorten_reason(refused[0])})"
+            f"{format_count(len(refused), 'plan')} {verb} refused ({_format_factors(refused[0])}: "
+            f"{_shorten_reason(refused[0])})"
         )
     if failed:
         runs = sum(line.failures for line in failed)

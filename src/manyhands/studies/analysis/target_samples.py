@@ -59,8 +59,8 @@ def samples_to_target(folder: str | os.PathLike[str], task: Task) -> StudySample
     if not rows:
         others = "; ".join(sorted({_describe_task(_get_task_table(row)) for row in trained})[:3]) or "no finished runs"
         raise BadInput(
-            f"{folder} has no finished run of {_describe_task(task_table)}; it has {others}. Name a study of this task, or "
-            "leave study out."
+            f"{folder} has no finished run of {_describe_task(task_table)}; it has {others}. Name a study of this "
+            "task, or leave study out."
         )
     target, scale = _choose_target(rows, task, folder)
     runs = group_pairs(((row.measurement.strategy, row.measurement.workers), row) for row in rows if row.measurement)

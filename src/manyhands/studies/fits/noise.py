@@ -43,8 +43,8 @@ class NoiseScale:
         """Describe the result and the quality of the fit in one sentence."""
         return (
             f"The gradient noise scale is {self.scale} samples, from batches of {self.batches[0]:g} to "
-            f"{self.batches[-1]:g}, off by {format_rounded_percent(self.miss)} typically; a batch of that size has as much "
-            "noise as signal, and larger ones gain ever less."
+            f"{self.batches[-1]:g}, off by {format_rounded_percent(self.miss)} typically; a batch of that size has as "
+            "much noise as signal, and larger ones gain ever less."
         )
 
 

@@ -114,7 +114,8 @@ def check_fit(
     """Return the typical relative error of ``fitted``, or a `CannotFit` if it is too large to accept the law.
 
     It is the root mean square of log(fitted/measured), which is the same for a quantity and its inverse. If it exceeds
-    ``NEGLIGIBLE_ERROR_FACTOR``, the law must also have R² ≥ 0 on this scale: describe the data better than one number does.
+    ``NEGLIGIBLE_ERROR_FACTOR``, the law must also have R² ≥ 0 on this scale: describe the data better than one number
+    does.
     """
     measured, weights = np.log(groups.means), groups.counts / groups.counts.sum()
     deviations = np.log(fitted) - measured
@@ -127,6 +128,6 @@ def check_fit(
     factor = math.exp(abs(float(deviations[worst])))
     return CannotFit(
         law,
-        f"the data do not follow it; the nearest curve misses by {format_rounded_percent(miss)} typically and by a factor of "
-        f"{format_three_digits(factor)} at {x} {groups.x[worst]:g}.",
+        f"the data do not follow it; the nearest curve misses by {format_rounded_percent(miss)} typically and by a "
+        f"factor of {format_three_digits(factor)} at {x} {groups.x[worst]:g}.",
     )

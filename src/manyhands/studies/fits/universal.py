@@ -53,7 +53,8 @@ class UniversalFit:
         return (
             f"By the universal scalability law, contention {self.contention} and coherency {self.coherency} explain "
             f"the throughput with {self.workers[0]:g} to {self.workers[-1]:g} workers, off by "
-            f"{format_rounded_percent(self.miss)} typically; one worker alone does {format_three_digits(self.alone.value)}, and {peak}."
+            f"{format_rounded_percent(self.miss)} typically; one worker alone does "
+            f"{format_three_digits(self.alone.value)}, and {peak}."
         )
 
 

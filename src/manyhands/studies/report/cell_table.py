@@ -159,7 +159,8 @@ def _build_footnotes(lines: Sequence[CellSummary]) -> tuple[str, ...]:
     if compared:
         method = ", median of each round's ratio" if repeats > 1 else ""
         remarks.append(
-            f"Speed-up: samples/s against {_describe_baselines(compared)}{method}. Efficiency: speed-up / ratio of cores used."
+            f"Speed-up: samples/s against {_describe_baselines(compared)}{method}. Efficiency: speed-up / ratio of "
+            "cores used."
         )
     if any(line.sent_B_per_step is not None for line in lines):
         remarks.append("sent/step: payload that one worker sends; sent/sample: all workers together.")

@@ -48,7 +48,7 @@ REPRESENTATIVE_VALUES = {
 
 
 def prioritize_cells(cells: Sequence[Cell]) -> list[Cell]:
-    """Sort cells by grid priority, then by seed, with the fewest and most workers and `REPRESENTATIVE_VALUES` values first.
+    """Sort cells by grid priority, then seed, with fewest and most workers and `REPRESENTATIVE_VALUES` values first.
 
     Among equals, one process and several workers alternate, task by task, so that the first two cells are a
     comparison.
@@ -173,7 +173,8 @@ class StudyBudget:
     def deadline(self, cell: Cell) -> RunDeadline | None:
         """Return the deadline of the cell's next run, or None if it must run to completion.
 
-        The run gets half of the remaining time, or its expected duration times `DURATION_SAFETY_FACTOR` if that is more.
+        The run gets half of the remaining time, or its expected duration times `DURATION_SAFETY_FACTOR` if that is
+        more.
         """
         if math.isinf(self._end) or len(self._took) < MIN_RUNS:
             return None

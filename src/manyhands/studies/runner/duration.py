@@ -152,11 +152,12 @@ class StudyEstimate:
             f"{format_count(refused, 'cell')} refused, for the reason beside the name.": refused,
             f"{format_count(self.done, 'run')} done already.": self.done,
             f"{format_count(self.left_out, 'run')} left out, as they would end after {limit}.": self.left_out,
-            f"The first round alone takes {_format_duration(self.first_round_s)}, longer than {limit}: every plan is measured "
+            f"The first round alone takes {_format_duration(self.first_round_s)}, longer than {limit}: every plan is "
+            "measured "
             "once, whatever the limit.": not self.study.budget_s and 0 < (self.study.limit_s or 0) < self.first_round_s,
             f"{format_count(untimed, 'cell')} could not be timed and counted as 0 s.": untimed,
-            f"The machine is busy: load average {self.load_average:.1f} on {format_count(self.cores, 'core')}. Disturbed "
-            "runs are repeated, so the study may take twice as long.": self.load_average > self.cores,
+            f"The machine is busy: load average {self.load_average:.1f} on {format_count(self.cores, 'core')}. "
+            "Disturbed runs are repeated, so the study may take twice as long.": self.load_average > self.cores,
         }
         total = f"{format_count(self.runs, 'run')}, {_format_duration(self.seconds)} on this machine."
         return [*lines, "", total, *(note for note, applies in notes.items() if applies), ASSUMPTIONS_TEXT]

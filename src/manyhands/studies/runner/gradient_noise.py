@@ -10,8 +10,8 @@ the task, so that it works for every strategy. If workers average, tr Cov u = tr
 sample's gradient and the global batch B (McCandlish et al. 2018, arXiv:1812.06162, appendix A.1).
 
 The parameters are those after the task's own steps or epochs of plain training on one worker, with the task's optimizer
-and schedule. That training always uses batches of `PRETRAIN_BATCH_SIZE`, so that cells of every batch and number of workers are
-measured with the same parameters.
+and schedule. That training always uses batches of `PRETRAIN_BATCH_SIZE`, so that cells of every batch and number of
+workers are measured with the same parameters.
 
 Approximations:
 

@@ -5,9 +5,10 @@
 
 Each is the worse of the values before and after the run. Contention is 1 on a free core of any speed and 2 on a core
 shared with one busy process. A virtual machine can halve its speed without any contention; this only widens the
-intervals of ratios (`plan_stats.estimate_paired_ratio`). A run with contention beyond `MAX_CONTENTION` or disturbance beyond `MAX_DISTURBANCE` is
-repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The fastest loop
-is kept in the study's folder, so that a continued study compares with the same one.
+intervals of ratios (`plan_stats.estimate_paired_ratio`). A run with contention beyond `MAX_CONTENTION` or disturbance
+beyond `MAX_DISTURBANCE` is repeated once, and marked as noisy if that was no better: see
+`manyhands.studies.runner.single_run`. The fastest loop is kept in the study's folder, so that a continued study
+compares with the same one.
 
 The loop misses other work that begins and ends within a run.
 

@@ -1,9 +1,9 @@
 """Continues a study with more workers than this machine has, in virtual time.
 
-``manyhands study scaling --simulate 2..1024``: for each grid that trains, `add_simulated_cells` adds one with more workers, whose
-cells are simulated (`api.simulate`, sizes only) after the others are measured. The time of a step comes from the
-study's own measured step of one worker on the same task. If a simulated worker has a smaller share of the batch, steps
-on both shares are timed here for a quarter of a second each:
+``manyhands study scaling --simulate 2..1024``: for each grid that trains, `add_simulated_cells` adds one with more
+workers, whose cells are simulated (`api.simulate`, sizes only) after the others are measured. The time of a step comes
+from the study's own measured step of one worker on the same task. If a simulated worker has a smaller share of the
+batch, steps on both shares are timed here for a quarter of a second each:
 
     compute(share) = compute measured of one worker · here(share) / here(its batch)
 
@@ -211,7 +211,10 @@ def describe_simulations(lines: Sequence[CellSummary]) -> tuple[str, ...]:
     for name, group in _group_by_task(lines).items():
         for strategy, simulated in _group_by_strategy(group, "simulate").items():
             line, knee = _find_most_workers(simulated), _find_last_efficient(simulated)
-            text = f"{format_title('simulated', name)}: {strategy} with {line.workers:,} workers does {_format_speed_up(line)} "
+            text = (
+                f"{format_title('simulated', name)}: {strategy} with {line.workers:,} workers does "
+                f"{_format_speed_up(line)} "
+            )
             text += "the work of one"
             if knee is not None:
                 text += f", and up to {knee:,} workers at least half of the ideal"
@@ -298,7 +301,8 @@ def _compare_with_measured(simulated: Sequence[CellSummary], measured: Sequence[
     """Compare the speed-ups for each number of workers that was both simulated and measured."""
     by_workers = {line.workers: line for line in measured if (line.workers or 1) > 1}
     return [
-        f"With {line.workers} workers it is {_format_speed_up(line)} simulated and {_format_speed_up(real)} measured on {real.transport}."
+        f"With {line.workers} workers it is {_format_speed_up(line)} simulated and {_format_speed_up(real)} measured "
+        f"on {real.transport}."
         for line in simulated
         if (real := by_workers.get(line.workers))
     ]

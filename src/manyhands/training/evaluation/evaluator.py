@@ -47,7 +47,7 @@ def evaluate(
     chunk: int = MAX_CHUNK_SIZE,
     figures: MetricAccumulator | None = None,
 ) -> tuple[float | None, float | None]:
-    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what does not exist (see `AccuracyCounter`). Collective.
+    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what is absent (see `AccuracyCounter`). Collective.
 
     Each worker evaluates a contiguous share; sums and counts are added, counted as ``consensus``. All workers call the
     model equally often, because they may hold parts of it and compute together: a worker that has no sample left takes

@@ -28,9 +28,9 @@ _OWN_SUMS = "itself"
 class MetricAccumulator:
     """Accumulates the metrics of an evaluation; each sample counts once for any number of workers.
 
-    Sums are sent once, by `finish`. A stateful metric object (`models.metrics.is_stateful_metric`) is instead updated with
-    every sample on worker 0, to which the others send their outputs and targets. That is exact for any state, at the
-    cost of this traffic.
+    Sums are sent once, by `finish`. A stateful metric object (`models.metrics.is_stateful_metric`) is instead updated
+    with every sample on worker 0, to which the others send their outputs and targets. That is exact for any state, at
+    the cost of this traffic.
     """
 
     def __init__(self, metrics: Mapping[str, Metric]) -> None:

@@ -112,7 +112,8 @@ class Progress:
             step, epoch, samples, loss = self._last
             elapsed_s = max(time.monotonic() - self._began, 1e-9)
             self._print_line(
-                f"{self._format_status(step, epoch, float(loss), samples / elapsed_s)}  {_format_duration(elapsed_s)} taken"
+                f"{self._format_status(step, epoch, float(loss), samples / elapsed_s)}  {_format_duration(elapsed_s)} "
+                "taken"
             )
 
     def _format_status(self, step: int, epoch: int, loss: float, samples_per_s: float) -> str:

@@ -86,8 +86,8 @@ class AdviseTrialRunner:
                 self.was_write_denied = True
             if "timing" not in latest:
                 raise BadInput(
-                    f"{script} ended with {_describe_too_few_steps(latest['steps'])} Give it arguments that make it train longer."
-                    + dry_run.format_output(0)
+                    f"{script} ended with {_describe_too_few_steps(latest['steps'])} Give it arguments that make it "
+                    "train longer." + dry_run.format_output(0)
                 )
             self.discarded |= dry_run.list_written_files()
         return TrialTiming(**latest["timing"])

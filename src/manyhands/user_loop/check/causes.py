@@ -412,9 +412,9 @@ def _explain_loss(evidence: DifferenceEvidence) -> DifferenceCause | None:
     return DifferenceCause(
         "whole_batch",
         f"{evidence.loss} is no plain mean or sum over samples.{values}",
-        f"If it relates samples to each other (Dice, contrastive, statistics of the batch), {_GATHER_HINT}. If it is a mean "
-        "of n values on this worker, such as unmasked tokens, call worker.backward(loss, count=n), once for each term "
-        "that has its own n.",
+        f"If it relates samples to each other (Dice, contrastive, statistics of the batch), {_GATHER_HINT}. If it is a "
+        "mean of n values on this worker, such as unmasked tokens, call worker.backward(loss, count=n), once for each "
+        "term that has its own n.",
     )
 
 

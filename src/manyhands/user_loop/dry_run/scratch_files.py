@@ -186,7 +186,7 @@ class ScratchFiles:
         return own
 
     def _resolve_for_update(self, path: Any, dir_fd: int | None = None) -> Any:
-        """Return `_resolve_for_change` of a file that has to exist. Under `seccomp`, the call itself would not notice."""
+        """Return `_resolve_for_change` of a file that must exist. Under `seccomp`, the call itself would not notice."""
         own = self._resolve_for_change(path, dir_fd)
         if not isinstance(own, int):
             os.lstat(own, dir_fd=dir_fd)

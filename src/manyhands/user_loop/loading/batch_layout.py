@@ -83,7 +83,8 @@ class TimeFirstCheck:
         if samples % rows:
             raise BadInput(
                 f"A prepared loader yields time-first batches: {call}, so dim 1 of a batch is the samples. Ready-made "
-                f"batches are divided along dim 0, which would give each worker a part of every sequence. {_TRANSPOSE_HINT}."
+                "batches are divided along dim 0, which would give each worker a part of every sequence. "
+                f"{_TRANSPOSE_HINT}."
             )
         if not module.batch_first or samples != rows:
             self._meetings.warn_once(

@@ -71,8 +71,8 @@ def take_rows(batch: Any, rows: slice, total: int) -> Any:
 def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, RowCounts]], fillers: Sequence[bool]) -> Any:
     """Join the workers' ``values``: tensors and lists end to end, single values into a row; tuples and dicts by entry.
 
-    - ``runs``: for each worker, a `RowCounts` of each loader that the values may be about, the likeliest first. Values with
-      as many rows as one of them come back in that loader's order, without fillers.
+    - ``runs``: for each worker, a `RowCounts` of each loader that the values may be about, the likeliest first. Values
+      with as many rows as one of them come back in that loader's order, without fillers.
     - ``fillers``: the workers whose values are left out altogether
     """
     first = values[0]

@@ -4,7 +4,8 @@ A pass gets its order from worker 0 in one of three ways:
 
     the epoch after one that was trained on    all workers begin it together (`LoaderCoordinator.shuffle`)
     any other pass                             workers that have not begun it answer from wherever they wait, so one
-                                               worker may look into a loader or evaluate alone (`LoaderCoordinator.reorder`)
+                                               worker may look into a loader or evaluate alone
+                                               (`LoaderCoordinator.reorder`)
     where workers cannot synchronize           it reuses the last order; without gradients, varied by the step
 """
 

@@ -1,7 +1,7 @@
 """Weighs the losses of a loop: reads each on its worker, exchanges the terms, and warns once of what is uncertain.
 
-Payload: the terms travel in the roll call of the backward pass. Losses with more than `MAX_INLINE_NUMBERS` numbers take one
-more exchange, and so do losses whose terms differ between workers.
+Payload: the terms travel in the roll call of the backward pass. Losses with more than `MAX_INLINE_NUMBERS` numbers take
+one more exchange, and so do losses whose terms differ between workers.
 """
 
 from __future__ import annotations

@@ -117,7 +117,8 @@ def read_terms(
 ) -> ParsedLoss:
     """Read the loss ``Σ roots · gradients`` before its backward pass.
 
-    ``rows`` is as for `SampleLayoutResolver`. Divisors may be known: ``totals`` over all workers, and a trainer's ``constants``.
+    ``rows`` is as for `SampleLayoutResolver`. Divisors may be known: ``totals`` over all workers, and a trainer's
+    ``constants``.
     """
     node = roots[0].grad_fn if len(roots) == 1 and gradients[0] is None else None
     if saved_value(node, "reduction") == REDUCE_MEAN and layout_of((node, 0)).kind is SampleDependence.TOTAL:

@@ -38,7 +38,7 @@ def as_payload(*parts: NDArray[Any]) -> Tensor:
 
 
 def split_into_chunks(numel: int, width: int = 8) -> list[slice]:
-    """Cover a vector with slices of about `CHUNK_NUMEL` values; all but the last are multiples of ``width`` and of 8."""
+    """Cut a vector into slices of about `CHUNK_NUMEL` values; all but the last are multiples of ``width`` and of 8."""
     step = math.lcm(width, 8)
     step *= max(1, CHUNK_NUMEL // step)
     return [slice(lo, min(lo + step, numel)) for lo in range(0, numel, step)]

@@ -6,9 +6,9 @@
     kept      ‖C(x)‖² / ‖x‖²            above 1 for random, unbiased schemes
 
 Bytes and time cover every exchange. Error and kept mass need copies of the vector and passes over it, so they are
-measured in one exchange out of `MEASURE_EVERY`, which takes 1 % of a step or less. They are about this rank's own vector.
-PowerSGD's C(x) is that of all workers together, so differences between the workers' gradients count as error. Votes
-have no magnitude, so they have no error either.
+measured in one exchange out of `MEASURE_EVERY`, which takes 1 % of a step or less. They are about this rank's own
+vector. PowerSGD's C(x) is that of all workers together, so differences between the workers' gradients count as error.
+Votes have no magnitude, so they have no error either.
 """
 
 from __future__ import annotations

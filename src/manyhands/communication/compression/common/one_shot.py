@@ -39,7 +39,8 @@ from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.communication.topology import split_evenly
 from manyhands.errors import DamagedPayload
 
-#: If fewer than one element in ``MIN_SPARSITY_FACTOR`` is non-zero, only these are processed: each costs one or two cache misses.
+#: If fewer than one element in ``MIN_SPARSITY_FACTOR`` is non-zero, only these are processed: each costs one or two
+#: cache misses.
 MIN_SPARSITY_FACTOR = 64
 
 

@@ -1,8 +1,9 @@
 """Dry runs of a compressed exchange on meta tensors: the same operations with the same lengths.
 
 If a payload's length depends on the values, that of a normally distributed vector is assumed, of which one value in a
-hundred exceeds the threshold. A density that falls during the run is taken `TYPICAL_STEP` steps after the scheme's ``warmup``,
-where `threshold.compute_density` is a hundredth. So every step has the same cost, and the first steps of a real run send more.
+hundred exceeds the threshold. A density that falls during the run is taken `TYPICAL_STEP` steps after the scheme's
+``warmup``, where `threshold.compute_density` is a hundredth. So every step has the same cost, and the first steps of a
+real run send more.
 """
 
 from __future__ import annotations

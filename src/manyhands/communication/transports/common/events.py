@@ -280,8 +280,8 @@ class RankGroup:
         elif meeting.error is None and meeting.terms != terms:
             meeting.error = (
                 f"rank {me} called {describe_call(terms)}, but rank {meeting.first} is in {meeting}, called as "
-                f"{describe_call(meeting.terms)}: all ranks of a group must call the same collectives in the same order, "
-                "with equal shapes and dtypes"
+                f"{describe_call(meeting.terms)}: all ranks of a group must call the same collectives in the same "
+                "order, with equal shapes and dtypes"
             )
         if meeting.error is None:
             meeting.offers[index] = offer

@@ -1,8 +1,8 @@
 """Communicators of ranks that are threads of one process.
 
-A collective is a `CollectiveEvent`: every rank brings its tensor, the last one to arrive moves the data for all (`exchange`),
-and then all continue. A message is a copy in the receiver's mailbox. Both are *events*. How a rank waits until an event
-is due depends on its `World`, so `single`, `threads` and `simulated` share all code that touches data.
+A collective is a `CollectiveEvent`: every rank brings its tensor, the last one to arrive moves the data for all
+(`exchange`), and then all continue. A message is a copy in the receiver's mailbox. Both are *events*. How a rank waits
+until an event is due depends on its `World`, so `single`, `threads` and `simulated` share all code that touches data.
 """
 
 from __future__ import annotations
@@ -186,8 +186,8 @@ class InProcessCommunicator(Communicator):
             if tensor.shape != like.shape or tensor.dtype != like.dtype:
                 raise CommunicationError(
                     f"rank {self.world_rank} in {receive} expects {format_payload(like.numel(), like.dtype)}, but rank "
-                    f"{self.group.members[source]} sent {format_payload(tensor.numel(), tensor.dtype)}: the receiving tensor "
-                    "must have the length and dtype of the message"
+                    f"{self.group.members[source]} sent {format_payload(tensor.numel(), tensor.dtype)}: the receiving "
+                    "tensor must have the length and dtype of the message"
                 )
             with torch.no_grad():
                 like.copy_(tensor)

@@ -143,8 +143,8 @@ class GlooCommunicator(TorchCommunicator):
     def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
         """Create a group of the remaining ranks, with its own connections.
 
-        If a member dies before it is connected, this raises `PeerLost`, or ends after `CONNECT_TIMEOUT_PER_MEMBER_S` times
-        the number of members.
+        If a member dies before it is connected, this raises `PeerLost`, or ends after `CONNECT_TIMEOUT_PER_MEMBER_S`
+        times the number of members.
         """
         members = [p for p in range(self.size) if p not in lost]
         store = dist.PrefixStore("without", self._store)

@@ -89,7 +89,7 @@ class SymmetricMemory:
         return symmetric
 
     def detach_allocations(self, mark: int) -> list[_WeakAllocation]:
-        """Keep only weak references to what is beyond ``mark`` in the memory file, and return them for `restore_allocations`."""
+        """Weaken references to what is beyond ``mark`` in the memory file; return them for `restore_allocations`."""
         self._cache.clear()
         held = [
             _WeakAllocation(

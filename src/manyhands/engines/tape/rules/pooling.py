@@ -1,7 +1,7 @@
 """Rules for pooling, upsampling and padding along the last two dims, and their gradients.
 
-Each is described by one `ResamplingAxis` for the rows and one for the columns. The gradient of a weighted sum is the weighted sum
-with the transposed axes.
+Each is described by one `ResamplingAxis` for the rows and one for the columns. The gradient of a weighted sum is the
+weighted sum with the transposed axes.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ of its payload, or with None where no gradient is needed. A node stores what it 
 message that comes back frees it. So when an instance's messages are back where they came from, no node holds anything
 of it.
 
-A node is a description; what it holds in one run lies in a `NodeStore`. Structural nodes use only operations of torch, so a
-graph may also be run with autograd through all nodes (`Graph.forward`).
+A node is a description; what it holds in one run lies in a `NodeStore`. Structural nodes use only operations of torch,
+so a graph may also be run with autograd through all nodes (`Graph.forward`).
 """
 
 from __future__ import annotations

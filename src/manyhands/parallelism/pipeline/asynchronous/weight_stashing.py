@@ -150,7 +150,7 @@ class StashingReplica(PipelineReplica):
             self._comm.all_reduce(bad).wait()
         return not bad.item()
 
-    # -- hooks that the pipeline calls (`runtime.MicroBatchHooks`) ---------------------------------------------------------------
+    # -- hooks that the pipeline calls (`runtime.MicroBatchHooks`) -----------------------------------------------------
 
     def begin(self, order: PipelineSchedule) -> None:
         if order is not self._order:

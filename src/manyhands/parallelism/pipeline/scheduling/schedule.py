@@ -63,7 +63,7 @@ class TimedAction(NamedTuple):
 
 
 class _ScheduleFault(NamedTuple):
-    """Where and why a schedule is invalid. `action_index` indexes the rank's actions; it is their length if one is missing."""
+    """Where and why a schedule is invalid. `action_index` indexes the rank's actions (their length: one is missing)."""
 
     rank: int
     action_index: int
@@ -73,7 +73,7 @@ class _ScheduleFault(NamedTuple):
 @keep_old_names(of="select_micro_batches", stages_of="get_rank_stages", without="drop_micro_batches")
 @dataclass(frozen=True)
 class PipelineSchedule:
-    """A pipeline schedule: ``rows[r]`` lists the actions of rank r in order. Prints as a grid that `parse_schedule_text` reads."""
+    """A schedule: ``rows[r]`` lists rank r's actions in order. Prints as a grid that `parse_schedule_text` reads."""
 
     rows: tuple[tuple[PipelineAction, ...], ...]
 

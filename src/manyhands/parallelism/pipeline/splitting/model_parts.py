@@ -54,8 +54,8 @@ class ModelParts(ABC):
         if name not in self.untraceable:
             return f"{name} ({kind}) cannot be divided. Cut before it, or before what comes after it."
         return (
-            f"{name} ({kind}) cannot be divided, because torch.fx cannot trace its forward ({self.untraceable[name]}). To "
-            "cut inside it, move the code that cannot be traced into a module of its own."
+            f"{name} ({kind}) cannot be divided, because torch.fx cannot trace its forward ({self.untraceable[name]}). "
+            "To cut inside it, move the code that cannot be traced into a module of its own."
         )
 
     def reject_split_inside(self, name: str) -> None:

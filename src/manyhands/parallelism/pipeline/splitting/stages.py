@@ -1,9 +1,9 @@
 """Splits a model into contiguous stages, by measured cost or at modules that the user names.
 
-Two kinds of models can be split unchanged: a `SequentialParts`, and anything whose forward `torch.fx` can trace (`TracedParts`).
-Tracing keeps only operations (see `tracing`). So a sequential model is traced only if the boundaries between its
-children do not suffice, and in other models only the forwards around a boundary are traced. `dry_run` detects what
-tracing loses.
+Two kinds of models can be split unchanged: a `SequentialParts`, and anything whose forward `torch.fx` can trace
+(`TracedParts`). Tracing keeps only operations (see `tracing`). So a sequential model is traced only if the boundaries
+between its children do not suffice, and in other models only the forwards around a boundary are traced. `dry_run`
+detects what tracing loses.
 
 The stages hold the model's own modules and parameters, so training them trains the model.
 """
