@@ -94,7 +94,7 @@ def rival_step(rival: str, channels_last: bool, share: int, data: tuple[int, int
     optimizer.zero_grad()
     with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
         learn(rows)
-    # `record_operator_sequence` keeps model and data alive: a graph holds only their addresses.
+    # `learn` keeps model and data alive: a graph holds only their addresses.
     return lambda learn=learn: (rows.copy_(next(batches)), graph.replay())
 
 

@@ -9,7 +9,7 @@ really does. A transport that knows the real number reports it in ``CommCounters
     all_to_all       pairwise                 (P−1)/P · n
     broadcast        chain from the root              n     (0 for the last rank of the chain)
     send, pull, push                                  n   pull, push: between a rank and an in-memory parameter server
-    get, put                                          n   of a `Window`; 0 to and from a rank's own memory
+    get, put                                          n   of a `OneSidedWindow`; 0 to and from a rank's own memory
 
 Each operation is counted for a purpose (`Communicator.count_as`):
 

@@ -70,7 +70,7 @@ class Mesh:
 def split_evenly(count: int, size: int) -> list[tuple[int, int]]:
     """Return the bounds of ``size`` contiguous shards of ``count`` items; the first shards take the remainder.
 
-    >>> shares(10, 4)
+    >>> split_evenly(10, 4)
     [(0, 3), (3, 6), (6, 8), (8, 10)]
     """
     least, rest = divmod(count, size)

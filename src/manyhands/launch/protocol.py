@@ -56,7 +56,7 @@ class WorkerReady:
 @message_type
 @dataclass(frozen=True)
 class JobReport:
-    """A value that a running job has passed to `Member.report`."""
+    """A value that a running job has passed to `WorkerContext.report`."""
 
     value: Any
 
@@ -75,7 +75,7 @@ class JobFailed:
     """A job, or the worker's start, has raised an exception."""
 
     report: FailureReport
-    is_final: bool = True  # False: sent early by `Member.report_failure`, while the job still cleans up
+    is_final: bool = True  # False: sent early by `WorkerContext.report_failure`, while the job still cleans up
 
 
 @message_type

@@ -7,7 +7,7 @@ A loss is any callable ``(outputs, target)`` that returns one of
     (total, None)     a sum: the workers' totals and gradients are added, so that P workers equal the global batch
 
 A dict of named terms may replace the mean or the total (see `loss_terms`). A loss may have the attributes ``reduction``
-(``"mean"`` by default; a sum must set ``"sum"``) and ``get_l2_coefficient`` (λ). Those here have both.
+(``"mean"`` by default; a sum must set ``"sum"``) and ``l2`` (λ). Those here have both.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class SquaredError:
     An integer target is a class and is compared one-hot. Because the loss is a sum, its gradient grows with the batch,
     as does the weight of the data against λ. So a learning rate is right for one global batch size only.
 
-    ``get_l2_coefficient`` is λ. The term λ/2·‖w‖² belongs to the parameters, not to a share of a batch, so ``__call__``
+    ``l2`` is λ. The term λ/2·‖w‖² belongs to the parameters, not to a share of a batch, so ``__call__``
     does *not* include it. This object only stores the number. Whoever applies the update adds the gradient λ·w exactly
     once, however many workers there are (P copies would give Pλ).
     """

@@ -85,7 +85,7 @@ def iter_options(table: Mapping[str, Any]) -> Iterator[SpecOption]:
 def fill_defaults(table: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
     """Return ``table`` with ``defaults`` written into its specs, where they differ from the current defaults.
 
-    >>> fill_defaults({"compress": "entropy", "workers": 2}, {Key("compress", "strom", "threshold"): 0.5})
+    >>> fill_defaults({"compress": "entropy", "workers": 2}, {OptionKey("compress", "strom", "threshold"): 0.5})
     {'compress': "entropy(of='strom(threshold=0.5)')", 'workers': 2}
     """
     return {role: _fill_spec(role, text, defaults) for role, text in table.items()}
@@ -112,7 +112,8 @@ def _fill_spec(role: str, text: Any, defaults: Defaults) -> Any:
 def omit_defaults(role: str, text: Any, defaults: Defaults) -> Any:
     """Return a spec without the options that `fill_defaults` writes into it.
 
-    >>> omit_defaults("compress", "entropy(of='strom(threshold=0.5)')", {Key("compress", "strom", "threshold"): 0.5})
+    >>> defaults = {OptionKey("compress", "strom", "threshold"): 0.5}
+    >>> omit_defaults("compress", "entropy(of='strom(threshold=0.5)')", defaults)
     'entropy'
     """
     if not defaults or (call := _parse(role, text)) is None:

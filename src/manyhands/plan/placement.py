@@ -266,7 +266,7 @@ def choose_mesh(plan: Plan, workers: int, problems: ProblemList) -> Mesh:
 def _suggest_meshes(requested: Mesh, workers: int) -> list[str]:
     """Return the first few meshes with this number of workers, over the requested axes and data, as text.
 
-    >>> _meshes_that_fit(Mesh(pipeline=3), 4), _meshes_that_fit(Mesh(data=3, tensor=2), 2)
+    >>> _suggest_meshes(Mesh(pipeline=3), 4), _suggest_meshes(Mesh(data=3, tensor=2), 2)
     (['pipeline=4', 'data=2,pipeline=2', 'data=4'], ['data=2', 'tensor=2'])
     """
     axes = list(dict.fromkeys([*(a for a in requested if a in partitions), "data"]))

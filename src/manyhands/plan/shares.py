@@ -18,7 +18,7 @@ EQUAL_SHARES = "equal"
 def parse_proportions(shares: object) -> tuple[float, ...]:
     """Return the positive numbers that ``shares`` lists; none if it is anything else.
 
-    >>> proportions("2,1.5"), proportions("auto"), proportions("1,0")
+    >>> parse_proportions("2,1.5"), parse_proportions("auto"), parse_proportions("1,0")
     ((2.0, 1.5), (), ())
     """
     try:

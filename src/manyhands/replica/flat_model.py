@@ -49,7 +49,7 @@ class FlatModel:
     """A worker's model and optimizer, with the parameters in ``comm``'s symmetric memory.
 
     - ``common``: one copy of the parameters may serve all workers, as the strategy keeps them equal
-    - ``get_l2_coefficient``: factor of the L2 penalty, which is added to gradients and not to the loss
+    - ``l2``: factor of the L2 penalty, which is added to gradients and not to the loss
     - ``sparse``: tables with sparse gradients become separate flat buffers if the optimizer allows it (see
       `sparse_tables`)
     - ``blocks``: the model's tensors that are partitioned along a mesh axis, see `parallelism.tensor`

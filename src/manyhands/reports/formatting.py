@@ -12,7 +12,7 @@ _SUPERSCRIPT = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 def format_number(value: float, digits: int = 4) -> str:
     """Format a number to ``digits`` significant digits; very large and very small ones get a power of ten.
 
-    >>> number(1234.56), number(0.000012), number(3.0), number(2.5e9)
+    >>> format_number(1234.56), format_number(0.000012), format_number(3.0), format_number(2.5e9)
     ('1,235', '1.2×10⁻⁵', '3', '2.5×10⁹')
     """
     if not math.isfinite(value):
@@ -41,7 +41,7 @@ def format_count(count: int, noun: str) -> str:
 def format_seconds(value: float) -> str:
     """Format a duration with three digits and a unit.
 
-    >>> seconds(0.00021), seconds(0.0042), seconds(12.34)
+    >>> format_seconds(0.00021), format_seconds(0.0042), format_seconds(12.34)
     ('210 µs', '4.2 ms', '12.3 s')
     """
     for factor, unit in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")):
@@ -66,7 +66,7 @@ def format_percent(fraction: float | None) -> str:
 def format_bytes(count: float | None) -> str:
     """Format a number of bytes with three digits and a decimal unit.
 
-    >>> in_bytes(115752), in_bytes(0), in_bytes(None)
+    >>> format_bytes(115752), format_bytes(0), format_bytes(None)
     ('116 kB', '0 B', '–')
     """
     if count is None:

@@ -51,8 +51,7 @@ class MirrorCommunicator(Communicator):
 
     - ``shares_memory``: as on the real transport
     - ``really``: a communicator between as many mirrors, for what they broadcast before the first step
-    - ``messages``: a receive returns the last similar tensor sent, for strategies whose ranks are `is_within_noise` in
-      messages
+    - ``messages``: a receive returns the last similar tensor sent, for strategies with `symmetric_traffic`
     - ``served``: locks are always free, and all ranks' counters equal this one's, for strategies that push to common
       memory
     """

@@ -31,7 +31,7 @@ M. Jaggi 2019, Decentralized stochastic optimization and gossip algorithms with 
 arXiv:1902.00340, algorithms 2 and 6). What is not sent remains in θ_p − x̂_p, so no other residual is needed. Since W
 is doubly stochastic, Σ_p (m_p − x̂_p) = 0, and an exchange conserves Σ_p θ_p whatever C leaves out. All neighbors must
 receive every q_p, so the graph has to stay the same, and a lost worker ends the run. The less C sends, the smaller
-``gamma`` (γ) has to be. By default it is twice the fraction of values that is sent (`estimate_paired_ratio`, `most`),
+``gamma`` (γ) has to be. By default it is twice the fraction of values that is sent (`ratio`, `most`),
 and at most 0.4, also for schemes that send all values. s is 1, or 1/(1 + ω) for schemes that are unbiased with variance
 ω, which makes them contractions.
 

@@ -13,7 +13,7 @@ step that it was allowed to begin.)
 
 A worker that took fewer steps would stop the others s steps later, because its clock would not advance. This cannot
 happen in a run. All workers take equally many steps; one whose share is empty adds 0 and advances its clock. And no
-worker passes a `wait_for_ranks` (after the last step, or at an evaluation or checkpoint), which is an all_gather,
+worker passes a `synchronize` (after the last step, or at an evaluation or checkpoint), which is an all_gather,
 before all have reached it. Only the clock of a killed worker is ∞, see `communicator.FAILED_RANK_COUNTER`.
 
 ``compress`` compresses δ for the write, and keeps the rest for the next (`parameter_server.strategy`). Until its next

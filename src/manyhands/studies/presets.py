@@ -187,7 +187,7 @@ def build_compare_study(
 def _subsample_counts(counts: tuple[int, ...], most: int = 4) -> tuple[int, ...]:
     """Return at most ``most`` evenly spaced counts, including the first and the last.
 
-    >>> _few((1, 2, 4, 8, 16, 32, 64))
+    >>> _subsample_counts((1, 2, 4, 8, 16, 32, 64))
     (1, 4, 16, 64)
     """
     if len(counts) <= most:

@@ -54,7 +54,7 @@ class WorkerTotals:
     times: Tensor  # of each step; empty except on rank 0
     seen: int  # samples, of all ranks
     moved_B: int
-    compression: dict[str, Any]  # the fields of a `Meter`
+    compression: dict[str, Any]  # the fields of a `CompressionMeter`
     staleness: dict[int, int]
     peak_B: int
 

@@ -53,7 +53,7 @@ def render_scale_page(scaling: Scaling) -> str:
 def format_duration(time_s: float) -> str:
     """Format a duration in the unit that suits it, up to days.
 
-    >>> duration(12.0), duration(5400.0), duration(864000.0)
+    >>> format_duration(12.0), format_duration(5400.0), format_duration(864000.0)
     ('12 s', '90 min', '10 days')
     """
     unit_s, unit = _choose_time_unit(time_s)

@@ -121,7 +121,7 @@ def _get_run_time_s(entry: Ranked) -> float:
 def format_train_options(plan: Plan) -> str:
     """Format the ``manyhands train`` options that select the plan, quoted for a shell.
 
-    >>> options_text(Plan(strategy="local(every=4)", workers=2, mesh=Mesh(data=2), threads=1))
+    >>> format_train_options(Plan(strategy="local(every=4)", workers=2, mesh=Mesh(data=2), threads=1))
     '--workers 2 --threads 1 --strategy "local(every=4)"'
     """
     table, usual = plan.as_table(), Plan(mesh=Mesh(data=plan.workers or 1)).as_table()
@@ -149,7 +149,7 @@ def _quote_for_shell(word: str) -> str:
 def format_plan(plan: Plan) -> str:
     """Summarize a plan in a few words.
 
-    >>> plan_text(Plan(strategy="local", workers=2, threads=1))
+    >>> format_plan(Plan(strategy="local", workers=2, threads=1))
     'local, 2 workers × 1 thread'
     """
     parts = [

@@ -42,7 +42,7 @@ def choose_threshold(x: NDArray[Any], share: float = 1.0) -> float:
     More values reach it only if so many are nearly equal to the largest. Values that are not finite do not count, so
     that a run which diverges ends at its next loss, and not at a payload that seems damaged.
 
-    >>> best(np.array([4.0, -4.0, 0.1, 0.1])), best(np.array([4.0, -3.0, 3.0, 3.0]), share=0.25)
+    >>> choose_threshold(np.array([4.0, -4.0, 0.1, 0.1])), choose_threshold(np.array([4.0, -3.0, 3.0, 3.0]), share=0.25)
     (4.0, 4.0)
     """
     magnitudes = np.abs(x)

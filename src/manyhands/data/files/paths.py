@@ -29,7 +29,7 @@ def iter_data_folders(name: str, folder: Path | None = None) -> Iterator[Path]:
 def normalize_file_name(name: str) -> str:
     """Lowercase a name and strip its punctuation, since copies of a file differ in these.
 
-    >>> plain_name("FashionMNIST"), plain_name("train-images.idx3-ubyte")
+    >>> normalize_file_name("FashionMNIST"), normalize_file_name("train-images.idx3-ubyte")
     ('fashionmnist', 'trainimagesidx3ubyte')
     """
     return "".join(c for c in name.lower() if c.isalnum())

@@ -28,9 +28,9 @@ Bounds = tuple[int, int]
 def plan_passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
     """Return each rank's row range in every nonempty pass, where a rank has ``counts[rank]`` rows.
 
-    >>> passes("b", [3, 2])
+    >>> plan_passes("b", [3, 2])
     [[(0, 3), (0, 0)], [(0, 0), (0, 2)]]
-    >>> passes("c", [3, 2])
+    >>> plan_passes("c", [3, 2])
     [[(0, 2), (0, 1)], [(2, 3), (1, 2)]]
     """
     size = len(counts)

@@ -2,7 +2,7 @@
 
 Start with `cut.PipelineCut`. `splitting` turns a model into stages, `scheduling` orders their passes, and `runtime`
 runs any schedule. `asynchronous` is PipeDream. A new schedule is a pure function ``(ranks, micro_batches)`` that
-returns a `Schedule`, in a file of its own, and one line in `schedules`.
+returns a `PipelineSchedule`, in a file of its own, and one line in `schedules`.
 """
 
 from manyhands._internal.registry import Registry

@@ -6,7 +6,7 @@ Examples:
     gpipe(cut="block2, head")       a new stage begins with each module named
     interleaved(chunks=2)           with an option of the schedule
     written(file="schedule.txt")    a schedule written by hand; also written(rows="F0 F1 B0 B1 / F0 B0 F1 B1")
-    my_pkg.module:order             your own: a function (ranks, micro_batches) that returns a `schedule.Schedule`
+    my_pkg.module:order             your own: a function (ranks, micro_batches) that returns a `PipelineSchedule`
     pipedream(cut="block2")         only with strategy=pipedream, which brings its own order
 """
 

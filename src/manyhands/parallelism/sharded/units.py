@@ -63,7 +63,7 @@ def compute_step_traffic_B(
     """Return the bytes that a rank sends in a step of ``passes`` micro-batches, given the sizes of what is gathered at
     once.
 
-    >>> exchanged_B(3, [300, 600], [], 3) == 3 * 2 * 900 // 3
+    >>> compute_step_traffic_B(3, [300, 600], [], 3) == 3 * 2 * 900 // 3
     True
     """
     gathers = 1 if stage == 2 else 2 * passes

@@ -75,7 +75,7 @@ def count_stored_bytes(x: Tensor) -> int:
 
 
 def format_layout(operands: list[Tensor], results: list[Tensor]) -> str:
-    """Encode the memory order of each tensor's dims as text, see `Operation.layout`."""
+    """Encode the memory order of each tensor's dims as text, see `TracedOperator.layout`."""
     layout = ">".join(",".join(map(_format_dim_order, tensors)) for tensors in (operands, results))
     return layout if layout.strip(",>") else ""
 

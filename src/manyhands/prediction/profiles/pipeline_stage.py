@@ -32,7 +32,7 @@ StageOutputs = tuple[list[Tensor], bool]
 
 
 class MockHandover:
-    """A mock `Handover` that lets one rank run without neighbors, and times each kind of action of each stage.
+    """A mock `StageChannel` that lets one rank run without neighbors, and times each kind of action of each stage.
 
     A recomputed forward counts as part of its backward. The exchanges inside a partitioned stage are excluded:
     ``mirrored`` holds the time that the mirror communicator has spent on them so far.

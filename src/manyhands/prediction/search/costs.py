@@ -175,7 +175,7 @@ def _check_measurable(plan: ResolvedPlan) -> None:
 def select_log_spaced(values: Sequence[int], most: int) -> list[int]:
     """Select at most ``most`` of the ascending ``values``: both ends, and others evenly spaced on a log scale.
 
-    >>> spread_out([1, 2, 4, 8, 16, 32, 64], 4)
+    >>> select_log_spaced([1, 2, 4, 8, 16, 32, 64], 4)
     [1, 4, 16, 64]
     """
     if len(values) <= most:

@@ -35,8 +35,8 @@ Record = Mapping[str, Any]
 def parse_target(text: object) -> MetricTarget:
     """Parse ``metric=value``. The caller, which knows the task's metrics, decides whether higher is better.
 
-    >>> parse("Accuracy = 0.97")
-    Target(figure='test_accuracy', value=0.97, higher=True)
+    >>> parse_target("Accuracy = 0.97")
+    MetricTarget(figure='test_accuracy', value=0.97, higher=True)
     """
     name, _, number = (part.strip() for part in str(text).partition("="))
     try:

@@ -20,7 +20,7 @@ from manyhands.simulation.scaling.sweep import Sweep
 def compute_steps_to_result(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
     """Compute the steps that ``batch`` needs to match the result of ``first_steps`` with ``first_batch``.
 
-    >>> steps_for(400, 100, 1000, None), steps_for(400, 100, 1000, 400)
+    >>> compute_steps_to_result(400, 100, 1000, None), compute_steps_to_result(400, 100, 1000, 400)
     (250, 400)
     """
     more_samples = 1.0 if critical_batch is None else (batch + critical_batch) / (first_batch + critical_batch)

@@ -153,6 +153,6 @@ def name_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> De
 def explain_round_timeout(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
     """Return a copy of the timeout ``e`` that names the workers who are late for round ``number``.
 
-    ``last_rounds`` has each worker's last round plus 1, or `NEVER` if it is excused.
+    ``last_rounds`` has each worker's last round plus 1, or `FAILED_RANK_COUNTER` if it is excused.
     """
     return name_late_ranks(e, [p for p, last in enumerate(last_rounds) if last <= number], END_OF_A_ROUND)

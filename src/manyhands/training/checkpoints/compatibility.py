@@ -126,7 +126,7 @@ MAX_TABLE_ROWS, MAX_NAME_WIDTH = 20, 60
 def format_differences(expected: Mapping[str, TensorSignature], found: Mapping[str, TensorSignature]) -> str | None:
     """Return a table of up to 20 tensors that are missing, extra or of another shape or dtype; None if none is.
 
-    >>> print(difference_table({"fc.weight": ((10, 50), torch.float32)}, {"fc.weight": ((10, 20), torch.float32)}))
+    >>> print(format_differences({"fc.weight": ((10, 50), torch.float32)}, {"fc.weight": ((10, 20), torch.float32)}))
     tensor     this model        checkpoint
     fc.weight  float32 [10, 50]  float32 [10, 20]
     """

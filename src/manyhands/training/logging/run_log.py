@@ -303,7 +303,7 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
 def format_json(values: Mapping[str, Any], *, indent: int | None = None) -> str:
     """Return ``values`` as valid JSON; a number that is not finite becomes null and is named under ``nonfinite``.
 
-    >>> json_text({"step": 3, "loss": float("nan"), "lr": 0.1})
+    >>> format_json({"step": 3, "loss": float("nan"), "lr": 0.1})
     '{"step": 3, "loss": null, "lr": 0.1, "nonfinite": {"loss": "nan"}}'
     """
     try:

@@ -197,7 +197,7 @@ class _TracingTallies(defaultdict[str, OperationCount]):
 def flatten_spans(spans: Iterable[RawSpan]) -> Iterator[RawSpan]:
     """Yield the spans ``(begun, ended, …)`` of one worker without overlap: an inner span splits the outer one.
 
-    >>> list(flat([(2.0, 3.0, "wait"), (1.0, 5.0, "compute")]))
+    >>> list(flatten_spans([(2.0, 3.0, "wait"), (1.0, 5.0, "compute")]))
     [(1.0, 2.0, 'compute'), (2.0, 3.0, 'wait'), (3.0, 5.0, 'compute')]
     """
     open_spans: list[RawSpan] = []  # spans under way, the innermost last

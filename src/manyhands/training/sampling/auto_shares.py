@@ -50,7 +50,7 @@ def rebalance_weights(weights: Weights, windows: Sequence[Sequence[float]], batc
 
     A window lists each worker's seconds per sample.
 
-    >>> rebalanced((1, 1), [(1.0, 3.0), (1.0, 3.0)], batch=64, least=1)
+    >>> rebalance_weights((1, 1), [(1.0, 3.0), (1.0, 3.0)], batch=64, least=1)
     (24, 8)
     """
 

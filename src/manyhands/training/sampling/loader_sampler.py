@@ -63,7 +63,7 @@ def _as_tensor(numbers: list[object]) -> object:
 def iter_with_last_flag(items: Iterable[T]) -> Iterator[tuple[T, bool]]:
     """Yield each item, and whether it is the last.
 
-    >>> list(with_last("ab"))
+    >>> list(iter_with_last_flag("ab"))
     [('a', False), ('b', True)]
     """
     iterator = iter(items)

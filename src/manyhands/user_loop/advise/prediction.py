@@ -20,7 +20,7 @@ from manyhands.user_loop.advise.result import AdviceRow
 
 
 def predict_row(row: AdviceRow, ran_on: int, payload_B: float, machine: Cluster) -> AdviceRow:
-    """Predict the row for ``make_reference_row.workers`` workers, with batch shares timed on only ``ran_on``."""
+    """Predict the row for ``row.workers`` workers, with batch shares timed on only ``ran_on``."""
     exchange_s = row.parts_s["exchange"]
     measured_s, _ = _estimate_all_reduce(machine, ran_on, payload_B)
     target_s, spread_s = _estimate_all_reduce(machine, row.workers, payload_B)

@@ -78,7 +78,7 @@ def advise(
 def list_default_worker_counts(cores: int) -> list[int]:
     """Return the powers of two up to the first beyond ``cores``, and ``cores`` itself.
 
-    >>> usual_workers(2), usual_workers(6)
+    >>> list_default_worker_counts(2), list_default_worker_counts(6)
     ([1, 2, 4], [1, 2, 4, 6, 8])
     """
     return sorted({cores, *(2**k for k in range(max(cores, 2).bit_length() + 1))})

@@ -26,7 +26,7 @@ def work(
     shares: int,
     loaders: list[str] | None,
 ) -> None:
-    """Run the script; worker 0 reports its first steps, and their `Timing` after ``seconds`` or at the script's end.
+    """Run the script; worker 0 reports its first steps, and their `TrialTiming` after ``seconds`` or at its end.
 
     - ``options``: for `mh.join`
     - ``shares``: batches are divided as for this many workers

@@ -41,7 +41,7 @@ Batches = Iterator[tuple[Any, LoaderShare]]
 
 
 class ReadingPass(Protocol):
-    """The members of a `Pass` that a `BatchReader` uses."""
+    """The members of a `LoaderPass` that a `BatchReader` uses."""
 
     is_epoch: bool
     resumes: bool

@@ -89,7 +89,7 @@ class FactorHistory:
 def compute_sample_weights(samples: Sequence[float | None]) -> LossWeights:
     """Return the weights of a mean over samples; equal ones if some worker's number is unknown.
 
-    >>> sample_weights([3, 2, 0]).values, sample_weights([None, 2, 0]).values
+    >>> compute_sample_weights([3, 2, 0]).values, compute_sample_weights([None, 2, 0]).values
     ([3.0, 2.0, 0.0], [1.0, 1.0, 0.0])
     """
     return LossWeights([float(n != 0) if None in samples else float(n or 0) for n in samples])

@@ -460,7 +460,7 @@ class SharedCommunicator(Communicator):
         return [first + bit for bit in range(_RANKS_PER_MASK) if any(mask >> bit & 1 for mask in masks)]
 
     def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
-        """Create a group of the remaining ranks, as `split_text` does."""
+        """Create a group of the remaining ranks, as `split` does."""
         members = [p for p in range(self.size) if p not in lost]
         with self._enter.skip_dead_ranks():
             offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.WITHOUT, leader=members[0])

@@ -64,7 +64,7 @@ def read_current_task() -> SlurmTask | None:
 def parse_first_host(nodes: str) -> str:
     """Return the first name in one of Slurm's lists of hosts.
 
-    >>> first_host("rack[2-3]-gpu[007,010-012],login")
+    >>> parse_first_host("rack[2-3]-gpu[007,010-012],login")
     'rack2-gpu007'
     """
     return re.sub(r"\[(\w+)[^]]*]", r"\1", nodes).partition(",")[0]
