@@ -158,7 +158,7 @@ def naive_local(spec: dict, size: int, every: int, policy: str) -> Naive:
     for step, shares in naive.steps():
         naive.own_steps(shares)
         if step % every == 0:
-            naive.synchronize()
+            naive.meet()
             naive.treat_state(policy)
             naive.samples = [0] * size
     return naive

@@ -153,13 +153,13 @@ def moved_in_rounds(comm: Communicator, aggregate: str, steps: int) -> dict:
 
         setattr(window, name, counted)
     come = comm.board()
-    bring = worker.rounds.round.take
+    bring = worker.rounds.round.add_vectors
 
     def noted(*args, **how):
         bring(*args, **how)
         come.post(step + 1)
 
-    worker.rounds.round.take = noted
+    worker.rounds.round.add_vectors = noted
     for step, batch in enumerate(shares(comm, problem(), steps=steps)):
         if comm.rank:
             come.wait(step + 1, "the test", rank=comm.rank - 1)

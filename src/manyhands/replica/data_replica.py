@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import own_buffers
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import VectorLayout
@@ -53,13 +54,14 @@ MAX_FLAT_NORM_ELEMENTS = 2**20
 _NOTHING = contextlib.nullcontext()
 
 
+@keep_old_names(parameters_stay="has_fixed_storage", announcing="begin_buckets")
 class DataReplica(ModelWithLoss):
     """The standard implementation of `interfaces.Replica`, which documents its methods.
 
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
     - ``engine``: name of the engine that computes the gradients (`manyhands.engines`); float32 only
     - ``in_step``: workers run the model at the same time and average gradients, so that a forward pass may exchange
-      rows with the others (see `uses_whole_batch`); layers that communicate by themselves do not need it
+      rows with the others (see `whole_batch`); layers that communicate by themselves do not need it
     """
 
     #: The runtime that a pipelined subclass runs its stages with; its type belongs to a higher layer.
@@ -67,8 +69,12 @@ class DataReplica(ModelWithLoss):
     #: False if this replica moves parameters itself.
     has_fixed_storage = True
     #: Whether a lone eager worker on a GPU may copy its gradients into the flat buffers after backward (see
-    #: `views.collect_gradients`). A subclass that reads the flat gradients during its passes must set this to False.
+    #: `views.collect_gradients`). It is not inherited, since a subclass may read the flat gradients during its passes.
     supports_collected_gradients = True
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        cls.supports_collected_gradients = vars(cls).get("supports_collected_gradients", False)
 
     def __init__(
         self,

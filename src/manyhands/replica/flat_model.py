@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import own_buffers
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
@@ -45,6 +46,7 @@ from manyhands.replica.views import StorageTracker
 log = logging.getLogger(__name__)
 
 
+@keep_old_names(obey="attach_guard", adopt="set_buffers", using="use_parameters")
 class FlatModel:
     """A worker's model and optimizer, with the parameters in ``comm``'s symmetric memory.
 

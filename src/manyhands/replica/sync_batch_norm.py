@@ -3,7 +3,7 @@
     m = Σ_p n_p m_p / N,    v = Σ_p n_p (v_p + (m_p − m)²) / N,    y = (x − m) / √(v + ε) · γ + β
 
 m_p, v_p are mean and (biased) variance of worker p's n_p values of a channel, N = Σ_p n_p. Backward, with the workers'
-weights w_p of `uses_whole_batch` and y' = (x − m) / √(v + ε):
+weights w_p of `whole_batch` and y' = (x − m) / √(v + ε):
 
     ∂x_q = γ / √(v + ε) · (∂y_q − Σ_p w_p Σ ∂y_p / (w_q N) − y'_q · Σ_p w_p Σ y'_p ∂y_p / (w_q N))
 

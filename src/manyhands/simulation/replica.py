@@ -33,7 +33,6 @@ from manyhands.simulation.sized.folded import Vector
 class TimedReplica(DataReplica):
     """A real replica in virtual time."""
 
-    supports_collected_gradients = False
     pace: ComputeClock
     #: Computes the gradients of all workers at once, where the result is the same; see `batched`.
     batched: BatchedGradients | None = None

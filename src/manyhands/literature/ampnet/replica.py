@@ -40,8 +40,6 @@ class GraphReplica(DataReplica):
     is created, `keep_nodes` removes the parameters of other ranks' nodes.
     """
 
-    supports_collected_gradients = False
-
     def __init__(
         self, *arguments: Any, graph: Graph, place: Mapping[str, int], strategy: AMPNet, **options: Any
     ) -> None:

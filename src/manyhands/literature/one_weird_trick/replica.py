@@ -24,8 +24,6 @@ class SplitNetworkReplica(DataReplica):
     averages the convolutions' gradients, so all workers must take part in every step. Each returns the global loss.
     """
 
-    supports_collected_gradients = False
-
     def __init__(self, *arguments: Any, network: SplitNetwork, **options: Any) -> None:
         assert network.rows is not None
         super().__init__(*arguments, **options)

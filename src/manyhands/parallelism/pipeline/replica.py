@@ -63,7 +63,6 @@ def _collect_tensor_ids(modules: Iterable[nn.Module]) -> set[int]:
 class PipelineReplica(DataReplica):
     """`DataReplica` of the parameters of this rank's ``stages``; its batches pass through all ranks of the axis."""
 
-    supports_collected_gradients = False
     pipeline: Pipeline
 
     def __init__(

@@ -55,7 +55,6 @@ class ShardedReplica(DataReplica):
     """
 
     has_fixed_storage = False
-    supports_collected_gradients = False
 
     def __init__(
         self,

@@ -59,8 +59,6 @@ class OptimizerMemory:
 class _IdleReplica(DataReplica):
     """A replica that computes nothing."""
 
-    supports_collected_gradients = False
-
     def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         loss = torch.zeros(())
         self.count = float(batch.count)

@@ -45,7 +45,7 @@ def resume(run: RunState) -> None:
     assert loaded is not None
     if is_from_user_loop(loaded.state):
         raise BadInput(
-            f"The checkpoint {loaded.path} belongs to a script's own loop, whose optimizer and position in the data "
+            f"The checkpoint {loaded.path} belongs to a user's loop, whose optimizer and position in the data "
             "mh.train cannot continue. Continue it with worker.load(), or start a new run from its weights: call "
             f"safetensors.torch.load_model(model, {str(loaded.path / checkpoint.MODEL_FILE)!r}), and train "
             "Task(model=model) in another folder."
