@@ -1,4 +1,4 @@
-"""A strategy for Lightning's Trainer; the one for Fabric can be imported from here, too.
+"""A Lightning Trainer strategy that trains on manyhands workers. The Fabric strategy is also exported here.
 
     trainer = Trainer(strategy=ManyhandsStrategy("local(every=16)"))
 
@@ -45,7 +45,7 @@ __all__ = ["ManyhandsFabricStrategy", "ManyhandsStrategy"]
 
 
 class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
-    """Runs a Trainer on the script's workers. The arguments are those of `mh.join`.
+    """A Lightning strategy that runs a Trainer on manyhands workers. The arguments are those of `mh.join`.
 
     Creating it joins the workers, so do that before the script splits data at random, or seed the script.
     """
@@ -234,7 +234,9 @@ class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
 
     @contextlib.contextmanager
     def _track_metric_updates(self) -> Iterator[None]:
-        """Record for each metric updated inside whether it is partial; a hook of another stage may compute it."""
+        """Record, for each metric updated in the block, whether it has seen only this worker's samples. A hook of
+        another Trainer stage may compute the metric later.
+        """
         counts = [metric.update_count for metric in self._metrics]
         yield
         for metric, count in zip(self._metrics, counts, strict=True):
@@ -268,7 +270,7 @@ class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
 
 
 class _SynchronizationCallback(Callback):
-    """Synchronizes the workers before the user's hooks run, which a strategy cannot do.
+    """A callback that synchronizes the workers before the user's hooks run, which a Lightning strategy cannot do.
 
     It is needed because Lightning does not read a loader to its end.
     """

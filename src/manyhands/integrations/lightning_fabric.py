@@ -26,7 +26,9 @@ from manyhands.plan import Plan
 
 
 class ManyhandsFabricStrategy(WorkerStrategyMixin, ParallelStrategy):
-    """Runs Fabric on the script's workers. The arguments are those of `mh.join`, and `prepare`'s ``example``."""
+    """A Fabric strategy that runs on manyhands workers. It takes the arguments of `mh.join`, and the ``example`` input
+    of `LoopWorker.prepare`.
+    """
 
     def __init__(self, plan: Plan | Strategy | str | None = None, *, example: Any = None, **options: Any) -> None:
         super().__init__(plan, **options)
@@ -70,7 +72,7 @@ class ManyhandsFabricStrategy(WorkerStrategyMixin, ParallelStrategy):
         super().save_checkpoint(*args, **kwargs)
 
     def load_module_state_dict(self, module: nn.Module, state_dict: dict[str, Any], strict: bool = True) -> None:
-        """Load weights, and let a strategy that keeps a copy of them start from these."""
+        """Load weights into ``module``, and reset any state that the manyhands strategy derives from the weights."""
         coordinator = self.worker.coordinator
         parameters = set(module.parameters())
         learners = [x for x in coordinator.learners if not parameters.isdisjoint(x.gradients.parameters)]

@@ -47,7 +47,9 @@ _STANDALONE_CLASSES = (("pytorch_lightning", "Trainer"), ("lightning_fabric", "F
 
 
 def _reject_our_strategies(initialize: Callable[..., None], package: str) -> Callable[..., None]:
-    """Wrap the ``__init__`` of a standalone Trainer or Fabric, whose own error would blame the strategy's name."""
+    """Wrap the ``__init__`` of a standalone package's Trainer or Fabric to reject manyhands strategies with a clear
+    error. Lightning's own error would blame the strategy's name.
+    """
 
     @functools.wraps(initialize)
     def check_and_initialize(*args: Any, **kwargs: Any) -> None:
@@ -81,7 +83,7 @@ class _WorkerClusterEnvironment(LightningEnvironment):
         return self._node
 
     def teardown(self) -> None:
-        """Leave the launcher's variables as they are."""
+        """Do nothing, so that the launcher's environment variables stay set."""
 
 
 class WorkerStrategyMixin:
@@ -216,7 +218,9 @@ class WorkerStrategyMixin:
     # -- loaders and optimizers ------------------------------------------------------------------------------------
 
     def _prepare_loader(self, loader: Any, alternative: str) -> Any:
-        """Prepare ``loader``. ``alternative`` is an error message's advice on how to leave a loader unprepared."""
+        """Return a loader that yields this worker's share of each batch. ``alternative`` is the advice, for error
+        messages, on how to leave a loader unprepared.
+        """
         if hasattr(loader, "state_dict"):
             if self.worker.size == 1:
                 return loader
@@ -244,6 +248,8 @@ class WorkerStrategyMixin:
                     self.worker.coordinator.lay_out(learner)
 
     def _exchange_gradients(self, optimizer: Optimizer) -> None:
-        """Make a compressed or sliced exchange now, as clipping by norm does, so that values are clipped after it."""
+        """Run a pending compressed or sharded gradient exchange now, so that clipping by value sees the combined
+        gradients, as clipping by norm does.
+        """
         gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
         self.worker.coordinator.prepare_clipping(gradients, 2.0)

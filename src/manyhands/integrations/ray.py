@@ -95,7 +95,7 @@ def run(
 def _start_actors(
     needs: dict[str, float], workers: int, size: int, wait_s: float, closing: contextlib.ExitStack
 ) -> list[Any]:
-    """Reserve ``needs`` for all ranks or for none, on as few nodes as possible, and start their processes."""
+    """Reserve resources for all ranks or for none, on as few nodes as possible, and start a Ray actor per rank."""
     group = ray.util.placement_group([needs] * size, strategy="PACK")
     closing.callback(ray.util.remove_placement_group, group)
     if not group.wait(wait_s):
@@ -146,7 +146,7 @@ def _make_environment(rank: int, places: Sequence[_Placement], host: str, port: 
 
 
 def _collect_results(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda rank: False) -> list[Any]:
-    """Wait for one call of each rank, and return their results; raise the first cause if any fails."""
+    """Wait for one remote call per rank and return the results; if any call fails, raise the root cause."""
     pending = list(calls)
     results: dict[int, Any] = {}
     failures: list[FailureReport] = []
@@ -180,7 +180,7 @@ def _get_reply(rank: int, call: Any) -> Any:
 
 
 class _RankActor:
-    """The Ray actor that is one rank."""
+    """The Ray actor that runs one rank of the job."""
 
     _store: TCPStore | None = None
 
@@ -198,7 +198,8 @@ class _RankActor:
         return "result", port
 
     def set_variables(self, variables: dict[str, str]) -> tuple[str, None]:
-        """Set the launcher's variables before `run`, whose arguments import the user's module when Ray unpacks them.
+        """Set the launcher's environment variables. Call it before `run`, since Ray imports the user's module when it
+        unpacks that method's arguments.
 
         That module may query CUDA, which reads ``CUDA_VISIBLE_DEVICES`` only once.
         """
@@ -232,7 +233,7 @@ class _RankActor:
             gc.collect()  # closes the files that a script has left open
 
     def is_missed(self) -> bool:
-        """Return whether another rank has joined more often than this one."""
+        """Return whether other ranks are waiting for this one, because they have joined more often than it has."""
         assert self._store is not None
         joins = [count_arrivals(self._store, rank) for rank in range(self._size)]
         return joins[self._rank] < max(joins)

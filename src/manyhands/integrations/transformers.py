@@ -1,4 +1,4 @@
-"""Hugging Face's Trainer on the workers of `mh.join`. Change the import, and start the script with ``manyhands run``.
+"""Hugging Face's Trainer on manyhands workers. Change the import, and start the script with ``manyhands run``.
 
     from manyhands.integrations.transformers import Trainer
 
@@ -51,7 +51,8 @@ _opened_by_trainers = weakref.WeakSet[LoopWorker]()
 
 
 class Trainer(transformers.Trainer):
-    """`transformers.Trainer`, with the same arguments. All workers have to call `train`, `evaluate` and `predict`.
+    """A drop-in `transformers.Trainer` that runs on manyhands workers, with the same arguments. All workers have to
+    call `train`, `evaluate` and `predict`.
 
     The strategy is that of ``manyhands run``, or of a call of `mh.join` before. To use another subclass of the stock
     Trainer, combine the two as `Seq2SeqTrainer` does.
@@ -70,7 +71,7 @@ class Trainer(transformers.Trainer):
 
     @property
     def worker(self) -> LoopWorker:
-        """This process's worker."""
+        """The `LoopWorker` of this process, as returned by `mh.join`."""
         return get_open_worker() or self._worker
 
     def train(self, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **options: Any) -> Any:
@@ -145,7 +146,8 @@ class Trainer(transformers.Trainer):
         return batches, torch.tensor(count, device=device)
 
     def _step_on_share(self, step: Callable[..., Tensor], model: nn.Module, inputs: Any, labels: Any = None) -> Any:
-        """Run ``training_step``. Return the batch's loss, or this worker's term of it if gradients are not averaged.
+        """Run ``training_step`` on this worker's share of a batch. Return the whole batch's loss, or only this worker's
+        contribution if the strategy does not average gradients.
 
         A model that takes the number N of labels divides its sum by it, so the workers' losses add up to the batch's. A
         model that ignores N is weighted by its own mean.
@@ -169,7 +171,7 @@ class Trainer(transformers.Trainer):
     # -- metrics ---------------------------------------------------------------------------------------------------
 
     def _sum_over_workers(self, value: float, activity: str) -> float:
-        """Return the sum over the workers that divide a batch. Collective."""
+        """Sum ``value`` over the data-parallel workers that share a batch. Collective."""
         values: list[float] = gather_from_workers(self.worker, value, activity)
         if self.worker.plan.strategy.uses_whole_batch:
             return values[0]
@@ -191,11 +193,11 @@ class Trainer(transformers.Trainer):
         self.state.num_input_tokens_seen = before
 
     def floating_point_ops(self, inputs: Any) -> Any:
-        """Return the stock estimate for this worker's samples, and for its part of the model if that is split."""
+        """Estimate FLOPs as the stock Trainer does, for this worker's samples and its shard of the model."""
         return 0 if self._filler else super().floating_point_ops(inputs)
 
     def store_flos(self) -> None:
-        """Add all workers' operations and tokens to the state, before it is logged or saved. Collective."""
+        """Add all workers' FLOP and token counts to the trainer state, before it is logged or saved. Collective."""
         self.current_flos: float = self._sum_over_workers(self.current_flos, "logs or saves")
         self.state.num_input_tokens_seen += round(self._sum_over_workers(self._tokens, "logs or saves"))
         self._tokens = 0
@@ -305,7 +307,9 @@ def _find_argument_problems(args: Any) -> Iterator[Problem]:
 
 
 def _set_rank_and_device(args: Any, worker: LoopWorker) -> None:
-    """Let only worker 0 write and report. For accelerate, which shares the original state, each process stays alone."""
+    """Set the worker's rank and device in the `TrainingArguments`, so that only worker 0 writes files and logs.
+    Accelerate keeps the original distributed state, and so still sees a single process.
+    """
     if worker.size > 1 and args.device.type != worker.device.type:
         raise BadInput(
             f"TrainingArguments has chosen {args.device.type}, but the workers compute on {worker.device.type}. To "
@@ -326,7 +330,7 @@ def _open_worker() -> LoopWorker:
 
 
 def _open_fresh_worker() -> LoopWorker:
-    """Return a worker without an optimizer: a strategy's state and a checkpoint belong to a single training."""
+    """Return a worker that has no optimizer yet, since strategy state and checkpoints belong to one training run."""
     worker = _open_worker()
     coordinator = worker.coordinator
     if not coordinator.learners:

@@ -38,7 +38,7 @@ def gather_from_workers(worker: LoopWorker, value: Any, activity: str) -> list[A
 
 @contextlib.contextmanager
 def distribute_evaluation(trainer: Any, loader: Any, worker: LoopWorker) -> Iterator[Any]:
-    """Synchronize the weights, and yield what the trainer's evaluation loop reads for ``loader``. Collective."""
+    """Synchronize the weights, and yield a loader whose batches the workers evaluate in parallel. Collective."""
     states = gather_from_workers(worker, random_state.capture("cpu", own_process=True), "begins an evaluation")
     worker.synchronize()
     if worker.size == 1:
@@ -86,7 +86,9 @@ class _EvaluationRounds:
         yield from self._batches
 
     def predict(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Replace ``prediction_step``; the first call in a round computes the whole round. Collective."""
+        """Stand in for ``prediction_step``: evaluate one prefetched batch per worker in parallel, then return the
+        results one per call. Collective.
+        """
         worker = self._worker
 
         def compute(batch: Any) -> Any:
