@@ -20,7 +20,9 @@ _INSTALLED_DIRS = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib",
 
 
 class CallSite(NamedTuple):
-    """The innermost call outside torch and manyhands, and the innermost one outside all installed packages."""
+    """The code location of a call into torch or manyhands: the innermost frame outside those two, and the innermost
+    frame outside all installed packages.
+    """
 
     code: CodeType
     offset: int
@@ -38,7 +40,7 @@ class CallSite(NamedTuple):
 
 
 def find_call_site() -> CallSite:
-    """Return the site of the current call."""
+    """Return the location in the user's code that has called into torch or manyhands."""
     frame = sys._getframe(1)
     while frame.f_back is not None and _classify_path(frame.f_code.co_filename) == "ours":
         frame = frame.f_back
@@ -50,7 +52,7 @@ def find_call_site() -> CallSite:
 
 
 def is_called_by_manyhands() -> bool:
-    """Return whether the current call into torch comes from an engine or another part of the library."""
+    """Return whether the current call into torch comes from manyhands itself, e.g. an engine, and not the user."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith(
         (_TORCH_DIR, _USER_LOOP_DIR, *_FORWARDING_FILES)

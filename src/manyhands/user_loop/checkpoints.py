@@ -79,7 +79,9 @@ def save(
 
 
 def _check_folder(folder: Path, step: int, *, resumed: bool) -> None:
-    """Reject the folder of an `mh.train` run, and one where `load` would prefer another run's checkpoint to this."""
+    """Reject a checkpoint folder that holds an `mh.train` run, or another run's later checkpoint, which `load` would
+    prefer to the one being saved.
+    """
     newest = max(folder.glob("checkpoints/step-*[0-9]"), default=None)
     if newest is None:
         return
@@ -192,7 +194,7 @@ def _describe_contents(kinds: Iterable[str], groups: Sequence[Sized], loaders: S
 
 
 def _restore_counters(current: Any, saved: Any) -> Any:
-    """Return ``saved`` with a `Counter` wherever ``current`` has one: `MultiStepLR` needs it, but files hold dicts."""
+    """Convert dicts in a loaded state back to `Counter` wherever the current state has one, as `MultiStepLR` needs."""
     if isinstance(current, Counter):
         return Counter(saved)
     if isinstance(current, Mapping) and isinstance(saved, Mapping):

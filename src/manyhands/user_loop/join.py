@@ -134,7 +134,7 @@ def script_context(
     on_join: Callable[[], None] | None = None,
     on_failure: Callable[[BaseException], None] | None = None,
 ) -> Iterator[None]:
-    """Make `join` use the ranks of ``comm`` (None: a launcher's) and these options; close the worker on exit.
+    """Make `join` use the given communicator (None: the launcher's ranks) and options; close the worker on exit.
 
     ``on_join`` is called before `join` waits for the others, and ``on_failure`` with an error that closes the worker.
     """
@@ -260,7 +260,7 @@ def _install_exit_hooks() -> None:
 
 
 def _leave_launcher(error: BaseException | None) -> int | None:
-    """Close the worker at exit, without waiting for others after an error; return the exit status of a failure."""
+    """Close the worker at exit, without waiting for others after an error; return the exit status if it failed."""
     if (worker := get_open_worker()) is not None:
         try:
             worker.__exit__(type(error), error, None)
@@ -270,6 +270,6 @@ def _leave_launcher(error: BaseException | None) -> int | None:
 
 
 def _close_at_exit(pid: int) -> None:
-    """Close the only worker when Python ends."""
+    """Close the worker of a single-process script when the interpreter exits."""
     if (worker := get_open_worker()) is not None and pid == os.getpid():
         worker.close()

@@ -169,7 +169,7 @@ class PreparedObjects:
         return make_divided_loader(passes)
 
     def forget(self, loader: DividedLoader) -> None:
-        """Undo `add` for a loader."""
+        """Stop tracking a prepared loader, and release it."""
         passes = get_passes(loader)
         del self._results[id(passes.loader)]
         self._coordinator.loaders.forget(passes)

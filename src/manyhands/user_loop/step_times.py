@@ -85,7 +85,7 @@ class StepTimes:
         self._began: float | None = None
 
     def end_step(self) -> None:
-        """End a step and begin the next."""
+        """Record the phase times of the current training step, and start timing the next."""
         now = time.perf_counter()
         if self._began is not None:
             step_s = now - self._began

@@ -52,7 +52,8 @@ Ts = TypeVarTuple("Ts")
 
 @keep_old_names(agree="synchronize", first="main_first", main="is_main", note="log", start_over="reset")
 class LoopWorker:
-    """One worker of a script. It closes when the script ends, or at the end of a ``with`` block.
+    """The handle that `mh.join` returns, through which a script's own training loop works with the other workers. It
+    closes when the script ends, or at the end of a ``with`` block.
 
     All workers have to call the methods that are marked *collective*, equally often and in the same order. If they do
     not, all stop with an error that names each worker's call.
@@ -136,7 +137,7 @@ class LoopWorker:
 
     @property
     def step(self) -> int:
-        """The number of updates by the first optimizer, with those before a `load`."""
+        """The number of steps that the first prepared optimizer has made, including those restored by `load`."""
         return self.coordinator.learners[0].steps if self.coordinator.learners else 0
 
     @property
@@ -178,8 +179,8 @@ class LoopWorker:
 
     @contextlib.contextmanager
     def accumulate(self, enabled: bool = True) -> Iterator[None]:
-        """Skip the gradient exchange inside the block; the next backward pass, clipping by norm or step outside does
-        it.
+        """Skip the gradient exchange inside the block, deferring it to the next backward pass, clipping by norm or
+        optimizer step outside.
 
         This only saves time: a loop that accumulates gradients is right without it.
         """
@@ -292,7 +293,8 @@ class LoopWorker:
         return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
 
     def synchronize(self) -> None:
-        """Give the model the consensus weights and buffers of all workers, to evaluate or save it. Collective.
+        """Give every worker's model the weights and buffers combined over all workers, to evaluate or save it.
+        Collective.
 
         The end of a pass over a prepared loader does this by itself. Training continues as it would have without it.
         """
@@ -432,7 +434,7 @@ class LoopWorker:
 
 
 def _parse_declared_term(count: float | Tensor | None, reduction: str | None) -> LossTerm | None:
-    """Return the term that the arguments of `LoopWorker.backward` declare."""
+    """Validate the ``count`` and ``reduction`` of `LoopWorker.backward`, and return the loss term they declare."""
     if reduction not in (None, "mean", "sum"):
         raise BadInput(f"worker.backward(reduction={reduction!r}): a loss is a 'mean' or a 'sum' over samples.")
     if count is None:

@@ -20,7 +20,9 @@ from manyhands.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 
 @contextlib.contextmanager
 def prepare_automatically(training_loaders: Collection[str]) -> Iterator[None]:
-    """Prepare the named loaders at their first pass, and optimizers with their models at the next backward pass."""
+    """Join the workers and prepare the script's objects for it: the named loaders when they are first iterated, and new
+    optimizers with their models at the next backward pass.
+    """
     worker = join.join()
     new_optimizers: list[weakref.ref[Optimizer]] = []
     divided: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -53,7 +55,7 @@ def prepare_automatically(training_loaders: Collection[str]) -> Iterator[None]:
 
 
 class _BaseLoaderCopy(DataLoader[Any]):
-    """The script's loader without the ``__iter__`` of its subclass, which is running already."""
+    """A copy of the script's DataLoader that bypasses its subclass's ``__iter__``, which is already running."""
 
 
 def _find_models(optimizers: list[Optimizer]) -> list[nn.Module]:

@@ -1,4 +1,4 @@
-"""Predicts the step of p workers on a machine like this one with p cores, from c < p workers that each took 1/p.
+"""Predicts the step time of p workers on a p-core machine, from timing c < p workers that each got 1/p of a batch.
 
 Data, forward, backward and update stay as measured. The measured exchange E_c is transfers, whose cost T is known,
 and a rest. That rest is constant if it is bookkeeping, and grows about as lg p if it is waiting for the slowest worker:
@@ -20,7 +20,7 @@ from manyhands.user_loop.advise.result import AdviceRow
 
 
 def predict_row(row: AdviceRow, ran_on: int, payload_B: float, machine: Cluster) -> AdviceRow:
-    """Predict the row for ``row.workers`` workers, with batch shares timed on only ``ran_on``."""
+    """Extrapolate step times measured on ``ran_on`` workers to the larger worker count ``row.workers``."""
     exchange_s = row.parts_s["exchange"]
     measured_s, _ = _estimate_all_reduce(machine, ran_on, payload_B)
     target_s, spread_s = _estimate_all_reduce(machine, row.workers, payload_B)
@@ -31,7 +31,7 @@ def predict_row(row: AdviceRow, ran_on: int, payload_B: float, machine: Cluster)
 
 
 def _estimate_all_reduce(machine: Cluster, workers: int, payload_B: float) -> tuple[float, float]:
-    """Estimate the seconds of an all-reduce, and their error, if the machine had a core for each worker."""
+    """Estimate an all-reduce's duration and its uncertainty in seconds, assuming one core per worker."""
     node = dataclasses.replace(machine.node, devices=dataclasses.replace(machine.node.devices, value=workers))
     cost_model = ExchangeCosts(dataclasses.replace(machine, node=node), workers)
     return cost_model.all_reduce_s(round(payload_B)), cost_model.spread_s

@@ -1,4 +1,4 @@
-"""`advise`: choose the trials for a script, run them alternately, and turn their times into rows and notes."""
+"""Runs `manyhands advise`: times a script with several worker counts in alternation, and builds the result table."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def advise(
     unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> ScriptAdvice:
-    """Time ``seconds`` of the script's steps as it is, and as many on each number of ``workers``.
+    """Time a script's training steps unchanged and with each worker count, for ``seconds`` each; return the advice.
 
     Every start of the script may take ``timeout_s`` on top. If it fails only on several workers, a note says so.
     ``unprotected`` runs it even where the system cannot guarantee that existing files stay as they are.
@@ -96,7 +96,7 @@ def _check_options(workers: Sequence[int], seconds: float, timeout_s: float) -> 
 def _choose_trials(
     first: TrialTiming, workers: Sequence[int] | None, facts: PlanEnvironment
 ) -> tuple[list[AdviseTrial], list[str]]:
-    """Return the trials to run after that of the unchanged script, and notes on those that are impossible."""
+    """Return the timing trials to run after the unchanged script's, and notes on the trials that are impossible."""
     if first.joined and first.strategy is None:
         return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
     on_cpu = first.device == "cpu"

@@ -28,7 +28,7 @@ class AdviceRow:
 
     @property
     def step_s(self) -> float:
-        """The seconds of the whole step."""
+        """The duration of a whole training step, in seconds."""
         return sum(self.parts_s.values())
 
     def speedup(self, other: AdviceRow) -> tuple[float, float]:
@@ -56,7 +56,7 @@ class ScriptAdvice:
 
     @property
     def best(self) -> AdviceRow:
-        """The measured row to use; it has more workers than another only if that is clearly faster."""
+        """The recommended row among those measured; more workers are preferred only if they are clearly faster."""
         best = first = self.rows[0]
         for row in self.rows:
             if row.measured and row.beats(first) and row.beats(best):

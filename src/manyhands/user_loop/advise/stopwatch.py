@@ -1,4 +1,4 @@
-"""Times the steps of a script. A script that has joined fills in the parts itself; others are timed from outside.
+"""Times the phases of a script's training steps: through its worker if it has one, otherwise with hooks in torch.
 
 A step lasts from one update of the first optimizer to the next. Times are means: a loader's processes deliver in bursts
 and some strategies exchange rarely, which a median would miss. Steps in which the native engine records or checks its
@@ -40,7 +40,7 @@ MIN_STEPS = NUM_STRETCHES + 2
 
 @dataclass(frozen=True)
 class TrialTiming:
-    """Worker 0's measurements in one trial."""
+    """The step times and run properties that worker 0 measured in one timed run of the script."""
 
     stretches_s: list[list[float]]  # for each stretch, the mean of each of `step_times.STEP_PHASES`
     steps: int  # in the stretches
@@ -65,7 +65,7 @@ def describe_loader(loader: DataLoader[Any]) -> str:
 
 
 def wrap_method(owner: type, name: str, handle: Callable[..., Any]) -> None:
-    """Permanently replace a method of ``owner`` by ``handle(method, instance, …)``."""
+    """Permanently patch a method of a class so that calls go to ``handle(original_method, instance, …)``."""
     method = getattr(owner, name)
     setattr(owner, name, lambda *args, **kwargs: handle(method, *args, **kwargs))
 
@@ -114,11 +114,13 @@ class ScriptStopwatch(StepTimes):
 
     @property
     def has_enough_steps(self) -> bool:
-        """Whether each stretch has a step that the native engine has not verified, or there are many steps anyway."""
+        """Whether enough steps were timed. Steps in which the native engine verified its program do not count, unless
+        there are many steps anyway.
+        """
         return self.steps - len(self._checked - {0}) >= MIN_STEPS or self.steps >= 4 * MIN_STEPS
 
     def compute_timing(self) -> TrialTiming:
-        """Summarize the steps so far, of which there must be at least `MIN_STEPS`."""
+        """Summarize the step times recorded so far; at least `MIN_STEPS` steps are required."""
         steps = list(zip(self._rows, self._loaders_read[1:], strict=False))
         steady = [step for number, step in enumerate(steps, 1) if number not in self._checked]
         steps = steady if len(steady) >= NUM_STRETCHES else steps

@@ -15,7 +15,7 @@ from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
 
 @dataclass(frozen=True)
 class AdviseTrial:
-    """``workers`` processes, each with its share of a batch that is divided among ``shares``."""
+    """The settings of one timed run of a script: ``workers`` processes, each given 1/``shares`` of every batch."""
 
     workers: int = 1
     shares: int = 1
@@ -25,7 +25,7 @@ class AdviseTrial:
 
 
 class AdviseTrialRunner:
-    """Runs ``command``, a script and its arguments, for ``seconds`` of steps; it may take ``timeout_s`` longer."""
+    """Starts dry runs of a script and times ``seconds`` of its steps in each; a run may take ``timeout_s`` longer."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class AdviseTrialRunner:
         self.was_write_denied = False
 
     def run(self, trial: AdviseTrial) -> TrialTiming:
-        """Time one trial; raises a `ManyhandsError` if the script fails or makes too few steps."""
+        """Run the script once and return its timing; raise `ManyhandsError` if it fails or makes too few steps."""
         script = self._command[0]
         latest: dict[str, Any] = {"steps": 0}
 

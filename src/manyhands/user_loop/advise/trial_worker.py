@@ -1,4 +1,6 @@
-"""One worker of a trial. Its process is killed afterwards, so nothing that it changes in Python is undone."""
+"""The job of each worker in a timed run of `manyhands advise`. The process is killed afterwards, so its patches are
+never undone.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ def work(
     shares: int,
     loaders: list[str] | None,
 ) -> None:
-    """Run the script; worker 0 reports its first steps, and their `TrialTiming` after ``seconds`` or at its end.
+    """Run the script on one worker and time its steps. Worker 0 reports its early step counts, then a `TrialTiming`
+    after ``seconds`` or when the script ends.
 
     - ``options``: for `mh.join`
     - ``shares``: batches are divided as for this many workers

@@ -1,4 +1,4 @@
-"""Names the likely cause of a difference from what both runs have recorded, and the fix.
+"""Diagnoses why a script's single-process and multi-worker runs differ, and suggests a fix.
 
 Each rule returns a `DifferenceCause` if it finds its evidence. Specific rules come before general ones.
 """
@@ -29,7 +29,7 @@ BatchRelation = Literal["unknown", "divided", "same", "own", "different"]
 
 
 class DifferenceCause(NamedTuple):
-    """Why the runs differ, and what to do about it."""
+    """Why the single-process and multi-worker runs differ, and how to fix it."""
 
     code: str
     text: str
@@ -38,7 +38,7 @@ class DifferenceCause(NamedTuple):
 
 @dataclass(frozen=True)
 class DifferenceEvidence:
-    """A difference with the runs in which it was found."""
+    """A difference between the single-process and multi-worker runs, with the traces of both."""
 
     difference: Difference
     reference: Trace
@@ -60,7 +60,7 @@ class DifferenceEvidence:
 
 
 def explain(evidence: DifferenceEvidence) -> CheckFinding:
-    """Describe the difference with its likely cause."""
+    """Return a finding that describes a difference between the two runs, its likely cause and the fix."""
     difference = evidence.difference
     cause = next(cause for rule in _RULES if (cause := rule(evidence)) is not None)
     is_end = difference.expected["optimizer"] == END
@@ -94,7 +94,7 @@ def compare_batches(expected: UpdateRecord, actual: Sequence[UpdateRecord]) -> B
 
 
 def list_sites(sites: Iterable[str]) -> str:
-    """Format the first few call sites."""
+    """Join the first three distinct call sites for a message, and count the rest."""
     names = list(dict.fromkeys(site.removesuffix(" without gradients") for site in sites))
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
@@ -286,7 +286,7 @@ def _explain_batches(evidence: DifferenceEvidence) -> DifferenceCause | None:
 
 
 def _explain_workers(evidence: DifferenceEvidence) -> DifferenceCause | None:
-    """Look for workers that have not done the same."""
+    """Detect workers that disagree: unequal numbers of backward passes, a zero loss, or unaveraged gradients."""
     actual = evidence.difference.actual
     if not evidence.is_in_gradient:
         return None

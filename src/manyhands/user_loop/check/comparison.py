@@ -40,7 +40,9 @@ TensorPairs = dict[str, tuple[Tensor, Tensor]]
 
 @dataclass(frozen=True)
 class Difference:
-    """The first difference. ``actual`` has the update of each worker that has made it."""
+    """The first difference between the single-process and multi-worker runs. ``expected`` is the single process's
+    update, and ``actual`` has the same update from each worker that made it.
+    """
 
     kind: DifferenceKind
     tensors: list[str]  # all that differ, in the model's order
@@ -51,7 +53,9 @@ class Difference:
 
 
 def find_difference(reference: Trace, workers: Sequence[Trace], perturbed: Trace | None = None) -> Difference | None:
-    """Return the first difference that neither the tolerance nor the ``perturbed`` run explains."""
+    """Return the first difference between the reference run and the workers that rounding does not explain. The
+    tolerance, and the ``perturbed`` run if given, bound the effect of rounding.
+    """
     tolerance = LOW_PRECISION_TOLERANCE if "low_precision" in reference["features"] else TOLERANCE
     made = _index_updates(workers[0])
     sensitivity = {} if perturbed is None else _measure_sensitivity(reference, perturbed)
@@ -109,14 +113,14 @@ def _explain_step(
 
 
 def match_updates(reference: Trace, workers: Sequence[Trace]) -> Iterator[tuple[UpdateRecord, list[UpdateRecord]]]:
-    """Yield each update of the reference with the same one of the workers."""
+    """Yield each optimizer update of the reference run, with the workers' records of the same update."""
     indexes = [_index_updates(trace) for trace in workers]
     for key, expected in _index_updates(reference).items():
         yield expected, [index[key] for index in indexes if key in index]
 
 
 def measure_errors(expected: UpdateRecord, actual: Sequence[UpdateRecord]) -> TensorErrors:
-    """Return the errors of the first of ``actual``."""
+    """Return each tensor's relative error in one update, between the reference run and the first worker."""
     first = actual[0]
     roundings = {  # of the weights, which a small update does not exceed
         name: 2 * torch.finfo(x["values"].dtype).eps * _norm(x["values"].double())
@@ -138,7 +142,9 @@ def measure_errors(expected: UpdateRecord, actual: Sequence[UpdateRecord]) -> Te
 
 
 def _measure_sensitivity(reference: Trace, perturbed: Trace) -> TensorErrors:
-    """Return the largest error of each tensor in any step, since a sign changes in one step or another by chance."""
+    """Return each tensor's largest error between the reference run and a run with perturbed weights. The maximum is
+    over all steps, since an activation flips its sign in one step or another by chance.
+    """
     largest: TensorErrors = {}
     for expected, actual in match_updates(reference, [perturbed]):
         for key, error in measure_errors(expected, actual).items() if actual else ():
@@ -154,12 +160,14 @@ def is_line_search(update: UpdateRecord) -> bool:
 
 
 def _is_comparable(update: UpdateRecord) -> bool:
-    """Return False for a line search after its first step: its history magnifies rounding even from equal weights."""
+    """Return whether an update can be compared between runs. A line search cannot after its first step, since its
+    history magnifies rounding even from equal weights.
+    """
     return not (is_line_search(update) and update["step"] > 1)
 
 
 def is_isolated(difference: Difference, reference: Trace, workers: Sequence[Trace], perturbed: Trace) -> bool:
-    """Return whether there are other steps, and all of them are equal."""
+    """Return whether the runs differ only in the step of ``difference``, and there are other steps to compare."""
 
     def omit(trace: Trace) -> Trace:
         rest = trace.copy()
@@ -170,7 +178,9 @@ def is_isolated(difference: Difference, reference: Trace, workers: Sequence[Trac
 
 
 def measure_overall_error(reference: Trace, other: Trace) -> float:
-    """Return the largest error in any step of the whole gradient, or of the weights where no gradient is known."""
+    """Return the largest relative error between two runs over all steps: that of the full gradient, or of the weights
+    where no gradient was recorded.
+    """
     errors = [0.0]
     for expected, actual in match_updates(reference, [other]):
         if actual and _is_comparable(expected):
@@ -187,14 +197,14 @@ def measure_statistics_error(reference: Trace, other: Trace) -> float:
 
 
 def measure_joint_error(pairs: TensorPairs) -> float:
-    """Return the error of all tensors as one vector."""
+    """Return the relative error of tensor pairs, treating all tensors as one concatenated vector."""
     size = math.hypot(*(_norm(x) for x, _ in pairs.values()))
     distance = math.hypot(*(_distance(x, y) for x, y in pairs.values()))
     return distance / size if size else math.inf if distance else 0.0
 
 
 def pair_gradients(expected: UpdateRecord, actual: UpdateRecord) -> TensorPairs:
-    """Pair the gradients; one that is missing on one side is zero."""
+    """Pair two runs' gradients by parameter name; a gradient that one run lacks counts as zero."""
     if not (expected["gradients"] and actual["gradients"]):
         return {}
     pairs = _pair_excerpts(actual["gradients"] | expected["gradients"], expected["gradients"] | actual["gradients"])
@@ -205,7 +215,7 @@ def pair_gradients(expected: UpdateRecord, actual: UpdateRecord) -> TensorPairs:
 
 
 def pair_updates(expected: UpdateRecord, actual: UpdateRecord) -> TensorPairs:
-    """Pair the changes of the weights."""
+    """Pair two runs' weight changes in one optimizer step, by parameter name."""
     before = _pair_excerpts(expected["before"], actual["before"])
     return {
         name: (x - before[name][0], y - before[name][1])
@@ -215,7 +225,7 @@ def pair_updates(expected: UpdateRecord, actual: UpdateRecord) -> TensorPairs:
 
 
 def count_steps(trace: Trace) -> int:
-    """Return the steps of the optimizer that has made most, or else the updates by hand."""
+    """Return the largest step count of any optimizer in a trace, or else the number of manual weight updates."""
     steps = [update["step"] for update in trace["updates"] if update["optimizer"] not in (BY_HAND, END)]
     return max(steps, default=sum(update["optimizer"] == BY_HAND for update in trace["updates"]))
 

@@ -1,4 +1,4 @@
-"""Disables, in both runs, the intended differences between one process and several workers.
+"""Disables the intended differences between one process and several workers, so that their runs are comparable.
 
 dropout         is off
 BatchNorm       normalizes each sample by itself, which keeps activations at their usual size; running statistics
@@ -28,7 +28,9 @@ _ATTENTION_DROPOUT_POSITION = 4
 
 
 class Neutralizer:
-    """Changes torch's layers in this process, and notes in ``features`` which of them the script uses."""
+    """Patches dropout, BatchNorm and data augmentation so that results do not depend on the number of workers. Records
+    in ``features`` which of them the script uses.
+    """
 
     def __init__(self, features: dict[Feature, str]) -> None:
         #: Whether a data set's ``__getitem__`` is running.
@@ -38,7 +40,7 @@ class Neutralizer:
         self._trained_norms: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
     def install(self) -> None:
-        """Patch torch, permanently."""
+        """Permanently patch torch's dropout, attention, BatchNorm, DataLoader and TorchScript in this process."""
         for name in _DROPOUT_FUNCTIONS:
             wrap(F, name, self._skip_dropout)
         wrap(F, "scaled_dot_product_attention", self._attend)
@@ -48,7 +50,7 @@ class Neutralizer:
         wrap(torch.jit, "script", _skip_scripting)
 
     def adapt(self, model: nn.Module) -> None:
-        """Cover the layers of ``model`` that compiled code computes, where the patches do not reach."""
+        """Neutralize the model's dropout and BatchNorm layers that run in compiled code, which the patches miss."""
         for module in model.modules():
             if isinstance(module, _DROPOUTS) and module.p:
                 module.p = 0.0
@@ -114,7 +116,7 @@ class Neutralizer:
 
 
 def _skip_scripting(_: Call, obj: Any, *args: Any, **kwargs: Any) -> Any:
-    """Keep ``obj`` in Python: TorchScript can neither compile the patches nor be reached by them."""
+    """Stand in for `torch.jit.script` and return ``obj`` unscripted: TorchScript cannot compile or see the patches."""
     if isinstance(obj, nn.Module) and not hasattr(obj, "save"):
         vars(obj)["save"] = _do_nothing  # an exported file would be discarded anyway
     return obj

@@ -46,7 +46,7 @@ DrawsBySite = dict[str, list[RandomDraw]]
 
 
 class DrawAligner:
-    """Records in ``trace`` where the script draws random numbers in training; with ``aligns``, also sets their values.
+    """Records where a script draws random numbers in training and, with ``aligns``, makes them match between runs.
 
     ``of_workers`` are the draws to repeat. Without them, this run's own are recorded.
     """
@@ -82,7 +82,7 @@ class DrawAligner:
 
     @contextlib.contextmanager
     def suspend_for_prepare(self) -> Iterator[None]:
-        """Leave the draws inside a call of ``worker.prepare`` alone, and control those after it."""
+        """Leave random calls untouched during ``worker.prepare``, and start intercepting them after it."""
         self._is_active = False
         yield
         self._is_active = True
@@ -139,7 +139,7 @@ class DrawAligner:
         return result
 
     def _find_call(self, site: str) -> tuple[int, int]:
-        """Return the rank and count of the workers' call that the next one at ``site`` repeats."""
+        """Return the rank and index of the workers' recorded random call that the next call at ``site`` replays."""
         now = self._count_passes()
         for rank, own in enumerate(self._of_workers):
             calls = own.get(site, [])
@@ -156,7 +156,8 @@ class DrawAligner:
 
 
 def fill_from_parts(whole: Tensor, parts: Sequence[Tensor], *, permutes: bool = False) -> bool:
-    """Overwrite ``whole`` with the workers' ``parts`` if they divide one of its dims; return whether they fit it.
+    """Fill a tensor in place with the workers' tensors, concatenated along the dim in which they partition it. Return
+    whether the shapes fit.
 
     >>> whole = torch.zeros(2, 3)
     >>> fill_from_parts(whole, [torch.full((2, 2), 1), torch.full((2, 1), 2)]), whole[0].tolist()

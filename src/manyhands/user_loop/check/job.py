@@ -1,4 +1,4 @@
-"""What each worker does in a run of `check`. Its process is killed afterwards, so nothing is undone."""
+"""The job of each worker in a run of `manyhands check`. The process is killed afterwards, so patches are not undone."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def is_exact(strategy: Strategy) -> bool:
 
 
 def run_job(member: WorkerContext, job: CheckJob) -> None:
-    """Run the script, and report ``warning``s and the ``trace``, or why the run has to start again."""
+    """Run the script on one worker and report its warnings and trace, or why it must restart with other settings."""
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     trace = Trace(updates=[], features={}, draws={}, unaligned=[], batches=0, has_joined=False, keeps_own_buffers=False)
     settings = RecorderSettings(**job["settings"])

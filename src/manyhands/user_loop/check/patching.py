@@ -14,7 +14,7 @@ Call = Callable[..., Any]
 
 
 def wrap(owner: Any, name: str, handle: Call) -> None:
-    """Replace ``owner.name(…)`` by ``handle(original, …)``; ``owner`` is a module or a class."""
+    """Patch a function of a module or class so that calls go to ``handle(original, …)``."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
@@ -34,7 +34,7 @@ def list_callers() -> Iterator[str]:
 
 
 def find_line() -> str:
-    """Return the innermost line on the call stack that is not torch's or ours, as ``file:number``."""
+    """Return the innermost line on the call stack outside torch and manyhands, as ``file:number``."""
     frame = sys._getframe(1)
     while frame.f_back is not None and _is_library(frame.f_globals.get("__name__", "")):
         frame = frame.f_back

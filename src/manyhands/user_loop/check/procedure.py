@@ -1,4 +1,4 @@
-"""`check`: runs a script as one process and on several workers, and further runs only if those two differ.
+"""Runs `manyhands check`: compares a script as one process and on several workers, with more runs if they differ.
 
 1. one process, as plain PyTorch     2. the workers
 3. if they differ and the script draws random numbers: both again, with the same numbers for each sample
@@ -57,7 +57,8 @@ def check(
     unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> CheckVerdict:
-    """Compare the first ``steps`` of the script on the workers of ``options``, a plan's fields, with one process.
+    """Run a script's first steps on several workers and as one process, and return whether the results agree.
+    ``options`` are the `Plan` fields for the workers.
 
     Each run may take ``timeout_s``. ``unprotected`` runs the script even where the system cannot guarantee that
     existing files stay as they are. Raises if the script fails as one process.
@@ -123,7 +124,9 @@ class _CheckRunner:
     count: int = 0
 
     def run_reference(self, *, draws: Sequence[DrawsBySite] = (), perturbation: float = 0.0) -> Trace:
-        """Run one process. It continues from another run's weights if it repeats ``draws`` or is perturbed."""
+        """Run the script as one process and return its trace. If it replays the workers' random ``draws`` or is
+        perturbed, it loads an earlier run's weights after each step.
+        """
         options = {name: self.options[name] for name in ("device", "micro_batches") if name in self.options}
         job = self._build_job(options | _ONE_PROCESS, aligns_draws=bool(draws), perturbation=perturbation)
         job["settings"]["leads"] = not (draws or perturbation)
@@ -137,7 +140,9 @@ class _CheckRunner:
         return self.run_reference(draws=draws, perturbation=perturbation)
 
     def run_workers(self, *, aligns_draws: bool = False, leads: bool = False) -> list[Trace]:
-        """Run the workers. They continue from another run's weights after each step, unless this run ``leads``."""
+        """Run the script on the workers and return their traces. After each step they load an earlier run's weights;
+        with ``leads`` they save their own instead.
+        """
         job = self._build_job(self.options, aligns_draws=aligns_draws, perturbation=0.0)
         job["settings"]["leads"] = leads
         traces, restart = self._run(job)
@@ -168,7 +173,7 @@ class _CheckRunner:
         )
 
     def _run(self, job: CheckJob) -> tuple[list[Trace], str | None]:
-        """Return the trace of each worker, or the reason to start again with other settings."""
+        """Dry-run the script once; return each worker's trace, and any reason to restart with other settings."""
         script, size = self.command[0], job["options"]["workers"]
         traces: dict[int, Trace] = {}
         partial: dict[int, Trace] = {}
@@ -222,7 +227,7 @@ def _check_usable(script: str, trace: Trace, output: str) -> None:
 
 
 class _ComparedRuns(NamedTuple):
-    """The runs that are compared, and the workers' draws if the reference has repeated them."""
+    """The single-process and worker traces to compare, and the workers' random draws if the former replayed them."""
 
     reference: Trace
     workers: list[Trace]
@@ -259,7 +264,9 @@ def _compare(runs: _CheckRunner) -> CheckVerdict:
 
 
 def _align_draws(runs: _CheckRunner, pair: _ComparedRuns) -> _ComparedRuns:
-    """Run both again with the same random numbers, if intended randomness could explain their difference."""
+    """Rerun the workers and the single process with matching random numbers, if intended randomness could explain their
+    difference.
+    """
     difference = comparison.find_difference(pair.reference, pair.workers)
     # Aligning would hide replicas that differ, and workers that each draw a whole batch.
     if difference is None or not pair.reference["draws"] or difference.kind in _EXACT_KINDS:

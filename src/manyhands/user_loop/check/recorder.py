@@ -35,7 +35,7 @@ _INSTANCE_NORMS = nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d
 
 @dataclass(frozen=True)
 class RecorderSettings:
-    """How a run is recorded."""
+    """The settings of an `UpdateRecorder`: how many steps to record, and how to share and perturb weights."""
 
     steps: int
     weights_folder: str
@@ -44,7 +44,7 @@ class RecorderSettings:
 
 
 class UpdateRecorder:
-    """Fills ``trace``, and calls ``on_complete`` when it has enough steps."""
+    """Records a script's optimizer updates in a `Trace`, and calls ``on_complete`` once it has enough steps."""
 
     def __init__(self, trace: Trace, settings: RecorderSettings, *, rank: int, on_complete: Callable[[], None]) -> None:
         self.is_complete = False
@@ -70,7 +70,7 @@ class UpdateRecorder:
         self._noise = torch.Generator().manual_seed(0)
 
     def install(self) -> None:
-        """Hook into torch, permanently."""
+        """Permanently hook torch's optimizer steps, backward passes and gradient hook registration."""
         register_optimizer_step_pre_hook(self._begin_step)
         register_optimizer_step_post_hook(lambda optimizer, *_: self._end_step(optimizer))
         wrap(torch.autograd, "backward", self._run_backward)
@@ -82,7 +82,7 @@ class UpdateRecorder:
         return self._steps[self._names[optimizer]]
 
     def add(self, worker: LoopWorker, objects: Iterable[Any]) -> None:
-        """Observe what the script has just prepared."""
+        """Start recording the models, optimizers and loaders that the script has just passed to ``worker.prepare``."""
         self._worker = worker
         self._is_split = build_cut(worker.plan).is_partitioned
         if self._is_split:
@@ -164,7 +164,7 @@ class UpdateRecorder:
         }
 
     def _gather(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """Return the whole of each tensor; collective if the model is partitioned."""
+        """Return the full, unsharded value of each named tensor; collective if the model is partitioned."""
         if not self._is_split:
             return tensors
         whole = {prefix + name: x for prefix, model in self._list_models() for name, x in model.state_dict().items()}
@@ -234,7 +234,7 @@ class UpdateRecorder:
             self._append(BY_HAND)
 
     def _run_step(self, optimizer: Optimizer, step: Call, /, *args: Any, **kwargs: Any) -> Any:
-        """Observe a prepared optimizer as the script sees it: with the exchanges, and also where slices are updated."""
+        """Run and record a prepared optimizer's step as the script sees it, with exchanges and sharded updates."""
         assert self._worker is not None
         steps_before = self._worker.step
         self._begin_step(optimizer, args, kwargs)
@@ -314,7 +314,7 @@ class UpdateRecorder:
 
 
 def create_update() -> UpdateRecord:
-    """Return the record of an update that has not begun."""
+    """Return an empty `UpdateRecord`, to be filled during the next optimizer step."""
     return UpdateRecord(
         optimizer="",
         step=0,
@@ -339,7 +339,7 @@ def _take_excerpts(tensors: Mapping[str, Tensor]) -> Excerpts:
 
 
 def _summarize_rows(x: Tensor) -> Tensor:
-    """Return one number for each row, which padding with zeros does not change, but a change of sign does."""
+    """Return a fingerprint for each row of a tensor, which zero padding does not change but a sign flip does."""
     rows = x.detach().cpu().reshape(len(x), -1).real.double()
     return torch.tensor((rows.abs() + rows / 2).sum(1).tolist(), dtype=torch.float64, device="cpu")
 

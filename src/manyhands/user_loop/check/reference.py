@@ -14,7 +14,7 @@ from manyhands.user_loop.worker import LoopWorker
 
 
 class PlainReference:
-    """Replaces what a `LoopWorker` does with prepared objects.
+    """Patches `LoopWorker` so that a script trains as plain PyTorch, as the reference for `manyhands check`.
 
     ``count_steps`` counts an optimizer's steps. ``give_up`` gets the reason if the script needs the real ``prepare``.
     """
@@ -26,7 +26,7 @@ class PlainReference:
         self._has_saved = False
 
     def install(self) -> None:
-        """Change `LoopWorker`, permanently."""
+        """Permanently replace the `LoopWorker` methods that prepare, save, load, release and count steps and epochs."""
         wrap(LoopWorker, "prepare", self._prepare)
         wrap(LoopWorker, "save", self._save)
         wrap(LoopWorker, "load", self._load)

@@ -1,4 +1,4 @@
-"""What one worker records of a run. These are plain dicts, so that they can be sent to the launcher."""
+"""The records that each worker keeps in `manyhands check`, as plain dicts that can be sent to the launcher."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ Excerpts = dict[str, TensorExcerpt]
 
 
 class UpdateRecord(TypedDict):
-    """One step of one optimizer, with what has led to it."""
+    """The record of one optimizer step: its inputs, losses, gradients, and the weights before and after."""
 
     optimizer: str
     step: int  # of this optimizer, from 1

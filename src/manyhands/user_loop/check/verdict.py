@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class CheckFinding:
-    """The first difference, its likely cause, and the fix."""
+    """The first difference found between one process and several workers, its likely cause, and the fix."""
 
     code: str  # a stable name of the cause, for programs
     summary: str
@@ -22,7 +22,7 @@ class CheckFinding:
 
 @dataclass(frozen=True)
 class CheckVerdict:
-    """The comparison of ``workers`` workers with one process."""
+    """The result of comparing a script's training on several workers with its training in one process."""
 
     command: tuple[str, ...]
     workers: int

@@ -45,7 +45,7 @@ class _LocalPass(NamedTuple):
 
 @dataclass
 class _AsyncProgress:
-    """The progress of one optimizer on this worker."""
+    """This worker's step progress and saved local parameters for one optimizer."""
 
     board: ProgressCounters
     half_steps: int = 0  # beginnings and ends of steps
@@ -142,7 +142,7 @@ class AsyncCoordinator(Coordinator):
         progress.board.post(progress.half_steps)
 
     def _finish_idle_step(self, learner: OptimizerDriver) -> None:
-        """End a step without samples; gradients that the loop has accumulated stay for its next step."""
+        """Finish a strategy step with zero gradients and no samples, keeping the loop's accumulated gradients."""
         gradients = learner.gradients
         accumulated = [None if p.grad is None else p.grad.clone() for p in gradients.parameters]
         gradients.clear()
@@ -186,7 +186,7 @@ class AsyncCoordinator(Coordinator):
             time.sleep(min(SLEEP_FRACTION * waited_s, MAX_SLEEP_S))
 
     def _catch_up(self) -> bool:
-        """Take the steps that others are ahead by; return whether there were any."""
+        """Take steps without samples until this worker has caught up with the others; return whether it took any."""
         goals = {learner: max(progress.board.read()) for learner, progress in self._paces.items()}
         moved = False
         while behind := [
@@ -231,7 +231,7 @@ class AsyncCoordinator(Coordinator):
             self._use_own(learner)
 
     def _use_own(self, learner: OptimizerDriver) -> None:
-        """Restore this worker's local parameters, unless the loop has loaded or changed the consensus ones."""
+        """Restore this worker's local parameters, unless the loop has loaded or changed the synchronized ones."""
         progress = self._paces[learner]
         learner.collect_parameters()
         if progress.consensus_fingerprint is None:

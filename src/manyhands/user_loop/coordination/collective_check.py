@@ -51,7 +51,9 @@ class AnnouncementChannel:
         self._tables = [(table, table.numpy().reshape(comm.size, ROW_WIDTH).data) for table in tables]
 
     def gather_rows(self, row: Sequence[float]) -> list[list[float]]:
-        """Return all workers' rows in rank order; numbers beyond a row's own length mean nothing. Collective."""
+        """All-gather a short list of numbers from each worker, in rank order. Entries past a list's own length are
+        undefined. Collective.
+        """
         comm = self._comm
         if comm.size == 1:
             return [list(map(float, row))]
@@ -70,7 +72,7 @@ class AnnouncementChannel:
         return cast("list[list[float]]", numbers.tolist())
 
     def gather_values(self, value: float) -> list[float]:
-        """Return all workers' values in rank order. Collective."""
+        """All-gather one number from each worker, in rank order. Collective."""
         return [first for first, *_ in self.gather_rows([value])]
 
     def gather_messages(self, kind: type[MessageT], message: MessageT | None) -> list[MessageT | None]:
@@ -104,7 +106,7 @@ class CallArbiter:
     def announce(self, event: Event, index: int = 0, message: MessageT = ...) -> list[MessageT | None]: ...
 
     def announce(self, event: Event, index: int = 0, message: Any = _NO_MESSAGE) -> list[Any]:
-        """Wait until all workers are ready for ``event``; until then take part in what they do.
+        """Announce this worker's next collective call and wait for the others, taking part in their calls meanwhile.
 
         ``index`` identifies the optimizer or loader that the event concerns. Returns each worker's ``message``, or None
         for a worker that only takes part.
@@ -135,7 +137,7 @@ class CallArbiter:
             self.idle_handlers[first_event](first_index, calls)
 
     def _before_announcement(self) -> None:
-        """Run before each announcement; does nothing by default."""
+        """Do nothing; subclasses override this hook, which runs before each announcement of a collective call."""
 
     def _make_mismatch_error(self, first: Event, rows: list[list[float]]) -> OutOfStep:
         rule = "All workers have to make these calls, equally often and in the same order"
@@ -169,7 +171,7 @@ class CallArbiter:
 
 
 def _decode_header(row: Sequence[float]) -> tuple[Event, int]:
-    """Return the event and the index with which a row of `CallArbiter.announce` begins."""
+    """Return the event and its optimizer or loader index from a worker's encoded announcement."""
     event, index = row[:_HEADER_WIDTH]
     return Event(int(event)), int(index)
 

@@ -99,17 +99,17 @@ class Coordinator(CallArbiter, ABC):
     # -- the loop's calls ------------------------------------------------------------------------------------------
 
     def add(self, learner: OptimizerDriver) -> None:
-        """Add an optimizer. Collective."""
+        """Register a prepared optimizer's driver with the coordinator. Collective."""
         self.learners.append(learner)
         self._has_begun = False
 
     def remove(self, learner: OptimizerDriver) -> None:
-        """Remove an optimizer. Collective."""
+        """Unregister and close a prepared optimizer's driver. Collective."""
         self.learners.remove(learner)
         learner.close()
 
     def before_forward(self, learner: OptimizerDriver) -> None:
-        """Prepare the learner's parameters for a training forward pass."""
+        """Make an optimizer's parameters ready for a training forward pass; does nothing by default."""
         return
 
     def backward(self, call: BackwardCall, run: BackwardFn, given: LossTerm | None = None) -> None:
@@ -162,7 +162,7 @@ class Coordinator(CallArbiter, ABC):
     def _scale_terms(
         self, run: BackwardFn, weighing: LossWeighting, call: BackwardCall | None, loss: LocalLoss | None
     ) -> BackwardFn:
-        """Return ``run`` with the factors of single terms, which only torch's backward pass can apply."""
+        """Wrap a backward function to scale individual loss terms, which only torch's autograd can do."""
         if not weighing.factors:
             return run
         if call is not None and loss is not None and call.recorded is not None:
@@ -186,7 +186,7 @@ class Coordinator(CallArbiter, ABC):
 
     @property
     def exchanges_at_once(self) -> bool:
-        """Whether ``.grad`` is the whole batch's gradient after backward, so that any update is right."""
+        """Whether gradients are averaged as backward ends, so that any update made from ``.grad`` is correct."""
         return False
 
     def prepare_clipping(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
@@ -223,7 +223,7 @@ class Coordinator(CallArbiter, ABC):
             times.end_step()
 
     def count_foreign_update(self, learner: OptimizerDriver) -> None:
-        """Count a step in which an unprepared optimizer has updated the learner's parameters. May be collective."""
+        """Count a step in which an unprepared optimizer has updated a prepared one's parameters. May be collective."""
         return
 
     def complete_gradients(self, learner: OptimizerDriver) -> None:
@@ -241,7 +241,9 @@ class Coordinator(CallArbiter, ABC):
 
     @abstractmethod
     def _begin_update(self, learner: OptimizerDriver, local: Sequence[LocalLoss]) -> bool:
-        """Implement `begin_update`; ``local`` has the losses differentiated locally since the last pass or update."""
+        """Do the strategy-specific part of `begin_update`. ``local`` has the losses that this worker has differentiated
+        alone since the last joint backward pass or update.
+        """
 
     @abstractmethod
     def _end_update(self, learner: OptimizerDriver) -> None: ...
@@ -277,7 +279,7 @@ class Coordinator(CallArbiter, ABC):
     # -- synchronization -------------------------------------------------------------------------------------------
 
     def synchronize(self) -> None:
-        """Give every worker's models the consensus parameters and buffers."""
+        """Set every worker's model parameters and buffers to the values that the strategy combines from all workers."""
         self.announce(Event.SYNCHRONIZE)
         self.synchronize_now()
 
@@ -324,7 +326,9 @@ class Coordinator(CallArbiter, ABC):
         self.broadcast_order(self.loaders[index])
 
     def reorder(self, index: int) -> bool:
-        """Get the order of a pass that other workers may not begin; return False if they cannot be asked."""
+        """Fetch worker 0's shuffle state for a loader iteration that other workers may not start. Return False if the
+        other workers cannot be asked.
+        """
         if self.comm.size == 1:
             self.broadcast_order(self.loaders[index])
         elif self.alone or (self.learners and not self.plan.strategy.aggregates_gradients):
@@ -334,7 +338,9 @@ class Coordinator(CallArbiter, ABC):
         return True
 
     def _reorder(self, index: int, calls: list[EpochStartMessage | None]) -> None:
-        """Renew the order, unless an absent worker has begun a pass with it that the callers may be about to join."""
+        """Broadcast a new shuffle state for a loader, unless a worker that did not ask for one is already iterating
+        with the current state, and the others may be about to follow.
+        """
         if None not in calls and not self._has_begun:  # the loop may have drawn weights or masks since `prepare`
             self._before_epoch(calls)
         passes = self.loaders[index]
@@ -348,7 +354,7 @@ class Coordinator(CallArbiter, ABC):
         return
 
     def broadcast_order(self, passes: LoaderPasses) -> None:
-        """Let the next pass draw from worker 0's generators as they are now. Collective."""
+        """Broadcast worker 0's current random state, to shuffle a loader's next iteration. Collective."""
         others = [other.order for other in self.loaders if other is not passes]
         passes.order.renew(broadcast_value(self.comm, passes.order.capture_state()), others)
 
@@ -387,7 +393,7 @@ class Coordinator(CallArbiter, ABC):
         return
 
     def use_own_parameters(self) -> None:
-        """Replace the consensus parameters with this worker's local ones, where they differ."""
+        """Switch the models from the synchronized parameters back to this worker's local ones, where they differ."""
         return
 
     def leave(self, *, failed: bool) -> None:

@@ -17,7 +17,9 @@ from manyhands.user_loop.step.learner import OptimizerDriver
 
 
 class GradientWeights:
-    """The weight a_p of each worker's gradient. ``copies`` ranks form one replica, and have the same loss."""
+    """The weight of each worker's local gradient in the weighted mean that gives the whole batch's gradient. ``copies``
+    ranks form one replica, and have the same loss.
+    """
 
     def __init__(self, rank: int, size: int, *, copies: int) -> None:
         #: This worker's a_p, up to a factor that is the same on all workers.
@@ -32,7 +34,8 @@ class GradientWeights:
     def add_pass(
         self, weights: LossWeights, pending: Sequence[OptimizerDriver], *, gathers: bool, keeps_equal: bool
     ) -> float:
-        """Choose the a_p for a pass whose c_p are ``weights``, and return this worker's factor c_p / a_p.
+        """Choose the workers' gradient weights a_p for a backward pass with the loss weights c_p in ``weights``. Return
+        the factor c_p / a_p by which this worker scales its loss.
 
         - ``pending``: the learners with gradients that are not exchanged yet; these are rescaled if the a_p change.
         - ``gathers``: the script uses `mh.gather`, so a worker's rows get gradients from the others' losses even if its

@@ -13,7 +13,7 @@ from manyhands.user_loop.losses.reader import LossMessage
 
 
 class Event(IntEnum):
-    """What a worker is about to do. If workers differ, the event that is listed first goes first."""
+    """The collective call that a worker is about to make. If workers differ, the one listed first runs first."""
 
     ORDER = auto()  # every worker can take part, so it goes before all else
     MODEL_STATE = auto()
@@ -68,7 +68,7 @@ _DESCRIPTIONS = {
 
 
 class EmptyMessage(NamedTuple):
-    """The message of an event that needs none."""
+    """The message for collective calls that carry no data."""
 
 
 class BackwardMessage(NamedTuple):
@@ -89,7 +89,7 @@ class ClipMessage(NamedTuple):
 
 
 class StepMessage(NamedTuple):
-    """A worker's state before an update."""
+    """What a worker announces to the others before an optimizer step."""
 
     uses_all: bool  # every parameter has a gradient
     options_checksum: float
@@ -98,19 +98,19 @@ class StepMessage(NamedTuple):
 
 
 class EpochStartMessage(NamedTuple):
-    """A worker's state before a pass over a loader."""
+    """What a worker announces to the others before it iterates over a loader."""
 
     probe: float  # see `ReplicaChecks.probe`
 
 
 class EpochEndMessage(NamedTuple):
-    """A worker's state after a pass that it has trained on."""
+    """What a worker announces to the others at the end of a training epoch."""
 
     seed: float  # the last one that the script has set
 
 
 class AnyMessage(NamedTuple):
-    """The argument of `LoopWorker.any`."""
+    """The flag that a worker announces to the others in `LoopWorker.any`."""
 
     flag: bool
 
@@ -150,7 +150,7 @@ _build = tuple.__new__  # the constructor of a named tuple costs a Python call
 
 
 def encode_message(message: tuple[Any, ...]) -> Sequence[float]:
-    """Return the values of ``message`` in the order of its fields."""
+    """Flatten a message into a sequence of numbers, in the order of its fields."""
     if type(message) is BackwardMessage:
         *fields, loss = message
         return [*fields, loss.checksum, *loss.numbers]
@@ -158,7 +158,7 @@ def encode_message(message: tuple[Any, ...]) -> Sequence[float]:
 
 
 def decode_messages(kind: type[MessageT], rows: list[list[float]], *, header: list[float]) -> list[MessageT | None]:
-    """Return the message that follows ``header`` in each row; None for a row that begins otherwise.
+    """Decode one message from each worker's list of numbers; None for a list that does not start with ``header``.
 
     A row may be longer than its message. The ``numbers`` of a loss then include the rest, which means nothing.
     """

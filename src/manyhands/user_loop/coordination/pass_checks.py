@@ -32,7 +32,9 @@ SAME_WORK_WARNING = (
 
 
 class BackwardChecks:
-    """The checks of one worker's backward passes. ``replicas`` is the number of data-parallel replicas."""
+    """Warns of backward passes that differ from a single process's or duplicate work across workers. ``replicas`` is
+    the number of data-parallel replicas.
+    """
 
     def __init__(self, arbiter: CallArbiter, loaders: BatchTracker, replicas: int) -> None:
         #: Whether `check_same_work` is still undecided; the same on all workers.
@@ -44,7 +46,9 @@ class BackwardChecks:
         self._equal_passes = 0
 
     def check_loss(self, call: BackwardCall, loss: LocalLoss, share: LoaderShare | None, *, is_first: bool) -> None:
-        """Warn of problems that are visible locally. ``is_first``: no other pass has run since the last step."""
+        """Warn of problems with a loss that this worker can detect without communication. ``is_first`` means that no
+        other backward pass has run since the last step.
+        """
         site, terms = loss.site, loss.reading.terms
         if call.create_graph:
             self._arbiter.warn_main("create_graph", SECOND_ORDER_WARNING.format(site.line))
@@ -59,7 +63,7 @@ class BackwardChecks:
                 self._arbiter.warn_main(site.line, ZIPPED_SUM_WARNING.format(site.line, whole[0]))
 
     def check_same_work(self, call: BackwardCall | None, *, has_loader: bool) -> None:
-        """Compare the first losses of workers that have no prepared loader. Collective."""
+        """Warn if workers without a prepared loader compute identical losses in their first passes. Collective."""
         self.compares_losses = False
         if has_loader or self._replicas == 1:
             return

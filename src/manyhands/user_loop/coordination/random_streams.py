@@ -26,7 +26,9 @@ def broadcast_random_state(comm: Communicator, device: str = "cpu") -> None:
 
 
 class RandomStreams:
-    """The generators of one worker. ``rank`` is that of its replica, or 0 if all replicas have the same samples."""
+    """Switches a worker's random generators between a stream shared by all workers and one of its own. ``rank`` is that
+    of its replica, or 0 if all replicas have the same samples.
+    """
 
     def __init__(self, comm: Communicator, rank: int, device: str) -> None:
         #: Whether an epoch's end has made the generators of all workers the same, and training has not resumed.
@@ -45,7 +47,7 @@ class RandomStreams:
         return self._users_seed
 
     def separate(self, step: int) -> None:
-        """Give every replica but the first random numbers of its own."""
+        """Reseed every replica but the first, so that each draws different random numbers."""
         self.get_user_seed()
         if self._rank:
             random_state.seed_all(derive_worker_seed(int(torch.randint(2**31, ())), self._rank, step))

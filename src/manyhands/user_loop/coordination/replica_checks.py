@@ -50,7 +50,7 @@ CAUSE_UNKNOWN = (
 
 
 def is_check_step(step: int) -> bool:
-    """Return whether ``step`` is one of 1, 2, 4, 8, …"""
+    """Return whether ``step`` is a power of two (1, 2, 4, 8, …), at which the replicas are compared."""
     return not step & (step - 1)
 
 
@@ -93,7 +93,7 @@ class ReplicaChecks:
     # -- probes ----------------------------------------------------------------------------------------------------
 
     def watch_parameters(self) -> None:
-        """Start to compare the learners' parameters, as they are laid out now. Local."""
+        """Start monitoring the prepared optimizers' parameters, in their current layout, for divergence. Local."""
         self._is_active = True
         modules = dict.fromkeys(module for learner in self._learners for module in learner.model.modules())
         tables = (module for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag))
@@ -116,12 +116,14 @@ class ReplicaChecks:
         return b"".join([flat.take(indices).tobytes() for flat, indices in self._probed])
 
     def probe(self) -> int:
-        """Return a checksum of a few elements of every parameter, to announce. Local."""
+        """Return a checksum of a few elements of every parameter, for a cheap comparison between workers. Local."""
         self._latest = self._read_probe()
         return zlib.crc32(self._latest)
 
     def note_probes(self, probes: Sequence[float]) -> None:
-        """Compare the workers' results of `probe`, and record which parameters have changed if they differ. Local."""
+        """Compare the workers' parameter checksums from `probe`; if they differ, record which parameters changed.
+        Local.
+        """
         if min(probes) != max(probes):
             self._suspect_passes += 1
             if self._changed is None:
@@ -131,7 +133,9 @@ class ReplicaChecks:
     # -- occasions -------------------------------------------------------------------------------------------------
 
     def after_pass(self) -> None:
-        """Run the checks due after backward. A loop that perturbs weights has until its update to restore them."""
+        """Run the replica checks due after a backward pass. A loop that perturbs weights may restore them until its
+        update.
+        """
         if self._renormalized:
             self._merge_renormalized()
         if self._suspect_passes > 1 and not any(learner.steps for learner in self._learners):  # it updates by hand
@@ -186,7 +190,7 @@ class ReplicaChecks:
         self._after_update = self._read_probe()
 
     def _explain(self, learner: OptimizerDriver, *, has_updated: bool) -> str:
-        """Find the first parameter that differs, and the cause."""
+        """Return a warning that names the first parameter that differs between workers, and the likely cause."""
         spans, comm = learner.gradients.spans, self._comm
         rows = all_gather_rows(torch.tensor([compute_checksum(span.parameter) for span in spans]), comm)
         differs = (rows != rows[0]).any(0)
@@ -223,7 +227,7 @@ class ReplicaChecks:
         )
 
     def _buffers(self, use: str) -> Iterator[tuple[str, BufferRef]]:
-        """Yield the dense buffers of one use, with names that are unique among the models."""
+        """Yield the models' dense buffers of one category (``state`` or ``statistic``), each with a unique name."""
         for k, model in enumerate(self._models if self._policy == "auto" else ()):
             owner = type(model).__name__ + (f" {k}" if len(self._models) > 1 else "")
             for buffer in find_buffer_refs(model):
@@ -232,7 +236,7 @@ class ReplicaChecks:
                     yield f"{owner}'s {buffer.name}", buffer
 
     def _merge_renormalized(self) -> None:
-        """Shorten every row of an embedding with ``max_norm`` that any worker has looked up, as one process would."""
+        """Apply on all workers the ``max_norm`` renormalization of embedding rows that any worker has looked up."""
         comm = self._comm
         for table in self._renormalized:
             weight = table.weight.data
@@ -262,7 +266,7 @@ class ReplicaChecks:
     # -- tensors without a prepared optimizer ----------------------------------------------------------------------
 
     def watch_leaves(self, leaves: Sequence[Tensor], line: str) -> None:
-        """Remember those of a graph's leaves that are not prepared. Local."""
+        """Track the autograd leaves that belong to no prepared model or optimizer, to detect their training. Local."""
         known = {id(p) for model in self._models for p in model.parameters()}
         known |= {id(p) for learner in self._learners for p in learner.gradients.parameters}
         self._leaves = {key: leaf for key, leaf in self._leaves.items() if leaf.tensor() is not None}
@@ -303,7 +307,7 @@ class ReplicaChecks:
             )
 
     def check_without_step(self, passes: int) -> None:
-        """Warn if parameters change although no prepared optimizer has stepped in so many passes. Local."""
+        """Warn if parameters change over several backward passes without a step of a prepared optimizer. Local."""
         has_stepped = any(learner.steps for learner in self._learners)
         if not is_check_step(passes) or (has_stepped and passes < MAX_PASSES_PER_STEP):
             return
@@ -325,7 +329,7 @@ class ReplicaChecks:
 
 
 def _find_differing(reports: Sequence[dict[str, list[Any]]]) -> list[str]:
-    """Return the names that all workers report with the same form, but with different checksums."""
+    """Return the names of tensors that have the same shape and dtype on all workers, but different checksums."""
     shared = [(name, [report[name] for report in reports]) for name in reports[0] if all(name in r for r in reports)]
     return [name for name, rows in shared if _differs_in_values(rows)]
 
@@ -344,12 +348,12 @@ def broadcast_parameters(learner: OptimizerDriver) -> None:
 
 
 def compute_fingerprint(learner: OptimizerDriver) -> int:
-    """Return a number that changes with the bits of the learner's parameters. Local."""
+    """Return a fast, order-insensitive checksum of the bits of an optimizer's parameters. Local."""
     return sum(_sum_bits(piece.flat) for piece in learner.inner.pieces)
 
 
 def compute_checksum(x: Tensor) -> int:
-    """Return a number that changes with the values of a tensor and with their order, as in two random masks. Local."""
+    """Return a CRC-32 of a tensor's bytes, which depends on their order and so tells two random masks apart. Local."""
     data = x.detach().resolve_conj().cpu().contiguous().reshape(-1)
     return zlib.crc32(data.view(torch.uint8).numpy().data) if data.numel() else 0
 

@@ -162,7 +162,7 @@ class SyncCoordinator(Coordinator):
         self.checks.after_pass()
 
     def _weigh(self, loss: LocalLoss | None, calls: list[BackwardMessage | None]) -> LossWeighting:
-        """Weigh this worker's loss, given each worker's message. Collective."""
+        """Compute the weights of the workers' losses from what each announced before backward. Collective."""
         losses: list[LossMessage | None] = []
         samples: list[float | None] = []
         for call in calls:
@@ -201,18 +201,20 @@ class SyncCoordinator(Coordinator):
 
     @property
     def _overlaps(self) -> bool:
-        """Whether gradients are sent during backward. With several optimizers, its targets are not known in advance."""
+        """Whether the gradient exchange overlaps with backward. With several optimizers it does not, since it is not
+        known in advance whose parameters backward reaches.
+        """
         plain = self.comm.overlaps and len(self.learners) == 1 and self.plan.micro_batches == 1 and self._whole
         return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
 
     def _compute_loss_factor(self, weights: LossWeights) -> float:
-        """Return the factor for this worker's loss in a pass with these ``weights``."""
+        """Return the factor that scales this worker's loss in a backward pass, given all workers' loss weights."""
         pending = [learner for learner, progress in self._progress.items() if progress.pending]
         keeps_equal = self.plan.micro_batches > 1 or self.learners[0].sharded is not None
         return self._weights.add_pass(weights, pending, gathers=self.losses.gathers, keeps_equal=keeps_equal)
 
     def _run_and_find_reached(self, backward: Callable[[], None]) -> list[OptimizerDriver]:
-        """Run ``backward``; return the learners whose parameters it has reached on any worker."""
+        """Run ``backward``; return the drivers of the optimizers whose parameters got gradients on any worker."""
         for learner in self.learners:
             if learner.replica.sliced and learner.paused is PausePoint.UPDATE:  # clipped, and now accumulating further
                 partitioned_model.gather_gradients(learner)
@@ -228,7 +230,7 @@ class SyncCoordinator(Coordinator):
         return [learner for learner, is_reached in zip(self.learners, changed, strict=True) if is_reached]
 
     def _copy_gradients_to_idle(self, calls: list[BackwardMessage | None]) -> None:
-        """Copy the leader's gradients to workers that skip this pass, and so have also skipped its ``zero_grad``."""
+        """Copy an active worker's gradients to workers that skip this backward pass and its ``zero_grad``."""
         if self.losses.gathers:
             raise OutOfStep(
                 f"At step {self.comm.step}, worker {calls.index(None)} leaves out a backward pass of the others. With "
@@ -321,7 +323,9 @@ class SyncCoordinator(Coordinator):
         self._complete(learner, local, has_local=any(call.has_local for call in calls if call is not None))
 
     def _complete(self, learner: OptimizerDriver, local: Sequence[LocalLoss] | None, *, has_local: bool) -> None:
-        """Exchange the gradients unless that is done; ``local`` is None on a worker that only takes part."""
+        """Exchange the gradients if that is still due. ``local`` has the losses that this worker differentiated alone,
+        or is None if its own loop did not make the call.
+        """
         progress = self._progress[learner]
         if not (progress.pending or progress.exchanged):  # the loop has set the gradients itself
             self._weigh_assigned(learner, local)

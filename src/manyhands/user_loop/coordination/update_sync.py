@@ -16,7 +16,8 @@ from manyhands.user_loop.step.learner import OptimizerDriver
 
 
 class MissedCallCounter:
-    """Counts the calls that each worker's loop has left out, to choose the worker whom the others follow.
+    """Counts the backward passes and steps that each worker's loop has skipped, to choose the worker whose gradients
+    and optimizer options the others copy.
 
     ``calls`` has None for each worker that only takes part in a call.
     """
@@ -35,7 +36,7 @@ class MissedCallCounter:
         self._missed_passes = [0] * len(calls)
 
     def choose_leader(self, calls: Sequence[object]) -> int:
-        """Return the rank whose loop has left out least, among those that have made the call."""
+        """Return the rank that has skipped the fewest backward passes and steps, among those making this call."""
         ranks = [rank for rank, call in enumerate(calls) if call is not None]
         return min(ranks, key=lambda rank: (self._missed_passes[rank], -self._own_steps[rank]))
 
@@ -52,7 +53,7 @@ def hash_options(optimizer: torch.optim.Optimizer, *, all_options: bool) -> floa
 
 
 def describe_options(changed: Sequence[str], leader: int, comm: Communicator) -> str:
-    """Format the warning about options that differ; ``changed`` are those of this worker. Collective."""
+    """Format the warning that optimizer options differ between workers, given this worker's ``changed``. Collective."""
     with comm.count_as("control"):
         names = sorted({name for names in all_gather_json(changed, comm) for name in names})
     what = "learning rates" if names == ["lr"] else f"optimizer options ({', '.join(names)})"

@@ -27,7 +27,7 @@ def get_version() -> int:
 
 
 def restrict_writes(folders: Iterable[str], devices: Iterable[str]) -> bool:
-    """Restrict this thread and all that it starts, permanently; return whether that worked.
+    """Permanently limit where this thread, and the threads and processes it starts, can write; return success.
 
     Everything is allowed below ``folders``. Below ``devices``, files can be written but not created or removed.
     """

@@ -30,7 +30,7 @@ LAST_LINES, LAST_B = 10, 2000
 
 
 class _DryRunComplete(Exception):
-    """Ends the workers' job."""
+    """Raised in the launcher to stop the workers once the caller has the reports it needs."""
 
 
 def check_system(command: str, facts: PlanEnvironment, *, unprotected: bool) -> None:
@@ -51,7 +51,7 @@ def scratch_folder() -> Iterator[Path]:
 
 
 class ScriptDryRun:
-    """One run of ``script``. It writes to ``folder``, which is or lies below ``scratch``."""
+    """One run of a script whose file writes are redirected to ``folder``, which is ``scratch`` or lies below it."""
 
     def __init__(self, script: str, facts: PlanEnvironment, *, scratch: Path, folder: Path, unprotected: bool) -> None:
         self._script = script
@@ -70,7 +70,8 @@ class ScriptDryRun:
         deadline_s: float,
         shares_files: bool = True,
     ) -> None:
-        """Call ``job(member, *arguments)`` on the workers of a plan's ``options``, until ``on_report`` returns True.
+        """Start workers from the plan ``options`` and run ``job(member, *arguments)`` on each, until ``on_report``
+        returns True for one of their reports.
 
         Without ``shares_files``, each worker sees only its own writes.
         """
@@ -108,7 +109,7 @@ class ScriptDryRun:
         return {f"/{path.relative_to(files)}" for path in files.rglob("*") if path.is_file()}
 
     def format_output(self, rank: int) -> str:
-        """Format the end of what a worker has printed, to follow a message."""
+        """Return the last lines of a worker's output, formatted to be appended to an error message."""
         lines: list[str] = []
         with contextlib.suppress(OSError), (self._folder / f"output-{rank}").open("rb") as file:
             file.seek(max(file.seek(0, os.SEEK_END) - LAST_B, 0))
@@ -120,7 +121,7 @@ class ScriptDryRun:
         return "Permission denied" in error.reason + self.format_output(error.rank)
 
     def explain(self, error: WorkerFailed) -> FactoryFailed:
-        """Convert a worker's failure into one of the script, with its output and without the frames of our hooks."""
+        """Convert a worker's failure into a script error that includes its output and omits manyhands' hook frames."""
         text = error.reason + self.format_output(error.rank)
         hint = ""
         if self.is_denied_write(error):
@@ -156,7 +157,7 @@ def run_protected(member: WorkerContext, setup: dict[str, Any], job: str, argume
 
 
 def _detach(output: Path) -> None:
-    """Let the script have children, which are killed with it, and send what it prints to ``output``."""
+    """Start a new process group, so that the script's children are killed with it, and redirect output to a file."""
     os.setpgid(0, 0)
     multiprocessing.current_process().daemon = False
     multiprocessing.set_start_method(None, force=True)

@@ -32,7 +32,9 @@ def is_within(path: str, folder: str) -> bool:
 
 
 class ScratchFiles:
-    """Keeps the script's files under ``root``, except for those below ``exempt`` and not below ``not_exempt``."""
+    """Redirects this process's file writes to copies under ``root``. Paths below ``exempt`` are not redirected, unless
+    they are also below ``not_exempt``.
+    """
 
     def __init__(self, root: str, *, exempt: Sequence[str], not_exempt: Sequence[str] = ()) -> None:
         self._root = root
@@ -91,7 +93,7 @@ class ScratchFiles:
         self._rebind()
 
     def _rebind(self) -> None:
-        """Replace the references that modules took when they were imported, such as ``tarfile.bltn_open``."""
+        """Replace references to unpatched file functions that modules took at import, e.g. ``tarfile.bltn_open``."""
         for name, module in list(sys.modules.items()):
             if issubclass(type(module), ModuleType) and name not in sys.builtin_module_names:
                 names = object.__getattribute__(module, "__dict__")  # a lazy module must not load
@@ -146,7 +148,7 @@ class ScratchFiles:
         return target if path and self._get_real_path(target) is not None else path
 
     def _get_real_entry(self, path: Any, dir_fd: int | None) -> str | None:
-        """Return `_get_real_path` for a call that follows links to the folder, but not a link of that name."""
+        """Return the absolute real path as `_get_real_path` does, following symlinks only in the parent folders."""
         folder, name = os.path.split(os.fsdecode(path))
         return self._get_real_path(os.path.join(self._follow(folder, dir_fd), name), dir_fd)
 
@@ -186,7 +188,9 @@ class ScratchFiles:
         return own
 
     def _resolve_for_update(self, path: Any, dir_fd: int | None = None) -> Any:
-        """Return `_resolve_for_change` of a file that must exist. Under `seccomp`, the call itself would not notice."""
+        """Return the path of a file's writable scratch copy, and raise if the file does not exist. Under `seccomp`,
+        calls such as ``chmod`` would not notice a missing file.
+        """
         own = self._resolve_for_change(path, dir_fd)
         if not isinstance(own, int):
             os.lstat(own, dir_fd=dir_fd)
@@ -281,7 +285,7 @@ class ScratchFiles:
     def _call_with_path(
         self, position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any
     ) -> Any:
-        """Call a function with the path that ``choose`` gives for one of its arguments."""
+        """Call a file function after mapping its path argument, given by position or keyword, through ``choose``."""
         if len(args) > position:
             args = (*args[:position], choose(args[position], kwargs.get("dir_fd")), *args[position + 1 :])
         elif keyword in kwargs:

@@ -37,7 +37,7 @@ _KEEP_SPECULATION = 4  # otherwise some kernels slow down the process that is be
 
 
 def is_available() -> bool:
-    """Return whether this system has the filter."""
+    """Return whether this system supports the seccomp filter that ignores changes of file metadata."""
     architecture = _ARCHITECTURES.get(platform.machine())
     if sys.platform != "linux" or architecture is None:
         return False
@@ -45,7 +45,9 @@ def is_available() -> bool:
 
 
 def ignore_metadata_changes() -> bool:
-    """Filter this thread and all that it starts, permanently; return whether that worked. Call after Landlock."""
+    """Permanently make file metadata calls such as ``chmod`` no-ops in this thread and its children. Return whether
+    that worked. Call it after applying Landlock.
+    """
     if not is_available():
         return False
     architecture = _ARCHITECTURES[platform.machine()]

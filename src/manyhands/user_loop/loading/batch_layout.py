@@ -47,7 +47,7 @@ class TimeFirstCheck:
 
     @contextlib.contextmanager
     def watch(self, batch: Any, share: LoaderShare) -> Iterator[None]:
-        """Check the first call of a sequence layer while the loop has ``batch``, this worker's rows."""
+        """Check the input layout at the first call of an RNN or attention layer while the loop processes ``batch``."""
         self.stop()
         rows = share.hi - share.lo
         columns = {shape[1] for shape in iter_shapes(batch) if len(shape) > 1}
@@ -62,7 +62,7 @@ class TimeFirstCheck:
             self.stop()
 
     def stop(self) -> None:
-        """Remove the hooks."""
+        """Remove the hooks from the models' RNN and attention layers."""
         self._hooks.close()
 
     def _check_call(
@@ -115,7 +115,7 @@ def check_row_roles(loader: Any, first_indices: Sequence[Any], meetings: LoaderC
 
 
 def _has_separate_ranges(batches: Sequence[Any]) -> bool:
-    """Return whether, at some position, all indices before it are below all indices after it, or all above."""
+    """Return whether the front and the back of the batches take their sample indices from non-overlapping ranges."""
     size = len(batches[0])
     full = [batch for batch in batches if len(batch) == size and all(hasattr(n, "__index__") for n in batch)]
     if len(full) < MIN_BATCHES:

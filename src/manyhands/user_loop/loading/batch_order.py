@@ -20,7 +20,7 @@ from manyhands.data.loaders.random_state import GeneratorStates, RandomScope
 
 
 class SharedScope(RandomScope):
-    """A `RandomScope` that begins with ``state``, a result of `random_state.capture` that all workers share.
+    """A `RandomScope` that starts from a random state shared by all workers, as returned by `random_state.capture`.
 
     It includes the generators in ``own``, which pairs each with its state. A generator that was in the scope's state
     anyway, as on worker 0, stays where the draws have left it. So that worker draws what a single process would.
@@ -68,7 +68,7 @@ def _are_states_equal(a: Any, b: Any) -> bool:
 
 
 class OrderRequest(NamedTuple):
-    """The requirements of a starting pass on the random state that it gets from worker 0."""
+    """What a new loader iteration requires of the random state that it gets from worker 0."""
 
     has_base_seed: bool = False  # its `DataLoader` has already drawn the seed of its processes
     beside_stream: bool = False  # a running stream will draw the next numbers of worker 0's generators
@@ -98,12 +98,12 @@ class BatchOrder:
 
     @property
     def generators(self) -> list[torch.Generator]:
-        """The generators that the loader and its samplers have at the moment."""
+        """The `torch.Generator` objects that the loader and its samplers currently hold."""
         candidates = (getattr(part, "generator", None) for part in self._find_parts())
         return list({id(g): g for g in candidates if isinstance(g, torch.Generator)}.values())
 
     def capture_state(self) -> dict[str, Any]:
-        """Return a `state` from this worker's generators as they are now."""
+        """Capture this worker's current random generators as a state from which to shuffle the loader."""
         self._own_states = [generator.get_state() for generator in self.generators]
         request = self.request or OrderRequest()
         state = {
@@ -119,7 +119,9 @@ class BatchOrder:
         return state
 
     def find_positions(self) -> list[int]:
-        """Return where each batch of a list stood when the list was prepared; the length of that list if it is new."""
+        """Return, for a loader that is a list, each batch's index at the time the list was prepared. A batch added
+        since gets the original length of the list.
+        """
         positions = {id(batch): k for k, batch in enumerate(self._listed)}
         return [positions.get(id(batch), len(self._listed)) for batch in self._loader] if positions else []
 
@@ -132,7 +134,8 @@ class BatchOrder:
         return [self._listed[k] for k in wanted], wanted
 
     def renew(self, state: dict[str, Any], others: Sequence[BatchOrder]) -> None:
-        """Take ``state``, or a variation of it if another loader has it: zipped loaders must shuffle differently.
+        """Set the random state for the loader's next iteration, varied if another loader has the same state: zipped
+        loaders must shuffle differently.
 
         A state that worker 0 has requested for a pass is what a single process would use. It is varied only if another
         pass has used it without advancing worker 0's generators.
@@ -148,7 +151,7 @@ class BatchOrder:
         self._is_prepared = True
 
     def adopt_seeds(self) -> None:
-        """Put generators that the loop has seeded into `state`; this is for passes that cannot ask worker 0."""
+        """Copy generators that the loop has reseeded into `state`, for iterations that cannot get it from worker 0."""
         generators = self.generators
         if self.state.get("has_base_seed") or not len(generators) == len(self._own_states) == len(self.state["own"]):
             return
@@ -160,7 +163,9 @@ class BatchOrder:
         self.state = self.state | {"own": own}
 
     def begin(self, state: dict[str, Any], epoch: int, *, is_sampler_only: bool = False) -> SharedScope:
-        """Begin a pass with ``state``; ``is_sampler_only`` if nothing but the batch sampler will draw from it."""
+        """Start a loader iteration, and return the random scope that draws from ``state``. ``is_sampler_only`` means
+        that only the batch sampler will use it.
+        """
         for sampler, known in list(self._epochs.items()):
             if sampler.epoch != known:  # the loop calls set_epoch itself
                 del self._epochs[sampler]
@@ -180,7 +185,7 @@ class BatchOrder:
 
 
 def vary_state(state: dict[str, Any], variation: int) -> dict[str, Any]:
-    """Return another `BatchOrder.state`, which depends on the arguments alone."""
+    """Derive a different shuffle state deterministically from a `BatchOrder.state` and an integer."""
     seed = zlib.crc32(state["shared"]["torch"].numpy().tobytes(), variation)
     with random_state.SeededScope(seed):
         shared = random_state.capture("cpu", own_process=True)

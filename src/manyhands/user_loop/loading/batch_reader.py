@@ -1,4 +1,5 @@
-"""Reads this worker's part of each batch from the user's loader, with the attributes that it has when a pass begins.
+"""Reads this worker's share of each batch from the user's loader, using the loader's attributes as they are when an
+iteration starts.
 
 a DataLoader over a map-style set     the indices are divided; each sample is read once
 a DataLoader over a stream            every worker reads the stream, and collates its part of each batch
@@ -51,7 +52,7 @@ class ReadingPass(Protocol):
     order: dict[str, Any]
 
     def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> SharedScope:
-        """Get the order of the pass; this sets ``order`` and ``skips``."""
+        """Obtain the shuffle state for this loader iteration, and set ``order`` and ``skips``."""
 
 
 class BatchReader:
@@ -68,18 +69,20 @@ class BatchReader:
 
     @property
     def collates(self) -> bool:
-        """Whether the loader makes its batches from samples, so that they can be divided before that."""
+        """Whether the loader is a DataLoader that collates samples, so that they can be divided before collation."""
         return isinstance(self._loader, DataLoader) and self._loader.batch_sampler is not None
 
     @property
     def is_stream(self) -> bool:
-        """Whether every worker makes whole batches, and may draw random numbers for each."""
+        """Whether the loader is a stream, read in full by every worker, that may draw random numbers per batch."""
         if self.collates:
             return isinstance(self._loader.dataset, IterableDataset)
         return type(self._loader) not in (list, tuple)
 
     def open(self, run: ReadingPass, *, restarts: bool = True) -> Batches:
-        """Do what ``iter(loader)`` does. Unless it ``restarts``, continue a loader that is its own iterator."""
+        """Return an iterator of this worker's batches with their shares, like ``iter(loader)``. If ``restarts`` is
+        False, a loader that is its own iterator continues where it stopped.
+        """
         if self.collates and not self.is_stream:
             return self._open_indexed(run)
         return self._iter_stream(run) if self.collates else self._iter_rows(run, restarts)
@@ -206,7 +209,7 @@ class _IndexBatches:
 
 
 def _iter_block_sizes(sampler: Any) -> Iterator[int]:
-    """Yield how many batches to draw at a time: many, because switching generators is slow.
+    """Yield how many batches of indices to take from the sampler at a time; switching random states is slow.
 
     Torch's samplers draw again when they end, which a pass that is left early must not do. So their last batch is drawn
     only when it is needed. The length of another sampler is not asked for, since computing it may draw numbers.

@@ -17,7 +17,7 @@ RowCounts = Sequence[tuple[int, int]]
 
 
 def count_rows(batch: Any, *, alike: bool = False) -> int:
-    """Return the number of samples, which is the length of the first tensor. With ``alike``, all lengths must match."""
+    """Return a batch's number of samples: the length of its first tensor. With ``alike``, all lengths must match."""
     if alike and len(lengths := set(_iter_lengths(batch))) > 1:
         raise BadInput(
             f"A loader yields a batch whose tensors have {sorted(lengths)} rows: such a batch is divided along its "
@@ -69,7 +69,8 @@ def take_rows(batch: Any, rows: slice, total: int) -> Any:
 
 
 def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, RowCounts]], fillers: Sequence[bool]) -> Any:
-    """Join the workers' ``values``: tensors and lists end to end, single values into a row; tuples and dicts by entry.
+    """Concatenate the workers' tensors or lists, and collect single values into one entry per worker. Tuples and dicts
+    are joined entry by entry.
 
     - ``runs``: for each worker, a `RowCounts` of each loader that the values may be about, the likeliest first. Values
       with as many rows as one of them come back in that loader's order, without fillers.

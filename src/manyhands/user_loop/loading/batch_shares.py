@@ -17,7 +17,9 @@ from manyhands.user_loop.loading.batch_rows import count_plain_rows, count_rows,
 
 
 class LoaderShare(NamedTuple):
-    """A worker's slice ``[lo, hi)`` of a batch of ``total`` samples. ``own`` of them count; that is 0 for a filler."""
+    """A worker's slice ``[lo, hi)`` of a batch of ``total`` samples. ``own`` is the number that count toward the loss:
+    0 for a filler, which only repeats another worker's samples.
+    """
 
     lo: int
     hi: int
@@ -28,7 +30,9 @@ class LoaderShare(NamedTuple):
 
 @dataclass
 class Divider:
-    """Selects the samples of a batch for worker ``rank``: at least `Divider.min_samples`, or else a filler."""
+    """Selects one worker's slice of each batch: at least `Divider.min_samples` samples, or, if the batch is too small,
+    a filler that repeats another worker's samples.
+    """
 
     rank: int
     workers: int
@@ -39,7 +43,7 @@ class Divider:
         return _compute_share(total, self.rank, self.workers, self.min_samples)
 
     def needs_fillers(self, total: int) -> bool:
-        """Return whether any worker gets a filler for a batch of ``total`` samples."""
+        """Return whether a batch of ``total`` samples is so small that some workers must repeat others' samples."""
         return max(total // self.min_samples, 1) < self.workers
 
     def collate(self, collate: Callable[[Any], Any], samples: Sequence[Any]) -> tuple[Any, LoaderShare]:

@@ -1,4 +1,4 @@
-"""Tracks the current batch of each prepared loader, to know which samples a backward pass or a sum covers.
+"""Tracks each prepared loader's current batch, to know which samples a backward pass or ``worker.sum`` covers.
 
 Every batch is divided among the workers, so the loop has the batches and steps of a single process.
 """
@@ -40,13 +40,15 @@ class LoaderCoordinator(Protocol):
     models: list[nn.Module]
 
     def end_epoch(self) -> None:
-        """Synchronize the models, because a pass that was trained on has ended."""
+        """Synchronize the workers' models at the end of a training epoch."""
 
     def shuffle(self, index: int) -> None:
-        """Get the order of the next epoch of loader ``index``."""
+        """Start the next epoch of the loader at ``index``, with the same shuffle order on all workers."""
 
     def reorder(self, index: int) -> bool:
-        """Get the order of a pass that other workers may not begin; return False if they cannot be asked."""
+        """Fetch worker 0's shuffle state for a loader iteration that other workers may not start. Return False if the
+        other workers cannot be asked.
+        """
 
     def warn_once(self, kind: str, message: str) -> None:
         """Log a warning, unless one of its kind was logged before."""
@@ -90,11 +92,13 @@ class BatchTracker(list[LoaderPasses]):
             self.newest = None
 
     def reorder(self, passes: LoaderPasses) -> bool:
-        """Call `LoaderCoordinator.reorder`, unless a background thread reads the loader while the loop communicates."""
+        """Fetch worker 0's shuffle state for a loader, and return whether that worked. It is not tried from a
+        background thread, since the loop may be communicating.
+        """
         return threading.get_ident() == self._thread and self.meetings.reorder(self.index(passes))
 
     def has_running_stream(self, other_than: LoaderPasses) -> bool:
-        """Return whether a pass over another loader is under way that may draw random numbers for each batch."""
+        """Return whether another streaming loader, which may draw random numbers for each batch, is being iterated."""
         return any(run.passes is not other_than and run.passes.reader.is_stream for run in self._running)
 
     def record_batch(self, run: LoaderPass, share: LoaderShare) -> None:
@@ -118,7 +122,8 @@ class BatchTracker(list[LoaderPasses]):
         self.training = share if len(sources) == 1 else self._choose_share(run)
 
     def _choose_share(self, newest: LoaderPass) -> LoaderShare:
-        """Choose the zipped batch that weights the loss: the newest, or the largest if the newest has fillers.
+        """Choose which of several zipped loaders' batches weights the loss: the newest, or the largest if the newest is
+        too small to give every worker its own samples.
 
         Otherwise the workers with a filler would get no weight, and their rows of the other batches would be lost.
         """
@@ -130,7 +135,9 @@ class BatchTracker(list[LoaderPasses]):
         return [run for run in self._sources if run.round == self._round]
 
     def end_pass(self, run: LoaderPass) -> None:
-        """Record the end of a pass. After an evaluation within another pass, training is about that one's batch."""
+        """Record the end of a loader iteration. After a nested evaluation, the outer iteration's batch is again the one
+        being trained on.
+        """
         self._running = [other for other in self._running if other is not run]
         if run.trained or run.passes.closed:
             return
@@ -143,17 +150,21 @@ class BatchTracker(list[LoaderPasses]):
 
     @property
     def current(self) -> LoaderShare | None:
-        """The share of the newest batch of a pass that is still under way."""
+        """This worker's share of the newest batch among the loaders being iterated, or None."""
         return self._running[-1].share if self._running else None
 
     @property
     def share_for_mean(self) -> LoaderShare | None:
-        """The share that weights a mean over the workers: `current`, or among zipped batches the one of the loss."""
+        """The batch share that weights ``worker.mean``: `current`, or with zipped loaders the one that weights the
+        loss.
+        """
         is_zipped = len(self._sources) > 1 and bool(self._running) and self._running[-1] is self._sources[-1]
         return self._choose_share(self._sources[-1]) if is_zipped else self.current
 
     def list_row_counts(self) -> dict[str, RowCounts]:
-        """Return each loader's row counts that gathered values may match: of current batches, or of whole passes."""
+        """Return each loader's row counts per batch, which ``worker.gather`` uses to restore sample order. They cover
+        the current batches, or whole iterations once the newest has ended.
+        """
         if self.newest is None:
             return {}
         if self.newest.running:
@@ -192,7 +203,9 @@ class BatchTracker(list[LoaderPasses]):
         return shares if self.training in shares else [self.training]
 
     def _check_zipped(self, chosen: LoaderShare) -> None:
-        """Warn of a batch with fillers beside a larger one. If every worker has all of its rows, its mean is exact."""
+        """Warn if a smaller zipped batch has too few samples for all workers, so that some count twice. A batch that
+        every worker has in full is exempt, since its mean is exact.
+        """
         for run in self._find_zipped():
             share, divider = run.share, run.passes.reader.divider
             is_whole = share.hi - share.lo == share.total
@@ -205,7 +218,9 @@ class BatchTracker(list[LoaderPasses]):
                 )
 
     def find_fillers(self) -> FillerUsage:
-        """Find fillers in the batches that a sum covers: those since the last sum during a pass, and all after it."""
+        """Report whether repeated (filler) samples may have entered the value passed to ``worker.sum``. During a loader
+        iteration this covers the batches since the last sum; afterwards, all of them.
+        """
         if self._running:
             run = self._running[-1]
             shares = run.shares[run.summed :]
@@ -221,7 +236,7 @@ class BatchTracker(list[LoaderPasses]):
         return FillerUsage(only=only, mixed=any(not share.own for run in runs for share in run.shares))
 
     def identify_evaluation(self) -> int:
-        """Return a number for the loader and order of the newest pass, if that is an evaluation; otherwise 0."""
+        """Return an ID for the loader and sample order of the newest iteration if it is an evaluation, otherwise 0."""
         run = self.newest
         if run is None or run.trained or run.checksum is None or not (run.running or run.exhausted):
             return 0
@@ -242,7 +257,7 @@ class BatchTracker(list[LoaderPasses]):
         return [passes.checksum if passes.trained and not is_divided(passes.loader) else None for passes in self]
 
     def check_same_order(self, of_workers: Sequence[Sequence[int | None]]) -> None:
-        """Raise if the workers' `get_order_checksums` differ."""
+        """Raise `OutOfStep` if the workers' checksums show that they read a training loader in different orders."""
         if any(len(set(checksums) - {None}) > 1 for checksums in zip(*of_workers, strict=True)):
             raise OutOfStep(
                 "The workers' loaders yield samples in different orders, so some were used twice and others never. A "

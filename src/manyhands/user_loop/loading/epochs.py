@@ -1,4 +1,4 @@
-"""The passes of one worker over one prepared loader: their order, which of them are epochs, and where to resume.
+"""Tracks a worker's passes (iterations) over a prepared loader: their order, which are epochs, and where to resume.
 
 A pass gets its order from worker 0 in one of three ways:
 
@@ -58,12 +58,12 @@ class LoaderPass:
         self.summed = 0
 
     def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> SharedScope:
-        """Get the order of the pass; may be collective."""
+        """Obtain the shuffle state for this iteration, and return its random scope. May be collective."""
         return self.passes.begin(self, is_random=is_random, has_base_seed=has_base_seed)
 
 
 class LoaderPasses:
-    """The passes of one worker over the user's ``loader``."""
+    """Manages one worker's iterations over a prepared loader: shuffle order, epoch count and resume position."""
 
     def __init__(self, loader: Any, divider: Divider, loaders: BatchTracker, *, looks_ahead: bool) -> None:
         self.loader = loader
@@ -83,7 +83,7 @@ class LoaderPasses:
         self._layout = batch_layout.TimeFirstCheck(loaders.meetings)
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
-        """Return the batches of a new pass; see `BatchReader.open`."""
+        """Start a new iteration over the loader, and return its batches; see `BatchReader.open`."""
         start = time.perf_counter()
         is_nested = self._epoch_pass is not None and self._epoch_pass.running
         is_epoch = torch.is_grad_enabled() or (self._trains_without_grad and not is_nested)
@@ -96,7 +96,7 @@ class LoaderPasses:
         return self._iter_batches(run, batches)
 
     def begin(self, run: LoaderPass, *, is_random: bool, has_base_seed: bool) -> SharedScope:
-        """Give ``run`` its order; may be collective."""
+        """Set the shuffle state of a loader iteration, and return its random scope. May be collective."""
         start = time.perf_counter()
         if run.resumes and self._resumed_order is not None:
             run.order = self._resumed_order
@@ -163,7 +163,7 @@ class LoaderPasses:
             self._loaders.meetings.end_epoch()
 
     def mark_trained(self, run: LoaderPass) -> None:
-        """Record that the loop trains on ``run``; so it is an epoch, even if it is read without gradients."""
+        """Record that the loop trains on a loader iteration, which makes it an epoch even if read without gradients."""
         if not run.is_epoch:
             if self.trained:
                 self.next_epoch()
@@ -178,7 +178,7 @@ class LoaderPasses:
             batch_layout.check_row_roles(self.loader, run.first_indices, self._loaders.meetings)
 
     def next_epoch(self) -> None:
-        """Make the next pass another epoch."""
+        """Advance the epoch counter, and reset the position for the loader's next iteration."""
         self.epoch += 1
         self.trained = self.ended = False
         self._epoch_pass = self._resumed_order = None
@@ -202,7 +202,7 @@ class LoaderPasses:
 
     @property
     def is_over(self) -> bool:
-        """Whether the loop has had all batches of `epoch`."""
+        """Whether the loop has trained on the current epoch and consumed all of its batches."""
         run = self._epoch_pass
         left_at_the_end = run is not None and not run.running and run.position == operator.length_hint(self.loader, -1)
         return self.trained and (self.ended or left_at_the_end)
@@ -221,7 +221,7 @@ class LoaderPasses:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Make the next pass continue at the saved position. Older checkpoints lack the keys after ``order``."""
+        """Restore the loader's position for its next iteration. Older checkpoints lack the keys after ``order``."""
         self.epoch = state["epoch"]
         self.order.state = state["order"]
         self.trained = self.ended = state["ended"]

@@ -26,7 +26,7 @@ class DividedLoader:
     __slots__ = ("__weakref__", "_passes")
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """Make a plain loader for ``type(loader)(…)``."""
+        """Create an instance of the user's loader class when code calls ``type(loader)(…)`` on the proxy."""
         return vars(cls)["_loader_class"](*args, **kwargs)
 
     def __iter__(self) -> Iterator[Any]:
@@ -62,7 +62,7 @@ class DividedLoader:
 
 
 def make_divided_loader(passes: LoaderPasses) -> DividedLoader:
-    """Return the proxy for the loader of ``passes``."""
+    """Return a proxy for the user's loader that yields this worker's share of each batch."""
     kind: type = type(passes.loader)
     proxy: DividedLoader = object.__new__(_make_proxy_class(kind))
     object.__setattr__(proxy, "_passes", passes)
@@ -70,7 +70,7 @@ def make_divided_loader(passes: LoaderPasses) -> DividedLoader:
 
 
 def get_passes(proxy: DividedLoader) -> LoaderPasses:
-    """Return the passes behind a proxy. This is a function, since an attribute could hide one of the user's loader."""
+    """Return the `LoaderPasses` behind a loader proxy. An attribute could shadow one of the user's loader."""
     passes: LoaderPasses = object.__getattribute__(proxy, "_passes")
     return passes
 
@@ -110,7 +110,7 @@ def _next_batch(proxy: DividedLoader) -> Any:
 
 
 class _SizedIterator:
-    """The iterator of a `DataLoader`, which has a length."""
+    """An iterator over a prepared `DataLoader` that supports ``len``, as torch's own does."""
 
     def __init__(self, batches: Generator[Any], loader: Any) -> None:
         self._batches = batches

@@ -35,7 +35,7 @@ def _parse_operation_name(kind: type) -> str:
 
 
 def get_inputs(node: Any) -> list[AutogradEdge]:
-    """Return the inputs that require gradients."""
+    """Return the edges to those inputs of an autograd node that require gradients."""
     return [edge for edge in node.next_functions if edge[0] is not None]
 
 

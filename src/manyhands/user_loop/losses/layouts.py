@@ -88,7 +88,7 @@ _LINEAR = ADDITIONS | RESHAPES | SELECTIONS | SUMS
 
 
 class SampleLayoutResolver:
-    """The layouts of the tensors of one graph.
+    """Infers, for each tensor in an autograd graph, how it depends on the samples and which dim indexes them.
 
     - ``rows``: this worker's number of samples, from each loader that has given a batch; empty if unknown
     - ``gathers``: whether the script uses `mh.gather`, whose results may pass through further layers
@@ -139,7 +139,7 @@ class SampleLayoutResolver:
         return self._infer_from_shape(shape) if shape else _HIDDEN
 
     def _infer_from_shape(self, shape: Sequence[int]) -> SampleLayout:
-        """Find the samples in a tensor whose inputs do not show them."""
+        """Guess a tensor's sample dim from its shape alone, when its inputs do not reveal it."""
         if not shape:
             return SampleLayout(SampleDependence.SAMPLE)
         dim = next((dim for dim, size in enumerate(shape) if size in self._rows), None)
@@ -193,7 +193,7 @@ class SampleLayoutResolver:
         return _PAIRWISE if any(other.dim != first.dim for other in others) else first
 
     def _infer_from_write(self, edge: AutogradEdge, varying: Sequence[AutogradEdge]) -> SampleLayout:
-        """Infer the layout after an in-place write: of one row a sample, or of slots that samples share."""
+        """Infer the sample layout after an indexed write, which fills either one row per sample or shared slots."""
         shape, layouts = output_shape(*edge), [self._known[x] for x in varying]
         if any(layout.kind is SampleDependence.TOTAL for layout in layouts):
             return _WRITTEN
@@ -203,7 +203,9 @@ class SampleLayoutResolver:
         return layout if layout.kind is SampleDependence.ROWS and not layout.partial else _WRITTEN
 
     def _infer_from_replicated(self, edge: AutogradEdge, inputs: Sequence[AutogradEdge]) -> SampleLayout:
-        """Infer the layout of an operation on parameters, which samples enter through an operand without a gradient."""
+        """Infer the sample layout of an operation whose differentiable inputs are the same on all workers. Samples can
+        enter it only through an operand without a gradient.
+        """
         if any(self._known[x].kind is SampleDependence.GATHERED for x in inputs):
             return _GATHERED
         node = edge[0]
@@ -312,7 +314,7 @@ class SampleLayoutResolver:
         return layout._replace(dim=next((dim for dim, index in enumerate(indices) if index is not None), 0))
 
     def _follow_along_samples(self, edge: AutogradEdge, layout: SampleLayout, size: int) -> SampleLayout:
-        """Return the layout after an operation along the dim of the samples, which has this size."""
+        """Return the sample layout after an operation that works along the sample dim, whose length is ``size``."""
         node, shape = edge[0], output_shape(*edge)
         operation = get_operation_name(node)
         if operation in SUMS:

@@ -1,4 +1,4 @@
-"""Weighs the losses of a loop: reads each on its worker, exchanges the terms, and warns once of what is uncertain.
+"""Computes each worker's loss weight: parses the loss into terms, exchanges them, and warns once of uncertain cases.
 
 Payload: the terms travel in the roll call of the backward pass. Losses with more than `MAX_INLINE_NUMBERS` numbers take
 one more exchange, and so do losses whose terms differ between workers.
@@ -59,7 +59,7 @@ ALONE = (
 
 @dataclass
 class LossSite:
-    """A line that computes gradients of a loss, and what this worker remembers of it."""
+    """A line of the user's script that differentiates a loss, with this worker's cached analysis of it."""
 
     call: CallSite
     line: str
@@ -72,7 +72,7 @@ class LossSite:
 
     @property
     def is_due(self) -> bool:
-        """Whether the present visit is one of the few that take time for checks."""
+        """Whether this call of the line runs the expensive checks: calls 1, 2, 4, …, and every `CHECK_PERIOD`-th."""
         return not (self.visits & (self.visits - 1) and self.visits % CHECK_PERIOD)
 
 
@@ -108,7 +108,7 @@ class LossWeighting(NamedTuple):
 
 
 class _TermKey(NamedTuple):
-    """What identifies a term among workers and steps."""
+    """The key that identifies a loss term across workers and steps."""
 
     reduction: str
     operation: str
@@ -117,21 +117,21 @@ class _TermKey(NamedTuple):
 
 
 class _CachedWeighting(NamedTuple):
-    """The weighing of a line's last pass, and all that it depends on."""
+    """The loss weights of the last backward pass at a call site, keyed by all that they depend on."""
 
     key: tuple[Any, ...]
     weighing: LossWeighting
 
 
 class _RecordedLoss(NamedTuple):
-    """The reading of a recorded step's loss, whose graph is the same in every step."""
+    """The parsed loss of a step that the native engine replays, whose graph is the same in every step."""
 
     root: Tensor
     context: tuple[Any, ...]  # all that it depends on outside the graph
     loss: LocalLoss
 
     def is_valid(self, root: Tensor, context: tuple[Any, ...]) -> bool:
-        """Return whether reading ``root`` now would give the same terms, apart from their doubts."""
+        """Return whether parsing the loss ``root`` now would give the cached terms, apart from their warnings."""
         dependencies = self.loss.reading.dependencies
         is_same = root is self.root and context == self.context
         return is_same and dependencies is not None and dependencies.are_unchanged()
@@ -172,12 +172,12 @@ class LossReader:
         ] = {}  # until the number of the step's passes is known; each with its line
 
     def note_total(self, value: Any) -> None:
-        """Remember a sum over workers, in case the next loss is divided by it."""
+        """Remember a scalar result of ``worker.sum``, in case the next loss is divided by it."""
         if isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1):
             self._totals[:] = [*self._totals[1 - MAX_TOTALS :], float(value)]
 
     def visit(self) -> LossSite:
-        """Return the site of the current call, and count the visit."""
+        """Return the `LossSite` of the user's line that is computing gradients, and increment its call count."""
         call = find_call_site()
         site = self._sites.get(call.key) or self._sites.setdefault(call.key, LossSite(call, str(call)))
         site.visits += 1
@@ -186,7 +186,7 @@ class LossReader:
     def read(
         self, site: LossSite, call: BackwardCall, rows: tuple[int, ...], given: LossTerm | None = None
     ) -> LocalLoss:
-        """Read a loss before its backward pass, unless ``given`` declares it. Local."""
+        """Parse a loss into terms before its backward pass, or use the term that the user has declared. Local."""
         if given is None and (self.reduction != "auto" or not all(isinstance(x, Tensor) for x in call.roots)):
             given = LossTerm("sum" if self.reduction == "sum" else "samples")
         earlier, site.recorded = site.recorded, None
@@ -238,7 +238,9 @@ class LossReader:
     def weigh(
         self, loss: LocalLoss | None, messages: Sequence[LossMessage | None], samples: Sequence[float | None]
     ) -> LossWeighting:
-        """Weigh a pass, given each rank's `LocalLoss.message` and samples; None stands for no pass. Collective."""
+        """Compute the workers' loss weights for a backward pass from each rank's loss summary and sample count. A
+        message of None marks a rank that skips the pass. Collective.
+        """
         checksums = [message and message.checksum for message in messages]
         if loss is None or checksums.count(loss.message.checksum) < len(messages):
             return self._weigh_different(loss, samples)
@@ -256,7 +258,7 @@ class LossReader:
         return self._weigh_numbers(loss, numbers, samples)
 
     def weigh_alone(self, loss: LocalLoss, samples: float | None) -> LossWeighting:
-        """Weigh a pass as if all workers had this worker's loss. Local."""
+        """Compute loss weights without communication, assuming that all workers have this worker's loss."""
         size = self._comm.size
         of_all = [samples] * size
         return self._recall_loop(loss.site.line, of_all) or self._weigh_numbers(loss, [loss.numbers] * size, of_all)
@@ -264,7 +266,7 @@ class LossReader:
     def _weigh_numbers(
         self, loss: LocalLoss, numbers: Sequence[Sequence[float]], samples: Sequence[float | None]
     ) -> LossWeighting:
-        """Weigh losses of the same structure, given each rank's `LocalLoss.numbers`."""
+        """Compute the weights of losses with the same structure on all ranks, from each rank's `LocalLoss.numbers`."""
         line, reading, count = loss.site.line, loss.reading, len(loss.numbers)
         bits = [struct.pack(f"{count}d", *own[:count]) for own in numbers]  # as bits, NaN equals NaN
         key = (loss.message.checksum, bits, list(samples), len(self.lengths), all(reading.nodes))
@@ -283,7 +285,9 @@ class LossReader:
         return self._histories.get((line, keys)) or self._histories.setdefault((line, keys), FactorHistory())
 
     def _recall_loop(self, line: str, samples: Sequence[float | None]) -> LossWeighting | None:
-        """Weigh a loop over samples as before if a worker has a single sample, whose graph shows no loop."""
+        """Reuse the earlier classification of a loss built in a loop over samples, when a worker has a single sample
+        and its graph therefore shows no loop. Return None otherwise.
+        """
         if line not in self._loops or 1 not in samples:
             return None
         if self._loops[line] == "sum":
@@ -293,7 +297,7 @@ class LossReader:
         return LossWeighting(compute_sample_weights(samples))
 
     def _weigh_different(self, loss: LocalLoss | None, samples: Sequence[float | None]) -> LossWeighting:
-        """Weigh losses whose terms differ. A term that a worker lacks counts nothing there."""
+        """Compute loss weights when the workers' losses have different terms; a missing term has weight 0."""
         if loss is not None:
             loss.site.recorded = None  # the difference may be a doubt that held for one batch only
         with self._comm.count_as("control"):
@@ -333,7 +337,9 @@ class LossReader:
         samples: Sequence[float | None],
         nodes: Sequence[Sequence[Any]],
     ) -> LossWeighting:
-        """Weigh each term, given as the row of all ranks' readings; ``nodes`` has this worker's nodes of each."""
+        """Compute loss weights from a table with a row per loss term and a column per rank. ``nodes`` has this worker's
+        autograd nodes for each term.
+        """
         rank, copies = self._comm.rank, self._comm.size // self._replicas
         keys = tuple(_make_term_key(next(term for term in row if term is not None)) for row in table)
         self._weighings.pop(line, None)
@@ -363,7 +369,7 @@ class LossReader:
         return LossWeighting(by_samples, [(node, factor) for node, factor in factors.items() if factor != 1])
 
     def report(self, line: str, doubt: WeightDoubt) -> None:
-        """Warn of a doubt, on worker 0."""
+        """Warn on worker 0 that a loss's weights are uncertain; defer warnings that depend on the step's pass count."""
         if doubt.if_passes is not None or doubt.unless_passes:
             if (doubt, line) not in self._settled:
                 self._deferred[doubt] = line
@@ -372,7 +378,7 @@ class LossReader:
             self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {doubt.fix or DECLARE_LOSS_HINT}")
 
     def end_step(self, passes: int) -> None:
-        """Warn of the doubts that hold for a step of so many backward passes."""
+        """Clear the per-step state, and log the deferred loss warnings that apply to this number of backward passes."""
         self._totals.clear()
         self.constants.clear()
         while self._deferred:
@@ -390,7 +396,7 @@ def is_scaled(call: BackwardCall) -> bool:
 
 
 def _encode(site: LossSite, reading: ParsedLoss) -> LocalLoss:
-    """Add the numbers by which other workers learn of a reading."""
+    """Package a parsed loss with the checksum and numbers that describe it to the other workers."""
     numbers: list[float] = []
     structure: list[tuple[Any, ...]] = []
     for term in reading.terms:
@@ -417,7 +423,7 @@ def _classify_reduction(of_terms: Sequence[LossWeights], by_samples: LossWeights
 
 
 def _unpack(terms: Sequence[LossTerm], numbers: Sequence[float]) -> list[LossTerm]:
-    """Return ``terms`` with another worker's numbers."""
+    """Return copies of the loss terms with the sizes and factor values that another worker has sent."""
     take = iter(numbers).__next__
     return [
         term._replace(size=take(), factors=tuple(LossFactor(f.kind, f.divides, take(), take()) for f in term.factors))
@@ -435,7 +441,7 @@ def _make_term_key(term: LossTerm) -> _TermKey:
 
 
 def _align_terms(terms: Sequence[LossTerm], fullest: Sequence[LossTerm]) -> list[int] | None:
-    """Return the place of each of ``terms`` among ``fullest``; None if that is not unique."""
+    """Return each loss term's index in the longest term list of any worker; None if there is no unique match."""
     keys, all_keys = [_make_term_key(term) for term in terms], [_make_term_key(term) for term in fullest]
     if any(keys.count(key) != all_keys.count(key) for key in keys):
         return None

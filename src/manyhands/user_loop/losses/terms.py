@@ -60,7 +60,7 @@ class LossTerm(NamedTuple):
 
 
 class SavedValueDependencies:
-    """The saved values of a graph that a reading depends on, apart from those that only raise a doubt."""
+    """The values saved in an autograd graph on which a parsed loss depends, except those that only affect warnings."""
 
     def __init__(self) -> None:
         #: Whether it depends on a tensor of several elements, such as a mask.
@@ -68,7 +68,7 @@ class SavedValueDependencies:
         self._scalars: list[tuple[Any, str, Any]] = []
 
     def fetch(self, node: Any, name: str) -> Any:
-        """Return a saved value, and note that the reading depends on it."""
+        """Return a value saved by an autograd node, and record that the parsed loss depends on it."""
         value = saved_value(node, name)
         if isinstance(value, Tensor) and value.numel() != 1:
             self.has_vectors = True
@@ -115,7 +115,8 @@ def read_terms(
     totals: Sequence[float] = (),
     constants: Sequence[float] = (),
 ) -> ParsedLoss:
-    """Read the loss ``Σ roots · gradients`` before its backward pass.
+    """Parse a loss into terms from its autograd graph, before backward. The loss is the sum of the ``roots``, each
+    weighted by its entry of ``gradients``.
 
     ``rows`` is as for `SampleLayoutResolver`. Divisors may be known: ``totals`` over all workers, and a trainer's
     ``constants``.
@@ -213,7 +214,7 @@ class _TermSearch:
         self._follow(path, inputs)
 
     def _reduce(self, path: _SearchPath, source: AutogradEdge, layout: SampleLayout) -> None:
-        """Continue through the reduction over samples."""
+        """Record a reduction over samples as a loss term, and search its input further if it is a plain sum or mean."""
         node = path.edge[0]
         term, counts = _read_reduction(node, source, layout, self._dependencies, needs_counts=bool(path.factors))
         if term.operation in SUMS:
@@ -265,7 +266,7 @@ class _TermSearch:
         return [edge for edge in get_inputs(node) if self._layout_of(edge).kind is SampleDependence.ROWS]
 
     def finish(self, totals: Sequence[float], constants: Sequence[float]) -> ParsedLoss:
-        """Join the losses of single samples, and compare each factor with the counts."""
+        """Return the parsed loss, after merging per-sample losses and matching each factor to an element count."""
         found = [(term, path, [path.anchor or path.edge[0]]) for term, path in self._found]
         if self._samples:
             found += self._join_samples()
@@ -288,7 +289,7 @@ class _TermSearch:
         return reading
 
     def _join_samples(self) -> list[tuple[LossTerm, _SearchPath, list[Any]]]:
-        """Make one sum over samples of the terms that a loop has added."""
+        """Merge the per-sample losses that a Python loop has added up into terms that sum over samples."""
         groups: dict[tuple[str, tuple[Any, ...]], list[_SearchPath]] = {}
         for path in self._samples:
             groups.setdefault((get_operation_name(path.edge[0]), tuple(f[:3] for f in path.factors)), []).append(path)
@@ -314,7 +315,7 @@ class _TermSearch:
 def _read_reduction(
     node: Any, source: AutogradEdge, layout: SampleLayout, dependencies: SavedValueDependencies, *, needs_counts: bool
 ) -> tuple[LossTerm, tuple[float, ...]]:
-    """Return the term of a reduction over samples, and what its factors may count."""
+    """Return the loss term for a node that reduces over samples, and the element counts its factors might equal."""
     operation = get_operation_name(node)
     is_mean = operation == "Mean" or saved_value(node, "reduction") == REDUCE_MEAN
     if operation.startswith("NllLoss"):
@@ -340,7 +341,9 @@ def _append_factor(path: _SearchPath, factor: LossFactor) -> _SearchPath:
 def _pass_factor(
     path: _SearchPath, dependencies: SavedValueDependencies, *, scalars_only: bool = False
 ) -> _SearchPath | None:
-    """Continue a path through a product or quotient with something that has no gradient; None if there is none."""
+    """Extend a search path through a multiplication or division by a value without a gradient, recording it as a
+    factor. Return None if the node has no such operand.
+    """
     node = path.edge[0]
     first, *second = node.next_functions
     divides = get_operation_name(node) == "Div"
@@ -367,7 +370,7 @@ def _make_factor(operand: Tensor | complex, *, divides: bool) -> LossFactor:
 
 
 def _find_mask(node: Any) -> Tensor | None:
-    """Return the weight of each value, if the operation weights or selects values."""
+    """Return the elementwise weights or mask that an autograd node applies, or None if it applies none."""
     operation = get_operation_name(node)
     if operation == "Mul" and len(get_inputs(node)) == 1:
         weights: Tensor = saved_value(node, "self" if node.next_functions[0][0] is None else "other")
@@ -398,12 +401,14 @@ def _has_standardized_weights(node: Any) -> bool:
 
 
 def _is_normalized(mask: Tensor, total: float, rows: Collection[int]) -> bool:
-    """Return whether weights were divided by their sum; a one-hot target adds up to 1 in a batch of one row, too."""
+    """Return whether weights were normalized to sum to 1. One-row batches are excluded: a one-hot target sums to 1."""
     return mask.is_floating_point() and abs(total - 1) < 1e-4 and float(mask.max()) < 1 and 1 not in rows
 
 
 def _list_shape_counts(shape: Sequence[int], dim: int) -> tuple[float, ...]:
-    """Return the products of the samples' dim with any of the other dims, the largest first."""
+    """Return the element counts a loss might be divided by: the sample dim's size times each subset of the other dims'
+    sizes, starting with all of them.
+    """
     others = [size for d, size in enumerate(shape) if d != dim]
     subsets = (itertools.combinations(others, k) for k in range(len(others), -1, -1))
     return tuple(math.prod(shape[dim : dim + 1]) * math.prod(subset) for subset in itertools.chain(*subsets))
@@ -412,7 +417,7 @@ def _list_shape_counts(shape: Sequence[int], dim: int) -> tuple[float, ...]:
 def _match_counts(
     factors: Sequence[LossFactor], counts: Sequence[float], totals: Sequence[float], constants: Sequence[float]
 ) -> tuple[LossFactor, ...]:
-    """Note for each factor the count that it equals."""
+    """Annotate each loss factor with the element count that it equals, and mark known totals and constants."""
     unused, result = [*totals, *constants], []
     for factor in factors:
         value = factor.value

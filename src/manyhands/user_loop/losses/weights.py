@@ -26,20 +26,22 @@ MIN_LOSS_SCALE = 128
 
 
 class LossWeights(NamedTuple):
-    """The weights of the workers' losses: c_p = values[p] for a sum, and scale · values[p] / Σ values for a mean."""
+    """The weights of the workers' losses in the whole batch's loss. For a sum over samples they are ``values``; for a
+    mean, ``values`` normalized to add up to ``scale``.
+    """
 
     values: list[float]
     is_sum: bool = False
     scale: float = 1.0
 
     def of(self, rank: int, copies: int = 1) -> float:
-        """Return c_p; ``copies`` ranks of one replica report the same loss."""
+        """Return the weight of one rank's loss; ``copies`` ranks of one replica report the same loss."""
         own = self.values[rank]
         return own if self.is_sum else own * copies / (sum(self.values) or 1.0) * self.scale
 
 
 class WeightDoubt(NamedTuple):
-    """Why a weight is a guess. ``text`` completes "the loss …"."""
+    """A reason why a loss's inferred weight is uncertain. ``text`` completes the warning "the loss …"."""
 
     text: str
     if_passes: int | None = None  # only if a step has this many backward passes
@@ -56,7 +58,7 @@ class FactorRole(Enum):
 
 
 class _ObservedFactor(NamedTuple):
-    """A factor in an earlier step."""
+    """The value and inferred role of a loss factor in an earlier step."""
 
     role: FactorRole
     is_observed: bool
@@ -66,7 +68,7 @@ class _ObservedFactor(NamedTuple):
 
 
 class _Count(NamedTuple):
-    """A count by which a term is divided or multiplied."""
+    """A per-rank element count by which a loss term is divided or multiplied."""
 
     by_rank: dict[int, float]
     divides: bool
@@ -75,7 +77,7 @@ class _Count(NamedTuple):
 
 @dataclass
 class FactorHistory:
-    """What is known of the factors of one loss. It is the same on all workers."""
+    """What earlier steps have shown about the multipliers and divisors of one loss; the same on all workers."""
 
     factors: dict[tuple[int, int, str], _ObservedFactor] = field(default_factory=dict)
     varying: set[int] = field(default_factory=set)  # terms whose size has differed between workers
@@ -96,7 +98,7 @@ def compute_sample_weights(samples: Sequence[float | None]) -> LossWeights:
 
 
 class TermWeigher:
-    """Weighs the terms of one backward pass.
+    """Computes the workers' weights for each term of the loss in one backward pass.
 
     ``samples`` has each rank's own samples: 0 for a rank without any or without a pass, None if unknown.
     ``lengths`` are those of the data sets.
@@ -112,7 +114,9 @@ class TermWeigher:
         self._lengths = lengths
 
     def weigh(self, index: int, of_ranks: Sequence[LossTerm | None], *, siblings: int = 1) -> LossWeights:
-        """Return the weights of term ``index``, given each rank's; ``siblings`` is the number of terms of the loss."""
+        """Return the workers' weights for one loss term, given each rank's version of it. ``index`` is its position
+        among the loss's ``siblings`` terms.
+        """
         present = {rank: term for rank, term in enumerate(of_ranks) if term is not None and self._samples[rank] != 0}
         if not present:
             return LossWeights([0.0] * len(of_ranks))
@@ -153,7 +157,9 @@ class TermWeigher:
         return LossWeights(values, is_sum=True)
 
     def _check_sum(self, index: int, present: dict[int, LossTerm]) -> float:
-        """Note what is doubtful about a plain sum; return a factor that corrects it."""
+        """Record warnings about a loss term that is a plain sum over samples; return a correction factor for its
+        weight.
+        """
         first, workers = next(iter(present.values())), len(self._samples) // self._copies
         if len({term.size for term in present.values()}) > 1:
             self._history.varying.add(index)
@@ -213,7 +219,7 @@ class TermWeigher:
     def _observe_workers(
         self, factors: dict[int, LossFactor], terms: dict[int, LossTerm], samples: dict[int, float], *, is_sum: bool
     ) -> FactorRole | None:
-        """Return the role that the differences between workers show, if there are any."""
+        """Infer whether a loss factor is a constant or a count by comparing it across workers; None if inconclusive."""
         first, values = next(iter(factors.values())), [f.value for f in factors.values()]
         is_matched = not any(math.isnan(f.matched) for f in factors.values())
         if _are_close(values):
@@ -246,7 +252,7 @@ class TermWeigher:
         is_sum: bool,
         siblings: int,
     ) -> FactorRole:
-        """Return the likely role of a factor that is the same on all workers, which have equally many samples."""
+        """Guess whether a loss factor is a constant or a count when all workers have equal factors and batch sizes."""
         value, term = factor.value, next(iter(terms.values()))
         workers = len(terms) // self._copies
         if factor.kind == "vector" or not 0 < value < math.inf:
@@ -294,7 +300,7 @@ class TermWeigher:
 
 
 def _observe_steps(before: _ObservedFactor, now: _ObservedFactor, factor: LossFactor) -> FactorRole | None:
-    """Return the role that the difference between two steps shows, if any."""
+    """Infer whether a loss factor is a constant or a count by comparing two steps; None if inconclusive."""
     is_same = _are_close([before.value, now.value])
     if is_same:
         is_constant = before.is_matched != now.is_matched or (before.samples != now.samples and not now.is_matched)
@@ -319,7 +325,7 @@ def _get_matched_role(factor: LossFactor) -> FactorRole:
 
 
 def _infer_count(factors: dict[int, LossFactor], role: FactorRole) -> _Count:
-    """Return the count that the ranks' ``factors`` stand for."""
+    """Return the per-rank element counts that a loss factor represents."""
     divides = next(iter(factors.values())).divides
     if role is FactorRole.RECIPROCAL:
         reciprocals = {rank: 1 / f.value if math.isnan(f.matched) else f.matched for rank, f in factors.items()}

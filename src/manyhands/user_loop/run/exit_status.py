@@ -45,7 +45,7 @@ class ScriptExitHook:
 
 
 class _DeferredExit:
-    """Ends the process when `atexit` drops its handlers' arguments, which it does after it has called them all."""
+    """Exits the process with a given status when `atexit` drops its handlers' arguments, after running them all."""
 
     code: int | None = None
 

@@ -35,7 +35,7 @@ class _ScriptLoader(SourceFileLoader):
 
 
 def check_script(script: Path) -> None:
-    """Reject a path that Python could not run."""
+    """Raise `BadInput` unless the path is a readable Python script with valid syntax."""
     if not script.is_file():
         raise BadInput(f"There is no script {script}. Name a Python file; options of manyhands stand before it.")
     if script.suffix == ".ipynb":
@@ -115,7 +115,7 @@ def finish_script() -> None:
 
 
 def flush_files(*, last: bool = False) -> None:
-    """Write what open files still buffer. The garbage collector may close a file before its buffer, and lose that."""
+    """Flush all open files, since the garbage collector may close a file before its buffer and lose the data."""
     objects = [*gc.get_objects(), sys.stdout, sys.stderr]
     buffered = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
     flushes = [x.flush for x in objects if issubclass(type(x), buffered)]

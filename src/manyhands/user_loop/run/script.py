@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 
 def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, all_output: bool = False) -> None:
-    """Run ``script`` on the workers that ``options`` ask for: fields of a `Plan`, and ``out``.
+    """Start workers and run a script on each. ``options`` has fields of a `Plan`, and the output folder ``out``.
 
     Unless ``all_output``, other workers than 0 show only their own errors and warnings.
     The first worker that fails ends all.
@@ -90,7 +90,7 @@ class _ScriptProgress:
         self._ended: set[int] = set()
 
     def note(self, rank: int, report: Any) -> None:
-        """Record a report; raise if a worker waits in `join` for one whose script has ended."""
+        """Record a worker's progress report; raise if a worker waits in `join` for one whose script has ended."""
         match report:
             case "begins" | "joins":
                 self.joins[rank] = self.joins.get(rank, -1) + 1
@@ -196,7 +196,7 @@ def execute_script(script: str, arguments: Sequence[str]) -> int | str | None:
 
 
 class _ArgumentErrorExit(SystemExit):
-    """The exit of argparse, with its message. All workers have the same, so the launcher prints it, once."""
+    """A `SystemExit` that carries an argparse error, so that the launcher prints it once instead of every worker."""
 
     def __init__(self, message: str) -> None:
         super().__init__(2)
@@ -209,7 +209,7 @@ def _raise_argument_error(parser: argparse.ArgumentParser, message: str) -> NoRe
 
 @contextlib.contextmanager
 def _set_up_script_process(*, quiet: bool) -> Iterator[None]:
-    """Set up a worker's own process for a script."""
+    """Configure a worker process's argparse errors, standard output, logging and exit handlers for a script."""
     argparse.ArgumentParser.error = _raise_argument_error  # type: ignore[method-assign, assignment]
     if quiet:
         with open(os.devnull, "w") as nowhere:

@@ -100,7 +100,9 @@ def find_collective_caller(frame: FrameType | None) -> FrameType | None:
 
 
 def _interrupt(_: int, frame: FrameType | None) -> None:
-    """Raise `KeyboardInterrupt`, but only after an exchange: the script may catch it and call ``worker.save``."""
+    """Raise `KeyboardInterrupt`, deferred until any running collective call ends: the script may catch it and call
+    ``worker.save``.
+    """
 
     def interrupt(*_: Any) -> None:
         raise KeyboardInterrupt  # which also ends the tracing

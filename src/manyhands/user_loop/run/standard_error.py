@@ -28,7 +28,7 @@ _REDRAWS_LINE = re.compile(r"\r(?!\n)|\x1b\[\d*A")
 
 
 class StderrDeduplicator:
-    """Delays other workers' lines in the launcher, and drops those that worker 0 also writes. Flushes on exit."""
+    """Delays the stderr lines of workers other than 0, and drops those that worker 0 also writes. Flushes on exit."""
 
     def __init__(self) -> None:
         self._written: dict[str, None] = {}  # by worker 0, oldest first
@@ -49,7 +49,7 @@ class StderrDeduplicator:
         self.release()
 
     def add(self, rank: int, line: str) -> None:
-        """Take a line that worker 0 has written, or that another worker wants to write."""
+        """Remember a stderr line that worker 0 has written, or queue a line from another worker for printing."""
         with self._lock:
             if rank:
                 self._held.append((rank, line))
@@ -79,7 +79,9 @@ def filter_stderr(rank: int, send: Callable[[str], None]) -> Iterator[None]:
     plain_emit = logging.StreamHandler.emit
 
     def emit(handler: Any, record: logging.LogRecord) -> None:
-        """Treat a record by its level; a warning that is logged to standard output would be lost on other workers."""
+        """Emit a log record by its level: below WARNING, stderr records appear only on worker 0. Warnings logged to
+        standard output go to the launcher too, since other workers would lose them.
+        """
         is_warning = record.levelno >= logging.WARNING
         if handler.stream is stream and not is_warning:
             if rank == 0:
@@ -99,7 +101,9 @@ def filter_stderr(rank: int, send: Callable[[str], None]) -> Iterator[None]:
 
 
 class _FilteredStream(io.TextIOWrapper):
-    """Standard error of a worker's script. Where lines cannot be sent, as in a child process, it writes them."""
+    """A worker's standard error, which forwards lines to the launcher. Where that is impossible, as in a child process,
+    it writes them directly.
+    """
 
     def __init__(self, plain: TextIO, rank: int, send: Callable[[str], None]) -> None:
         file = io.FileIO(plain.fileno(), "w", closefd=False)
@@ -117,7 +121,7 @@ class _FilteredStream(io.TextIOWrapper):
         return len(text) if self._rank and is_handled else super().write(text)
 
     def send_lines(self, text: str) -> bool:
-        """Send the lines that ``text`` completes; return False if that is not possible."""
+        """Buffer ``text`` and send each completed line to the launcher; return False if that is not possible."""
         if self._pid != os.getpid():
             return False
         with self._lock:
@@ -132,7 +136,7 @@ class _FilteredStream(io.TextIOWrapper):
 
     @contextlib.contextmanager
     def bypass(self) -> Iterator[None]:
-        """Send nothing that this thread writes in the block."""
+        """Write this thread's output directly inside the block, without sending it to the launcher."""
         with self._lock if self._pid == os.getpid() else contextlib.nullcontext():
             before, self._is_bypassed = self._is_bypassed, True
             try:
@@ -141,6 +145,6 @@ class _FilteredStream(io.TextIOWrapper):
                 self._is_bypassed = before
 
     def stop(self) -> None:
-        """Send an unfinished line, and write all later ones."""
+        """Send any unfinished line to the launcher, and write all later output directly."""
         self.send_lines("\n")
         self._pid = None

@@ -53,7 +53,7 @@ def open_worker_stdin(rank: int, address: str) -> TextIO:
 
 
 class _LauncherInput(io.RawIOBase):
-    """Reads from the launcher on worker 0, and explains why it cannot on other workers."""
+    """A worker's standard input: reads from the launcher on worker 0, and raises `EOFError` on other workers."""
 
     name = "<stdin>"
 

@@ -36,7 +36,7 @@ def find_closure(args: tuple[Any, ...], kwargs: dict[str, Any], *, in_hook: bool
 def replace_closure(
     args: tuple[Any, ...], kwargs: dict[str, Any], closure: Closure, *, in_hook: bool = False
 ) -> StepArguments:
-    """Return the arguments with ``closure`` in the place where `find_closure` looks."""
+    """Return the arguments of ``optimizer.step`` with their closure replaced by ``closure``."""
     position = 1 if in_hook else 0
     if len(args) > position:
         return StepArguments((*args[:position], closure, *args[position + 1 :]), kwargs)

@@ -23,7 +23,7 @@ NONLINEAR_HOOK_WARNING = (
 
 
 class GradientHookCheck:
-    """Checks that the user's gradient hooks on the parameters of ``learners`` are linear."""
+    """Checks that the user's gradient hooks on the prepared optimizers' parameters are linear."""
 
     def __init__(self, learners: Sequence[OptimizerDriver], warn: Callable[[str, str], None]) -> None:
         self._learners = learners
@@ -33,7 +33,7 @@ class GradientHookCheck:
         self._has_warned = False
 
     def watch(self) -> None:
-        """Find the hooks that parameters have now."""
+        """Collect the user's gradient hooks currently on the parameters, to check them in later backward passes."""
         self._tables = [
             (span.name, table, is_post)
             for learner in (() if self._has_warned else self._learners)
@@ -46,7 +46,7 @@ class GradientHookCheck:
         ]
 
     def run(self, backward: BackwardFn, factor: float) -> None:
-        """Run a backward pass and observe the hooks."""
+        """Run a backward pass, and warn if a user's hook changes a gradient nonlinearly."""
         if not self._tables:
             return backward(factor)
         originals = [(table, dict(table)) for _, table, _ in self._tables]
@@ -80,5 +80,5 @@ class GradientHookCheck:
         return bool((torch.isclose(ratio, earlier, rtol=1e-3, atol=0) | (ratio + earlier).isnan()).all())
 
     def close(self) -> None:
-        """Forget the hooks."""
+        """Stop checking the user's gradient hooks."""
         self._tables = []

@@ -21,7 +21,7 @@ _get_grad = operator.attrgetter("grad")
 
 
 class FlatGradients:
-    """The gradients of one optimizer's parameters, in the order of ``spans``."""
+    """Keeps the gradients of one optimizer's parameters as views into flat buffers, in the order of ``spans``."""
 
     def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]]) -> None:
         self.vectors = [piece.grad for piece in pieces]
@@ -77,7 +77,7 @@ class FlatGradients:
         parameter.grad = view
 
     def attach_graphs(self) -> None:
-        """Let the gradients from ``create_graph=True`` be differentiated again; their derivative is this worker's."""
+        """Reattach the graphs of gradients from ``create_graph=True``; their derivatives cover only local samples."""
         for i, grad in self._graphs.items():
             if self.parameters[i].grad is self.views[i]:
                 with torch.enable_grad():
@@ -141,7 +141,7 @@ class FlatGradients:
         return [None if (grad := p.grad) is None else (id(grad), tensor_version(grad)) for p in self.parameters]
 
     def scale(self, factor: float) -> None:
-        """Multiply all gradients; 0 also removes NaN."""
+        """Multiply all gradients by ``factor``; a factor of 0 also clears NaNs."""
         self.collect()
         for vector in self.vectors:
             vector.mul_(factor) if factor else vector.zero_()

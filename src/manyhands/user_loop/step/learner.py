@@ -1,4 +1,4 @@
-"""Drives a strategy's unchanged step from the user's loop, for one optimizer and its model, in three phases.
+"""Runs a strategy's step for one optimizer and its model from within the user's loop, in three phases.
 
 begin       the step runs until it needs gradients: it may pull parameters, or wait for slower workers
 exchange    it gets the loop's gradients and runs until it would update
@@ -88,7 +88,7 @@ class OptimizerDriver:
         return self._homes.has_changed_layout()
 
     def begin(self) -> None:
-        """Begin a step, unless one waits for gradients already."""
+        """Run the strategy's step until it needs gradients, unless a step is already in progress."""
         if self.paused is PausePoint.BETWEEN_STEPS:
             self._resume()
 
@@ -110,7 +110,7 @@ class OptimizerDriver:
         self._resume()
 
     def finish(self, *, updates: bool) -> None:
-        """Run the rest of a step that waits for its update; ``updates`` is False if the loop has left that out."""
+        """Complete a strategy step that is paused at its update; ``updates`` is False if the loop skipped that."""
         if self.paused is PausePoint.UPDATE:
             self.replica.updates = updates
             self._resume()
@@ -121,7 +121,7 @@ class OptimizerDriver:
             self.sharded.end_passes()
 
     def keep_only(self, used: Sequence[bool]) -> None:
-        """Update only these parameters in this step."""
+        """Restrict this step's update to the parameters whose flag in ``used`` is true."""
         self.gradients.keep_only(used)
         if self.replica.sliced:
             flags = iter(used)

@@ -36,7 +36,7 @@ CHANGED_GRADIENTS_DOUBT = WeightDoubt(
 
 
 class LocalPasses:
-    """One worker's gradients that are not exchanged when they are computed."""
+    """Tracks the gradients that a worker computes alone, without an immediate exchange with other workers."""
 
     def __init__(
         self,
@@ -132,7 +132,7 @@ class LocalPasses:
             self._reader.report(site.line, CREATE_GRAPH_DOUBT)
 
     def take(self) -> list[LocalLoss]:
-        """Return and forget the local losses; an update or clipping follows."""
+        """Return and clear the losses that this worker has differentiated alone, before an update or clipping."""
         if self._last_site is not None:
             self._last_site.feeds_updates, self._last_site.is_aside = True, False
         self._grads = 0

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class NativeSteps:
-    """Records one worker's steps and replays them with the native engine. Close its follower with the worker."""
+    """Records one worker's steps and replays them with the native engine. Close ``follower`` with the worker."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -38,7 +38,9 @@ class NativeSteps:
         )
 
     def backward(self, loss: Tensor, declared: LossTerm | None) -> bool:
-        """Run the backward pass of a loss that the user has ``declared``; return False if torch has to."""
+        """Run a loss's backward pass on the native engine; return False if torch has to run it instead. ``declared`` is
+        the user's statement of how the loss combines over workers.
+        """
         self._declared = declared
         try:
             return self.follower.is_in_step and self.follower.backward(loss)

@@ -19,7 +19,7 @@ from manyhands.user_loop.step.learner import OptimizerDriver
 def run_step(
     coordinator: Coordinator, learner: OptimizerDriver, method: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Call ``method``, the plain ``step`` of the learner's optimizer."""
+    """Run a prepared optimizer's original ``step`` method, with the strategy's communication before and after it."""
     mark_stepped(learner.optimizer)  # or a scheduler warns where servers or slices update
     closure = find_closure(args, kwargs) if args or kwargs else None
     coordinator.in_step = True
@@ -55,7 +55,7 @@ def _is_updated_by_user_optimizer(coordinator: Coordinator, learner: OptimizerDr
 def _step_with_closure(
     coordinator: Coordinator, learner: OptimizerDriver, call_with: Callable[[Closure], Any], closure: Closure
 ) -> Any:
-    """Let the optimizer call the closure when and as often as it likes."""
+    """Run an optimizer step that may evaluate its closure at any time, exchanging gradients after each evaluation."""
     has_begun = False
 
     def complete_gradients() -> None:

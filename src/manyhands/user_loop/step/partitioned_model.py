@@ -100,7 +100,9 @@ def gather_gradients(learner: OptimizerDriver) -> None:
 
 
 def gather_shard_norms(learner: OptimizerDriver, gradients: Sequence[Tensor], order: float) -> list[Tensor]:
-    """Return ``gradients`` with the learner's replaced by a tensor of each worker's shard norm. Collective."""
+    """Replace the optimizer's sharded gradients in a list by one tensor of all workers' shard norms, so that the list
+    has the global norm for clipping. Collective.
+    """
     comm, inner, requested = learner.comm, learner.inner, set(map(id, gradients))
     parts = []
     for piece, spans in zip(inner.pieces, inner.spans, strict=True):

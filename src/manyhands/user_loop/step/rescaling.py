@@ -14,7 +14,9 @@ RESCALING_HINT = (
 
 
 class RescalingCheck:
-    """Compares the norm of the gradient after backward with that before the update, in a few steps."""
+    """Detects a loop that divides gradients by its local sample count, by comparing the gradient norm after backward
+    and before the update in a few steps.
+    """
 
     def __init__(self, learners: Sequence[OptimizerDriver], warn: Callable[[str, str], None]) -> None:
         self._learners = learners
@@ -26,7 +28,7 @@ class RescalingCheck:
         self._samples = 0  # of this worker in these passes
 
     def after_summed_pass(self, site: LossSite, rows: Sequence[int]) -> None:
-        """Record the gradient's norm after the backward pass of a sum over ``rows`` samples."""
+        """Record the gradient norm and local sample count after the backward pass of a loss summed over samples."""
         self._is_due |= site.is_due
         self._passes += 1
         self._samples += max(rows, default=0)

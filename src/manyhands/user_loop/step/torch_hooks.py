@@ -44,11 +44,11 @@ class BackwardCall(NamedTuple):
 
     @property
     def is_recorded(self) -> bool:
-        """Whether a recorded step is replayed. Its root is the same tensor in each step, with this step's values."""
+        """Whether the native engine is replaying a recorded step, whose loss is the same tensor with new values."""
         return self.recorded is not None
 
     def scale_gradients(self, factor: float) -> Sequence[Tensor | None]:
-        """Return the gradients with which the pass gives ``factor`` times its result."""
+        """Return the ``grad_tensors`` that multiply the result of this backward pass by ``factor``."""
         if factor == 1:
             return self.gradients
         pairs = zip(self.roots, self.gradients, strict=True)

@@ -1,4 +1,4 @@
-"""Handles updates that no prepared optimizer makes: those by hand, and those of other optimizers.
+"""Handles weight updates that no prepared optimizer makes: manual ones, and those of unprepared optimizers.
 
 Where gradients are exchanged at the end of backward, any update from them is the same on all workers. So the gradients
 of prepared models are exchanged even if no optimizer is prepared, as DistributedDataParallel does. Other strategies act
@@ -68,7 +68,7 @@ class UnpreparedOptimizers:
             coordinator.idle_handlers[Event.FIRST_BACKWARD] = lambda *_: self._add_learner()
 
     def note_prepared(self) -> None:
-        """Stop watching once an optimizer is prepared, unless gradients are exchanged at the end of backward."""
+        """Stop watching optimizer steps once one is prepared, unless gradients are exchanged at the end of backward."""
         if not self._coordinator.exchanges_at_once:  # with a global hook, slices are not updated as flat vectors
             self._hooks.close()
 
@@ -152,7 +152,7 @@ class UnpreparedOptimizers:
             coordinator.warn_once("unprepared", f"{message}. Give that optimizer to worker.prepare()")
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        """Count the step as the learner's, which synchronizes buffers and compares replicas."""
+        """Count an unprepared optimizer's step as a prepared one, which synchronizes buffers and compares replicas."""
         if self._stepping is not None and self._stepping.optimizer is optimizer:
             learner = self._stepping.learner
             self._stepping = None

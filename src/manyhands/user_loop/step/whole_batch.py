@@ -1,4 +1,4 @@
-"""`mh.gather` and `nn.SyncBatchNorm` in a user's loop. `replica.whole_batch` has the mathematics.
+"""Implements `mh.gather` and `nn.SyncBatchNorm` for a user's loop. `replica.whole_batch` has the mathematics.
 
 All workers have the weight 1 there: once either is used, a backward pass carries its worker's whole weight itself.
 """
