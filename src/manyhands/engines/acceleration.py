@@ -1,4 +1,4 @@
-"""`accelerate`: the native engine for one process, without a launcher."""
+"""`accelerate`, which speeds up a single-process training loop with the native CPU engine, without a launcher."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
 
 @dataclass(frozen=True)
 class AccelerationReport:
-    """What ran natively, what did not, and why. ``print`` gives it as text."""
+    """Counts of the steps, operators and optimizer updates that ran natively or fell back to torch, with the reasons.
+    ``print`` shows it as text.
+    """
 
     #: Backward passes, with their forward passes, that a program has computed.
     native_steps: int

@@ -40,7 +40,7 @@ class CompiledEngine(Engine):
         return find_compiler_problem()
 
     def find_obstacle_on_device(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """Check also that torch can compile for the GPUs."""
+        """Return why the model cannot be compiled for ``device``, including missing GPU support; empty if it can."""
         return (find_gpu_problem() if device == "cuda" else "") or self.find_obstacle(model, loss, inputs)
 
     def start(self, model: nn.Module, loss: Any) -> Program:
@@ -49,7 +49,7 @@ class CompiledEngine(Engine):
 
 
 def compile_call(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Compile ``call`` so that hooks that are added later are called; by default, `torch.compile` ignores them."""
+    """Apply `torch.compile` to a callable such that module hooks added later still run; by default they are ignored."""
     compiled = torch.compile(call)
 
     def call_compiled(*args: Any, **kwargs: Any) -> Any:

@@ -54,11 +54,13 @@ class CudaGraphEngine(Engine):
     name: ClassVar[str] = "graph"
 
     def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Return why one of the modules cannot be captured."""
+        """Return why a module of the model cannot be captured in a CUDA graph, or an empty string."""
         return find_model_problem(model)
 
     def find_obstacle_on_device(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """Check a forward pass as well. It runs on the model's current device, so that the launcher occupies no GPU."""
+        """Return why the model cannot be captured, or an empty string, also checking a trial forward pass. That pass
+        runs on the model's current device, so that the launcher occupies no GPU.
+        """
         model_device = next(model.parameters()).device
         loss = copy.deepcopy(loss).to(model_device) if isinstance(loss, nn.Module) else loss
         terms = loss.terms if isinstance(loss, UserLoss) else LossTerms()
@@ -85,8 +87,7 @@ class GraphedForward:
     """A forward pass that replays CUDA graphs.
 
     Backward from its result adds to the parameters' ``grad``, and must precede the next call. Because of that order,
-    all
-    graphs can share their memory.
+    all graphs can share their memory.
     """
 
     def __init__(self, model: nn.Module, loss: Any, forward: ForwardWithLoss) -> None:
@@ -104,7 +105,7 @@ class GraphedForward:
         self._warned = False
 
     def __call__(self, inputs: Any, target: Any) -> Any:
-        """Compute the loss of this batch, by a replay where possible."""
+        """Compute the loss of a batch, by replaying a CUDA graph where possible."""
         if not torch.is_grad_enabled():
             return self._forward(inputs, target)
         plain = type(inputs) is Tensor and type(target) is Tensor
@@ -157,14 +158,14 @@ class GraphedForward:
 
 
 def _is_static(leaf: Any) -> bool:
-    """Return whether a part of a batch can be copied into a graph's inputs, or be part of its key."""
+    """Return whether a leaf of a batch can be copied into a CUDA graph's static inputs, or be part of its cache key."""
     if isinstance(leaf, Tensor):
         return leaf.is_cuda and leaf.layout is torch.strided and not leaf.is_nested
     return leaf is None or isinstance(leaf, int | float | str)
 
 
 class CapturedGraphs:
-    """The forward and backward graphs for batches of one shape.
+    """The captured forward and backward CUDA graphs for batches of one shape.
 
     Capturing changes no gradient, buffer or random generator. Raises `UnsupportedModel`.
     """
@@ -229,7 +230,7 @@ def _find_used_parameters(value: Tensor, parameters: Sequence[Tensor]) -> list[T
 
 
 class _GraphReplayFunction(torch.autograd.Function):
-    """The loss of a replayed forward pass; its backward replays the other graph."""
+    """An autograd function that returns the forward CUDA graph's loss, and replays the backward graph in backward."""
 
     @staticmethod
     def forward(ctx: Any, leaf: Tensor, capture: CapturedGraphs) -> Tensor:

@@ -1,4 +1,4 @@
-"""Finds out why a model cannot be captured in a CUDA graph, before CUDA is asked.
+"""Detects why a model cannot be captured in a CUDA graph, before a capture is attempted.
 
 A replay repeats kernels and no Python. CUDA itself rejects a pass in which the host waits for the GPU. It does not
 notice one that draws random numbers on the host or counts its calls; a replay of that would be wrong without an error.
@@ -60,9 +60,7 @@ def preserve_model_and_rng(model: nn.Module, device: torch.device) -> Iterator[N
 
 
 def find_model_problem(model: nn.Module) -> str:
-    """Return why one of the modules cannot be captured, as far as is known without a forward pass; else an empty
-    string.
-    """
+    """Return why a module cannot be captured in a CUDA graph, without running the model; empty if nothing is found."""
     for module in model.modules():
         name = type(module).__name__
         if isinstance(module, nn.SyncBatchNorm):
@@ -78,7 +76,7 @@ def find_model_problem(model: nn.Module) -> str:
 
 
 def find_forward_problem(forward: ForwardWithLoss, batch: tuple[Any, Any], model: nn.Module, loss: Any) -> str:
-    """Run ``forward`` on the CPU or a GPU; return why a replay would not do the same, or an empty string."""
+    """Run a forward pass on the CPU or a GPU; return why a CUDA graph replay would differ, or an empty string."""
     if isinstance(loss, UserLoss):
         loss.stop_reading_labels()
         loss = loss.loss
@@ -199,7 +197,7 @@ class _HostAccessDetector(TorchFunctionMode):
 
 
 class _ValueReadDetector(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Finds reads of values inside a torch function, such as the check of ``gaussian_nll_loss``."""
+    """Detects operators that read tensor values on the host, such as the input check of ``gaussian_nll_loss``."""
 
     found = False
 

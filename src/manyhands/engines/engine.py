@@ -19,13 +19,13 @@ ForwardWithLoss = Callable[[Any, Any], Any]
 
 
 class InformationalReason(str):
-    """A reason from `WholeStep.prepare` that deserves no warning, because the engine can speed the step up in another
-    way.
+    """A fallback reason from `WholeStep.prepare` that needs no warning: the engine has another way to speed up the
+    step.
     """
 
 
 class WholeStep(Protocol):
-    """Forward, loss and backward as one program."""
+    """The protocol of a callable that computes a batch's forward pass, loss and backward pass as one program."""
 
     #: The `id` of each parameter whose gradient it writes; known after `prepare`.
     written: frozenset[int]
@@ -38,7 +38,7 @@ class WholeStep(Protocol):
         """Prepare for batches like this one; returns why that is impossible, or an empty string."""
 
     def __call__(self, inputs: Any, target: Any, *, part: float, add: bool) -> Tensor | None:
-        """Compute a batch; returns the loss, 0-dim and detached, or None if it cannot compute this batch.
+        """Compute a batch's gradients; return the loss, 0-dim and detached, or None if the batch is unsupported.
 
         The gradient of ``part`` times the loss is written to the parameters' ``grad``, or added to it (``add``).
         """

@@ -54,7 +54,7 @@ class NativeEngine(Engine):
     name: ClassVar[str] = "native"
 
     def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Return why no step of ``model`` can be native."""
+        """Return why the native engine cannot compute any step of ``model``, or an empty string."""
         if library.load() is None:
             return f"there is no native library: {library.explain_missing()}"
         other = next((p.dtype for p in model.parameters() if p.requires_grad and p.dtype is not torch.float32), None)
@@ -93,7 +93,7 @@ def has_compiled_module(model: nn.Module) -> bool:
 
 
 def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[LoweredModel, NativeLoss]:
-    """Translate a model and its loss into a chain, with some samples ``inputs``. Raises `UnsupportedModel`."""
+    """Translate a model and its loss into a chain of native layers by tracing ``inputs``. Raises `UnsupportedModel`."""
     try:
         lowered = lower_model(model, inputs)
         return lowered, lower_loss(loss, logarithms=lowered.logarithms)
@@ -106,7 +106,7 @@ def _log_reason(reason: str) -> None:
 
 
 class NativeStep:
-    """Forward, loss and backward of ``model`` in one call of the library, for batches on which that is fastest."""
+    """Computes a model's forward, loss and backward in one native library call, for batches where that is fastest."""
 
     def __init__(self, model: nn.Module, loss: Any, evaluator: NativeEvaluator, cleanup: contextlib.ExitStack) -> None:
         self.written: frozenset[int] = frozenset()

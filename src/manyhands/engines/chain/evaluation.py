@@ -1,4 +1,4 @@
-"""Evaluates a model with its native chain."""
+"""Runs a model's evaluation passes on its translation into a chain of native layers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EVAL_CHUNK_SIZE = 64
 
 
 class NativeEvaluator(nn.Module):
-    """Replaces ``model`` in evaluations.
+    """A module that wraps a model and computes its evaluation passes with native layers where possible.
 
     The first batch returns the model's own outputs, and the chain is used only if it matches them and the model is
     unchanged. Torch evaluates models with batch normalization, because that uses other statistics in evaluations than
@@ -38,7 +38,7 @@ class NativeEvaluator(nn.Module):
         self._logarithms = False
 
     def prepare(self, lowered: LoweredModel, shape: tuple[int, ...]) -> None:
-        """Use the chain ``lowered`` for samples of ``shape``; both are known after the first training batch."""
+        """Build the native layers from the translated model and sample shape, known after the first training batch."""
         self._shape = shape
         self._outputs = lowered.outputs
         self._logarithms = lowered.logarithms

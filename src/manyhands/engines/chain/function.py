@@ -1,8 +1,8 @@
-"""A native chain as one function of autograd, whose inputs are the chain's inputs and parameters.
+"""Wraps a chain of native layers as one autograd function of the chain's inputs and parameters.
 
-Hooks on parameters, micro-batches and exchanges during backward therefore work as usual. The library computes one plain
-backward pass for each forward pass. For gradients of gradients, batched gradients and further passes, torch repeats the
-forward pass.
+Hooks on parameters, micro-batches and exchanges during backward therefore work as usual. The native library computes
+one plain backward pass for each forward pass. For gradients of gradients, batched gradients and further passes, torch
+repeats the forward pass.
 """
 
 from __future__ import annotations
@@ -33,12 +33,14 @@ CHAIN_TOLERANCE = 0.05
 
 
 def is_plain_batch(x: Any) -> bool:
-    """Return whether a chain can take ``x``: two or more float32 samples, in a call that nothing intercepts."""
+    """Return whether native layers can take ``x``: a plain batch of two or more float32 samples, with no torch mode
+    active.
+    """
     return type(x) is Tensor and not has_torch_function((x,)) and can_compute(x) and x.dim() > 1 and len(x) > 1
 
 
 class DifferentiableChain:
-    """A native chain as an operator of autograd.
+    """A sequence of native layers, callable as one differentiable autograd operator.
 
     ``splits_backward``: backward runs twice with the same output gradient, first for the inputs and then for the
     parameters. A chain computes both at once, so the second pass returns what the first one has stored.
@@ -64,7 +66,7 @@ class DifferentiableChain:
         self._free.append(program)
 
     def matches_torch(self, sequence: nn.Module, x: Tensor) -> bool:
-        """Return whether outputs and gradients equal those of torch."""
+        """Return whether the native outputs and gradients on ``x`` match the torch module's, within a tolerance."""
         generator = torch.get_rng_state()
         results = []
         for compute in (sequence, self):
@@ -82,7 +84,7 @@ class DifferentiableChain:
 
 
 class _ChainInstance:
-    """A chain with its own memory for gradients."""
+    """One instance of a chain of native layers, with its own gradient buffers."""
 
     def __init__(self, lowered: LoweredModel, parameters: Sequence[Tensor]) -> None:
         self.gradients = [torch.zeros_like(p) if p.requires_grad else None for p in parameters]
@@ -139,9 +141,11 @@ def _differentiate_with_torch(ctx: Any, gradient: Tensor) -> list[Tensor | None]
 def _compute_with_torch(
     lowered: LoweredModel, x: Tensor, parameters: Mapping[int, Tensor], dropout_factors: Sequence[Tensor]
 ) -> Tensor:
-    """Compute a chain's outputs without drawing random numbers or updating statistics. ``parameters`` are by `id`."""
+    """Compute a chain of native layers with torch operators, without drawing random numbers or updating running
+    statistics. ``parameters`` is keyed by `id`.
+    """
     factors = iter(dropout_factors)
-    x = x.reshape(len(x), *lowered.shape)  # as in the library, a vector is an image of one pixel
+    x = x.reshape(len(x), *lowered.shape)  # as in the native library, a vector is an image of one pixel
     for layer in lowered.layers:
         if isinstance(layer, DropoutLayer):
             x = x * next(factors).view(x.shape)

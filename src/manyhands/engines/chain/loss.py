@@ -1,4 +1,4 @@
-"""The losses that a native chain can compute itself; torch computes all others."""
+"""The loss functions that the native library computes together with a chain of layers; torch computes all others."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from manyhands.operators.bindings.chain import CROSS_ENTROPY, SQUARED_ERROR
 
 @dataclass(frozen=True)
 class NativeLoss:
-    """A loss that is ``factor`` times the sum of the samples' losses, or their mean.
+    """A loss function for the native library: the sum or mean of the per-sample losses, times ``factor``.
 
     - ``per_output``: the mean is over outputs as well as over samples.
     - ``classes``: targets may be class numbers.
@@ -30,11 +30,11 @@ class NativeLoss:
     factor: float = 1.0
 
     def weight(self, samples: int, outputs: int) -> float:
-        """Return the factor by which the library's sum is multiplied."""
+        """Return the factor that turns the native library's sum of per-sample losses into the batch's loss."""
         return self.factor / (samples * (outputs if self.per_output else 1)) if self.mean else self.factor
 
     def supports_target(self, target: Tensor, samples: int, outputs: int) -> bool:
-        """Return whether the library reads this target in the same way as torch."""
+        """Return whether the native library interprets this target tensor in the same way as torch."""
         if target.dtype is torch.int64:
             return self.classes and target.shape == (samples,)
         numbers = target.dtype is torch.float32 and self.kind == SQUARED_ERROR
@@ -42,7 +42,9 @@ class NativeLoss:
 
 
 def lower_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
-    """Return ``loss`` in native form, or raise `UnsupportedModel`. ``logarithms``: outputs are log probabilities."""
+    """Translate a loss function into a `NativeLoss`, or raise `UnsupportedModel`. ``logarithms`` says that the model
+    outputs log probabilities.
+    """
     kind = type(loss)
     if kind is CrossEntropy and loss == CrossEntropy():
         return NativeLoss(CROSS_ENTROPY, classes=True)
@@ -62,7 +64,7 @@ def lower_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
 
 
 def list_loss_modules(loss: Any) -> list[nn.Module]:
-    """Return the modules of torch's that compute a loss with a native form."""
+    """Return the `nn.Module` objects that make up a natively supported loss; empty if it is a plain function."""
     torch_loss = loss.loss if type(loss) is TorchSumLoss else loss
     return list(torch_loss.modules()) if isinstance(torch_loss, nn.Module) else []
 

@@ -46,7 +46,7 @@ from manyhands.operators.operator import AUTO, Operator
 
 @dataclass(frozen=True)
 class LoweredModel:
-    """The layers of a model, with its own parameters.
+    """A model translated into a list of native layers, which refer to the model's own parameters.
 
     - ``shape``: (channels, height, width) of a sample.
     - ``outputs``: the shape of a sample's outputs.
@@ -60,7 +60,7 @@ class LoweredModel:
 
 
 def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> LoweredModel:
-    """Translate ``model`` into a chain of native layers, with some samples ``inputs``. Raises `UnsupportedModel`.
+    """Translate a model into a chain of native layers by tracing it on sample ``inputs``. Raises `UnsupportedModel`.
 
     ``part``: ``model`` is only a part of a network, so its outputs may be feature maps and all parameters may be
     frozen. Torch's generator, the model's buffers and the inputs are left as they were.
@@ -192,7 +192,7 @@ def _is_max_pool_2x2(layer: ChainLayer) -> bool:
 
 
 def _attach_batch_count(layer: ChainLayer, model: nn.Module) -> ChainLayer:
-    """Add its module's count of batches to a batch normalization; no torch function receives that count."""
+    """Attach the module's ``num_batches_tracked`` to a native BatchNorm layer; tracing does not see that buffer."""
     if not isinstance(layer, BatchNormLayer) or layer.statistics is None:
         return layer
     for module in model.modules():
@@ -207,7 +207,7 @@ def _attach_batch_count(layer: ChainLayer, model: nn.Module) -> ChainLayer:
 
 
 def check_modules(model: nn.Module) -> None:
-    """Raise `UnsupportedModel` for a user's code, hooks and whatever else a chain would leave out."""
+    """Raise `UnsupportedModel` if a model has user code, hooks or other behavior that native layers would skip."""
     if has_global_module_hooks():
         raise UnsupportedModel("torch has hooks for all modules")
     if name := find_patched_function():
@@ -231,7 +231,7 @@ def check_modules(model: nn.Module) -> None:
 
 
 def changes_layout_alone(module: nn.Module) -> bool:
-    """Return whether ``module`` only helps torch's kernels, so that a chain can leave it out."""
+    """Return whether ``module`` only changes the memory layout for torch's kernels, so native layers can skip it."""
     return getattr(module, "changes_layout_alone", False) and not find_user_method(module) and not has_hooks(module)
 
 
@@ -241,13 +241,13 @@ def has_hooks(module: nn.Module) -> bool:
 
 
 def has_gradient_hooks(parameter: Tensor) -> bool:
-    """Return whether a user's hooks wait for the gradient of ``parameter``."""
+    """Return whether the user has registered gradient hooks on ``parameter``."""
     hooks = post_accumulate_hooks(parameter).values()
     return bool(gradient_hooks(parameter)) or not all(is_library_function(getattr(h, "__func__", h)) for h in hooks)
 
 
 def _is_graph_of_layers(module: nn.Module) -> bool:
-    """Return whether torch.fx has generated the forward, as for a pipeline stage, from only layers and sizes."""
+    """Return whether a module is a torch.fx graph (e.g. a pipeline stage) of only layer calls and size arithmetic."""
     if not isinstance(module, fx.GraphModule) or "forward" in vars(module):
         return False
     functions = {*HANDLERS, *_METADATA_FUNCTIONS, len, getattr, operator.getitem, operator.mul, operator.floordiv}

@@ -1,4 +1,4 @@
-"""Computes an `nn.Sequential` of which only some modules are native: consecutive ones form a segment, one operator.
+"""Runs a partly supported `nn.Sequential`: each segment of consecutive supported modules becomes one native operator.
 
 Torch computes the other modules and the loss. These may be the user's and change anything, so each segment checks that
 its modules are unchanged before it computes.
@@ -23,7 +23,8 @@ from manyhands.operators.common.user_code import find_user_method
 
 
 class PartlyNativeSequential:
-    """Calls the modules of ``model`` in order, each native segment at once; until `prepare`, calls the model itself.
+    """Runs an `nn.Sequential` with each segment of supported modules as one native operator. Until `prepare` is called,
+    it calls the model itself.
 
     ``splits_backward``: see `DifferentiableChain`.
     """
@@ -48,7 +49,7 @@ class PartlyNativeSequential:
         return x
 
     def prepare(self, inputs: Any) -> int:
-        """Find the native segments with sample ``inputs``; return how many modules they cover."""
+        """Find the module segments that can run natively on sample ``inputs``; return how many modules they cover."""
         if not _is_plain_sequence(self._model) or not isinstance(inputs, Tensor):
             return 0
         parts: list[Callable[[Any], Any]] = []
@@ -106,9 +107,7 @@ def _is_native(module: nn.Module, x: Any) -> bool:
 def _build_native_segment(
     modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool
 ) -> Callable[[Tensor], Tensor] | None:
-    """Build one operator from consecutive modules; None if none is trainable or the results on ``x`` differ from
-    torch's.
-    """
+    """Build one native operator from consecutive modules; None if none is trainable or results differ from torch's."""
     if not any(p.requires_grad for module in modules for p in module.parameters()):
         return None
     sequence = nn.Sequential(*modules)

@@ -1,4 +1,4 @@
-"""The native engine on one stage of a pipeline.
+"""Runs one stage of a pipeline-parallel model on the native engine.
 
 Consecutive chain layers become one autograd operator (`PartlyNativeSequential`), with separate activations for each
 micro-batch in flight. Other layers use `use_native_operators`. Torch computes the loss.
@@ -28,7 +28,7 @@ _CLEANUPS: weakref.WeakKeyDictionary[NativeStage, contextlib.ExitStack] = weakre
 
 
 class NativeStage(nn.Module):
-    """Compute ``stage`` with native kernels after `prepare`, and with torch until then.
+    """A pipeline stage that is computed with native kernels after `prepare`, and with torch until then.
 
     ``example``: inputs of the stage for a few samples. ``splits_backward``: see `function.DifferentiableChain`.
     """
@@ -41,7 +41,7 @@ class NativeStage(nn.Module):
         self._example = example
 
     def prepare(self) -> None:
-        """Build the native chains. Call it once, while the parameters have their final memory and no hooks."""
+        """Build the stage's native layers. Call it once, while the parameters have their final memory and no hooks."""
         example, self._example = self._example, None
         if library.load() is None:
             log.warning("engine=native: torch computes this stage, since %s", library.explain_missing())
@@ -62,7 +62,7 @@ class NativeStage(nn.Module):
 
 
 def stop_native_stages(model: nn.Module) -> None:
-    """Undo the native operators of single layers in all stages of ``model``."""
+    """Remove the per-layer native operators from all pipeline stages of ``model``."""
     layers = set(model.modules())
     for stage in list(_CLEANUPS):
         if not layers.isdisjoint(stage.modules()):

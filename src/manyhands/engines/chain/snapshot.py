@@ -19,7 +19,7 @@ from manyhands.operators.common.user_code import CALL_METHODS, NATIVE_FUNCTION_N
 
 
 class ModuleSnapshot:
-    """Everything about ``modules`` that a native chain relies on: classes, children, settings, hooks and memory.
+    """A record of modules' classes, children, settings, hooks and tensor addresses, to detect later changes.
 
     ``training``: the mode that all of them must have, instead of their present one.
     """

@@ -1,4 +1,4 @@
-"""Estimates from layer sizes alone whether a chain's program is faster than the recorded step of the same model.
+"""Estimates from layer sizes alone whether a model runs faster as a native layer chain or as a recorded step.
 
     recorded   Python + Σ work / threads ** 0.8
     chain      Σ factor · work, on one core
@@ -28,7 +28,7 @@ SLOW_LAYER_FACTORS = {"dropout": 9.0, "batch_normalisation": 3.0}
 
 
 def estimate_chain_gain(layers: Sequence[ChainLayer], samples: int, threads: int) -> float:
-    """Estimate the recorded step's time over the chain's, for a pass over ``samples`` samples."""
+    """Estimate the speed-up of a native layer chain over replaying the recorded step, for one batch."""
     work_s = [_estimate_work_s(layer, samples) for layer in layers]
     chain_s = sum(seconds * _get_factor(layer) for seconds, layer in zip(work_s, layers, strict=True))
     recorded_s = STEP_S + LAYER_S * len(layers) + sum(work_s) / float(threads**THREAD_EXPONENT)

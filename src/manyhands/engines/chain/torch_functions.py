@@ -1,4 +1,4 @@
-"""The native layer for each torch function: one handler each, with the signature of the torch function.
+"""Handlers that translate torch function calls into native layers; each has the signature of its torch function.
 
 Torch computes functions without an entry in `HANDLERS`, and calls with other options.
 """
@@ -30,7 +30,7 @@ class UnsupportedModel(Exception):
 
 
 class UnsupportedUserCode(UnsupportedModel):
-    """Raised for a user's Python that a native chain would skip."""
+    """Raised when a model contains user-defined Python code that its translation into native layers would skip."""
 
 
 def _to_pair(value: Any) -> tuple[int, int]:

@@ -72,7 +72,7 @@ class _ClippingPatch:
                     setattr(clip_grad, name, self._originals[name])
 
     def _bind(self, gradients: Sequence[Tensor]) -> TensorList | None:
-        """Return the native form of ``gradients``; None if torch has to compute."""
+        """Return the gradients as a `TensorList` for the native kernels; None if torch has to clip them."""
         layouts = self._layouts.get(threading.get_ident())
         if layouts is None or not gradients or is_intercepted():
             return None

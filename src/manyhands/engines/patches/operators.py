@@ -1,4 +1,4 @@
-"""Native operators for steps that torch computes: a layer's calls go to its operator if its rule expects a gain.
+"""Routes single layers' calls to native operators where a heuristic expects a gain, in steps that torch computes.
 
 Algorithms are chosen by rule and not by timing, so a run repeats bit for bit.
 
@@ -33,7 +33,9 @@ MIN_LINEAR_WEIGHTS = 2**16
 
 @contextlib.contextmanager
 def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) -> Iterator[None]:
-    """Compute the layers of ``model`` with operators, except ``skip`` and those that are operators or compiled."""
+    """Route a model's layers to native operators inside the context, except those in ``skip`` and those that are
+    already operators or compiled.
+    """
     with contextlib.ExitStack() as stack:
         for layer in find_replaceable_layers(model).values():
             is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
@@ -43,7 +45,7 @@ def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) 
 
 
 class _OperatorCall:
-    """Handles the calls of one layer. Each algorithm is compared with torch's before its first use."""
+    """Routes one layer's calls to its native operator, checking each algorithm against torch before its first use."""
 
     def __init__(self, layer: nn.Module) -> None:
         self._layer = layer

@@ -43,7 +43,7 @@ ABSENT = -1
 
 @dataclass(frozen=True)
 class OptimizerRule:
-    """How one class of optimizer maps to ``mh_update``."""
+    """How the options and state of one optimizer class are passed to the native update kernel, ``mh_update``."""
 
     number: int
     apply: UpdateFunction
@@ -111,14 +111,14 @@ class _UnsupportedStep(Exception):
 
 
 class _GroupLayout(NamedTuple):
-    """Which tensors a group has in a step."""
+    """The tensors of one parameter group in an optimizer step: the number of parameters, and their state keys."""
 
     parameters: int  # those with a gradient
     keys: tuple[str | None, ...]
 
 
 class NativeUpdate:
-    """The native ``step`` and ``zero_grad`` of one optimizer, and how often they were possible."""
+    """Native replacements for one optimizer's ``step`` and ``zero_grad``, with counts of native and fallback steps."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.native_steps = 0
@@ -221,7 +221,9 @@ class NativeUpdate:
         return b"".join(packed)
 
     def _gather(self, states: Mapping[Tensor, Any]) -> tuple[list[_GroupLayout], list[Any]]:
-        """List for each group its parameters, their gradients, and their state key by key; KeyError if any is new."""
+        """Return each parameter group's layout, and a flat list of its parameters, gradients and state key by key.
+        Raise KeyError if a parameter has no state yet.
+        """
         list_keys = self._require_rule().list_keys
         layout = []
         tensors: list[Any] = []
@@ -267,7 +269,9 @@ class NativeUpdate:
 
 
 class _UpdateKernelCall:
-    """The arguments of ``mh_update`` for one layout of tensors. ``new`` has the ids of parameters with new state."""
+    """A prepared call of the native optimizer kernel ``mh_update`` for one layout of tensors. ``new`` has the ids of
+    parameters with new state.
+    """
 
     def __init__(
         self, rule: OptimizerRule, layout: list[_GroupLayout], tensors: Sequence[Any], new: frozenset[int] = frozenset()
@@ -298,7 +302,7 @@ class _UpdateKernelCall:
         self._arguments = (rule.number, None, table, len(entries))
 
     def run(self, tensors: Sequence[Tensor], options: bytes) -> None:
-        """Update ``tensors``, which must be bound."""
+        """Run the optimizer kernel in place on ``tensors``, which must already be bound to ``self.tensors``."""
         load_kernel("mh_update", "lpplppi")(
             *self._arguments, self.tensors.addresses, options, count_threads(self._elements)
         )
@@ -334,7 +338,7 @@ def _find_obstacle(optimizer: Optimizer) -> str:
 
 
 def _is_torch_method(optimizer: Optimizer, name: str) -> bool:
-    """Return whether nothing but a scheduler has wrapped or replaced this method."""
+    """Return whether an optimizer's method is torch's own, wrapped at most by a learning rate scheduler."""
     function = getattr(type(optimizer), name)
     if name in vars(optimizer):
         wrapper = vars(optimizer)[name]

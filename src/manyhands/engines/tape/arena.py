@@ -1,4 +1,4 @@
-"""Places the buffers of programs in one block of memory, which programs that never run at the same time share."""
+"""Places the buffers of native programs in one memory block, shared by programs that never run at the same time."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ HEADROOM = 4
 
 
 class Arena:
-    """Anonymous memory. Nothing in it survives from one run of a program to the next."""
+    """Scratch memory (an anonymous mmap) for native programs. Its contents do not survive from one run to the next."""
 
     def __init__(self) -> None:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
 
     def place(self, code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> int:
-        """Give each buffer without a storage the lowest place that is free while it lives; return the bytes used.
+        """Give each buffer without a storage the lowest offset that is free for its lifetime; return the bytes used.
 
         ``kept`` buffers live until after the run.
         """
@@ -70,13 +70,13 @@ class Arena:
         self._storage = torch.frombuffer(block, dtype=torch.uint8).untyped_storage()
 
     def release(self) -> None:
-        """Return the pages to the system until a program runs again."""
+        """Return the arena's memory pages to the operating system until a program runs again."""
         for block in self._blocks:
             block.madvise(mmap.MADV_DONTNEED)
 
 
 def _find_gap(taken: Sequence[tuple[int, int, int]], length_B: int) -> int:
-    """Return the lowest start of so many free bytes."""
+    """Return the lowest offset at which ``length_B`` bytes are free between the occupied blocks."""
     free_B = 0
     for start_B, end_B, _ in taken:
         if start_B - free_B >= length_B:

@@ -1,4 +1,4 @@
-"""Connects a follower to the user's modules and optimizers, whose calls are where steps begin and end."""
+"""Hooks the user's modules and optimizers, so that their calls tell a `Follower` where training steps begin and end."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from manyhands.engines.tape.follower import Follower
 
 @contextlib.contextmanager
 def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
-    """Begin a step at each call of a module of ``model`` that has parameters; a library may call only submodules."""
+    """Make each call of a submodule with parameters begin a training step in the `Follower`, inside the context.
+    Submodules are hooked because a training framework may never call the model itself.
+    """
     with contextlib.ExitStack() as stack:
         for module in model.modules():
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
@@ -41,7 +43,9 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
 
 @contextlib.contextmanager
 def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]:
-    """End the step at each update. If a loss begins before the model's call, the next step is followed from here."""
+    """Make ``optimizer.step()`` end the `Follower`'s training step, inside the context. If the loop starts computing
+    its loss before it calls the model, also begin the next step there.
+    """
     is_zeroed_first = False  # `zero_grad` has come before the forward pass, which makes it the better start
 
     def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Collects the instructions that lowering rules emit."""
+"""Collects the native program instructions emitted by the rules that lower ATen operators."""
 
 from __future__ import annotations
 
@@ -32,19 +32,21 @@ class Builder:
         self.origins = ValueOrigins()
 
     def assign(self, out: View, formula: Operand) -> View:
-        """Emit ``out[...] = formula``, with torch's broadcasting; return ``out``."""
+        """Emit instructions that write an elementwise formula to ``out``, with broadcasting; return ``out``."""
         self.code += maps.build_assignment(out, formula)
         return out
 
     def assign_sum(self, out: View, formula: Operand, *, over: View) -> View:
-        """Emit ``out[...] = formula.sum_to_size(out.shape)`` for a formula with the shape and layout of ``over``."""
+        """Emit instructions that sum an elementwise formula down to the shape of ``out``, like `Tensor.sum_to_size`.
+        The formula has the shape and layout of ``over``.
+        """
         self.code += maps.build_sum(out, formula, over)
         return out
 
     def kernel(
         self, name: str, *arguments: Any, writes: Sequence[View | None], flops: int = 0, draws: bool = False
     ) -> Kernel:
-        """Emit a call of a kernel, which must be able to run on several threads. The rule checks the dtypes.
+        """Emit a call of a native kernel, which must support several threads. The caller checks the dtypes.
 
         A view that is among ``writes`` does not count as read.
         """
@@ -57,12 +59,14 @@ class Builder:
         return kernel
 
     def dense(self, x: View, order: Sequence[int] | None = None) -> View:
-        """Return ``x``, or a copy of it, dense with its dims in ``order`` (default: contiguous)."""
+        """Return the view ``x`` if it is dense with its dims in ``order`` (default: contiguous), else a dense copy."""
         return x if x.is_dense(order) else self.assign(View.new(x.shape, order, x.dtype), x)
 
     @contextlib.contextmanager
     def dense_output(self, out: View, order: Sequence[int] | None = None) -> Iterator[View]:
-        """Yield a view that is dense in ``order``; what the block writes there ends in ``out``."""
+        """Yield a view to write to that is dense in ``order``: ``out`` itself, or a temporary that is then copied to
+        it.
+        """
         if out.is_dense(order):
             yield out
         else:

@@ -1,4 +1,4 @@
-"""The torch calls of a step, with numbered slots in the place of their arguments and results."""
+"""Data types for the logged torch calls of a training step, in which numbered slots stand for arguments and results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ END_OF_STEP: Any = "backward"
 
 
 class SlotRole(Enum):
-    """What a slot holds."""
+    """The kind of value in a slot of a logged call: parameter, input, Python number, constant or result."""
 
     PARAMETER = auto()  # the same object in every step, read where it lies
     INPUT = auto()  # any tensor of the slot's form, copied when a call first gets it
@@ -25,7 +25,7 @@ class SlotRole(Enum):
 
 
 class CallEffect(Enum):
-    """What a call does."""
+    """The effect of a logged torch call, such as computing a tensor, drawing random numbers or reading values."""
 
     COMPUTES = auto()
     DRAWS = auto()  # it computes, with random numbers
@@ -66,14 +66,14 @@ class Slot(NamedTuple):
 
 
 class NestedArgument(NamedTuple):
-    """A list or tuple with tensors in it."""
+    """A list or tuple of tensors among a logged call's arguments or results, stored as slot numbers."""
 
     kind: type
     items: tuple[int | NestedArgument, ...]
 
 
 class TranscriptCall(NamedTuple):
-    """One call of a torch function. The values of the ``keywords`` are the last of the ``arguments``."""
+    """One logged call of a torch function. The values of the ``keywords`` are the last of the ``arguments``."""
 
     func: Callable[..., Any]
     arguments: tuple[int | NestedArgument, ...]
@@ -91,7 +91,7 @@ class TranscriptCall(NamedTuple):
         return arguments[:split], dict(zip(self.keywords, arguments[split:], strict=True))
 
     def play(self, values: Any) -> Any:
-        """Let torch compute the call."""
+        """Execute the logged call in torch with the given slot values, and return its result."""
         args, kwargs = self.bind(values)
         with torch.set_grad_enabled(self.has_grad):
             return self.func(*args, **kwargs)
@@ -99,7 +99,7 @@ class TranscriptCall(NamedTuple):
 
 @dataclass
 class Transcript:
-    """The calls of a step; a finished one ends with backward."""
+    """The logged torch calls of one training step, and their value slots. A complete one ends with ``backward()``."""
 
     calls: list[TranscriptCall] = field(default_factory=list)
     slots: list[Slot] = field(default_factory=list)
@@ -118,11 +118,11 @@ class Transcript:
 
     @property
     def loss(self) -> int:
-        """The slot on which backward is called."""
+        """The slot number of the loss, the tensor on which ``backward()`` is called."""
         return next(iter_slots(self.calls[-1].arguments))
 
     def iter_calls(self, values: dict[int, Any]) -> Iterator[TranscriptCall]:
-        """Yield the calls that compute or read, and remove each result from ``values`` after its last use."""
+        """Yield the calls that compute or read tensors, removing each result from ``values`` after its last use."""
         last_use = {n: i for i, call in enumerate(self.calls) for n in iter_slots((*call.arguments, call.result))}
         for index, call in enumerate(self.calls[:-1]):
             if call.effect is not CallEffect.DESCRIBES:
@@ -133,14 +133,14 @@ class Transcript:
 
 
 def fill_slots(pattern: int | NestedArgument | None, values: Any) -> Any:
-    """Return ``pattern`` with ``values`` in the place of its slots."""
+    """Replace the slot numbers in a possibly nested argument or result by their values."""
     if isinstance(pattern, NestedArgument):
         return pattern.kind([fill_slots(item, values) for item in pattern.items])
     return None if pattern is None else values[pattern]
 
 
 def iter_slots(patterns: Sequence[int | NestedArgument | None]) -> Iterator[int]:
-    """Yield the slots of ``patterns``."""
+    """Yield the slot numbers in possibly nested arguments or results."""
     for pattern in patterns:
         if isinstance(pattern, NestedArgument):
             yield from iter_slots(pattern.items)

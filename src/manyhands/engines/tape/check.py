@@ -1,4 +1,4 @@
-"""Compares a program's results with torch's.
+"""Compares the results of a training step's native program with those of plain torch.
 
 Two correct programs round differently. Where that puts a number on the other side of a ReLU, a maximum or a comparison,
 all that follows changes by up to a few per cent, so only such tensors get a wide tolerance.
@@ -35,7 +35,7 @@ DISCONTINUOUS = frozenset({
 
 
 class StepResults(NamedTuple):
-    """What a step has computed, by slot: kept results and changed inputs, and gradients."""
+    """A training step's results by slot number: the outputs that the loop keeps, mutated inputs, and gradients."""
 
     values: Mapping[int, Tensor]
     gradients: Mapping[int, Tensor]
@@ -53,7 +53,7 @@ def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
 
 
 def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], factor: float) -> StepResults:
-    """Play a step in plain torch, on the tensors and numbers ``step_inputs``. Only the generator is changed."""
+    """Compute a logged step in plain torch on ``step_inputs``, as a reference. Only the random generator is changed."""
     values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is SlotRole.CONSTANT}
     values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(SlotRole.PARAMETER)}
     for number, x in step_inputs.items():
@@ -115,7 +115,7 @@ def describe_difference(
 
 
 def _measure_excess(x: Tensor, expected: Tensor, tolerance: float, floor: float) -> float:
-    """Return the relative difference if it is too large, otherwise 0."""
+    """Return the relative error of ``x`` against ``expected`` if it exceeds the tolerance, otherwise 0."""
     if not (x.is_floating_point() or x.is_complex()):
         x, expected = x.double(), expected.double()
     difference = float(torch.dist(x, expected))

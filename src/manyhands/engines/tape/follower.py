@@ -1,4 +1,5 @@
-"""Decides, from a model's call to the next ``backward()``, whether a step is followed, logged or left to torch.
+"""Intercepts the torch calls from a model's call to the next ``backward()``, and decides whether that training step is
+replayed natively, logged for recording, or left to torch.
 
 The user's Python runs in every step, so branches, hooks, counters and annealed weights need no analysis. Calls that
 involve neither a parameter nor a result of the step, such as slicing a batch, are torch's; their results are inputs.
@@ -51,7 +52,8 @@ _requires_grad = operator.attrgetter("requires_grad")
 
 
 class Follower(TorchFunctionMode):
-    """Runs the steps of one loop natively where it can. Call `begin` where a step may start, and `close` at the end.
+    """A torch function mode that records a training loop's steps and replays them as native programs where it can. Call
+    `begin` where a step may start, and `close` at the end.
 
     - ``run_pass``: called in the place of ``backward()`` with a `NativePass`, which it has to run
     - ``keeps_graph``: whether ``run_pass`` reads the graph of the loss
@@ -91,7 +93,7 @@ class Follower(TorchFunctionMode):
         self._uninstall = weakref.finalize(self, interception.install().close)
 
     def close(self) -> None:
-        """End the present step in torch, and free the programs."""
+        """Let torch finish the current training step, and free all recorded programs."""
         self.settle()
         self._close_logs()
         self._uninstall()
@@ -105,7 +107,7 @@ class Follower(TorchFunctionMode):
         return self._start is not None
 
     def begin(self) -> None:
-        """Follow this thread's calls from here on, unless a step has begun already."""
+        """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
         if self._open_logs:
             self._close_logs()
         if self.is_in_step:
@@ -127,7 +129,7 @@ class Follower(TorchFunctionMode):
                 push_function_mode(self)
 
     def leave_to_torch(self, reason: str) -> None:
-        """Let torch compute the step, the calls so far included."""
+        """Fall back to torch for the current training step, including the calls deferred so far."""
         if self._is_pushed:
             self._pop()
             self._give_up(reason)
@@ -139,7 +141,7 @@ class Follower(TorchFunctionMode):
             self.leave_to_torch(FOREIGN_DRAWS)
 
     def settle(self, reason: str = NO_BACKWARD_REASON) -> None:
-        """End the present step without a native backward pass."""
+        """End the current training step without a native backward pass; torch computes any deferred calls."""
         if self.is_in_step and interception.state.follower is self and not self._is_in_backward:
             try:
                 self.leave_to_torch(reason)
@@ -147,7 +149,7 @@ class Follower(TorchFunctionMode):
                 self._end_step()
 
     def backward(self, loss: Tensor) -> bool:
-        """End the step with ``loss.backward()``; return False if torch has to do that."""
+        """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
         if self._is_in_backward:
             return False
         self._is_in_backward = True
@@ -220,7 +222,7 @@ class Follower(TorchFunctionMode):
         return None
 
     def _check_log(self, log: CallLog) -> str:
-        """Reject a logged step for reasons that only its real autograd graph shows."""
+        """Return why a logged step cannot be recorded, judging by its real autograd graph; empty if it can."""
         if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in log.find_results().values()):
             return interception.CUSTOM_FUNCTION
         if self._keeps_graph and log.differentiates_by_parameters():
@@ -238,7 +240,9 @@ class Follower(TorchFunctionMode):
             self._store.drop(start, replay)
 
     def _give_up(self, reason: str, *, logs: bool = False) -> None:
-        """Abandon the tape or log. With ``logs``, log torch's calls, so that this kind of step gets a tape."""
+        """Stop replaying or logging this step, and fall back to torch. With ``logs``, log torch's calls, so that this
+        kind of step can be recorded.
+        """
         tape, log, replay, start = self._tape, self._log, self._replay, self._start
         if tape is None and log is None and (start is not None or self._reason):
             return
@@ -257,7 +261,7 @@ class Follower(TorchFunctionMode):
             self._reason = reason if self._log is None else ""
 
     def _remove_leftovers(self) -> None:
-        """Remove the modes of a step that has ended inside a torch function, or by an interrupt."""
+        """Remove the torch modes left behind by a step that ended inside a torch function, or by an interrupt."""
         remove_function_mode(self)
         self._is_pushed = kernels.deferral.is_active = False
         self._open_logs += [mode for mode in list_dispatch_modes() if isinstance(mode, CallLog)]
@@ -308,7 +312,7 @@ class Follower(TorchFunctionMode):
         return self._handle(func, args, kwargs or {})
 
     def _handle(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Handle a call that no tape is being followed for."""
+        """Handle a torch call outside a replay: start a replay or a log, log the call, or just run it."""
         if self._reason or not self.is_in_step or (func in _GRAD_ACCESS and self._is_outside_gradient(args)):
             return func(*args, **kwargs)
         if self._start is None:
@@ -331,7 +335,9 @@ class Follower(TorchFunctionMode):
                 self._give_up(log.reason)
 
     def _follow(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return the result of a call, or `MISS` after torch has recomputed the calls so far."""
+        """Match a torch call against the recorded step and return its result; on a mismatch, let torch recompute the
+        calls so far and return `MISS`.
+        """
         if func in _GRAD_ACCESS and self._is_outside_gradient(args):
             return func(*args)
         try:
@@ -366,7 +372,7 @@ class Follower(TorchFunctionMode):
         return False
 
     def _is_outside_gradient(self, args: Sequence[Any]) -> bool:
-        """Return whether a leaf's ``.grad`` is got or set apart from the step, as by ``zero_grad`` before backward."""
+        """Return whether an access to a leaf's ``.grad`` is outside the step, like ``zero_grad`` before backward."""
         x = args[0]
         is_leaf = type(x) is nn.Parameter or (x.is_leaf and not x.is_meta and not self._is_shared_with_step(x))
         return is_leaf and not self._is_part_of_step(args[1:])
@@ -394,7 +400,7 @@ class Follower(TorchFunctionMode):
             self._reason = RARE
 
     def _switch_tape(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
-        """Continue on another tape that has the calls so far and this one; return whether there is one."""
+        """Switch to another recorded step that matches the calls so far and this call; return whether one exists."""
         tape, start = self._tape, self._start
         assert tape is not None
         assert start is not None
@@ -409,7 +415,7 @@ class Follower(TorchFunctionMode):
 
 
 def _list_parts(argument: Any) -> Iterable[Any]:
-    """Return what a container among the arguments of a call holds."""
+    """Return the items of a list, tuple, slice or dict argument; an empty tuple for any other value."""
     if isinstance(argument, list | tuple):
         return argument
     if isinstance(argument, slice):
@@ -418,7 +424,7 @@ def _list_parts(argument: Any) -> Iterable[Any]:
 
 
 def _can_start(func: Any, tensors: Sequence[Tensor]) -> bool:
-    """Return whether a call is the first that autograd would record."""
+    """Return whether a torch call can start a training step, because autograd would record it."""
     if not _is_grad_enabled() or not any(map(_requires_grad, tensors)):
         return False
     name = get_function_name(func)

@@ -1,4 +1,6 @@
-"""Joins maps that use the same data, and then pairs of their steps, so that values stay in cache or in registers."""
+"""Fuses elementwise loops (`Map`) that share data, then pairs of their operations, to keep values in cache or
+registers.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ MIN_FUSED_TILE = 256
 
 
 def fuse_maps(code: Sequence[Instruction]) -> list[Instruction]:
-    """Join maps that use the same data, by moving one of them next to the other."""
+    """Fuse elementwise loops (`Map`) that use the same data, moving one next to the other where necessary."""
     fused: list[Instruction] = []
     for instruction in code:
         fused.append(instruction)
@@ -28,7 +30,7 @@ def fuse_maps(code: Sequence[Instruction]) -> list[Instruction]:
 
 
 def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
-    """Join the map at ``position`` with an earlier one, if there is one to join; return where the result is."""
+    """Fuse the elementwise loop at ``position`` with an earlier one; return the fused loop's index, or None."""
     second = code[position]
     if not isinstance(second, Map):
         return None
@@ -57,8 +59,8 @@ def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
 
 
 def _can_join(first: Map, second: Map) -> bool:
-    """Return whether both share data and can run tile by tile: what one writes, the other touches in the same way or
-    not.
+    """Return whether two elementwise loops share data and can be fused tile by tile: each accesses what the other
+    writes either with the same pattern or not at all.
     """
     if not any(x.pattern[0][1] for x in first.accesses & second.accesses):
         return False
@@ -79,7 +81,7 @@ def _can_join(first: Map, second: Map) -> bool:
 
 
 def _measure_tile(starts: Collection[int], size: int) -> int:
-    """Return the size of the two innermost dims, which bounds a tile."""
+    """Return the number of elements in a loop's two innermost dims, which is the largest possible tile."""
     return next(itertools.islice(sorted(starts), 2, None), size)
 
 
@@ -95,7 +97,9 @@ def _join(first: Map, second: Map) -> Map:
 
 
 def merge_steps(instruction: Map, live: Collection[ProgramBuffer]) -> Map:
-    """Move each step whose result is used once into its user, if it is a copy or the kernel has a step for the pair."""
+    """Merge each operation of an elementwise loop whose result is used once into its consumer, if it is a copy or the
+    kernel has a fused operation for the pair.
+    """
     if len(instruction.steps) == 1:
         return instruction
     steps = dict(enumerate(instruction.steps))

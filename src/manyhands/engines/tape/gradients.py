@@ -1,4 +1,4 @@
-"""Where programs write gradients, and how these reach ``.grad`` as they would from autograd, hooks included."""
+"""The gradient buffers of native programs, and their delivery to ``.grad`` as by autograd, hooks included."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _get_grad, _set_grad = GRAD.__get__, GRAD.__set__
 
 
 class GradientBuffers:
-    """One tensor for each parameter's gradient, which all programs write, and which becomes its ``.grad``.
+    """One gradient buffer per parameter, which all native programs write and which becomes the parameter's ``.grad``.
 
     ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a
     new tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
@@ -44,7 +44,7 @@ class GradientBuffers:
         self.are_zero = False
 
     def find(self, leaf: Tensor) -> Tensor:
-        """Return the tensor for the gradient of a parameter, or a new one for that of an input."""
+        """Return a parameter's gradient buffer, allocating it on first use; for an input, return a new buffer."""
         if not isinstance(leaf, nn.Parameter):
             return torch.empty_like(leaf, requires_grad=False)
         view = self._find_view(leaf)
@@ -56,7 +56,7 @@ class GradientBuffers:
         return self._own[leaf]
 
     def clear(self) -> None:
-        """Forget the tensors, together with the programs that write them."""
+        """Drop the allocated gradient buffers. The programs that write them must be discarded, too."""
         self._own.clear()
         self.loans.clear()
 
@@ -81,7 +81,7 @@ class GradientDelivery:
         self._is_fresh = True  # no parameter has a gradient
 
     def has_hooks(self) -> bool:
-        """Return whether a parameter has a hook of either kind."""
+        """Return whether any parameter has a gradient hook or a post-accumulate-grad hook."""
         return any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters)))
 
     def is_current(self) -> bool:
@@ -89,7 +89,7 @@ class GradientDelivery:
         return list(map(Tensor.data_ptr, self._targets + self._loans)) == self._addresses
 
     def is_borrowed(self) -> bool:
-        """Return whether the loop holds an earlier gradient, which the program would overwrite."""
+        """Return whether the training loop still references an earlier gradient that the program would overwrite."""
         if not self._loans or self._homes.copies:
             return False
         # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
@@ -105,7 +105,7 @@ class GradientDelivery:
             self._earlier = [(home, home.clone()) for grad, home in pairs if _lies_in(grad, home)]
 
     def restore_earlier(self) -> None:
-        """Undo the program's writes."""
+        """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
         for grad, home in zip(self._grads, self._targets, strict=True):
             if _lies_in(grad, home):
                 home.zero_()
@@ -115,7 +115,7 @@ class GradientDelivery:
         self._grads = []
 
     def deliver(self, inputs: Mapping[int, Tensor]) -> None:
-        """Accumulate the new gradients, and continue backward from those of the ``inputs`` that have a history."""
+        """Accumulate the new gradients into ``.grad``, and continue torch's backward pass from non-leaf ``inputs``."""
         has_hooks = self.has_hooks()
         earlier, self._earlier = self._earlier, []
         grads, self._grads = self._grads, []
@@ -157,7 +157,7 @@ class GradientDelivery:
 
 
 def run_torch_backward(roots: Any, gradients: Any) -> None:
-    """Call torch's backward without the wrappers of a user's loop, which have seen this pass already."""
+    """Call `torch.autograd.backward` without the wrappers installed for a user's loop, which already saw this pass."""
     inspect.unwrap(torch.autograd.backward)(roots, gradients)
 
 

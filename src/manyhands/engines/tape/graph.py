@@ -1,4 +1,4 @@
-"""The autograd graph of a recorded step: what it must not contain, and how it stays readable in later steps."""
+"""Validates the autograd graph of a recorded step, and keeps its saved tensors readable when the step is replayed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from manyhands.engines.tape.recorder import AtenRecorder
 
 
 class UnreadableValue(UnrecordableStep):
-    """A node of a recorded graph was asked for a value that the program does not keep."""
+    """Raised when a recorded autograd node is asked for a saved tensor that the native program does not keep."""
 
 
 def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
@@ -32,7 +32,9 @@ def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
 
 
 def check_graph(loss: Tensor, kept: Sequence[Tensor]) -> None:
-    """Reject a step after which torch could differentiate a kept tensor again, since a replay leaves it no history."""
+    """Raise `UnrecordableStep` if torch could differentiate a tensor that the loop keeps after backward, since a replay
+    leaves such a tensor no autograd history.
+    """
     freed = {node for node in iter_nodes([loss]) if saves_tensors(node.__class__)}
     for x in kept:
         if x.requires_grad and x is not loss and freed.isdisjoint(iter_nodes([x])):
@@ -72,11 +74,11 @@ class SavedValues:
         self._is_in_backward = False
 
     def hooks(self) -> torch.autograd.graph.saved_tensors_hooks:
-        """Return the context inside which autograd saves here."""
+        """Return a saved-tensor hooks context that stores autograd's saved tensors in this object."""
         return torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack)
 
     def begin_backward(self, *, keeps_graph: bool) -> list[View]:
-        """Free each tensor once it is used, as autograd does; return the views that have to be readable."""
+        """From now on free each saved tensor after use, as autograd does; return the views that must stay readable."""
         self._is_in_backward = True
         for saved in self._saved:
             saved.is_readable &= keeps_graph

@@ -1,4 +1,4 @@
-"""Wraps the calls of torch that a function mode cannot handle, as long as any follower is open.
+"""Patches the torch calls that a function mode cannot intercept, for as long as any `Follower` is open.
 
 ``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``,
 which would take placeholders for leaves, or `torch.get_rng_state` and its relatives, which would miss deferred draws.
@@ -28,13 +28,13 @@ _DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unf
 
 
 class StepFollower(Protocol):
-    """What the wrappers need of a `Follower`."""
+    """The methods of `Follower` that the patched torch functions call."""
 
     def backward(self, loss: Tensor) -> bool:
-        """End the step with ``loss.backward()``; return False if torch has to do that."""
+        """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
 
     def leave_to_torch(self, reason: str) -> None:
-        """Let torch compute the step."""
+        """Fall back to torch for the current training step."""
 
     def settle(self, reason: str) -> None:
         """End the step without a native backward pass."""
@@ -58,7 +58,7 @@ _wrappers = contextlib.ExitStack()
 
 
 def install() -> contextlib.ExitStack:
-    """Wrap torch's calls until the returned handle and all other such handles are closed."""
+    """Patch ``Tensor.backward``, ``Function.apply`` and the default generator until all returned handles are closed."""
     token = object()
 
     def uninstall() -> None:
@@ -79,12 +79,12 @@ def install() -> contextlib.ExitStack:
 
 
 def backward(loss: Tensor) -> bool:
-    """End this thread's step, if there is one, with ``loss.backward()``; return False if torch has to do that."""
+    """Run ``loss.backward()`` natively if this thread is in an intercepted step; return False if torch must run it."""
     return state.follower is not None and state.follower.backward(loss)
 
 
 def settle(reason: str) -> None:
-    """End this thread's step, if there is one, without a native backward pass."""
+    """End this thread's intercepted training step, if there is one, without a native backward pass."""
     if state.follower is not None:
         state.follower.settle(reason)
 
@@ -125,7 +125,7 @@ def _wrap_backward(original: Any) -> Any:
 
 
 class _WatchedGenerator:
-    """The default generator, for the functions of `torch.random`."""
+    """A proxy for the default generator in `torch.random` that performs deferred random draws before each access."""
 
     def __getattr__(self, name: str) -> Any:
         if state.follower is not None:

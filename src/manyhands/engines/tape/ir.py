@@ -1,4 +1,4 @@
-"""What a program is made of: buffers, strided views of them, and instructions."""
+"""The intermediate representation of a native program: buffers, strided views of them, and instructions."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ _SEQUENCES = (list, tuple)
 
 
 class UnrecordableStep(Exception):
-    """Torch has to compute this step; the message completes "since …"."""
+    """Raised when a training step cannot run natively and falls back to torch; the message completes "since …"."""
 
 
 class UnsupportedOperator(Exception):
-    """Torch has to compute this operator."""
+    """Raised when an ATen operator cannot be lowered to native instructions and is left to torch."""
 
 
 @dataclass(eq=False)
 class ProgramBuffer:
-    """A block of memory. One without a ``storage`` gets its place in the arena."""
+    """A block of memory that a native program uses. One without a ``storage`` is placed in the shared `Arena`."""
 
     size_B: int
     storage: Any = None
@@ -33,7 +33,7 @@ class ProgramBuffer:
 
 
 class Expression:
-    """Arithmetic on views and numbers builds a `Formula`."""
+    """The base of `View` and `Formula`, whose arithmetic operators build a symbolic elementwise `Formula`."""
 
     def __add__(self, other: Operand) -> Formula:
         return Formula("add", self, other)
@@ -67,7 +67,7 @@ Operand = Expression | float
 
 
 class Formula(Expression):
-    """An elementwise function of up to three operands; ``name`` is one of the map kernel's."""
+    """A symbolic elementwise function of up to three operands; ``name`` is an operation of the native map kernel."""
 
     def __init__(self, name: str, *operands: Operand) -> None:
         self.name = name
@@ -76,7 +76,7 @@ class Formula(Expression):
 
 @dataclass(frozen=True)
 class View(Expression):
-    """Strides over a buffer, as a tensor has over its storage. The offset and the strides count elements."""
+    """A strided view of a program buffer, like a tensor over its storage. The offset and strides count elements."""
 
     buffer: ProgramBuffer
     offset: int
@@ -96,7 +96,7 @@ class View(Expression):
 
     @staticmethod
     def of(tensor: Tensor, buffer: ProgramBuffer | None = None) -> View:
-        """Return the view that ``tensor`` has of ``buffer``, by default of its own storage."""
+        """Return a view with the shape and layout of ``tensor``, over ``buffer`` or the tensor's own storage."""
         if buffer is None:
             storage = tensor.untyped_storage()
             buffer = ProgramBuffer(storage.nbytes(), storage)
@@ -109,16 +109,16 @@ class View(Expression):
 
     @property
     def order(self) -> list[int]:
-        """The dims by their strides, the outermost first."""
+        """The view's dims, sorted by decreasing stride."""
         return sorted(range(len(self.shape)), key=lambda dim: -self.stride[dim])
 
     @property
     def address(self) -> int:
-        """Where the first element lies, once the buffer has its place."""
+        """The memory address of the first element; valid once the buffer is allocated."""
         return int(self.buffer.storage.data_ptr()) + self.buffer.start_B + self.offset * self.dtype.itemsize
 
     def to_tensor(self) -> Tensor:
-        """Return a tensor over the same memory, once the buffer has its place."""
+        """Return a tensor over the view's memory; valid once the buffer is allocated."""
         offset = self.buffer.start_B // self.dtype.itemsize + self.offset
         return torch.empty(0, dtype=self.dtype, device="cpu").set_(self.buffer.storage, offset, self.shape, self.stride)
 
@@ -132,11 +132,11 @@ class View(Expression):
         return True
 
     def permute(self, *dims: int) -> View:
-        """As `Tensor.permute`."""
+        """Return the view with its dims reordered, like `Tensor.permute`."""
         return replace(self, shape=tuple(self.shape[d] for d in dims), stride=tuple(self.stride[d] for d in dims))
 
     def unsqueeze(self, *dims: int) -> View:
-        """Insert dims of size 1, at these places of the result."""
+        """Return the view with dims of size 1 inserted at the given positions of the result."""
         shape = list(self.shape)
         stride = list(self.stride)
         for dim in sorted(dims):
@@ -145,7 +145,7 @@ class View(Expression):
         return replace(self, shape=tuple(shape), stride=tuple(stride))
 
     def narrow(self, dim: int, start: int, length: int, step: int = 1) -> View:
-        """As `Tensor.narrow`, taking every ``step``-th index."""
+        """Return a slice of the view along ``dim``, like `Tensor.narrow`, taking every ``step``-th index."""
         shape = (*self.shape[:dim], length, *self.shape[dim + 1 :])
         stride = (*self.stride[:dim], self.stride[dim] * step, *self.stride[dim + 1 :])
         return View(self.buffer, self.offset + start * self.stride[dim], shape, stride, self.dtype)
@@ -153,7 +153,9 @@ class View(Expression):
 
 @dataclass(eq=False)
 class Instruction:
-    """One step of a program. A buffer that it only partly writes, or adds to, may be among ``writes`` alone."""
+    """One operation of a native program, with the buffers that it reads and writes. A buffer that it only partly
+    writes, or adds to, may be among ``writes`` alone.
+    """
 
     reads: set[ProgramBuffer]
     writes: set[ProgramBuffer]
@@ -161,7 +163,7 @@ class Instruction:
 
 @dataclass(eq=False)
 class Kernel(Instruction):
-    """A function of the native library. Among the ``arguments``, a view stands for its address and None for null."""
+    """An instruction that calls a native library kernel. In ``arguments``, a view means its address and None null."""
 
     name: str
     arguments: list[Any]
@@ -174,7 +176,7 @@ class Kernel(Instruction):
 
 @dataclass(eq=False)
 class TorchCall(Instruction):
-    """An operator of ATen, with views in the place of tensors."""
+    """An instruction that calls an ATen operator through torch, with views in place of tensors."""
 
     operator: Any
     args: list[Any]
@@ -185,7 +187,7 @@ class TorchCall(Instruction):
 
 @dataclass(eq=False)
 class PauseInstruction(Instruction):
-    """The end of a part of the program, at which Python reads values. No instruction moves across it."""
+    """An instruction at which the program pauses so that Python can read values. No instruction moves across it."""
 
 
 def get_buffers(items: Iterable[object]) -> set[ProgramBuffer]:

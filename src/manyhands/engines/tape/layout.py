@@ -1,4 +1,4 @@
-"""Moves the channels of feature maps last, in a step that was recorded with torch's own strides.
+"""Converts feature maps to the channels-last layout in a training step that was recorded with torch's own strides.
 
 A buffer is reordered as a whole, and every view of it follows. So values and aliasing cannot change. A buffer with a
 view that strides cannot express afterwards, as ``x.view(len(x), -1)``, stays as it is.
@@ -23,20 +23,20 @@ STRIDE_DEPENDENT = ("as_strided", "mkldnn", "cdist", "scaled_dot_product", "ctc_
 
 
 class FeatureMapLayout(NamedTuple):
-    """A buffer as ``[images][channels][pixels]``, which is to become ``[images][pixels][channels]``."""
+    """The sizes for reordering a buffer from ``[images][channels][pixels]`` to ``[images][pixels][channels]``."""
 
     channels: int
     pixels: int
 
     @classmethod
     def of(cls, view: View, channel_dim: int) -> FeatureMapLayout:
-        """Return the division of a buffer that makes this dim of ``view`` innermost."""
+        """Return the channel and pixel counts of the reordering that makes ``channel_dim`` of a view innermost."""
         pixels = max(view.stride[channel_dim], 1)
         outer = [stride for size, stride in zip(view.shape, view.stride, strict=True) if size > 1 and stride > pixels]
         return cls(min(outer, default=view.buffer.size_B // view.dtype.itemsize) // pixels, pixels)
 
     def transpose(self, view: View) -> View | None:
-        """Return the view of the same elements after the change, or None if there is none."""
+        """Return the equivalent view of the buffer in channels-last order, or None if strides cannot express it."""
         if self.channels <= 1 or self.pixels == 1:
             return view
         if view.buffer.size_B % (self.channels * self.pixels * view.dtype.itemsize):
@@ -60,7 +60,7 @@ class FeatureMapLayout(NamedTuple):
 
 
 def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
-    """Return recorded ``code`` with channels last in convolutions, and in all that is computed from or for them.
+    """Return the recorded instructions with channels-last feature maps in convolutions and connected operators.
 
     ``kept`` are the buffers that the caller has views of: results and inputs. They keep their layout.
     """

@@ -1,4 +1,4 @@
-"""Notes the torch calls of a step while torch computes them, and rejects what a replay would not reproduce."""
+"""Logs the torch calls of a training step while torch computes them, and rejects steps that cannot be replayed."""
 
 from __future__ import annotations
 
@@ -80,12 +80,14 @@ def is_plain_input(x: Any) -> bool:
 
 
 def is_observed(x: Tensor) -> bool:
-    """Return whether ``x`` has a hook for its gradient, or retains that."""
+    """Return whether a tensor has a gradient hook or retains its gradient."""
     return bool(gradient_hooks(x)) or x.retains_grad
 
 
 def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, bool]:
-    """Return a call's result, and whether its random draws were undone, so that it has to be repeated."""
+    """Call a torch function, and restore the random generator if it drew numbers (except for in-place dropout or
+    RReLU). Return the result and whether the draws were undone, in which case the call must be repeated.
+    """
     before = GENERATOR.get_state()
     result = func(*args, **kwargs)
     if torch.equal(before, GENERATOR.get_state()):
@@ -98,7 +100,8 @@ def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Ma
 
 
 class CallLog(EagerDispatchMode):
-    """The torch calls of one step. As a dispatch mode it sees what each call changes, and operators outside any call.
+    """Logs the torch calls of one training step. As a dispatch mode it also sees which tensors each call mutates, and
+    operators that run outside any logged call.
 
     After a `reason` is set, the step cannot be recorded; torch's results are never affected.
     """
@@ -126,11 +129,11 @@ class CallLog(EagerDispatchMode):
         push_dispatch_mode(self)
 
     def close(self) -> None:
-        """Stop watching operators."""
+        """Remove this log from torch's stack of dispatch modes."""
         remove_dispatch_mode(self)
 
     def find_results(self) -> dict[int, Tensor]:
-        """Return the results that are still alive, by slot."""
+        """Return the result tensors of logged calls that are still alive, by slot number."""
         slots = self.transcript.slots
         alive = ((number, reference()) for reference, number in self._tensors.values())
         return {number: x for number, x in alive if x is not None and slots[number].role is SlotRole.RESULT}
@@ -158,7 +161,9 @@ class CallLog(EagerDispatchMode):
         return any(slots[n].role is SlotRole.PARAMETER for call in calls for n in iter_slots(call.arguments))
 
     def run_other(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run a call without a tensor of the step. If it draws after the step has, it is logged to keep their order."""
+        """Run a torch call that uses no tensor of the step. Log it only if it draws random numbers after the step has,
+        to preserve the order of draws.
+        """
         if self._expected_state is None:
             return func(*args, **kwargs)
         result, is_undone = call_or_undo_draws(func, args, kwargs)
@@ -171,7 +176,7 @@ class CallLog(EagerDispatchMode):
         kwargs: Mapping[str, Any],
         replace: Callable[[Any], Any] | None = None,
     ) -> Any:
-        """Run a call and log it, with the result that ``replace`` makes of torch's."""
+        """Run and log a torch call; return its result, passed through ``replace`` if that is given."""
         call = self._attempt(self._begin_call, func, args, kwargs)
         before = GENERATOR.get_state()
         self._is_in_call = True
@@ -190,7 +195,7 @@ class CallLog(EagerDispatchMode):
             self._is_in_call = False
 
     def finish(self, loss: Tensor) -> None:
-        """Log the call of backward."""
+        """Complete the log with the ``backward()`` call, checking that inputs and results have not been changed."""
         self.close()
         call = self._attempt(self._begin_call, END_OF_STEP, [loss], {})
         if call is not None:
@@ -415,7 +420,7 @@ def _is_constant(x: Any) -> bool:
 
 
 def _describe(slot: Slot) -> Any:
-    """Return what a slot of another transcript has to equal."""
+    """Return a key for a slot that is equal for matching slots of different logged steps."""
     if slot.role is SlotRole.PARAMETER:
         return id(slot.value)
     return repr(slot.value) if slot.role is SlotRole.CONSTANT else slot

@@ -1,4 +1,4 @@
-"""Writes a `Map` as the words of the kernel in ``program_map.cpp``: chooses its tiles and allocates its registers."""
+"""Encodes an elementwise loop (`Map`) for the kernel in ``program_map.cpp``, choosing tiles and registers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NO_STRIDES = (0,) * MAX_DIMS
 
 
 class MapSlotKind(enum.IntEnum):
-    """Where a slot's values are; see ``program_map.cpp``."""
+    """How the elementwise kernel stores an operand or result; see ``program_map.cpp``."""
 
     REGISTER = 0
     DIRECT = 1
@@ -47,7 +47,7 @@ class MapSlotKind(enum.IntEnum):
 
 
 def encode(instruction: Map, live: Container[ProgramBuffer], threads: int) -> Kernel:
-    """Return the kernel for a map. Of the buffers that it writes, only the ``live`` ones get their values."""
+    """Encode an elementwise loop as a kernel call. Of its results, only the ``live`` buffers are written to memory."""
     return _Encoder(instruction, live).build_kernel(threads)
 
 
@@ -93,7 +93,7 @@ class _Encoder:
         return Kernel(self._reads, self._writes, "map", words, is_parallel)
 
     def _add_steps(self) -> int:
-        """Add all slots and steps; return the number of reductions."""
+        """Encode all operations of the loop and their operands; return the number of reductions."""
         codes = load_step_codes()
         last_write = {step.target: time for time, step in enumerate(self._map.steps)}
         reductions = []
@@ -124,7 +124,7 @@ class _Encoder:
         return len(reductions)
 
     def _add_move(self, target: Access, x: Access | float | None, time: int) -> bool:
-        """Copy between strided and contiguous memory without a register, if this step is such a copy."""
+        """Encode a copy between strided and contiguous memory without a register; return False for any other copy."""
         if not isinstance(x, Access) or x in self._targets or target.buffer not in self._live:
             return False
         if self._is_direct(target) and x not in self._numbers and self._last_use[x] == time:
@@ -207,7 +207,7 @@ class _Encoder:
 
 @functools.lru_cache(maxsize=1024)
 def _compute_strides(pattern: Pattern, starts: Sequence[int]) -> tuple[int, ...]:
-    """Return a pattern's stride for each dim of an iteration space, the outermost first."""
+    """Return an access pattern's stride for each dim of a loop's iteration space, the outermost first."""
     strides = []
     for start in reversed(starts):
         own_start, stride = max(dim for dim in pattern if dim[0] <= start)
@@ -220,14 +220,16 @@ def _round_up(size: int, unit: int) -> int:
 
 
 def _divide_evenly(size: int, limit: int, unit: int) -> int:
-    """Return the length of the fewest equal parts of ``size`` that are within ``limit``, as a multiple of ``unit``."""
+    """Return the chunk length that splits ``size`` evenly into the fewest chunks within ``limit``, rounded up to
+    ``unit``.
+    """
     parts = -(-size // limit)
     return min(size, _round_up(-(-size // parts), unit))
 
 
 @functools.cache
 def load_step_codes() -> dict[str, int]:
-    """Return the kernel's number for each step. A step that does the work of two is named "first+second"."""
+    """Return the elementwise kernel's opcode for each operation name. A fused pair is named "first+second"."""
     native = library.load()
     assert native is not None
     native.mh_map_step_names.restype = ctypes.c_char_p

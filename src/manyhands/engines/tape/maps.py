@@ -1,4 +1,4 @@
-"""Turns an assignment or a reduction of a `Formula` into a `Map`, which passes can fuse, or into a strided copy.
+"""Lowers an assignment or reduction of a `Formula` to a fusable elementwise loop (`Map`), or to a strided copy.
 
 Formulas are computed in float32; their functions are the table ``FORMULAS`` in ``program_map.cpp``. Operands may
 also be bool, uint8, int64 or float64, which are converted, and results may be bool. A plain copy or fill takes any
@@ -45,7 +45,7 @@ BROADCAST: Pattern = ((1, 0),)
 
 
 class Access(NamedTuple):
-    """The elements of a buffer in the order of a map's iteration."""
+    """How an elementwise loop addresses one buffer: offset, stride pattern and dtype."""
 
     buffer: ProgramBuffer
     offset: int = 0
@@ -56,7 +56,9 @@ class Access(NamedTuple):
 
 
 class Step(NamedTuple):
-    """``target = name(*operands)``. The `REDUCTIONS` reduce over the dims in which the target's stride is zero."""
+    """One operation of an elementwise loop, ``target = name(*operands)``. The `REDUCTIONS` reduce over the dims in
+    which the target's stride is zero.
+    """
 
     name: str
     target: Access
@@ -69,7 +71,9 @@ REDUCTIONS = ("sum", "amax")
 
 @dataclass(eq=False)
 class Map(Instruction):
-    """Steps for each of ``size`` elements. All accesses of a buffer that it writes are equal or do not overlap."""
+    """An elementwise loop: an instruction that applies a list of operations to each of ``size`` elements. All accesses
+    to a buffer that it writes are equal or do not overlap.
+    """
 
     size: int
     steps: list[Step]
@@ -79,7 +83,7 @@ class Map(Instruction):
 
     @staticmethod
     def of(size: int, steps: list[Step]) -> Map:
-        """Return the map with these steps."""
+        """Build an elementwise loop from its operations, deriving the buffers that it reads and writes."""
         targets: set[Access] = set()
         sources = set()
         for step in steps:
@@ -92,7 +96,7 @@ class Map(Instruction):
 
 @dataclass(eq=False)
 class Copy(Instruction):
-    """``out[...] = source`` by ``kernel``, for a transposition or a dtype that maps do not have."""
+    """An instruction that copies one view to another, for transpositions and dtypes that `Map` does not support."""
 
     out: View
     source: View
@@ -100,7 +104,7 @@ class Copy(Instruction):
 
 
 def build_assignment(out: View, formula: Operand) -> list[Instruction]:
-    """Return the instructions for `Builder.assign`."""
+    """Return the instructions that write an elementwise formula to the view ``out``; see `Builder.assign`."""
     if not out.size or _may_overlap_itself(out):
         raise UnsupportedOperator
     views = _find_views(formula)
@@ -127,7 +131,9 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
 
 
 def build_sum(out: View, formula: Operand, over: View, *, factor: float = 1.0, name: str = "sum") -> list[Instruction]:
-    """Return the instructions for `Builder.assign_sum`, times ``factor``. With the name "amax" it is a maximum."""
+    """Return the instructions that sum a formula into ``out`` and scale it by ``factor``; see `Builder.assign_sum`.
+    With ``name="amax"`` they take the maximum instead.
+    """
     if out.dtype != torch.float32 or not over.size or len(out.shape) > len(over.shape):
         raise UnsupportedOperator
     out = out.unsqueeze(*range(len(over.shape) - len(out.shape)))
@@ -150,12 +156,12 @@ def can_be_reduced(terms: Access | float | None) -> bool:
 
 
 def is_nested(starts: Collection[int]) -> bool:
-    """Return whether dims with these starts form one iteration space that the kernel can walk."""
+    """Return whether loop dims, each given by its elements per index step, nest into one supported iteration space."""
     return len(starts) <= MAX_DIMS and not any(outer % inner for inner, outer in itertools.pairwise(sorted(starts)))
 
 
 class _MapBuilder:
-    """Collects the steps of a map that iterates over ``space`` in the order of its memory."""
+    """Collects the operations of an elementwise loop that iterates over the view ``space`` in memory order."""
 
     def __init__(self, space: View) -> None:
         self.space = space
@@ -180,7 +186,7 @@ class _MapBuilder:
         return Access(x.buffer, x.offset, tuple(pattern) or DENSE, x.dtype)
 
     def add(self, x: Any, target: Access | None = None) -> Access | float:
-        """Add the steps that compute ``x``, into ``target`` if there is one; return where its value is."""
+        """Add the operations that compute an expression, into ``target`` if given; return the result's operand."""
         if target is not None:
             return self._add_step(x if isinstance(x, Formula) else Formula("copy", x), target)
         if not isinstance(x, Formula | View):
@@ -216,7 +222,7 @@ class _MapBuilder:
 
 
 def count_slots(accesses: Collection[Access], steps: Iterable[Step]) -> int:
-    """Count the kernel's slots for a map: its accesses and its constants."""
+    """Count the operand slots that an elementwise loop needs in the kernel: one per buffer access and per constant."""
     return len(accesses) + sum([not isinstance(x, Access) for step in steps for x in step.operands])
 
 
@@ -292,7 +298,7 @@ def _is_transposed(x: View, space: View) -> bool:
 
 
 def build_copy(out: View, x: View) -> Copy:
-    """Return the copy of a view to one of its dtype that it does not overlap."""
+    """Return an instruction that copies the view ``x`` to ``out``; they must have the same dtype and not overlap."""
     if out.dtype.itemsize > 8:
         raise UnsupportedOperator
     kernel = _build_walk("strided_copy", out.dtype.itemsize, [out, x], out.order)
@@ -300,7 +306,7 @@ def build_copy(out: View, x: View) -> Copy:
 
 
 def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[int]) -> Kernel:
-    """Return a kernel of ``program_copy.cpp``; the first view is its result."""
+    """Return a call of a strided-loop kernel in ``program_copy.cpp``; the first view is its output."""
     out = views[0]
     all_strides = [_broadcast_strides(x, out.shape) for x in views]
     dims: list[tuple[int, list[int]]] = []  # size and strides, the innermost first

@@ -1,4 +1,4 @@
-"""What a follower hands to whoever runs the backward pass of a recorded step."""
+"""The handle through which a `Follower`'s caller runs the backward pass of a recorded step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from manyhands.engines.tape.replay import TapeReplay
 
 
 class NativePass:
-    """A step that has come to ``backward()``; its forward pass is computed."""
+    """The pending native backward pass of a replayed training step whose forward pass has been computed."""
 
     def __init__(
         self, replay: TapeReplay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]

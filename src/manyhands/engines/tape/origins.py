@@ -1,4 +1,4 @@
-"""Finds out how a value came about, so that a rule can take the place of several operators.
+"""Finds the recorded operator that produced a value, so that a lowering rule can fuse several operators.
 
 Such a rule reads the earlier operators' operands. Their own instructions are dropped later if nothing else needs them.
 """
@@ -17,13 +17,15 @@ def find_last_write(code: Sequence[Instruction], x: View) -> Instruction | None:
 
 
 class ValueOrigins:
-    """The recorded instructions before the one that is being lowered."""
+    """The recorded instructions before the one being lowered, searchable for the operator that produced a value."""
 
     def __init__(self) -> None:
         self.code: list[Instruction] = []
 
     def find(self, x: View, *names: str, before: Instruction | None = None) -> TorchCall | None:
-        """Return the call whose result ``x`` is, now or just ``before`` an instruction, if it has one of the names."""
+        """Return the operator call that last wrote the view ``x`` (optionally ``before`` an instruction) if its name is
+        among ``names``; otherwise None.
+        """
         call = find_last_write(self.code if before is None else self.code[: self.code.index(before)], x)
         if not isinstance(call, TorchCall) or (name := operator_name(call.operator)) not in names:
             return None

@@ -1,4 +1,6 @@
-"""Turns the placeholders that Python keeps beyond backward into real tensors, with torch's strides and aliases."""
+"""Turns the placeholder tensors that the training loop keeps after backward into real ones, with torch's strides and
+aliasing.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ SECOND_BACKWARD = (
 
 
 class RetainedOutputs:
-    """The kept results of a transcript, which the program leaves in ``sources``."""
+    """The results of a replayed step that the loop keeps after backward; the program leaves them in ``sources``."""
 
     def __init__(self, transcript: Transcript, sources: Mapping[int, Tensor]) -> None:
         slots, forms = transcript.slots, transcript.kept
@@ -50,7 +52,7 @@ class RetainedOutputs:
         self._differentiable = [n for n in sources if forms[n].requires_grad]
 
     def materialize(self, values: list[Any]) -> None:
-        """Give each placeholder its value; ``values`` gets new placeholders."""
+        """Turn each kept placeholder tensor into a real one in place, and put new placeholders into ``values``."""
         real = {number: source.clone() for number, source in self._clones}
         for length, members in self._groups:
             storage = torch.empty(length, dtype=members[0][1].dtype, device="cpu")

@@ -1,4 +1,4 @@
-"""Improves a list of instructions without changing what it computes."""
+"""Optimization passes over a native program's instructions: inlining, dead code elimination and loop fusion."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ EFFECTS = frozenset({torch.Tag.nondeterministic_seeded, torch.Tag.dynamic_output
 
 
 def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
-    """Return kernels, torch's calls and pauses that give ``kept`` buffers and those with a storage the same values."""
+    """Run all optimization passes; return kernel calls, torch calls and pauses that compute the same values in the
+    ``kept`` buffers and in those with a storage.
+    """
     code = remove_dead(inline_fills_and_masks(code, kept), kept)
     return encode_maps(fuse_maps(code), kept, threads)
 
@@ -42,7 +44,7 @@ def _has_effect(instruction: Instruction) -> bool:
 
 
 def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
-    """Let maps read a number instead of a buffer that is full of it, and a bool mask instead of its float32 multiple.
+    """Make elementwise loops read a scalar instead of a constant buffer, and a bool mask instead of its scaled copy.
 
     Thus dropout's noise never exists in memory, and backward keeps one byte for each element.
     """
@@ -73,7 +75,7 @@ def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Program
 
 
 def _copy_mask(copy: Copy, mask: Access) -> list[Instruction]:
-    """Transpose a mask instead of its multiple."""
+    """Rewrite a transposing copy of a scaled float32 mask so that it transposes the bool mask, then scales it."""
     out = copy.out
     if out.dtype != torch.float32 or not out.is_dense(out.order):
         return [copy]
@@ -96,7 +98,7 @@ def _inline(step: Step, known: dict[ProgramBuffer, Access | float]) -> Step:
 
 
 def _find_known_value(instruction: Map) -> Access | float | None:
-    """Return the number or the scaled mask that a map fills a whole buffer with."""
+    """Return the scalar or scaled mask with which an elementwise loop fills a whole buffer; otherwise None."""
     name, target, operands = instruction.steps[0]
     if len(instruction.steps) > 1 or name not in ("copy", "mul", "div"):
         return None
@@ -117,7 +119,7 @@ def _find_known_value(instruction: Map) -> Access | float | None:
 
 
 def encode_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
-    """Replace each map by its kernel. What no later instruction reads stays in the kernel's registers."""
+    """Replace each elementwise loop by its kernel call. Results that nothing reads later stay in registers."""
     read_later = set(kept)
     encoded = []
     for instruction in reversed(code):
@@ -136,7 +138,7 @@ def encode_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer], th
 
 
 def _offer_operands(instruction: Map, results: Collection[ProgramBuffer], dying: Collection[ProgramBuffer]) -> None:
-    """Let a map's results take the memory of operands that it has read for the last time, and which are in cache."""
+    """Let an elementwise loop's results reuse the memory of operands that it reads last, which is still in cache."""
     if not dying:
         return
     counts = collections.Counter([x.buffer for x in instruction.accesses])

@@ -1,4 +1,4 @@
-"""Turns instructions into something that runs: each stretch of kernels is one call of the native library."""
+"""Assembles instructions into an executable program, in which consecutive kernels are one native library call."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ Runnable = Callable[[], None]
 
 
 class NativeProgram:
-    """Runs ``code`` on ``threads`` threads, in parts that a `PauseInstruction` ends. Buffers: see `Arena.place`."""
+    """An executable list of instructions, split into parts at each `PauseInstruction` and run on ``threads`` threads.
+    `Arena.place` allocates its buffers.
+    """
 
     def __init__(
         self,
@@ -59,7 +61,9 @@ class NativeProgram:
                 self.parts[-1].append(assemble(instructions, threads))
 
     def run(self, part: int) -> None:
-        """Run one part. Raises `IndexError` for an index out of range, and what torch's operators raise."""
+        """Run one part of the program, up to its next pause. Raises `IndexError` for a tensor index out of range, and
+        whatever torch's operators raise.
+        """
         for runnable in self.parts[part]:
             runnable()
 
@@ -107,7 +111,7 @@ def _encode(kernel: Kernel) -> bytes:
 
 @functools.cache
 def _find_kernel(name: str) -> tuple[int, str | None]:
-    """Return a kernel's address, and its arguments as a format of `struct` unless it reads its words itself."""
+    """Return a native kernel's address and the `struct` format of its arguments (None if it decodes them itself)."""
     native = library.load()
     assert native is not None
     address = ctypes.cast(native[f"mh_op_{name}"], ctypes.c_void_p).value or 0

@@ -1,4 +1,4 @@
-"""Records ATen's operators while they run on real tensors. Views vanish: a value is strides over a buffer."""
+"""Records ATen operators as they run on real tensors. View operators are omitted: each value is a strided `View`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ RESIZES = frozenset({"resize_", "resize_as_", "set_"})
 
 
 class AtenRecorder(EagerDispatchMode):
-    """Notes the operators that run inside it as `code`. `layout.arrange_feature_maps` may then change strides."""
+    """A dispatch mode that records ATen operators in `code`. `layout.arrange_feature_maps` may later change strides."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class AtenRecorder(EagerDispatchMode):
         self._buffers: dict[StorageWeakRef, ProgramBuffer] = {}
 
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
-        """Return the view that ``x`` is. Its buffer gets a place in the arena if it ``is_new``, else keeps its own."""
+        """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
         if x.layout is not torch.strided or x.is_nested or not x.is_cpu or x.is_quantized:
             raise UnrecordableStep("a tensor is sparse, nested, quantized or not on the CPU")
         if x.is_conj() or x.is_neg() or is_zero_tensor(x):
@@ -57,7 +57,7 @@ class AtenRecorder(EagerDispatchMode):
         return View.of(x, self._buffers[key])
 
     def pause(self, views: Iterable[View]) -> None:
-        """End a part of the program; Python then reads ``views``."""
+        """Record a point at which the program pauses so that Python can read ``views``."""
         self.code.append(PauseInstruction(get_buffers(views), set()))
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:

@@ -1,4 +1,6 @@
-"""Makes a program of a transcript: plays its calls under the recorder, with backward, and lowers the operators."""
+"""Compiles a logged step into a native program: re-runs its calls and backward, records the ATen operators, lowers
+them.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from manyhands.engines.tape.recorder import AtenRecorder
 
 
 class Recording:
-    """The program of one transcript. Its last part is backward; the others end where Python reads values.
+    """The native program compiled from one logged step. It pauses where Python reads values, and before backward.
 
     - ``inputs``: for each input and number, the tensor from which the program reads it; recording may change them
     - ``values``: the tape's live values of the slots
@@ -88,7 +90,7 @@ class Recording:
 
 
 def _list_arguments(transcript: Transcript, inputs: Mapping[int, Tensor]) -> dict[int, Any]:
-    """Return the values of all slots but the results."""
+    """Return a logged step's constants, parameters, inputs and numbers by slot number."""
     values = {n: x.value for n, x in enumerate(transcript.slots) if x.role in (SlotRole.CONSTANT, SlotRole.PARAMETER)}
     for number, x in inputs.items():
         form = transcript.slots[number].value
@@ -99,7 +101,7 @@ def _list_arguments(transcript: Transcript, inputs: Mapping[int, Tensor]) -> dic
 def _play_forward(
     transcript: Transcript, values: dict[int, Any], recorder: AtenRecorder, saved: SavedValues
 ) -> list[dict[int, View]]:
-    """Play the calls; return the tensors of each read."""
+    """Re-run the logged forward calls under the recorder; return the views that Python reads at each pause."""
     reads = []
     for call in transcript.iter_calls(values):
         saved.is_drawing = call.effect is CallEffect.DRAWS

@@ -1,4 +1,6 @@
-"""The backward pass of a followed step: runs the rest of the program, checks it now and then, and hands out results."""
+"""Finishes a replayed step: runs the rest of its native program, periodically checks it against torch, delivers
+results.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ MAX_IDLE_ARENA_B = 16 * 2**20
 
 
 class TapeReplay:
-    """A tape with its program. Raises `UnrecordableStep`; the tape can then still recover."""
+    """A recorded step's call sequence (`Tape`) together with its native program. If it raises `UnrecordableStep`,
+    `Tape.recover` can still fall back to torch.
+    """
 
     def __init__(self, tape: Tape, homes: GradientBuffers, arena: Arena, *, keeps_graph: bool) -> None:
         self.tape = tape
@@ -76,7 +80,7 @@ class TapeReplay:
         return recording
 
     def is_current(self) -> bool:
-        """Return whether parameters and gradients still lie where the program expects them."""
+        """Return whether parameter addresses, gradient addresses and the thread count are those that were recorded."""
         is_in_place = self.tape.is_current() and self.delivery.is_current()
         return is_in_place and self.recording.program.threads == torch.get_num_threads()
 
@@ -90,7 +94,7 @@ class TapeReplay:
         return self.tape.find_obstacle()
 
     def run_forward(self) -> None:
-        """Run all that precedes backward."""
+        """Run the native program up to the start of the backward pass."""
         if self.recording.program.arena_B > MAX_IDLE_ARENA_B and not self.uses:
             process_memory.trim_heap()
         began = clock()
@@ -171,4 +175,4 @@ class TapeReplay:
 
 
 class RecordingStartedLate(UnrecordableStep):
-    """The step could be recorded if it were followed from an earlier point."""
+    """Raised for a step that could be recorded if its torch calls were intercepted from an earlier point."""

@@ -1,4 +1,4 @@
-"""Keeps the programs of one loop, and decides which steps are worth logging and recording.
+"""Caches the native programs of one training loop, and decides which steps are worth logging and recording.
 
 Recording takes as long as about ten steps, and logging as one or two. The decisions depend on counts alone, not on
 times, so a run repeats bit for bit.
@@ -35,7 +35,7 @@ MAX_REMEMBERED = 4096
 
 @dataclass
 class StepStartRecord:
-    """What is known of the steps that begin with the same call."""
+    """The programs and usage counts of the training steps that begin with the same torch call."""
 
     replays: list[TapeReplay] = field(default_factory=list)  # the last used one first
     sightings: int = 0
@@ -48,7 +48,7 @@ class StepStartRecord:
 
 @dataclass
 class ReplayStatistics:
-    """How the backward passes so far were computed."""
+    """Counts of the training steps computed natively or by torch, and of the recorded programs and their operators."""
 
     native_steps: int = 0
     #: The steps that torch has computed, by their reason.
@@ -63,7 +63,7 @@ class ReplayStatistics:
 
 
 class ProgramStore:
-    """The programs, by the first call of their steps. See `Recording` for ``keeps_graph``."""
+    """A cache of native programs, keyed by the first torch call of their step. See `Recording` for ``keeps_graph``."""
 
     def __init__(self, homes: GradientBuffers, *, keeps_graph: bool) -> None:
         self.statistics = ReplayStatistics()
@@ -74,7 +74,7 @@ class ProgramStore:
         self._sightings: collections.Counter[int] = collections.Counter()
 
     def find_start(self, key: Hashable) -> StepStartRecord:
-        """Count a step with this first call. The programs of the result are valid."""
+        """Count a step that begins with the call ``key``, and return its record, after dropping outdated programs."""
         start = self._starts.get(key)
         if start is None:
             if len(self._starts) > MAX_REMEMBERED:
@@ -108,7 +108,7 @@ class ProgramStore:
         return False
 
     def record(self, start: StepStartRecord, tape: Tape) -> TapeReplay:
-        """Make and keep the program of a tape. Raises `UnrecordableStep`."""
+        """Compile a logged step into a native program, and cache it. Raises `UnrecordableStep`."""
         for old in [replay for replay in start.replays if replay.tape.transcript.keys == tape.transcript.keys]:
             tape.transcript.kept |= old.tape.transcript.kept  # the loop keeps other results now
             start.replays.remove(old)
@@ -133,7 +133,7 @@ class ProgramStore:
             start.sightings = 0
 
     def count_native_step(self, start: StepStartRecord, replay: TapeReplay) -> None:
-        """Note that ``replay`` has computed a step."""
+        """Update the statistics after a native program has computed a step."""
         self.statistics.native_steps += 1
         self.statistics.checks += replay.was_checked
         replay.last_step = self.statistics.native_steps
@@ -141,7 +141,7 @@ class ProgramStore:
             start.debt = max(start.debt - 1, 0.0)
 
     def count_torch_step(self, start: StepStartRecord | None, reason: str) -> None:
-        """Note that torch has computed a step."""
+        """Count a step that fell back to torch, and back off from logging such steps if that keeps happening."""
         self.statistics.torch_steps[reason] += 1
         if start is not None and start.skips:
             start.skips -= 1
@@ -152,7 +152,7 @@ class ProgramStore:
                 start.skips = int(min(2 ** (start.debt - MAX_DEBT), MAX_SKIPPED_STEPS))
 
     def drop(self, start: StepStartRecord, replay: TapeReplay) -> None:
-        """Give up a program that has a flaw, and leave such steps to torch for a long time."""
+        """Discard a wrong or slow program, and leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
             start.replays.remove(replay)
         start.reason = replay.flaw

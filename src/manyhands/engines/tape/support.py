@@ -1,4 +1,6 @@
-"""Whether recorded steps work here. They rely on private parts of torch, so an untested version has to pass a trial."""
+"""Checks whether training steps can be recorded. Recording uses private torch APIs, so untested versions get a
+self-test.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def find_obstacle() -> str:
 
 
 def run_trial() -> str:
-    """Train a small network with and without a follower; return what went wrong, or an empty string."""
+    """Train a small network with and without native replay; return what went wrong, or an empty string."""
     with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.enable_grad():
         expected = _train(None)
         follower = Follower()
@@ -56,7 +58,9 @@ class _Reverse(torch.autograd.Function):
 
 
 def _train(follower: Follower | None) -> list[Tensor]:
-    """Take steps with dropout, running statistics, a read, a kept result, a branch and a late custom function."""
+    """Run the self-test's training steps and return the tensors to compare. The steps cover dropout, running
+    statistics, ``item()``, a kept output, a branch and a late custom autograd function.
+    """
     torch.default_generator.manual_seed(0)
     layers = nn.Linear(6, 9, bias=False), nn.BatchNorm1d(9), nn.Tanh(), nn.Dropout(0.25), nn.Linear(9, 3)
     model = nn.Sequential(*layers).float()

@@ -1,4 +1,4 @@
-"""Follows a step's torch calls along a transcript. They compute nothing and return placeholders.
+"""Matches a training step's torch calls against a logged step; matching calls are deferred and return placeholders.
 
 A placeholder is a meta tensor, so whatever reaches it behind the function mode's back fails instead of reading stale
 values. `Tape.recover` lets torch compute the calls so far, and each placeholder turns into its result.
@@ -54,7 +54,9 @@ _requires_grad = operator.attrgetter("requires_grad")
 
 
 class Tape:
-    """Matches a step's calls against a finished ``log``. The logged step becomes a followed one at backward."""
+    """Matches the torch calls of later training steps against a finished `CallLog`, returning placeholder tensors. The
+    logged step itself switches to being replayed at its ``backward()``.
+    """
 
     recording: Recording
 
@@ -114,7 +116,7 @@ class Tape:
         )
 
     def _replace_results(self, log: CallLog) -> dict[int, Tensor]:
-        """Turn the logged results into placeholders, which frees their graph; find those that Python still holds."""
+        """Turn the logged results into placeholders to free their graph; return the values that Python still holds."""
         alive, forms, logged = {}, {}, {}
         for number, x in log.find_results().items():
             forms[number] = TensorMetadata.of(x)
@@ -130,7 +132,7 @@ class Tape:
         return {number: logged[number] for number in self.transcript.kept}
 
     def attach(self, recording: Recording) -> None:
-        """Use this program from now on."""
+        """Set the native program that computes this recorded step from now on."""
         self.recording = recording
         hidden = [
             number for number in self.transcript.find_slots(SlotRole.RESULT) if number not in self.transcript.kept
@@ -142,7 +144,7 @@ class Tape:
         return sum(map(sys.getrefcount, self._get_hidden(self.values)))
 
     def is_current(self) -> bool:
-        """Return whether the parameters are as they were recorded, but for their values."""
+        """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
         if list(map(_requires_grad, self._parameters)) != self._requires_grad:
             return False
         if list(map(Tensor.data_ptr, self._parameters)) != self._addresses:  # `share_memory_` moves a storage
@@ -160,7 +162,9 @@ class Tape:
     # -- following -------------------------------------------------------------------------------------------------
 
     def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> Any:
-        """Return the result of a call that is the tape's next, or `MISS`. Raises what the program raises at a read."""
+        """Return the result (usually a placeholder) of a torch call if it is the next recorded one, else `MISS`. A call
+        that reads tensor values runs the program, and raises its errors.
+        """
         call, values = self.transcript.calls[self.position], self.values
         if func != call.func or (new := self.match(call, values, args, kwargs)) is None:
             return MISS
@@ -182,7 +186,9 @@ class Tape:
     def match(
         self, call: TranscriptCall, values: Sequence[Any], args: Sequence[Any], kwargs: Mapping[str, Any] | None
     ) -> dict[int, Any] | None:
-        """Return the new inputs and numbers if ``call`` gets these arguments, otherwise None."""
+        """Match arguments against a recorded call; return the new input tensors and numbers by slot, or None on a
+        mismatch.
+        """
         if call.has_grad is not torch.is_grad_enabled() or (is_any_autocast_enabled() and is_autocast_enabled("cpu")):
             return None
         if kwargs:
@@ -262,7 +268,9 @@ class Tape:
         return self._first_state is not None
 
     def can_take_over(self, other: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
-        """Return whether this tape has the calls that ``other`` has followed, and then this one."""
+        """Return whether this recorded step begins with the calls that ``other`` has matched, followed by the given
+        call.
+        """
         position, keys = other.position, self.transcript.keys
         if position >= len(keys) or self.transcript.calls[position].func != func:
             return False
@@ -275,7 +283,7 @@ class Tape:
         return self.match(self.transcript.calls[position], values, args, kwargs) is not None
 
     def take_over(self, other: Tape) -> None:
-        """Continue the step that ``other`` has followed, whose calls so far are also this tape's."""
+        """Take over the step in progress from another recording, whose calls so far match this one's."""
         other.rewind_program()
         count = self.transcript.calls[other.position].first_slot
         for number, slot in enumerate(self.transcript.slots[:count]):
@@ -296,7 +304,7 @@ class Tape:
     # -- computing -------------------------------------------------------------------------------------------------
 
     def run_parts(self, stop: int) -> None:
-        """Run the program up to part ``stop``."""
+        """Run the native program's remaining parts (sections between pauses) that come before part ``stop``."""
         self._check_generator()
         try:
             while self._parts_run < stop:
@@ -315,7 +323,7 @@ class Tape:
             raise UnrecordableStep(FOREIGN_DRAWS)
 
     def rewind_program(self) -> None:
-        """Bring the changed inputs and the generator back to where the step has begun."""
+        """Reset the program, its mutated inputs and the random generator to their state at the start of the step."""
         self._parts_run = 0
         for number in self.transcript.written & self._versions.keys():
             copy_values_(self.inputs[number], self.values[number])
@@ -324,13 +332,13 @@ class Tape:
             self._last_state = self._first_state
 
     def commit_inputs(self) -> None:
-        """Give the inputs that the program has changed their new values."""
+        """Copy the program's in-place changes, such as running statistics, back to the user's input tensors."""
         for number in self.transcript.written:
             # Not a new version: BatchNorm makes none, and an earlier graph may have saved its statistics.
             copy_values_(self.values[number].data, self.inputs[number])
 
     def recover(self, *, logs: bool) -> CallLog | None:
-        """Let torch compute the calls so far, and end the step on this tape. Return their log if asked."""
+        """Abandon the replay and let torch compute the calls deferred so far. With ``logs``, return a log of them."""
         is_enclosed = (
             dispatch_mode_count()
             or is_in_transform()
@@ -381,14 +389,14 @@ class Tape:
         return fill_slots(call.result, values)
 
     def _renew_placeholders(self, values: Sequence[Any]) -> None:
-        """After an error, give up the placeholders that have got no value; the loop may still hold them."""
+        """Replace the placeholders that an error left without a value, since the training loop may still hold them."""
         stop = self.transcript.calls[min(self.position, len(self.transcript.calls) - 1)].first_slot
         for number, slot in enumerate(self.transcript.slots[:stop]):
             if slot.role is SlotRole.RESULT and self.values[number] is values[number]:
                 self.values[number] = _make_placeholder(slot.value)
 
     def reset(self) -> None:
-        """Get ready for the next step."""
+        """Clear the position and the bound inputs, ready to match the next training step."""
         for number in self._versions:
             self.values[number] = _UNBOUND
         self._versions.clear()

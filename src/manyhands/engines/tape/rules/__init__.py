@@ -1,4 +1,4 @@
-"""Rules that lower one ATen operator to instructions. An operator that no rule takes stays torch's.
+"""Rules that each lower one ATen operator to native instructions. Torch computes operators that no rule accepts.
 
 A rule is ``rule(builder, results, *args, **kwargs)``: it gets the operator's arguments with views for tensors, and has
 to fill the views ``results``, whose strides are given. An in-place operator has the rule of its plain form, with its
@@ -56,7 +56,7 @@ _signature_of = functools.cache(inspect.signature)
 
 
 def lower(code: Iterable[Instruction], builder: Builder) -> None:
-    """Add ``code`` to ``builder``, with native instructions in the place of those operators that a rule takes."""
+    """Append recorded instructions to ``builder``, lowering each ATen operator that a rule accepts to native ones."""
     for instruction in code:
         if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder)):
             builder.code.append(instruction)

@@ -1,4 +1,4 @@
-"""Scaled dot-product attention without dropout. With dropout, torch composes it of products and a softmax."""
+"""Lowering rules for scaled dot-product attention without dropout; with dropout, torch uses matmuls and a softmax."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules for convolutions in one and two dims, on the kernels of `manyhands.operators.convolution`.
+"""Lowering rules for 1-D and 2-D convolutions, using the kernels of `manyhands.operators.convolution`.
 
 A sequence is an image of one row. A transposed convolution is the gradient of a plain one's inputs.
 """
@@ -27,7 +27,7 @@ MIN_INTERLEAVED_CHANNELS = 8
 
 @dataclass(frozen=True)
 class _ConvGeometry:
-    """A plain convolution. Its kernel is cropped to the taps that are not always in the padding."""
+    """The shape of a non-transposed convolution, with its filter cropped to the taps that ever reach the input."""
 
     problem: ConvProblem
     first_taps: tuple[int, int]
@@ -35,7 +35,7 @@ class _ConvGeometry:
 
     @classmethod
     def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _ConvGeometry:
-        """Describe a layer by its views as images, and by its strides, paddings and dilations."""
+        """Build the geometry from 4-D input, weight and output views, and the strides, paddings and dilations."""
         axes = [
             ConvAxis(x.shape[dim], y.shape[dim], weight.shape[dim], *(values[dim - 2] for values in settings))
             for dim in (2, 3)
@@ -46,20 +46,20 @@ class _ConvGeometry:
         return cls(problem, (top, left), flops=2 * y.size * weight.size // weight.shape[0])
 
     def crop(self, weight: View) -> View:
-        """Return the part of ``weight`` that is used."""
+        """Return the weight without the filter taps that only ever meet padding."""
         top, left = self.first_taps
         return weight.narrow(2, top, self.problem.y.kernel).narrow(3, left, self.problem.x.kernel)
 
     @property
     def is_product(self) -> bool:
-        """Whether it multiplies each pixel by one matrix."""
+        """Whether this is a pointwise convolution that can be computed as one matrix product."""
         axes = self.problem.y, self.problem.x
         is_pointwise = all(a.kernel == 1 and a.padding == 0 and a.input == a.output for a in axes)
         return is_pointwise and self.problem.groups == 1
 
 
 def _crop_axis(axis: ConvAxis) -> tuple[int, ConvAxis]:
-    """Return the first tap that is used, and the axis without unused ones."""
+    """Drop an axis's filter taps that only meet padding; return the first remaining tap and the cropped axis."""
     first = max(0, (axis.padding - (axis.output - 1) * axis.stride + axis.dilation - 1) // axis.dilation)
     last = min(axis.kernel - 1, (axis.padding + axis.input - 1) // axis.dilation)
     if first > last or first * axis.dilation > axis.padding:
@@ -102,7 +102,7 @@ def _to_matrix(x: View) -> View:
 
 @contextlib.contextmanager
 def _open_target(builder: Builder, layer: _ConvGeometry, out: View) -> Iterator[View]:
-    """Yield a view that the layer's kernels can write; it ends in ``out``."""
+    """Yield an output view that the convolution kernels can write: ``out``, or a temporary that is copied to it."""
     if _has_channels_last(out) and not layer.is_product:
         yield out
     else:
@@ -147,7 +147,7 @@ def _emit_images(
     out: View,
     bias: View | None = None,
 ) -> None:
-    """Emit the outputs, or the gradient of the inputs."""
+    """Emit the instructions for a convolution's forward pass or for its input gradient."""
     is_forward = which is ConvPass.FORWARD
     weight = layer.crop(weight)
     weight = builder.dense(weight, _get_weight_order(weight))
@@ -197,7 +197,7 @@ def _lower_convolution(
 
 
 def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_format: object = None) -> None:
-    """Compute only those outputs of a causal convolution that are left after its end has been sliced off."""
+    """Lower the clone of a causal convolution's truncated output by computing only the outputs that remain."""
     call = find_last_write(builder.origins.code, x) if len(x.shape) == 3 else None
     if not isinstance(call, TorchCall) or operator_name(call.operator) != "convolution":
         raise UnsupportedOperator
@@ -209,7 +209,9 @@ def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_f
 
 
 def _drop_trailing_zeros(builder: Builder, gradient: View) -> View:
-    """Return the gradient of the outputs that were not sliced off. Kernels take fewer outputs than a layer has."""
+    """Return a convolution's output gradient without the trailing zeros of outputs that were sliced off. The kernels
+    accept fewer outputs than the layer has.
+    """
     call = None
     while call := builder.origins.find(gradient, "slice_backward", before=call):
         part, _, _, start, _, step = call.args

@@ -54,7 +54,7 @@ def _lower_stack(builder: Builder, results: Sequence[View], parts: Sequence[View
 
 
 def _fill_around(builder: Builder, out: View, value: float, *, dim: int, start: int, length: int) -> View:
-    """Fill what lies before and after a range along ``dim``; return the range."""
+    """Emit fills of ``out`` before and after an index range along ``dim``; return the view of that range."""
     for margin in (out.narrow(dim, 0, start), out.narrow(dim, start + length, out.shape[dim] - start - length)):
         if margin.size:
             builder.assign(margin, value)
@@ -69,17 +69,17 @@ class SliceGradient(NamedTuple):
     indices: range
 
     def narrow(self, whole: View) -> View:
-        """Return the part of ``whole`` that the values belong in."""
+        """Return the slice of the full-size gradient ``whole`` to which the values belong."""
         return whole.narrow(self.dim, self.indices.start, len(self.indices), self.indices.step)
 
 
 def find_slice_patch(g: View, shape: Sequence[int], dim: int, *bounds: int | None) -> SliceGradient:
-    """Return the patch for the arguments of ``slice_backward``."""
+    """Convert the arguments of ATen's ``slice_backward`` into a `SliceGradient`."""
     return SliceGradient(g, dim % len(shape), range(shape[dim])[slice(*bounds)])
 
 
 def find_select_patch(g: View, shape: Sequence[int], dim: int, index: int) -> SliceGradient:
-    """Return the patch for the arguments of ``select_backward``."""
+    """Convert the arguments of ATen's ``select_backward`` into a `SliceGradient`."""
     index %= shape[dim]
     return find_slice_patch(g.unsqueeze(dim % len(shape)), shape, dim, index, index + 1)
 

@@ -1,4 +1,4 @@
-"""Rules for operators whose result is a formula of their arguments: arithmetic, comparisons, activations."""
+"""Lowering rules for elementwise operators: arithmetic, comparisons and activations."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def sign(x: Operand) -> Formula:
 
 
 def scale(x: Any, factor: Any) -> Any:
-    """Return ``x * factor``, without a step for a factor of 1."""
+    """Return the formula ``x * factor``, omitting the multiplication if the factor is 1."""
     return x if factor == 1 else x * factor
 
 
@@ -125,7 +125,7 @@ def _add_exponentials(a: View, b: View) -> Formula:
 
 
 def _mask_at_most(g: Operand, x: Operand, bound: Operand) -> Formula:
-    """Return zero where ``x <= bound``, else ``g``."""
+    """Return the formula that zeroes the gradient ``g`` wherever ``x <= bound``."""
     return Formula("relu_backward", g, x, bound)
 
 

@@ -1,4 +1,4 @@
-"""Rules for operators that read or write a table at places given by tensors of integers, or that find such places."""
+"""Lowering rules for operators that gather or scatter by integer index tensors, and for argmax and argmin."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MIN_PARALLEL_ROW = 16
 
 @dataclass(frozen=True)
 class Lookup:
-    """Selected elements of ``table``, as a tensor of ``shape``.
+    """An indexing operation: which elements of the source view ``table`` form a result of ``shape``.
 
     Such an element lies at ``stride`` times its position, and moves along the table's ``dims`` by the ``indices`` at
     that position.
@@ -47,7 +47,7 @@ def _broadcast(x: View, shape: Sequence[int]) -> View:
 
 
 def _look_up_slices(table: View, indices: Sequence[View | None], *, wraps: bool = False) -> Lookup:
-    """Return the lookup of ``table[indices]``, where None is a whole dim."""
+    """Return the `Lookup` that describes ``table[indices]``, where an index of None selects a whole dim."""
     dims = [dim for dim, index in enumerate(indices) if index is not None]
     index_views = [index for index in indices if index is not None]
     require(index_views and len(indices) <= len(table.shape))
@@ -62,20 +62,22 @@ def _look_up_slices(table: View, indices: Sequence[View | None], *, wraps: bool 
 
 
 def _look_up_along(table: View, dim: int, index: View) -> Lookup:
-    """Return the lookup of ``table.index_select(dim, index)``."""
+    """Return the `Lookup` that describes ``table.index_select(dim, index)``."""
     require(table.shape)
     return _look_up_slices(table, [*[None] * (dim % len(table.shape)), index if index.shape else index.unsqueeze(0)])
 
 
 def _look_up_elements(table: View, dim: int, index: View) -> Lookup:
-    """Return the lookup of ``table.gather(dim, index)``."""
+    """Return the `Lookup` that describes ``table.gather(dim, index)``."""
     require(table.shape and len(table.shape) == len(index.shape))
     dim %= len(table.shape)
     return Lookup(table, index.shape, table.narrow(dim, 0, 1, step=0).stride, [dim], [index])
 
 
 def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[int]) -> tuple[list[View | None], int]:
-    """Return the first arguments of the kernels, which visit the dims in ``order``, and the length of a row."""
+    """Return the leading arguments of the gather and scatter kernels, which visit dims in ``order``, and the row
+    length.
+    """
     table = lookup.table
     indices = [_broadcast(index, lookup.shape) for index in lookup.indices]
     absent = MAX_INDICES - len(indices)
@@ -110,7 +112,9 @@ def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:
 
 
 def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | float, accumulates: bool) -> None:
-    """Fill the table from ``start``, and then write or add ``values``; the last of equal indices wins."""
+    """Emit a scatter: initialize the destination from ``start``, then write or add ``values`` at the indices. Of writes
+    to the same index, the last wins.
+    """
     out = lookup.table
     require(out.dtype == values.dtype == torch.float32 and out.is_dense(out.order))
     require(out.buffer not in get_buffers([values, *lookup.indices]))
@@ -199,7 +203,7 @@ def _lower_scatter(
 def _lower_extreme(
     sign: float, builder: Builder, results: Sequence[View], x: View, dim: Any, keepdim: bool = False
 ) -> None:
-    """Lower ``max`` or ``min`` along a dim, or ``argmax`` or ``argmin``, which have only the second result."""
+    """Lower ``max`` or ``min`` along a dim, or ``argmax`` or ``argmin``, which return only the indices."""
     require(isinstance(dim, int) and x.shape and x.dtype == torch.float32)
     dim %= len(x.shape)
     require(x.shape[dim] < 2**30)

@@ -17,7 +17,7 @@ REDUCTION_SUM = 2
 def _describe_samples(
     builder: Builder, scores: View, target: View, loss: View, *, reduction: int, ignored: int
 ) -> View:
-    """Return ``SamplesToTarget`` of ``program_losses.cpp``."""
+    """Encode the shapes and strides of an NLL loss as the struct ``SamplesToTarget`` of ``program_losses.cpp``."""
     require(scores.dtype == loss.dtype == torch.float32 and target.dtype == torch.int64)
     if len(scores.shape) == 1:  # a single sample has a total weight even without a reduction
         scores = scores.unsqueeze(0)

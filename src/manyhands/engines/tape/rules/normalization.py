@@ -23,7 +23,7 @@ CHANNEL_PADDING = 16
 
 
 class Clamp(NamedTuple):
-    """An activation after a BatchNorm: the gradient of its result, the BatchNorm's bias, and its limits or NaN."""
+    """A ReLU or hardtanh after a BatchNorm: its output gradient, the BatchNorm's bias, its limits or NaN."""
 
     gradient: View
     bias: View | None = None
@@ -36,7 +36,7 @@ def _require_floats(*views: View | None) -> None:
 
 
 def _broadcast_over_channels(vector: View, x: View) -> View:
-    """Return a vector for the channels of ``x`` that broadcasts over it."""
+    """Reshape a per-channel vector so that it broadcasts over the feature map ``x``."""
     return vector.unsqueeze(*range(1, len(x.shape) - 1))
 
 
@@ -129,7 +129,9 @@ def _find_clamp(origins: ValueOrigins, gradient: View, x: View, mean: View) -> C
 
 
 def _allow_overwriting(gradient: View, dx: View, x: View) -> None:
-    """Let ``dx`` take the place of ``gradient`` if that dies; each number is read before it is written."""
+    """Let the input gradient reuse the output gradient's memory after its last use; the kernel reads each element
+    first.
+    """
     if gradient.buffer is not x.buffer and gradient.offset == dx.offset:
         dx.buffer.replaces = gradient.buffer
 
@@ -188,7 +190,7 @@ def _lower_batch_norm_backward(
 
 
 def _split_channels(x: View, groups: int, dim: int = 1) -> View:
-    """Return ``x`` with two dims in the place of its channels: the groups, and the channels of one."""
+    """Return a view with its channel dim split into (groups, channels per group)."""
     size = x.shape[dim] // groups
     shape = (*x.shape[:dim], groups, size, *x.shape[dim + 1 :])
     return replace(x, shape=shape, stride=(*x.stride[:dim], x.stride[dim] * size, *x.stride[dim:]))
@@ -255,7 +257,7 @@ def _lower_group_norm_backward(
     weight = weight and _split_channels(weight, groups, 0)
 
     def spread(formula: Operand) -> View:
-        """Return a formula of [batch, groups, channels of one] as a view that broadcasts over ``x``."""
+        """Evaluate a formula of shape [batch, groups, channels per group] into a view that broadcasts over ``x``."""
         out = View.new([batch, channels])
         builder.assign(_split_channels(out, groups), formula)
         return _append_dims(out, plane)

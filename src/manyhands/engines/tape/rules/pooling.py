@@ -35,7 +35,7 @@ class ResamplingAxis(NamedTuple):
     source_size: int
 
     def transpose(self) -> ResamplingAxis:
-        """Return the axis of the gradient."""
+        """Return the transposed resampling, which maps output gradients to input gradients."""
         taps: list[list[tuple[int, float]]] = [[] for _ in range(self.source_size)]
         for place, window in enumerate(self.taps):
             for source, weight in window:
@@ -43,13 +43,13 @@ class ResamplingAxis(NamedTuple):
         return ResamplingAxis(taps, len(self.taps))
 
     def to_table(self, builder: Builder) -> View:
-        """Return ``ResamplingAxis`` of ``program_pooling.cpp``."""
+        """Encode the input positions as a constant in the format of ``ResamplingAxis`` in ``program_pooling.cpp``."""
         starts = itertools.accumulate(map(len, self.taps), initial=0)
         places = (place for window in self.taps for place, _ in window)
         return builder.constant([len(self.taps), self.source_size, *starts, *places], torch.int32)
 
     def to_weights(self, builder: Builder) -> View:
-        """Return the weights in the order of the table."""
+        """Return the resampling weights as a constant view, in the order of the positions in `to_table`."""
         return builder.constant([weight for window in self.taps for _, weight in window])
 
 
@@ -147,7 +147,7 @@ _REPLICATION = functools.partial(_describe_padding, False)
 
 
 def _as_images(x: View, ndim: int = 2) -> View:
-    """Return [batch, channels, height, width] for an operand of an operator over ``ndim`` dims."""
+    """Return the operand of a 1-D or 2-D resampling operator as a [batch, channels, height, width] view."""
     x = x.unsqueeze(len(x.shape) - 1) if ndim == 1 else x
     x = x.unsqueeze(0) if len(x.shape) == 3 else x
     require(len(x.shape) == 4 and max(x.shape[2:]) <= MAX_AXIS_SIZE)
@@ -226,7 +226,9 @@ def _lower_max_pool_backward(
 def _lower_threshold_backward(
     builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float
 ) -> None:
-    """Mask the gradient of a pooled ReLU before it is unpooled: the selected inputs equal the pooled values."""
+    """Lower the backward of a ReLU followed by max pooling by masking the gradient before it is unpooled. This is valid
+    because the selected inputs equal the pooled values.
+    """
     origins = builder.origins
     backward = origins.find(gradient, *(f"{name}_backward" for name in MAX_POOLS))
     forward = backward and origins.find(backward.args[-1], *MAX_POOLS)

@@ -1,4 +1,4 @@
-"""Matrix products, for operands with any strides."""
+"""Lowering rules for matrix products, whose operands may have any strides."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class ProductSplit(enum.IntEnum):
 
 
 def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | None = None, *, scale: float = 1) -> None:
-    """Emit ``out[...] = scale * a @ b + bias`` for matrices or batches of them.
+    """Emit a plain or batched matrix product, ``out[...] = scale * a @ b + bias``.
 
     ``bias`` is broadcast, and may be ``out`` itself. So is a matrix among batches.
     """
@@ -82,7 +82,9 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
 
 
 def _choose_split(a: View, b: View, threads: int) -> ProductSplit:
-    """Divide the samples where possible, since each core's cache holds its own; they are a weight gradient's depth."""
+    """Choose the dim of a matrix product to split among threads. Prefer the samples (the inner dim of a weight
+    gradient), since each core's cache holds its own.
+    """
     batch, rows, depth = a.shape
     columns = b.shape[2]
     if threads == 1 or batch > 1:
@@ -105,7 +107,7 @@ def _expand(x: View, shape: tuple[int, ...]) -> View:
 
 
 def measure_peak_flops() -> float:
-    """Measure how many float32 operations per second one core can do with the loaded library. It takes about 20 ms."""
+    """Measure one core's peak float32 operations per second with the native library. It takes about 20 ms."""
     run = kernels.load_kernel("mh_run_peak_flops", "l", "l")
     rates = []
     for _ in range(100):

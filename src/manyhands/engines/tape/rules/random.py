@@ -27,7 +27,7 @@ def draw_mask(builder: Builder, like: View, p: Any) -> View:
 
 @functools.cache
 def matches_torch() -> bool:
-    """Return whether the kernel draws as this build of torch does. Some builds draw with MKL instead."""
+    """Return whether the native dropout kernel draws the same masks as this torch build; some builds use MKL."""
     native = library.load()
     assert native is not None
     generator = torch.Generator(device="cpu").manual_seed(0)

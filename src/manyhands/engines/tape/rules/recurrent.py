@@ -24,7 +24,7 @@ TAPE_ARGUMENT = 10
 
 
 class LstmOperands(NamedTuple):
-    """The fields of ``LayerCall`` that are tensors. In backward, ``y`` and ``state`` are gradients."""
+    """The tensor arguments of the LSTM kernel (``LayerCall``). In backward, ``y`` and ``state`` are gradients."""
 
     tape: View | None
     state: View
@@ -36,7 +36,7 @@ class LstmOperands(NamedTuple):
 
 
 class LstmLayerEmitter:
-    """Emits the passes of a layer over ``x`` [steps, batch, features]."""
+    """Emits the forward or backward kernel call of one LSTM layer for an input of shape [steps, batch, features]."""
 
     def __init__(self, builder: Builder, x: View, *, hidden: int, has_biases: bool, reverse: bool) -> None:
         steps, batch, inputs = x.shape
@@ -47,7 +47,7 @@ class LstmLayerEmitter:
         self.kernels = FusedSweep(self.stack, "fused", builder.threads)
 
     def load_state(self, parts: Sequence[View | None]) -> tuple[View, list[View]]:
-        """Return the kernels' padded state with h and c from ``parts``, where None is zero, and views of these two."""
+        """Copy the hidden and cell states (None is zero) into a padded kernel buffer; return it and a view of each."""
         stack = self.stack
         state = self.builder.assign(View.new([2 * stack.batch, self.kernels.width]), 0.0)
         views = [state.narrow(0, i * stack.batch, stack.batch).narrow(1, 0, stack.hidden) for i in range(2)]
@@ -57,7 +57,7 @@ class LstmLayerEmitter:
         return state, views
 
     def emit(self, operands: LstmOperands, *, writes: Sequence[View | None]) -> None:
-        """Emit backward if there are gradients, else forward."""
+        """Emit the LSTM layer's backward kernel call if the operands include gradients, else its forward call."""
         stack = self.stack
         is_backward = operands.dx is not None
         division = split_among_threads(stack, "fused", self.builder.threads)

@@ -1,4 +1,4 @@
-"""Rules for sums, moments, extremes and norms, and for the losses that are sums of a formula."""
+"""Lowering rules for sums, moments, extremes and norms, and for losses that reduce an elementwise formula."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Dims = Sequence[int] | int | None
 
 
 def _keep_dims(out: View, x: View, dims: Dims) -> View:
-    """Return the result of a reduction of ``x`` as with ``keepdim=True``."""
+    """Return the output view of a reduction with the reduced dims restored at size 1, as with ``keepdim=True``."""
     if len(out.shape) == len(x.shape):
         return out
     dims = [dims] if isinstance(dims, int) else dims or range(len(x.shape))
@@ -145,7 +145,7 @@ def _lower_logsumexp(builder: Builder, results: Sequence[View], x: View, dims: D
 
 
 def _assign_loss(builder: Builder, out: View, terms: Operand, reduction: int, x: View, *others: View | None) -> None:
-    """Reduce the terms of a loss, for the prediction ``x``."""
+    """Write a loss's per-element values for the prediction ``x`` to ``out``, with the given reduction."""
     require(x.size and all(view is None or view.dtype == torch.float32 for view in (x, *others)))
     if reduction == NONE:
         builder.assign(out, terms)

@@ -1,4 +1,4 @@
-"""Operators that pass over each row several times: softmax and layer normalization."""
+"""Lowering rules for operators that pass over each row several times: softmax and layer normalization."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Softmax(enum.IntEnum):
 
 
 def require_float32(*views: View | None) -> None:
-    """Leave the operator to torch unless all of these that are present hold float32."""
+    """Raise `UnsupportedOperator`, leaving the operator to torch, unless every view that is not None is float32."""
     require(all(view is None or view.dtype is torch.float32 for view in views))
 
 
@@ -44,7 +44,7 @@ def _emit_softmax(builder: Builder, name: str, out: View, inputs: Sequence[View]
 def _lower_softmax(
     kind: Softmax, builder: Builder, results: Sequence[View], x: View, dim: int, dtype: object = None
 ) -> None:
-    """Lower a softmax. Another ``dtype``, or ``half_to_float`` in its place, shows in the views."""
+    """Lower a softmax. Its ``dtype`` (or ``half_to_float``) argument is ignored, since the views' dtypes reflect it."""
     _emit_softmax(builder, "softmax", results[0], [x], dim=dim, kind=kind)
 
 

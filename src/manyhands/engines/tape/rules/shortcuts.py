@@ -1,4 +1,4 @@
-"""Rules that look at how an operand came about, and spare backward some passes over memory."""
+"""Lowering rules that fuse a backward operator with the producers of its operands, to save passes over memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_PATCHES = 4
 def _find_patches(
     origins: ValueOrigins, x: object, before: Instruction | None = None, limit: int = MAX_PATCHES
 ) -> list[SliceGradient]:
-    """Return the gradients of slices of which ``x`` is the sum."""
+    """Return the slice gradients whose sum is ``x``; raise `UnsupportedOperator` if it is no such sum."""
     call = origins.find(x, "add", "select_backward", "slice_backward", before=before) if isinstance(x, View) else None
     if call is None or call.kwargs or limit < 1:
         raise UnsupportedOperator
@@ -59,7 +59,7 @@ class _Dropout(NamedTuple):
 
 
 def _find_dropout(origins: ValueOrigins, x: View, noise: View) -> _Dropout:
-    """Return the dropout that has multiplied ``x`` by ``noise``."""
+    """Find the recorded dropout that multiplied ``x`` by ``noise``; return its output and scale factor."""
     scaling = origins.find(noise, "div_")
     if scaling is None or scaling.kwargs or not origins.find(noise, "bernoulli_", before=scaling):
         raise UnsupportedOperator
@@ -75,7 +75,9 @@ def _find_dropout(origins: ValueOrigins, x: View, noise: View) -> _Dropout:
 def _differentiate_relu_and_dropout(
     builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float
 ) -> None:
-    """Use dropout's result, which is positive where both let the gradient pass. Neither x nor the mask is kept."""
+    """Lower the backward of a ReLU followed by dropout using only dropout's output, which is positive where both let
+    the gradient pass. Neither the ReLU's output nor the mask is kept.
+    """
     product = builder.origins.find(gradient, "mul")
     if product is None or threshold != 0 or not all(isinstance(factor, View) for factor in product.args):
         raise UnsupportedOperator
