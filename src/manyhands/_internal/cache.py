@@ -26,13 +26,15 @@ def get_cache_root() -> Path:
 
 
 def hash_key(key: str, digits: int = 32) -> str:
-    """Return hexadecimal digits that stand for ``key`` in a file name."""
+    """Return a truncated hexadecimal SHA-256 hash of ``key``, for use in a file name."""
     return hashlib.sha256(key.encode()).hexdigest()[:digits]
 
 
 @dataclass
 class Cache(Generic[Value]):
-    """One JSON file for each key in the folder ``namespace``. A key must hold all that its value depends on."""
+    """An on-disk cache with one JSON file per key in the folder ``namespace``. A key must include everything that its
+    value depends on.
+    """
 
     namespace: str
     #: Converts a value to what `json` can write.
@@ -56,7 +58,7 @@ class Cache(Generic[Value]):
             return None
 
     def store(self, key: str, value: Value, *, on_disk: bool = True) -> None:
-        """Store ``value``. Pass ``on_disk=False`` for a key that means nothing to another process."""
+        """Cache ``value`` under ``key``. Pass ``on_disk=False`` for a key that is valid only in this process."""
         path = self._get_path(key)
         if self.in_memory:
             self._memory[path] = value
@@ -67,7 +69,7 @@ class Cache(Generic[Value]):
                     json.dump(self.encode(value), file)
 
     def clear_memory(self) -> None:
-        """Forget what this process remembers; the files stay."""
+        """Clear this process's in-memory entries; the cache files stay."""
         self._memory.clear()
 
     def _get_path(self, key: str) -> Path:

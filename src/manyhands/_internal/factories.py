@@ -1,4 +1,4 @@
-"""Call a factory by its description, after checking the keywords and filling in those that were left out.
+"""Call the factory named by a spec such as ``sgd(lr=0.1)``, after checking its keywords and filling in omitted ones.
 
 A factory may be ours, torch's or the user's, so its signature is the only contract. A wrong keyword is reported before
 the call, with the nearest right one. An exception inside the factory passes through unchanged.
@@ -29,7 +29,7 @@ def call_factory(
     *,
     offered: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Return ``factory(*args, **kwargs)``, adding values of ``offered`` that its signature names and the user left out.
+    """Call a factory with checked keywords, adding the ``offered`` values that it accepts and the user left out.
 
     An offered None is ignored. ``**kwargs`` in a signature receives no offered values: a factory may pass them on to
     something that does not know the keyword. A value that is itself a description is passed as its text.
@@ -59,7 +59,7 @@ def call_factory(
 
 
 def build_from_spec(kind: str, value: object, among: Registry, base: type[T], example: str) -> T:
-    """Return the instance of ``base`` that ``value`` describes: text ``name(option=…)``, or an instance itself.
+    """Build an instance of the class ``base`` from a spec string ``name(option=…)``; return an instance unchanged.
 
     The name is one of those in ``among``, or the user's ``my_pkg.module:Name``. `str` of the result should read back as
     an equal one. Raises `BadInput` and `UnknownName`; ``example`` is valid text for the message.
@@ -99,7 +99,7 @@ def _get_partial_keywords(factory: Callable[..., Any]) -> set[str]:
 
 
 def get_spec_label(spec: Any) -> str:
-    """Return the name by which an error message mentions a description, which may be an object."""
+    """Return the name to show in error messages for a spec, which may be a string, a callable or another object."""
     if isinstance(spec, str):
         return spec
     if isinstance(spec, functools.partial):

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def paused_gc() -> Iterator[None]:
-    """Turn garbage collection off for imports; only for a process of our own (command line, fork server, rank)."""
+    """Pause garbage collection during imports. Use it only in manyhands' own processes (CLI, fork server, rank)."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -121,6 +121,6 @@ def atomic_path(path: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def open_atomic(path: Path) -> Iterator[TextIO]:
-    """Open a UTF-8 text file that replaces ``path`` at the end; see `atomic_path`."""
+    """Open a temporary UTF-8 text file that atomically replaces ``path`` on exit; see `atomic_path`."""
     with atomic_path(path) as new_path, open(new_path, "w", encoding="utf-8") as file:
         yield file

@@ -1,4 +1,4 @@
-"""The text grammar of all descriptions: ``name``, ``name(key=value, …)`` or ``my_pkg.module:name(key=value, …)``.
+"""Parse and format spec strings: ``name``, ``name(key=value, …)`` or ``my_pkg.module:name(key=value, …)``.
 
 A value is a Python literal, ``inf``, ``nan`` or another ``name(…)``; positional values are allowed where the class
 takes them. Text is parsed with `ast` and never evaluated. `parse_call` reads the output of `format_call` back to an
@@ -40,7 +40,7 @@ class ParsedCall:
 
 
 def parse_call(text: str, *, kind: str = "value") -> ParsedCall:
-    """Parse ``text``; raises `BadInput` with the rule if it does not fit the grammar."""
+    """Parse a spec string such as ``name(key=value)``; raise `BadInput`, stating the syntax, if it is invalid."""
     check_length(text, kind=kind)
     module, colon, rest = text.strip().partition(":")
     has_module = colon and "(" not in module
@@ -65,7 +65,7 @@ def parse_call(text: str, *, kind: str = "value") -> ParsedCall:
 
 
 def check_length(text: str, *, kind: str) -> None:
-    """Raise `BadInput` if a description is longer than `MAX_TEXT_LENGTH`."""
+    """Raise `BadInput` if a spec string is longer than `MAX_TEXT_LENGTH`."""
     if len(text) > MAX_TEXT_LENGTH:
         raise BadInput(
             f"{kind} {shorten(text, 60)!r} has {len(text):,} characters; the limit is {MAX_TEXT_LENGTH:,}. Put long "
@@ -83,7 +83,7 @@ def _check_tree(node: ast.AST, depth: int = 0) -> None:
 
 
 def split_specs(text: str) -> Iterator[str]:
-    """Split a list of descriptions at the commas outside brackets."""
+    """Split a comma-separated list of specs, ignoring commas inside parentheses."""
     depth = 0
     start = 0
     for i, c in enumerate(text):
@@ -127,13 +127,13 @@ def _parse_dotted_name(node: ast.expr) -> str:
 
 
 def format_call(name: str, *args: Any, **kwargs: Any) -> str:
-    """Return the text of a call; only ``name`` if it has no arguments."""
+    """Format a name and arguments as ``name(arg, key=value)``, or as just ``name`` if there are no arguments."""
     parts = [format_value(a) for a in args] + [f"{k}={format_value(v)}" for k, v in kwargs.items()]
     return f"{name}({', '.join(parts)})" if parts else name
 
 
 def format_value(value: Any) -> str:
-    """Return the text from which the grammar reads ``value`` back."""
+    """Format a value as an argument in a spec string, so that `parse_call` reads it back."""
     if isinstance(value, tuple):
         inner = ", ".join(format_value(v) for v in value)
         return f"({inner},)" if len(value) == 1 else f"({inner})"
@@ -145,7 +145,7 @@ def format_value(value: Any) -> str:
 
 
 def format_description(name: str, obj: Any) -> str:
-    """Return a frozen dataclass as text: its name, and the fields that differ from their defaults, in its order."""
+    """Format a frozen dataclass as ``name(field=value, …)``, with its non-default fields in declaration order."""
     changed = {}
     for f in sorted(dataclasses.fields(obj), key=lambda f: f.kw_only is True):
         value = getattr(obj, f.name)

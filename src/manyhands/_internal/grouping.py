@@ -29,5 +29,5 @@ def find_varying_keys(tables: Sequence[Mapping[str, object]]) -> list[str]:
 
 
 def make_key_without(table: Mapping[str, object], *ignored: str) -> str:
-    """Return a key to group by, equal for tables that differ only in ``ignored``."""
+    """Return a grouping key that is equal for mappings that differ only in the ``ignored`` keys."""
     return repr(sorted((key, value) for key, value in table.items() if key not in ignored))

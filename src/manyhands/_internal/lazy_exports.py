@@ -7,7 +7,8 @@ from typing import Any
 
 
 def export_lazily(module_name: str, paths: Iterable[str]) -> None:
-    """Give a module ``__all__``, ``__getattr__`` and ``__dir__`` for ``paths``, each ``module:name`` or a module.
+    """Make a module export the given paths (``module:name`` or a module), each imported on first use, by setting its
+    ``__all__``, ``__getattr__`` and ``__dir__``.
 
     Type checkers cannot follow this, so the module also imports these names under ``TYPE_CHECKING`` or in a stub.
     """

@@ -1,4 +1,5 @@
-"""Limits on the size of a request. They lie well above real use, and turn a typo into a message instead of a hang.
+"""Upper limits on the sizes that a user may request. They far exceed real use, and turn a typo into an error, not a
+hang.
 
 docs/start.md lists them for users.
 """

@@ -24,7 +24,7 @@ MOVED = _read_table()
 
 
 class MovedFinder:
-    """An entry of `sys.meta_path` that redirects the old paths of a table like `MOVED`."""
+    """An import finder for `sys.meta_path` that redirects old import paths to new ones, by a table like `MOVED`."""
 
     def __init__(self, table: Mapping[str, str]) -> None:
         self._modules = {old: new for old, new in table.items() if ":" not in old}
@@ -35,7 +35,7 @@ class MovedFinder:
             self._names.setdefault(self.resolve(module), {})[name] = new
 
     def install(self) -> None:
-        """Redirect imports from now on."""
+        """Add this finder to `sys.meta_path`, so that old import paths are redirected from now on."""
         # First, because the path finder would load a second copy of a moved package's modules under their old names.
         sys.meta_path.insert(0, self)
         for module in self._names.keys() & sys.modules.keys():
@@ -49,7 +49,7 @@ class MovedFinder:
         return self.resolve(self._modules[prefix] + module.removeprefix(prefix)) if prefix else module
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return the spec of a moved module, or of one that names have left; None for all others."""
+        """Return the import spec of a moved module, or of a module that names were moved out of; otherwise None."""
         current = self.resolve(name)
         if current != name:
             if importlib.util.find_spec(current) is None:
@@ -64,7 +64,7 @@ class MovedFinder:
         return spec
 
     def patch(self, module: ModuleType) -> None:
-        """Make ``module`` forward the names that have left it, and protect its attributes from aliases."""
+        """Make a module forward the names moved out of it, and keep module aliases from overwriting its attributes."""
         names = self._names.get(module.__name__, {})
 
         class PatchedModule(ModuleType):
@@ -90,7 +90,7 @@ def _has_alias(module: ModuleType, last_part: str) -> bool:
 
 
 class _AliasLoader:
-    """Registers the module called ``current`` under an old name."""
+    """An import loader that registers a moved module in `sys.modules` under its old name."""
 
     def __init__(self, finder: MovedFinder, current: str) -> None:
         self._finder = finder
@@ -108,7 +108,7 @@ class _AliasLoader:
 
 
 class _PatchingLoader:
-    """Loads a module with its own loader, then adds the names that have left it."""
+    """An import loader that runs a module's own loader, then makes the module forward the names moved out of it."""
 
     def __init__(self, finder: MovedFinder, spec: ModuleSpec) -> None:
         self._finder = finder

@@ -24,7 +24,7 @@ def is_positive(value: object) -> TypeGuard[float]:
 
 
 def check_integer(what: str, value: Any, *, at_least: int = 1, at_most: int | None = limits.MAX_INTEGER) -> int:
-    """Return ``value`` if it is an integer within the bounds; else raise `BadInput`, which calls it ``what``."""
+    """Return ``value`` if it is an integer within the bounds; else raise `BadInput` naming the option ``what``."""
     if not is_int_at_least(value, at_least):
         raise BadInput(f"{what}={value!r}: it must be an integer of at least {at_least}.")
     if at_most is not None and value > at_most:
@@ -38,7 +38,7 @@ def format_integer(value: int) -> str:
 
 
 def check_memory(what: str, size_B: int, cure: str, *, memory_B: int | None = None) -> None:
-    """Raise `BadInput` if ``what`` takes too much of this process's memory, or of ``memory_B`` if that is lower."""
+    """Raise `BadInput` if a size exceeds the allowed fraction of this process's memory (or ``memory_B``, if less)."""
     memory_B = min(limits.read_process_memory_B(), memory_B or limits.MAX_INTEGER)
     if size_B > limits.MAX_MEMORY_FRACTION * memory_B:
         raise BadInput(

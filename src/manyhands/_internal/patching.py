@@ -81,7 +81,7 @@ def _override_call(module: nn.Module, wrapper: _CallWrapper) -> Iterator[None]:
 
 
 class _CallWrapper:
-    """The wrapped call of one module."""
+    """A replacement for a module's call that passes the original call and its arguments to a handler."""
 
     def __init__(self, call: Callable[..., Any], handle: Callable[..., Any]) -> None:
         self._call = call
@@ -106,7 +106,7 @@ class _CallNotifier(_CallWrapper):
 
 @contextlib.contextmanager
 def wrap_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
-    """Route ``owner.name(…)`` to ``handle(method, …)`` inside the context.
+    """Intercept calls of an object's method inside the context; ``handle`` gets the original and the arguments.
 
     The attribute stays a bound method, as schedulers require.
     """

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 
 class JsonRecord:
-    """A base for dataclasses that gives them `as_dict`.
+    """A base class for dataclasses that adds `as_dict`, a conversion to JSON-compatible values.
 
     ``_json_keys`` names the attributes that become keys, in order; ``...`` stands for all fields. The keys are part of
     ``--json`` and of stored files, so renaming one of these attributes changes a format.
@@ -28,7 +28,7 @@ class JsonRecord:
 
 
 def convert_fields(record: Any) -> dict[str, Any]:
-    """Convert each field of a dataclass with `to_plain`."""
+    """Return a dataclass's fields as a dictionary, with nested dataclasses and named tuples also converted."""
     return {field.name: to_plain(getattr(record, field.name)) for field in dataclasses.fields(record)}
 
 

@@ -34,7 +34,7 @@ class Reference:
 
 
 class Registry(Mapping[str, str]):
-    """Name → ``module:attribute``, in the survey's order; `load` imports one entry."""
+    """A mapping from names to ``module:attribute`` import paths, in the survey's order; `load` imports one entry."""
 
     def __init__(self, kind: str, entries: Mapping[str, str]) -> None:
         self.kind = kind
@@ -68,7 +68,9 @@ def get_module_name(value: Any) -> str:
 
 
 def get_registry_name(obj: Any) -> str:
-    """Return the name of an object in the text grammar: its ``name`` if built in, else ``my_pkg.module:Name``."""
+    """Return the name by which a spec string refers to an object: its ``name`` if built in, else
+    ``my_pkg.module:Name``.
+    """
     kind = type(obj)
     if kind.__module__.partition(".")[0] == "manyhands":
         return str(obj.name)

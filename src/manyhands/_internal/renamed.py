@@ -7,7 +7,7 @@ _Class = TypeVar("_Class", bound=type)
 
 
 def keep_old_names(**new_names: str) -> Callable[[_Class], _Class]:
-    """Return a class decorator that makes each keyword an alias of the member that its value names.
+    """Return a class decorator that keeps renamed members available by their old names, given as ``old="new"``.
 
     A subclass may override either name, and call ``super()`` by either. Put it above ``@dataclass``.
     """
@@ -42,7 +42,9 @@ def _link_overrides(subclass: type, base: type, new_names: Mapping[str, str]) ->
 
 
 class _Alias:
-    """Looks up the new name from ``owner`` upwards, so that ``super().old_name`` does not return to the override."""
+    """A descriptor that forwards a member's old name to its new name. The lookup starts at ``owner`` in the MRO, so
+    that ``super().old_name`` does not return to the override.
+    """
 
     def __init__(self, owner: type, name: str) -> None:
         self._owner = owner

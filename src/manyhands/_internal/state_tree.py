@@ -33,7 +33,7 @@ _NO_RECORDS: Mapping[str, type] = MappingProxyType({})
 
 
 def encode(state: Any, records: Mapping[str, type] = _NO_RECORDS) -> tuple[Any, dict[str, Tensor]]:
-    """Return a structure for ``json.dumps(…, allow_nan=False)``, and the tensors by path."""
+    """Split nested state into a structure for ``json.dumps(…, allow_nan=False)`` and a dict of its tensors by path."""
     tensors: dict[str, Tensor] = {}
     try:
         return _encode(state, (), tensors, records), tensors
@@ -88,7 +88,7 @@ def _check_key(key: Any, path: tuple[str, ...]) -> Any:
 
 
 def decode(structure: Any, tensors: Mapping[str, Tensor], records: Mapping[str, type] = _NO_RECORDS) -> Any:
-    """Return what `encode` was given; a structure that it never wrote raises KeyError, TypeError or ValueError."""
+    """Rebuild nested state from the output of `encode`; invalid input raises KeyError, TypeError or ValueError."""
     if isinstance(structure, list):
         return [decode(item, tensors, records) for item in structure]
     if not isinstance(structure, dict):

@@ -1,4 +1,4 @@
-"""A number with its 95 % interval, the percentile bootstrap that computes intervals, and Student's t.
+"""Estimates with 95 % confidence intervals, from the percentile bootstrap or from Student's t-distribution.
 
     draw n of the n values with replacement and compute the statistic, 2,000 times;
     the interval reaches from the 2.5 % to the 97.5 % quantile of the results
@@ -34,7 +34,7 @@ INTERVAL_QUANTILES = (0.025, 0.975)
 @keep_old_names(range_text="format_range")
 @dataclass(frozen=True)
 class Estimate:
-    """A value and its 95 % interval; both ends are None if the data do not give one."""
+    """A value and its 95 % confidence interval; both bounds are None if the data give no interval."""
 
     value: float
     low: float | None = None
@@ -42,7 +42,7 @@ class Estimate:
 
     @property
     def ends(self) -> tuple[float, float] | None:
-        """(low, high), or None without an interval."""
+        """The interval's bounds as (low, high), or None without an interval."""
         return None if self.low is None or self.high is None else (self.low, self.high)
 
     def contains(self, value: float) -> bool | None:
@@ -50,11 +50,11 @@ class Estimate:
         return self.ends[0] <= value <= self.ends[1] if self.ends else None
 
     def map(self, function: Callable[[float], float]) -> Estimate:
-        """Apply an increasing ``function`` to the value and to both ends."""
+        """Return the estimate with an increasing ``function`` applied to its value and to both interval bounds."""
         return Estimate(function(self.value), *map(function, self.ends or ()))
 
     def format_range(self, text: Callable[[float], str]) -> str:
-        """Format the interval as ``low … high``, each end by ``text``; empty without an interval."""
+        """Format the interval as ``low … high`` with the given number formatter; empty without an interval."""
         return " … ".join(map(text, self.ends or ()))
 
     def __str__(self) -> str:
@@ -63,13 +63,13 @@ class Estimate:
 
 @dataclass(frozen=True)
 class CannotFit:
-    """The result of a fit that is not possible; ``reason`` states what data there is and what would be needed."""
+    """The result of a statistical fit that is impossible; ``reason`` states what data exist and what are needed."""
 
     law: str
     reason: str
 
     def sentence(self) -> str:
-        """Return the law and the reason as one sentence."""
+        """Return one sentence that says what could not be fitted, and why."""
         return f"{self.law} cannot be fitted: {self.reason}"
 
 
@@ -96,7 +96,7 @@ def compute_percentile_interval(value: float, draws: Array | None) -> Estimate:
 
 
 def split_draws(draws: int, size: int) -> list[int]:
-    """Split ``draws`` of ``size`` numbers each into portions that fit into memory."""
+    """Split a number of bootstrap resamples into chunks that fit into memory; return the count in each chunk."""
     rows = max(1, _MAX_DRAWN_ELEMENTS // size)
     return [min(rows, draws - done) for done in range(0, draws, rows)]
 
@@ -104,7 +104,7 @@ def split_draws(draws: int, size: int) -> list[int]:
 def bootstrap(
     values: Iterable[float], statistic: Statistic = np.median, *, draws: int = NUM_BOOTSTRAP_DRAWS, seed: int = 0
 ) -> Estimate | CannotFit:
-    """Compute a statistic of repeats with Efron's percentile interval, independently of the order of the values.
+    """Compute a statistic of repeated measurements and its percentile bootstrap interval, regardless of their order.
 
     One value has no interval.
 
@@ -126,7 +126,7 @@ def bootstrap(
 
 
 def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFit:
-    """Compute the median of a/b over pairs (a, b), with its interval: a speed-up, if b is the base of the same repeat.
+    """Compute the median ratio of paired measurements (such as a speed-up over a baseline) with its bootstrap interval.
 
     A ratio within a repeat is unaffected by a machine that drifts from repeat to repeat.
     """
@@ -140,7 +140,7 @@ def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFi
 
 
 def estimate_student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimate:
-    """Estimate the mean with Student's interval, up to the quantile ``probability``. One value has no interval."""
+    """Estimate the mean with a Student's t interval up to the quantile ``probability``; one value has no interval."""
     mean = statistics.fmean(sample)
     if len(sample) == 1:
         return Estimate(mean)
@@ -150,12 +150,12 @@ def estimate_student_mean(sample: Sequence[float], probability: float = 0.975) -
 
 @functools.cache
 def compute_t_quantile(freedom: int, probability: float = 0.975) -> float:
-    """Compute the quantile of Student's t with ``freedom`` degrees, for ``probability`` from 0.5 to below 1.
+    """Compute a quantile (from 0.5 to below 1) of Student's t-distribution with the given degrees of freedom.
 
     Exact up to rounding: it bisects the angle θ = atan(t/√ν), for which Abramowitz & Stegun (1964), 26.7.3 and 26.7.4,
     give the distribution as a finite sum.
 
-        student_t(10)    # 2.228
+        compute_t_quantile(10)    # 2.228
     """
     assert freedom >= 1, freedom
     assert 0.5 <= probability < 1, probability

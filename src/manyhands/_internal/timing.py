@@ -58,7 +58,8 @@ def time_call(work: Callable[[], object], repeats: int = 1, *, clock: Clock | No
 def repeat_for(
     seconds: float, *, min_runs: int = 1, max_runs: int | None = None, clock: Clock | None = None
 ) -> Iterator[int]:
-    """Yield 0, 1, 2, … for ``seconds``: at least ``min_runs`` numbers, and beyond those at most ``max_runs`` in all.
+    """Yield loop indices 0, 1, 2, … until ``seconds`` have passed or ``max_runs`` is reached, but at least
+    ``min_runs``.
 
     >>> list(repeat_for(0.0, min_runs=3))
     [0, 1, 2]
@@ -104,7 +105,8 @@ def time_candidates(
     optional: Collection[str] = (),
     clock: Clock | None = None,
 ) -> dict[str, float]:
-    """Return the median seconds of each candidate over up to ``rounds`` rounds, whose order alternates.
+    """Time several callables in up to ``rounds`` rounds of alternating order; return each one's median seconds per
+    call.
 
     Candidates that lag far behind the fastest are dropped early. An ``optional`` candidate, which the caller may be
     unable to use, never counts as the fastest; at least one must not be optional.
@@ -136,7 +138,7 @@ def compute_slowdown(times_s: Iterable[float], baselines_s: Iterable[float]) -> 
 
 
 class HostSpeed(Generic[Reading]):
-    """The speed of the host over time, as the readings of ``probe``, which times a fixed reference workload.
+    """Tracks the host's speed over time through readings of ``probe``, a callable that times a fixed workload.
 
     No workload shows every kind of disturbance, so each user brings its own. The statistics need at least one reading.
     """
@@ -147,7 +149,7 @@ class HostSpeed(Generic[Reading]):
         self.readings_s: list[float] = []
 
     def measure(self) -> Reading:
-        """Take a reading and return it."""
+        """Time the reference workload once; record and return the seconds, or return None if timing failed."""
         reading = self._probe()
         if reading is not None:
             self.readings_s.append(reading)
@@ -155,16 +157,16 @@ class HostSpeed(Generic[Reading]):
 
     @property
     def fastest_s(self) -> float:
-        """The shortest reading: the baseline of an undisturbed host."""
+        """The shortest time of the reference workload: the baseline of an undisturbed host."""
         return min(self.readings_s)
 
     @property
     def median_s(self) -> float:
-        """The median reading: the baseline of the host as it usually is."""
+        """The median time of the reference workload: the baseline of the host under its usual load."""
         return statistics.median(self.readings_s)
 
     def compute_slowdowns(self, window: int) -> list[float]:
-        """Return the slowdown against `median_s` at each reading, as the median of ``window`` readings around it."""
+        """Return the host's slowdown at each timing: the median of ``window`` timings around it, over `median_s`."""
         median_s = self.median_s
         reach = window // 2
         windows = (self.readings_s[max(i - reach, 0) : i + reach + 1] for i in range(len(self.readings_s)))

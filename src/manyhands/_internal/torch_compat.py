@@ -43,12 +43,13 @@ swap_tensors = torch._C._swap_tensor_impl
 
 
 def is_zero_tensor(tensor: Tensor) -> bool:
-    """Return whether ``tensor`` is one of autograd's zeros without memory."""
+    """Return whether ``tensor`` is a ZeroTensor, autograd's all-zero tensor that has no memory."""
     return tensor._is_zerotensor()
 
 
 def make_layout_check(tensors: Sequence[Tensor]) -> Callable[..., bool]:
-    """Return a fast test of whether as many distinct tensors have the type, dtype, device, shape and strides of these.
+    """Return a fast predicate that checks whether its arguments are distinct tensors that match ``tensors``, one by
+    one, in type, dtype, device, shape and strides.
 
     It also compares ``requires_grad`` and the dispatch keys, and keeps no tensor alive.
     """
@@ -84,7 +85,7 @@ def storage_use_count(storage: torch.UntypedStorage) -> int | None:
 
 
 def share_storage(storage: torch.UntypedStorage) -> tuple[int, int]:
-    """Move ``storage`` to shared memory. Return its file descriptor, which it keeps owning, and its size in bytes."""
+    """Move ``storage`` to shared memory; return its file descriptor (still owned by the storage) and size in bytes."""
     shared: tuple[int, int] = storage._share_fd_cpu_()
     return shared
 
@@ -132,12 +133,12 @@ def operator_name(overload: Any) -> str:
 
 
 def operator_namespace(overload: Any) -> str:
-    """Return the library of an operator: ``aten`` for torch's own."""
+    """Return the namespace of an operator overload: ``aten`` for torch's own operators."""
     return str(overload._schema.name.partition("::")[0])
 
 
 def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
-    """Return those arguments of a call that the operator's schema declares as changed."""
+    """Return the arguments of an operator call that the operator's schema declares as mutated."""
     schema = overload._schema
     if not schema.is_mutable:
         return []
@@ -164,7 +165,9 @@ push_dispatch_mode = _push_mode
 
 
 def remove_function_mode(mode: object) -> bool:
-    """Take ``mode`` off the stack, also from below others. Return False if it is not there, as inside its own calls."""
+    """Remove a function mode from any position in torch's mode stack. Return False if it is not on the stack, as is the
+    case while it handles a call.
+    """
     above, top = [], None
     while function_mode_count() and (top := torch._C._pop_torch_function_stack()) is not mode:
         above.append(top)
@@ -179,7 +182,7 @@ def list_dispatch_modes() -> list[Any]:
 
 
 def remove_dispatch_mode(mode: object) -> None:
-    """Take ``mode`` off the stack if it is there, also from below others."""
+    """Remove a dispatch mode from any position in torch's mode stack, if it is there."""
     stack = list_dispatch_modes()
     if mode in stack:
         for other in reversed([_pop_mode() for _ in stack[stack.index(mode) :]][:-1]):
@@ -253,7 +256,7 @@ def is_in_backward() -> bool:
 
 
 def has_saved_tensors_hooks() -> bool:
-    """Return whether hooks pack what autograd saves, as they do inside activation checkpointing."""
+    """Return whether autograd's saved-tensor hooks are active, as they are inside activation checkpointing."""
     return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
 
 
@@ -409,7 +412,7 @@ def plain_call(module: nn.Module) -> Callable[..., Any]:
 
 
 def call_override(module: nn.Module) -> Callable[..., Any] | None:
-    """Return what is called in the place of `plain_call`, as after `Module.compile`."""
+    """Return the callable that replaces a module's normal call, as set by `Module.compile`; None if there is none."""
     return module._compiled_call_impl
 
 
@@ -607,15 +610,15 @@ def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
 
 
 def source_rank(work: Any) -> int:
-    """Return the sender of the message that a completed receive from any rank has got."""
+    """Return the sender's rank for a completed receive that accepted a message from any rank."""
     return int(work._source_rank())
 
 
 def start_coalescing(backend: Any) -> None:
-    """Make an NCCL backend collect the following messages in one group."""
+    """Make an NCCL backend batch the following sends and receives into one group, until `end_coalescing`."""
     backend._start_coalescing()
 
 
 def end_coalescing(backend: Any) -> Any:
-    """Start the group of messages since `start_coalescing`, and return its work."""
+    """Launch the operations batched since `start_coalescing`, and return their work handle."""
     return backend._end_coalescing()

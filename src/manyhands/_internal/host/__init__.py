@@ -1,1 +1,1 @@
-"""The operating system of this machine: cores, memory, limits, locks and shared files."""
+"""Access to this machine's operating system: cores, memory, limits, locks and shared files."""

@@ -13,7 +13,7 @@ _LOCKED_BYTE = 2**30
 
 
 def lock(fd: int, *, shared: bool = False) -> None:
-    """Take the lock without waiting, or raise OSError. On Windows a shared lock excludes others, too."""
+    """Lock an open file without blocking, or raise OSError. On Windows a shared lock is exclusive, too."""
     if sys.platform == "win32":
         import msvcrt
 

@@ -25,7 +25,7 @@ LOCK_FILE = ".lock"
 
 
 class FolderLock:
-    """A lock on ``folder`` for this process, until it is released; ``owner`` says whose folder it is, e.g. "the run's".
+    """An exclusive lock on a folder, held until released. ``owner`` labels the folder in messages, e.g. "the run's".
 
     Raises `BadInput` if another process holds it, and OSError if the folder cannot be written. On a file system without
     locks, a warning says that nothing keeps a second writer out.
@@ -41,7 +41,7 @@ class FolderLock:
             os.write(self._fd, f"process {os.getpid()} on {socket.gethostname()}".encode())
 
     def release(self) -> None:
-        """Let others write to the folder. Safe to call twice."""
+        """Release the lock, so that other processes can write to the folder. Safe to call twice."""
         if self._fd >= 0:
             with contextlib.suppress(OSError):
                 if _is_file_at(self._fd, self._path):

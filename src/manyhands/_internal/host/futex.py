@@ -60,7 +60,7 @@ def yield_core() -> int:
 
 
 def leave_core(core: int) -> None:
-    """Move this thread now to another core that it may run on; afterwards it may run on all of them again."""
+    """Migrate this thread from ``core`` to another allowed core, then restore its CPU affinity."""
     with contextlib.suppress(OSError):  # if the affinity changes meanwhile, respect that: the move was only a hint
         allowed = os.sched_getaffinity(0)
         if len(allowed) > 1:

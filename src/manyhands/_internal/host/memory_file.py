@@ -1,4 +1,4 @@
-"""Files without a name, which processes share by a descriptor and which vanish with the last one."""
+"""Anonymous files, which processes share by file descriptor and which vanish when the last descriptor is closed."""
 
 from __future__ import annotations
 

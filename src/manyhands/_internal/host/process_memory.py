@@ -1,4 +1,4 @@
-"""The memory of this process: how freed blocks are kept, and its peak.
+"""Tune this process's memory allocator, and measure its current and peak memory use.
 
 A training step allocates and frees the same large blocks each time. By default glibc serves blocks over a threshold
 by ``mmap`` and unmaps them on free, so that every step faults in (and the kernel zeroes) each page again. ``tuned``
@@ -34,7 +34,7 @@ _PROC_SELF = Path("/proc/self")
 
 
 def tune_allocator() -> bool:
-    """Apply the settings to this process; False if the C library is not glibc. Call it before the first tensor."""
+    """Make glibc's malloc keep freed memory for reuse; return False without glibc. Call it before the first tensor."""
     if sys.platform != "linux":
         return False
     libc = ctypes.CDLL(None)
@@ -50,7 +50,7 @@ def trim_heap() -> None:
 
 
 def reset_peak() -> None:
-    """Restart the peaks from what is held now: the current GPU's, and the host's if Linux allows it."""
+    """Reset the peak memory statistics to the current use: the current GPU's, and the host's if Linux allows it."""
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.reset_peak_memory_stats()
     with contextlib.suppress(OSError):
@@ -58,7 +58,7 @@ def reset_peak() -> None:
 
 
 def get_gpu_peak_B(device: str) -> int:
-    """Return the most bytes of tensors on ``device`` since `reset_peak`; 0 for the CPU."""
+    """Return the peak bytes allocated for tensors on ``device`` since `reset_peak`; 0 for the CPU."""
     return 0 if device == "cpu" else torch.cuda.max_memory_allocated(device)
 
 

@@ -1,4 +1,4 @@
-"""What the system reports about this machine's processor."""
+"""Query the name and cache size of this machine's processor."""
 
 from __future__ import annotations
 

@@ -35,7 +35,9 @@ def find_socket_dir() -> str:
 
 
 def shorten_for_multiprocessing() -> None:
-    """Give multiprocessing a folder in `find_socket_dir` if its own is too long. Inherited; removed at exit."""
+    """Move multiprocessing's temporary folder to `find_socket_dir` if its path is too long for sockets. Child processes
+    inherit the folder, and it is removed at exit.
+    """
     config = vars(multiprocessing.current_process())["_config"]
     current = os.path.dirname(config.get("tempdir") or "") or tempfile.gettempdir()
     if sys.platform == "win32" or _is_short(current):  # Windows uses named pipes
