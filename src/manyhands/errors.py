@@ -1,4 +1,4 @@
-"""The exceptions that this library raises on purpose, as a tree.
+"""The exceptions that manyhands raises on purpose, as a tree.
 
     ManyhandsError
     ├── BadInput                     the user's request cannot work; found before any work (exit 2)
@@ -17,8 +17,8 @@
     │   ├── DeadlineExceeded         a wait took longer than its deadline; names who waits for whom
     │   ├── OutOfStep                workers in a user's loop make different calls; names who does what
     │   └── Deadlock                 no rank can continue (in a simulation this is found at once)
-    ├── NotAlike                     internal: ranks differ in what they exchange, so they are simulated one by one
-    └── NoNumbers                    internal: a simulation of sizes needs a value of a tensor
+    ├── AsymmetricRanksError         internal: ranks differ in what they exchange, so they are simulated one by one
+    └── MissingValuesError           internal: a simulation of sizes needs a value of a tensor
 
 Four are defined where they are raised: `CheckpointNotWritten` in ``training.checkpoints.checkpoint``,
 `LastCheckpointNotWritten` in ``api.train``, `AsymmetricRanksError` in ``simulation.sized.folded``, `MissingValuesError`
@@ -67,7 +67,7 @@ def escape_controls(text: str) -> str:
 
 
 class EscapingFormatter(logging.Formatter):
-    """Formats log records for a terminal."""
+    """A log formatter that escapes control characters, so that records are safe to print to a terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record's text with control characters escaped."""
@@ -81,12 +81,12 @@ def shorten(text: str, max_length: int = 200) -> str:
 
 
 class ManyhandsError(Exception):
-    """Base class of all exceptions above."""
+    """The base class of all exceptions that manyhands raises on purpose."""
 
     exit_code = 1
 
     def __str__(self) -> str:
-        """Return the message, safe to print also where Python reports it, outside the command line."""
+        """Return the message with control characters escaped and long lines shortened, safe for a terminal."""
         return "\n".join(escape_controls(shorten(line, MAX_LINE_LENGTH)) for line in super().__str__().split("\n"))
 
     def details(self) -> dict[str, object]:
@@ -95,7 +95,7 @@ class ManyhandsError(Exception):
 
 
 class BadInput(ManyhandsError):
-    """The request cannot work. Nothing was started and nothing was lost."""
+    """The user's request is invalid. Raised before any work starts, so nothing is lost."""
 
     exit_code = 2
 
@@ -113,7 +113,7 @@ class UnknownName(BadInput):
 
 @dataclass(frozen=True)
 class Problem:
-    """One thing that is wrong with a plan: what was asked, what the rule is, what would work."""
+    """One validation failure of a plan or task: what was asked, the rule that it breaks, and what would work."""
 
     asked: str
     rule: str
@@ -124,7 +124,7 @@ class Problem:
 
 
 class InvalidPlan(BadInput):
-    """All problems of a plan at once, so that nobody needs one run for each."""
+    """A plan or task failed validation. The message lists all problems, so that they can be fixed at once."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
@@ -137,7 +137,7 @@ class DamagedFile(BadInput):
 
 
 class WorkerFailed(ManyhandsError):
-    """A worker raised. ``traceback`` is the worker's own and is printed once."""
+    """A worker raised an exception. ``traceback`` is the worker's own and is printed once."""
 
     def __init__(self, rank: int, step: int | None, reason: str, traceback: str = "") -> None:
         self.rank, self.step, self.reason, self.traceback = rank, step, reason, traceback
@@ -241,7 +241,7 @@ class DeadlineExceeded(CommunicationError):
 
 
 class OutOfStep(CommunicationError):
-    """The workers in a user's loop make different calls where all have to make the same."""
+    """Workers in a user's training loop made different calls at a point where all must make the same one."""
 
 
 class Deadlock(CommunicationError):

@@ -1,4 +1,4 @@
-"""The `Task`: what to learn (model, data, loss, optimizer, schedule, length, seed …), and nothing about hardware."""
+"""The `Task` class: what to train (model, data, loss, optimizer, schedule, length, seed …), independent of hardware."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ NONE_SPEC = "none"
 @keep_old_names(problems="find_problems")
 @dataclass(frozen=True, eq=False)
 class Task:
-    """What to learn. A task made of text can be printed, stored in a file and resumed from it.
+    """What to train: model, data, loss, optimizer and run length. A task given as text can be printed, stored in a file
+    and resumed from that file.
 
         Task(model="perceptron(hidden=50)", data="mnist", optimizer="sgd(lr=0.1)", batch_size=100, epochs=3)
 
@@ -71,7 +72,7 @@ class Task:
             object.__setattr__(self, "loss", None)
 
     def find_problems(self) -> list[Problem]:
-        """Return what is wrong with the numbers; names are looked up when the task is resolved."""
+        """Return the problems with the task's option values; names are checked later, when the task is resolved."""
         problems = []
 
         def check(name: str, valid: bool, rule: str, fix: str) -> None:
@@ -122,13 +123,13 @@ class Task:
 
     @property
     def length(self) -> dict[str, int | None]:
-        """``epochs`` and ``steps`` as the sampler takes them, with the default if neither is given."""
+        """The run length as the sampler's ``epochs`` and ``steps`` arguments, with the default if neither is given."""
         if self.epochs is None and self.steps is None:
             return {"epochs": DEFAULT_EPOCHS, "steps": None}
         return {"epochs": self.epochs, "steps": self.steps}
 
     def as_table(self) -> dict[str, Any]:
-        """Return the fields as TOML can hold them.
+        """Return the task's fields as a dictionary that can be written to TOML.
 
         A live object becomes a name in angle brackets, which cannot be read back. ``loss=None`` is written as ``none``,
         because a key that is left out means the default.
@@ -155,7 +156,7 @@ def format_spec(value: Any) -> str:
 
 
 def format_metric_specs(metrics: Any) -> str | None:
-    """Return metrics as one text, in angle brackets if one of them is a live object."""
+    """Format a task's metrics as one comma-separated string, in angle brackets if any of them is a live object."""
     if metrics is None:
         return None
     text = ", ".join(map(format_spec, metrics if isinstance(metrics, list | tuple) else [metrics]))

@@ -61,7 +61,7 @@ def run_ranks(
 def check_strategy(
     strategy: Strategy | str, *, workers: int = 2, on: str = "shared", optimizer: str = "sgd(lr=0.1, momentum=0.9)"
 ) -> verify.StrategyCheck:
-    """Check the guarantees of a strategy, also your own, against plain torch; return what was measured.
+    """Check the guarantees of a built-in or custom strategy against plain torch; return the measurements.
 
     - One worker equals plain torch bit for bit.
     - ``workers`` workers equal one on the joined batch to 1e-12, where the strategy says ``exact``.
