@@ -1,4 +1,4 @@
-"""The inputs of a prediction other than the plan."""
+"""Defines `PredictionContext`: the task, cluster, model and data for which a plan's time and memory are predicted."""
 
 from __future__ import annotations
 

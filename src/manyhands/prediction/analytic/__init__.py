@@ -1,1 +1,1 @@
-"""Costs calculated without running anything: operation counts, data sheets and the roofline."""
+"""Estimates a training step's time without running it, from FLOP counts, device specifications and a roofline model."""

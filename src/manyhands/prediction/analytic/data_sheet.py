@@ -95,7 +95,7 @@ def _estimate_convolution_s(operation: TracedOperator, device: Device) -> float:
 def _estimate_convolution_part_s(
     operation: TracedOperator, x: Shape, w: Shape, y: Shape, part: str, device: Device
 ) -> float:
-    """Estimate the time to compute the ``output``, or the gradient of the ``weights`` or of the ``inputs``."""
+    """Estimate the seconds to compute one result of a convolution: its output, weight gradient or input gradient."""
     dtype = operation.dtype
     flops = 2 * math.prod(y) * math.prod(w[1:])
     taps = math.prod(w[1:])

@@ -1,4 +1,4 @@
-"""Lists what a training step computes and moves, operator by operator, without running it.
+"""Traces the FLOPs and memory traffic of a training step, operator by operator, without running it.
 
 A model's forward, loss and backward are traced once on fake tensors, which have shapes but no contents (torch's
 FakeTensorMode). This takes no memory, computes nothing and leaves the model unchanged, so even a model too large for
@@ -80,7 +80,7 @@ class TracedOperator:
 
     @property
     def moved_B(self) -> int:
-        """Bytes read and written."""
+        """The total bytes that the operator reads and writes."""
         return self.read_B + self.written_B
 
 
@@ -174,7 +174,7 @@ def _describe_trace_failure(error: Exception, recorder: OperatorRecorder) -> str
 
 
 def copy_state(model: nn.Module, copy: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:
-    """Copy parameters and buffers by name; a tied tensor has several names and one copy."""
+    """Return copies of a model's parameters and buffers by name; a tied tensor has several names and one copy."""
     copies = {id(x): copy(x) for x in (*model.parameters(), *model.buffers())}
     named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     return {name: copies[id(x)] for name, x in named}
@@ -201,7 +201,7 @@ class OperatorRecorder(TorchDispatchMode):
 
     @property
     def current_module(self) -> str:
-        """The name of the running module."""
+        """The name of the innermost module whose forward is running."""
         return self.modules[-1]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -216,7 +216,7 @@ class OperatorRecorder(TorchDispatchMode):
         return out
 
     def record(self, func: Any, name: str, args: Any, kwargs: Any, out: Any) -> None:
-        """Record an operator that has run."""
+        """Append a `TracedOperator` for a finished operator call, unless the call returned no tensors."""
         operands = list_tensor_leaves((args, kwargs))
         results = list_tensor_leaves(out)
         if not results:

@@ -1,4 +1,4 @@
-"""Counts what one torch operator computes and moves, from its name and tensors."""
+"""Counts the FLOPs and memory traffic of one torch operator call, from its name and tensors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts the multiplications of a convolution by Winograd's minimal filtering, and what its transforms move.
+"""Counts the multiplications and the transformed elements of a convolution computed by Winograd's algorithm.
 
     F(m×m, r×r): a tile of m×m outputs takes (m+r−1)² multiplications for a pair of channels, not m²·r²
     F(2×2, 3×3): 2.25 times fewer; F(4×4, 3×3): 4 times fewer
@@ -29,7 +29,7 @@ class ConvolutionShape:
 
     @property
     def pixels(self) -> int:
-        """Output pixels of all images."""
+        """The number of output pixels per channel, summed over the batch."""
         return self.n * self.height * self.width
 
 
@@ -47,7 +47,7 @@ def count_multiplications(conv: ConvolutionShape, tile: int = 4) -> int:
 
 
 def count_transformed_elements(conv: ConvolutionShape, tile: int = 4) -> tuple[int, int, int]:
-    """Count the elements of the transformed input, output and weights."""
+    """Count the elements of a convolution's input, output and weights after their Winograd transforms."""
     points = (tile + conv.kernel - 1) ** 2
     tiles = _count_tiles(conv, tile)
     return tiles * points * conv.c_in, tiles * points * conv.c_out, points * conv.c_in * conv.c_out

@@ -1,1 +1,1 @@
-"""The choices behind ``engine=auto`` and ``compress=auto``."""
+"""Chooses the compute engine for ``engine=auto`` and the gradient compressor for ``compress=auto``."""

@@ -75,7 +75,7 @@ OperationCostFn = Callable[[CommOperation], float]
 
 @dataclass(frozen=True)
 class CompressorCost:
-    """The cost of one exchange with one compressor; ``route`` describes how its payloads travel."""
+    """The time and bytes of one gradient exchange with a given compressor; ``route`` says how the payloads travel."""
 
     compress: str
     coding_s: float
@@ -85,13 +85,13 @@ class CompressorCost:
 
     @property
     def seconds(self) -> float:
-        """Seconds of the whole exchange."""
+        """The total seconds of the exchange: compression, decompression and communication."""
         return self.coding_s + self.link_s
 
 
 @dataclass(frozen=True)
 class CompressorChoice:
-    """The chosen compressor and a note that explains the choice; ``options`` are sorted, fastest first."""
+    """The chosen compressor, a note on why, and the candidates' costs (``options``), fastest first."""
 
     compress: str
     note: str
@@ -109,7 +109,7 @@ def choose_compressor(
     strategy: Strategy | None = None,
     adaptive: str = "",
 ) -> CompressorChoice:
-    """Choose a compressor for a model with tensors of ``shapes`` on ``size`` workers.
+    """Choose the compressor with the fastest gradient exchange for a model, or none if it saves too little time.
 
     ``where`` names the link in the note. ``strategy``: whose exchange it is; None means a plain mean. ``adaptive``: the
     name of the optimizer that gets the compressed gradients, if it scales steps by past gradients.
@@ -173,7 +173,7 @@ def _estimate_payload_cost(
     compressor: Compressor,
     budget_s: float,
 ) -> CompressorCost:
-    """Estimate the mean cost per step for a strategy whose workers send payloads to each other or to a server."""
+    """Estimate the mean cost per step of sending compressed tensors to neighboring workers or a parameter server."""
     coding = _SummedCoding(*(measure_payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
     workers = min(size, MAX_SIMULATED_WORKERS)
     outcome = _simulate(strategy, layout, workers, cost_fn, compressor, coding)
@@ -234,7 +234,7 @@ def list_operations_to_measure(
 
 
 class _CostsWithoutWaiting(ExchangeCosts):
-    """The costs of a worker's own exchanges, without the time spent waiting for others."""
+    """A cost model that charges a worker for its own communication, but not for waiting for other workers."""
 
     def __init__(self, price: OperationCostFn) -> None:
         super().__init__(None, 1)
@@ -246,7 +246,7 @@ class _CostsWithoutWaiting(ExchangeCosts):
 
 @dataclass(frozen=True)
 class _SummedCoding(CodecCost):
-    """Adds up the coding time without advancing the virtual clock."""
+    """A codec cost model that records compression and decompression times without advancing the simulated clock."""
 
     passed_s: list[float] = field(default_factory=list)
 
@@ -294,7 +294,9 @@ def _format_seconds(seconds: float) -> str:
 
 
 def make_link_costs(cluster: Cluster, workers: int, curves: Sequence[OperationCurve] = ()) -> ExchangeCosts:
-    """Build a cost function from measured ``curves``, falling back to the links of ``cluster``."""
+    """Build a cost model for communication from measured timing curves, falling back to the cluster's link
+    specifications.
+    """
     prices = ExchangeCosts(cluster, workers, here=curves)
     prices.begin()
     return prices
@@ -303,13 +305,13 @@ def make_link_costs(cluster: Cluster, workers: int, curves: Sequence[OperationCu
 def measure_link_costs(
     transport: str, size: int, threads: int, timeout_s: float, asked: Sequence[CommOperation]
 ) -> OperationCostFn:
-    """Start ``size`` workers on this machine, time the ``asked`` operations, and return their cost function."""
+    """Start workers on this machine, time the given communication operations, and return a cost function for them."""
     with start_worker_group(transport, size, threads=threads, timeout_s=timeout_s) as workers:
         return make_link_costs(load("laptop"), size, exchange_timing.measure_curves(workers, transport, asked, 0.0))
 
 
 def measure_link_costs_in_worker(comm: Communicator, asked: Sequence[CommOperation]) -> OperationCostFn:
-    """Time the ``asked`` operations on ranks that are already running, and return their cost function. Collective."""
+    """Time the given communication operations on running ranks, and return a cost function for them. Collective."""
     return make_link_costs(load("laptop"), comm.size, exchange_timing.measure_curves_in_worker(comm, asked, 0.0))
 
 
@@ -331,7 +333,7 @@ def find_adaptive_optimizer(task: Task, strategy: Strategy | None) -> str:
 
 
 def list_allowed_compressors(resolve: Callable[[str], PlanResolution]) -> list[str]:
-    """List the candidate compressors that work with a plan; ``resolve`` resolves the plan with one of them."""
+    """List the candidate compressors that a plan accepts: those for which ``resolve`` does not raise `BadInput`."""
     candidates = []
     for compress in CANDIDATES:
         try:

@@ -79,7 +79,7 @@ def check_engine(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> No
 
 
 def choose_engine(model: nn.Module) -> EngineChoice:
-    """Choose the engine for a plan that allows the native one."""
+    """Choose the native engine if it is available and supports the model and nothing is compiled, else eager."""
     if library.load() is None:
         return EngineChoice(note=f"{NO_LIBRARY_NOTE}: {library.explain_missing()}")
     return EngineChoice(
@@ -88,7 +88,9 @@ def choose_engine(model: nn.Module) -> EngineChoice:
 
 
 def find_chain_gain(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Splits) -> float:
-    """Estimate how much faster the native engine is than its recorded step; 1 unless the model is a faster chain."""
+    """Estimate the native engine's speed-up from running the model as a chain of layers instead of replaying a recorded
+    step. Return 1 if the model is not such a chain or would not be faster.
+    """
     with _probe_context():
         try:
             lowered, _ = lower_step(model, losses.build(task.loss), _fetch_samples(splits)[0])
@@ -105,7 +107,9 @@ def count_pass_samples(task: Task, plan: ResolvedPlan, splits: Splits) -> int:
 
 
 def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
-    """Return whether ``engine`` would skip user code, which is allowed only if the plan names the engine."""
+    """Return whether the engine would bypass the user's own module methods, hooks or loss; a plan must name such an
+    engine explicitly.
+    """
     if engine != "graph":
         return False
     is_users = any(find_user_method(module) or has_hooks(module) for module in model.modules())

@@ -1,4 +1,4 @@
-"""Stores calibrations, and checks whether they are still valid.
+"""Caches this machine's calibration (its measured timings) as a cluster file, and checks whether it is still valid.
 
 The user's cache has one file for each machine and set of versions. A machine is identified by its processor, cores,
 memory and kernel, not by its name: containers change their names, and similar nodes of a cluster that share a home can
@@ -109,7 +109,9 @@ def load_cached_cluster() -> Cluster | None:
 
 
 def check_writable(path: Path) -> None:
-    """Raise `BadInput` if ``path`` is not writable, before two minutes are spent on measuring."""
+    """Raise `BadInput` if the calibration file cannot be written, so that this is known before two minutes of
+    measuring.
+    """
     trial_file = path.with_name(f".{path.name}.{os.getpid()}.try")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

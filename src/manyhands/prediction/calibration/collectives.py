@@ -42,7 +42,8 @@ ITEM_B = 4
 
 
 def measure_pattern(member: WorkerContext, ranks: int, name: str, budget_s: float, most_B: int, few: bool) -> Any:
-    """Measure pattern ``name`` on the first ``ranks`` workers; rank 0 returns the result, the others None.
+    """Time a communication pattern over a range of message sizes on the first ``ranks`` workers; only rank 0 returns
+    the result, the others None.
 
     The result has ``sizes_B``; for each series ``seconds`` and ``spread``; and ``noise``, the mean spread.
     """
@@ -61,7 +62,7 @@ def measure_pattern(member: WorkerContext, ranks: int, name: str, budget_s: floa
 
 
 class CurveMeter:
-    """Measures pattern ``name`` up to ``most_B`` bytes, with results as `measure_pattern` returns them.
+    """Measures a communication pattern's time as a function of message size, in the format of `measure_pattern`.
 
     Creating it and measuring are collective. Ranks compute for ``compute_s`` before each round.
     """
@@ -84,7 +85,7 @@ class CurveMeter:
         return self._budget_s - (self._ended - self._began)
 
     def measure_curve(self, *, few: bool) -> dict[str, Any]:
-        """Measure at the sizes that `knots` chooses, until the time budget is spent."""
+        """Time the pattern at adaptively chosen message sizes, until the curve is accurate or time runs out."""
         if not self._pattern.sized:
             self._measure_knot(0, rounds=MAX_ROUNDS)
             return self._summarize()
@@ -110,7 +111,7 @@ class CurveMeter:
         return self._summarize()
 
     def measure_sizes(self, sizes: Sequence[int]) -> dict[str, Any]:
-        """Measure exactly these sizes, discarding earlier results."""
+        """Time the pattern at exactly the given message sizes, discarding earlier results."""
         self._medians.clear()
         self._began = self._ended = max_over_ranks(self._comm, time.perf_counter())
         for size in sizes:
@@ -172,6 +173,8 @@ class CurveMeter:
 
 
 def _pick_lower_median(a: tuple[float, float], b: tuple[float, float]) -> tuple[float, float]:
-    """Return the lower of two medians, with a spread that reaches at least halfway to the other."""
+    """Return the lower of two (median, relative spread) pairs, widening its spread to at least half the gap between
+    them.
+    """
     (low, spread), (high, _) = sorted((a, b))
     return low, max(spread, (high - low) / 2 / low) if low else spread

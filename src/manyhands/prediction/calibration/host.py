@@ -1,4 +1,4 @@
-"""Measures the machine itself: memory, arithmetic, the dispatch of an operator, and jitter.
+"""Measures this machine's memory bandwidth, matmul throughput, operator dispatch time and timing jitter.
 
     bandwidth    a ← b + s c on vectors too large for a cache (the triad of STREAM, McCalpin 1995), 1 … cores processes
     products     a large matrix product on one core, and on all of them at once
@@ -95,7 +95,7 @@ def time_workload(member: WorkerContext, active: int, seconds: float, name: str,
 
 
 def compute_jitter(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
-    """Compute statistics of each repetition's time relative to its rank's median, over all ranks.
+    """Compute timing jitter: statistics, over all ranks, of each repetition's time divided by its rank's median.
 
     - ``ratios``: the ratio at each of ``quantiles``
     - ``deviation``: its standard deviation, without the slowest 1 %
@@ -187,7 +187,7 @@ class HostMeasurements:
 
 
 def _fit_link(measured: Measurements, source: str) -> Link:
-    """Fit the link between two workers of this machine to the best transport that was measured."""
+    """Fit the latency and bandwidth between two local workers to the send times of the best measured transport."""
     curves = (measured.find_curve(transport, "send", 2) for transport in list_measurable_transports())
     curve = next((curve for curve in curves if curve is not None), None)
     if curve is None:
@@ -204,7 +204,9 @@ def _fit_link(measured: Measurements, source: str) -> Link:
 
 
 def fit_alpha_beta(curve: OperationCurve) -> tuple[float, float, float]:
-    """Fit α + βn to a curve; return α in seconds, β in seconds per byte, and the mean relative error, all ≥ 0."""
+    """Fit the model time = α + β × bytes to a timing curve; return the latency α in seconds, β in seconds per byte, and
+    the mean relative error, all ≥ 0.
+    """
     sizes = np.array(curve.sizes_B, float)
     seconds = np.array(curve.seconds)
     floor = float(seconds.min())
@@ -222,13 +224,15 @@ def fit_alpha_beta(curve: OperationCurve) -> tuple[float, float, float]:
 
 
 def measure_host(workers: WorkerGroup, *, quick: bool, say: Callable[[str], None]) -> HostMeasurements:
-    """Measure the host with a worker group that has one process per core."""
+    """Measure memory bandwidth, matmul throughput, dispatch time and jitter, with one worker process per core."""
     each_s = QUICK_MEASUREMENT_S if quick else MEASUREMENT_S
     cores = workers.size
     processes = sorted({1, *(2**i for i in range(1, 8) if 2**i < cores), cores})
 
     def rate(active: int, amount: float, *work: Any) -> Rate:
-        """Measure the total rate of ``active`` ranks; one repetition of ``work`` is ``amount`` bytes or FLOPs."""
+        """Measure the combined throughput of ``active`` ranks and its spread; ``amount`` is the bytes or FLOPs of one
+        repetition.
+        """
         by_rank = run_measurement(workers, time_workload, active, each_s, *work)[:active]
         medians = [compute_median_and_spread(np.array(times_s)) for times_s in by_rank]
         return sum(amount / median_s for median_s, _ in medians), max(spread for _, spread in medians)

@@ -1,4 +1,5 @@
-"""Chooses the message sizes (knots) at which a curve is measured: a few first, then where log-log interpolation errs.
+"""Chooses the message sizes (knots) at which to time a communication operation: a few at first, then more where log-log
+interpolation is inaccurate.
 
     misfit of a knot = |ln (measured / interpolated between its two neighbors)|
 
@@ -31,14 +32,16 @@ MIN_KNOTS, MAX_KNOTS = 16, 24
 
 
 def list_initial_sizes(most_B: int, *, few: bool = False) -> list[int]:
-    """List the initial sizes from `MIN_SIZE_B` to ``most_B``, growing by a factor of 16 (64 with ``few``)."""
+    """List the first message sizes to time, from `MIN_SIZE_B` to ``most_B``, growing 16-fold (64-fold with ``few``)."""
     factor = 64 if few else 16
     sizes = list(itertools.takewhile(lambda n: n < most_B, (MIN_SIZE_B * factor**i for i in itertools.count())))
     return [*sizes, most_B]
 
 
 def compute_misfit(sizes: Sequence[int], seconds: Sequence[float], i: int) -> float:
-    """Compute the log distance of knot ``i`` from the line through its neighbors (for the first knot, the next two)."""
+    """Compute how far measurement ``i`` lies from the log-log line through its two neighbors (for the first
+    measurement, through the next two).
+    """
     left, right = (1, 2) if i == 0 else (i - 1, i + 1)
     a, x, b = (math.log(sizes[j]) for j in (left, i, right))
     low, measured, high = (math.log(max(seconds[j], 1e-12)) for j in (left, i, right))
@@ -52,7 +55,7 @@ def choose_next_size(
     fewest: int = MIN_KNOTS,
     most: int = MAX_KNOTS,
 ) -> int | None:
-    """Return the size to measure next, or None if the curve is accurate enough.
+    """Return the message size to time next, or None if the timing curve is accurate enough.
 
     ``knots``: seconds and their relative spread, by size. Misfits within the spread are ignored. A knot with a larger
     one is measured a second time before more knots are added beside it (``confirmed``: those that were).
@@ -82,7 +85,7 @@ def _split_widest_gap(sizes: Sequence[int]) -> int | None:
 
 
 def estimate_round_s(rounds: Mapping[int, float], size_B: int) -> float:
-    """Estimate an upper bound for a round's time at ``size_B``, from the nearest smaller size that was measured.
+    """Estimate an upper bound on one benchmark round's time at a message size, from the nearest smaller measured size.
 
     Additional bytes cost twice as much as between the last two sizes, but at most in proportion to the size.
     """

@@ -1,4 +1,5 @@
-"""Runs one round of an operation as a training step does: compute a little, write new input, then start.
+"""Defines benchmark rounds that time communication operations as a training step uses them: after computing, and on
+freshly written input.
 
 A tight loop would measure something else: inputs not written since the last round, caches that hold only the
 transport's data, and ranks that arrive together and awake. So before a round ranks synchronize, multiply two matrices
@@ -69,7 +70,9 @@ def make_compute_fn(seconds: float = 0.0) -> ComputeFn:
 def _make_round_factory(
     begin: Callable[[Communicator, int], Callable[[Tensor], object]], *, own: bool = False
 ) -> Callable[[Communicator, int, ComputeFn], RoundFn]:
-    """Return a factory for rounds of one operation, on a tensor in transport memory or (``own``) in private memory."""
+    """Return a factory of benchmark rounds that time one communication operation, on a tensor allocated by the
+    transport or, with ``own``, in private memory.
+    """
 
     def make(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
         memory = torch.empty(max_numel) if own else comm.allocate(max_numel)
@@ -124,7 +127,7 @@ def _make_barrier_round(comm: Communicator, max_numel: int, compute: ComputeFn) 
 
 
 def _make_sharded_factory(*, common: bool) -> Callable[[Communicator, int, ComputeFn], RoundFn]:
-    """Return a factory for rounds that mimic a ``synchronous(update='sharded')`` step without a model.
+    """Return a factory of benchmark rounds that mimic a ``synchronous(update='sharded')`` step without a model.
 
     With ``common``, all ranks share one copy of the parameters.
     """
@@ -163,7 +166,8 @@ def _make_sharded_factory(*, common: bool) -> Callable[[Communicator, int, Compu
 
 
 def _make_server_round(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
-    """Return a round in which one rank reads a shared-memory server and the next updates it, each under the lock.
+    """Return a benchmark round in which one rank pulls from a shared-memory parameter server and the next pushes to it,
+    each under the server's lock.
 
     Each reads what another rank wrote last. Nobody waits for the lock: the simulation computes the queues.
     """
@@ -206,7 +210,7 @@ def _make_server_round(comm: Communicator, max_numel: int, compute: ComputeFn) -
 
 
 def _make_lock_handover_round(comm: Communicator, max_numel: int, compute: ComputeFn) -> RoundFn:
-    """Return a round in which all ranks contend for one lock and hold it long enough for waiting ranks to sleep."""
+    """Return a benchmark round in which all ranks contend for one lock, holding it until waiting ranks fall asleep."""
     lock = comm.locks(1)[0]
 
     def run_round(n: int) -> list[float]:
@@ -249,7 +253,7 @@ PATTERNS: dict[str, ExchangePattern] = {
 
 
 def select_patterns(*, shares_memory: bool, one_sided: bool, ranks: int) -> Sequence[str]:
-    """Return the names of the patterns to measure for a transport.
+    """Return the names of the communication patterns to time for a transport with the given capabilities.
 
     A server in shared memory is measured with two ranks only, since one rank at a time uses it.
     """

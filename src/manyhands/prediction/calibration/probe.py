@@ -1,4 +1,4 @@
-"""Measures the host's state: how long a cache line takes from one core to another.
+"""Measures the cache-line latency between two cores, to detect changes in the host's state such as core placement.
 
 Two processes pass a number back and forth in shared memory for a millisecond. Under a hypervisor, two cores of a
 machine may be on one physical core or on two, and this changes within tens of seconds: 0.24 or 0.89 µs were measured,
@@ -61,14 +61,15 @@ class CacheLineProbe:
 
 
 def has_state_changed(before_s: float | None, after_s: float | None) -> bool:
-    """Return whether the host's state changed between two latency probes."""
+    """Return whether two cache-line latencies differ by more than `STATE_CHANGE_RATIO`; False if either is unknown."""
     if not before_s or not after_s:
         return False
     return max(before_s / after_s, after_s / before_s) > STATE_CHANGE_RATIO
 
 
 def ping_pong(member: WorkerContext) -> float:
-    """Return the one-way latency in the best attempt, or 0 if no attempt is usable. Runs on both ranks.
+    """Bounce a counter between two ranks in shared memory; return the best one-way latency, or 0 if no attempt is
+    usable. Runs on both ranks.
 
     Rank 0 counts and ends the attempts; rank 1 answers. On a machine so busy that the two rarely run at the same time,
     a round trip takes milliseconds and is useless, so an attempt ends after `ATTEMPT_TIMEOUT_S`.

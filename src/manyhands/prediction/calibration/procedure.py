@@ -1,4 +1,4 @@
-"""Runs a whole calibration: the host, the curves of each transport, and the operators, in blocks.
+"""Calibrates this machine: benchmarks the hardware, each transport and torch's operators, in time-limited blocks.
 
 Each block gets a share of the remaining time. A probe runs between blocks, and disturbed blocks are repeated while
 there is time.
@@ -112,7 +112,7 @@ def calibrate(
 
 
 def _select_transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
-    """Return the transports to measure and a note for each unavailable one. Raise if such a one was requested."""
+    """Return the transports to measure and a note for each unavailable one; raise if a requested one is unavailable."""
     known = list_measurable_transports()
     missing = {name: why for name in known if (why := get_transport(name).get_unavailable_reason()) is not None}
     for name in wanted or ():
@@ -129,7 +129,7 @@ def _select_transports(wanted: Sequence[str] | None) -> tuple[list[str], list[st
 
 @contextlib.contextmanager
 def _report_progress(console: Console | None, began: float, limit_s: float) -> Iterator[Callable[[str], None]]:
-    """Yield a function that reports a finished block: as a progress bar on a terminal, otherwise as a line.
+    """Yield a function that reports each finished benchmark: in a progress bar on a terminal, otherwise as a line.
 
     Without a console it reports nothing.
     """
@@ -155,7 +155,7 @@ def _report_progress(console: Console | None, began: float, limit_s: float) -> I
 
 
 class _CalibrationRun:
-    """A calibration in progress."""
+    """Runs the benchmarks of one calibration within its time budget, and collects notes on their reliability."""
 
     def __init__(
         self, began: float, budget_s: float, quick: bool, notes: Sequence[str], report: Callable[[str], None]
@@ -187,7 +187,7 @@ class _CalibrationRun:
     # -- the host ------------------------------------------------------------------------------------------------------
 
     def run_host_block(self) -> HostMeasurements:
-        """Measure the host with one process per core; repeat once if its state changed meanwhile."""
+        """Benchmark the hardware with one process per core; repeat once if the cache-line latency changed meanwhile."""
         with start_worker_group(choose_process_transport(), self._cores, threads=1, timeout_s=TIMEOUT_S) as workers:
             before = self._speed.measure()
             measurements = measure_host(workers, quick=self._quick, say=self._report)
@@ -203,7 +203,7 @@ class _CalibrationRun:
     # -- transports ----------------------------------------------------------------------------------------------------
 
     def measure_curves(self, names: Sequence[str]) -> list[OperationCurve]:
-        """Measure the curves of all transports; a transport that fails adds a note."""
+        """Measure time against message size for each transport's operations; record a note if a transport fails."""
         blocks = {name: self._list_blocks(name) for name in names}
         curves: list[OperationCurve] = []
         for i, name in enumerate(names):
@@ -227,7 +227,7 @@ class _CalibrationRun:
         return self._total_s - self._elapsed_s - self._operators_s - max(self._repeating_s, 0.0) - starting
 
     def _list_blocks(self, name: str) -> list[tuple[int, str, float]]:
-        """List a transport's measurement blocks as (ranks, pattern, weight in the time budget)."""
+        """List the benchmarks to run for a transport, as (ranks, communication pattern, weight in the time budget)."""
         kind = get_transport(name)
         blocks = []
         more_ranks = [ranks for ranks in (16, 32, 64) if ranks <= self._cores]
@@ -240,7 +240,7 @@ class _CalibrationRun:
         return blocks
 
     def _compute_max_size_B(self, ranks: int) -> int:
-        """Return the largest size to measure: four tensors per rank may use a quarter of the machine's memory."""
+        """Return the largest message size to time: four tensors per rank may use a quarter of the memory."""
         limit_B = MAX_QUICK_SIZE_B if self._quick else MAX_SIZE_B
         memory_B = environment.get_memory_B() or 2**33
         return max(min(limit_B, memory_B // 16 // ranks // MIN_SIZE_B * MIN_SIZE_B), 2**16)

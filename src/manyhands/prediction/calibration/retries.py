@@ -1,4 +1,4 @@
-"""Handles noisy measurements: repeats a block, and if that does not help, widens its spread.
+"""Handles noisy calibration benchmarks: picks the best of repeated attempts, and widens its uncertainty if needed.
 
 An attempt is stable if the host's state did not change during it (`probe.has_state_changed`) and its medians are
 precise enough. A stable attempt is used as it is. If there is none, an attempt without a change of state is preferred,
@@ -24,7 +24,7 @@ MAX_SPREAD = 9.0
 
 @dataclass(frozen=True)
 class BlockAttempt:
-    """One attempt to measure a block, with the cache-line latency before and after it."""
+    """One run of a communication benchmark, with the cache-line latency between cores before and after it."""
 
     measured: dict[str, Any]
     before_s: float | None
@@ -33,18 +33,18 @@ class BlockAttempt:
 
     @property
     def state_changed(self) -> bool:
-        """Whether the host's state changed during the measurement."""
+        """Whether the cache-line latency between cores changed significantly during the benchmark."""
         return has_state_changed(self.before_s, self.after_s)
 
     @property
     def is_stable(self) -> bool:
-        """Whether the host's state was constant and the noise low, so that no repetition is needed."""
+        """Whether the cache-line latency was constant and the noise low, so that the benchmark need not be repeated."""
         return not self.state_changed and self.measured["noise"] <= (
             MAX_NOISE_OVERSUBSCRIBED if self.oversubscribed else MAX_NOISE
         )
 
     def curves(self, transport: str, ranks: int) -> list[OperationCurve]:
-        """Return the measured curves, rounded to four significant digits."""
+        """Return each operation's curve of time against message size, rounded to four significant digits."""
         probe = tuple(round_significant(s) for s in (self.before_s, self.after_s) if s is not None)
         return [
             OperationCurve(
@@ -62,12 +62,12 @@ class BlockAttempt:
 
 
 def pick_best_attempt(attempts: Sequence[BlockAttempt]) -> BlockAttempt:
-    """Return the most reliable attempt."""
+    """Return the most reliable run of a benchmark: prefer a stable one, then a constant host state, then low noise."""
     return min(attempts, key=lambda t: (not t.is_stable, t.state_changed, t.measured["noise"]))
 
 
 def build_best_curves(attempts: Sequence[BlockAttempt], transport: str, ranks: int) -> list[OperationCurve]:
-    """Return the curves of the best attempt; if it is unstable, add its distance from the others to the spread."""
+    """Return the timing curves of a benchmark's best run, with widened uncertainty if that run is unstable."""
     chosen = pick_best_attempt(attempts)
     curves = chosen.curves(transport, ranks)
     if chosen.is_stable:
@@ -77,7 +77,9 @@ def build_best_curves(attempts: Sequence[BlockAttempt], transport: str, ranks: i
 
 
 def widen_spread(curve: OperationCurve, others: Sequence[OperationCurve]) -> OperationCurve:
-    """Add the largest relative distance from ``others`` to the spread of ``curve``; without others, double it."""
+    """Widen a timing curve's uncertainty by its largest relative distance from repeated measurements of the same curve;
+    double the uncertainty if there are none.
+    """
     spread = []
     for size, seconds, before in zip(curve.sizes_B, curve.seconds, curve.spread, strict=True):
         distance_s = max((abs(other.interpolate_time_s(size) - seconds) for other in others), default=0.0)

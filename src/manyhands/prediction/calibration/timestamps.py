@@ -17,7 +17,7 @@ Timestamps = NDArray[np.float64]
 
 
 def time_since_last_arrival(arrived: Timestamps, left: Timestamps) -> Timestamps:
-    """Compute each round's duration since the last rank arrived, from timestamps of shape (ranks, rounds).
+    """Compute each benchmark round's duration from the last rank's arrival, given timestamps of shape (ranks, rounds).
 
     It is 0 for a rank that needs no other and leaves before the last arrival.
     """

@@ -35,7 +35,7 @@ def find_memory_problem(memory: PlanMemory, cluster: Cluster, workers: int, marg
 
 
 def find_device_memory_problem(memory: PlanMemory, name: str, room_B: float, margin: float = 0.1) -> Problem | None:
-    """Return the shortfall on a device with its own memory, or None if every worker's tensors fit."""
+    """Return the memory shortfall on a device such as a GPU as a `Problem`, or None if every worker's tensors fit."""
     largest = max(memory.workers, key=lambda w: w.tensors_B)
     return _describe_shortfall(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
 

@@ -57,7 +57,7 @@ class OptimizerMemory:
 
 
 class _IdleReplica(DataReplica):
-    """A replica that computes nothing."""
+    """A model replica that reports its gradients as ready without running forward or backward."""
 
     def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         loss = torch.zeros(())
@@ -87,7 +87,9 @@ class _UnwatchedWorld(SimulatedWorld):
 
 @functools.lru_cache(maxsize=64)
 def measure_strategy_copies(strategy: Strategy, workers: int) -> ParameterCopies:
-    """Measure the copies of the worker that needs most; report none if the strategy cannot run on a single layer."""
+    """Measure a strategy's extra memory in parameter copies, on the worker that needs most; report zeros if the
+    strategy cannot run on a one-layer model.
+    """
     size = min(workers, MAX_SIMULATED_WORKERS)
     steps_per_exchange = min(strategy.exchange.every or 1, 16)
 

@@ -1,4 +1,4 @@
-"""Predicts each worker's memory at its peak, in parts, before anything is started.
+"""Predicts each worker's peak memory, broken down by category, before training starts.
 
     parameters, gradients, optimizer   exact, by dtype and by how the model is partitioned: `training.outline`
     activations                        what is live in forward, backward or evaluation (`liveness`); in a pipeline in
@@ -115,7 +115,7 @@ _TRACES: weakref.WeakKeyDictionary[nn.Module, dict[Any, TracedPasses]] = weakref
 
 
 class _MemoryEstimator:
-    """Computes the memory of a plan's workers, each from its part in `build_outline`."""
+    """Computes the peak memory of a plan's workers, each from the part of the model that `build_outline` assigns it."""
 
     def __init__(self, task: Task, plan: ResolvedPlan, model: nn.Module, splits: Splits) -> None:
         self.task = task
@@ -139,7 +139,9 @@ class _MemoryEstimator:
         self.update = copies.measure_optimizer_memory(task.optimizer)
 
     def trace(self, *, evaluated: bool) -> TracedPasses:
-        """Trace the passes over a worker's share of a batch; results are cached as long as the model lives."""
+        """Trace the allocations of training and evaluation on a worker's share of a batch; cached while the model
+        lives.
+        """
         plan = self.plan
         splits = self.splits
         test = splits.test if evaluated else None
@@ -204,7 +206,7 @@ class _MemoryEstimator:
         )
 
     def _replay(self, part: WorkerOutline, traced: TracedPasses) -> MemoryPeak:
-        """Simulate the memory of a worker's run on the plan's engine."""
+        """Simulate a worker's allocations over a few steps on the plan's engine, and return the peak memory."""
         held = self._collect_allocations(part, traced)
         if self.plan.engine != "native" or self.pipelined:
             return replay_run(held)
@@ -299,7 +301,7 @@ class _MemoryEstimator:
         return others + (largest + kept if self.sharded == 3 else 0)
 
     def _compute_permanent_B(self) -> int:
-        """Return the bytes held for the whole run: space for a sharded unit's gradients, and the model's buffers."""
+        """Return the bytes held for the whole run by the model's buffers and the gradient buffers of sharded layers."""
         largest, kept = self._units_B
         return sum(b.nbytes for b in self.model.buffers()) + 2 * largest + kept
 

@@ -32,7 +32,9 @@ def _get_gpu_share_B(plan: ResolvedPlan) -> float:
 
 
 def list_gpu_memory_notes(context: PredictionContext, plan: ResolvedPlan, memory: PlanMemory) -> tuple[str, ...]:
-    """Return a note if a worker exceeds its share of this machine's GPU memory. `fits` checks other clusters."""
+    """Return an out-of-memory note if a worker exceeds its share of this machine's GPU; other clusters are not checked
+    here.
+    """
     if not context.here or plan.device != "cuda":
         return ()
     problem = find_device_memory_problem(memory, torch.cuda.get_device_name(), _get_gpu_share_B(plan))

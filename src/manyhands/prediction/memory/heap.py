@@ -1,4 +1,4 @@
-"""Replays glibc's malloc, to predict how much memory a process keeps after its tensors are freed.
+"""Simulates glibc's malloc, to predict how much memory a process keeps after its tensors are freed.
 
 With ``allocator="tuned"`` (`_internal.host.process_memory`), every block comes from one heap that returns nothing to
 the system. So a process keeps the largest size that its heap ever had, including holes. The rules of malloc/malloc.c in
@@ -51,7 +51,7 @@ class SimulatedHeap:
         self._cached: Counter[int] = Counter()  # how many, by size
 
     def allocate(self, block: object, size_B: int) -> None:
-        """Allocate ``size_B`` bytes for ``block``."""
+        """Allocate ``size_B`` aligned bytes on the simulated heap, under the key ``block``."""
         chunk_B = (
             -(-(size_B + _HEADER // 2) // _CHUNK_UNIT) * _CHUNK_UNIT
         )  # half of the header belongs to the block before
@@ -72,7 +72,7 @@ class SimulatedHeap:
         self.reached = max(self.reached, self.top)
 
     def free(self, block: object) -> None:
-        """Free a block."""
+        """Return an allocated block to the simulated heap, merging it with adjacent free space."""
         self._add_hole(*self._blocks.pop(block))
 
     def pin_top(self) -> None:

@@ -46,7 +46,9 @@ def compute_remaining_B(events: Iterable[MemoryEvent]) -> int:
 
 @dataclass(frozen=True)
 class PassMemory:
-    """The memory events of one batch through a model or stage; ``backward`` may free blocks of ``forward``."""
+    """The allocations and frees of one batch's forward and backward passes through a model or pipeline stage.
+    ``backward`` may free memory that ``forward`` allocated.
+    """
 
     forward: MemoryEvents
     backward: MemoryEvents = ()
@@ -79,7 +81,7 @@ def exclude_from_tracking(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class AllocationTracker(TorchDispatchMode):
-    """A dispatch mode that records allocations and frees of storages, and additions to the named ``gradients``.
+    """A dispatch mode that records when tensor storages are allocated and freed, and when gradients are accumulated.
 
     The storages of ``known`` tensors are ignored.
     """
@@ -132,7 +134,7 @@ def trace_passes(
     learning: bool = True,
     precision: str = "float32",
 ) -> list[PassMemory]:
-    """Trace a batch through consecutive stages (a whole model is one stage), with the loss after the last.
+    """Trace the allocations of a batch through consecutive pipeline stages and the loss; a whole model is one stage.
 
     ``loss``: None if the model returns its own. ``learning``: forward and backward, otherwise only forward, as in an
     evaluation. The modules are not changed.

@@ -1,4 +1,4 @@
-"""The result of a memory prediction: the parts of each worker, and their totals."""
+"""The result types of a memory prediction: each worker's peak memory by category, and the maxima over workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures the memory of a worker's process without a task's tensors, once for each kind of process.
+"""Measures a worker process's baseline memory (everything but the task's tensors), once per kind of process.
 
 A new group trains a small perceptron on the embedded digits for a few steps, and its first worker is measured. Then the
 worker calls, one after the other, the kernels that a perceptron does not use: their code is loaded at the first call.
@@ -66,8 +66,8 @@ class ProcessMemory:
     started_B: int = 0  # before it builds a model, when most code is not yet loaded; 0 if unknown
 
     def estimate_running_B(self, operators: Iterable[str], *, own_step: bool = False, large: bool = False) -> int:
-        """Estimate the resident bytes once the code for ``operators`` and (``own_step``) ``optimizer.step()`` is
-        loaded.
+        """Estimate a worker's resident bytes once it has loaded the kernels of the given operators and, with
+        ``own_step``, the code of ``optimizer.step()``.
 
         ``large``: include the buffers for large matrix products.
         """

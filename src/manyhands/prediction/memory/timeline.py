@@ -59,7 +59,7 @@ class MemoryPeak:
     reached_B: int = 0
 
     def with_mapping(self, size_B: int) -> MemoryPeak:
-        """Return a copy with ``size_B`` more bytes of activations, which stay mapped outside the heap."""
+        """Return a copy of this peak with ``size_B`` more bytes of activations, which stay mapped outside the heap."""
         parts_B = self.parts_B | {"activations": self.parts_B.get("activations", 0) + size_B}
         return MemoryPeak(self.live_B + size_B, parts_B, self.reached_B + size_B)
 
@@ -174,7 +174,7 @@ def _label_activations(blocks: MemoryEvents, at: tuple[int, ...]) -> Iterable[Me
 
 
 def _free_remaining(blocks: MemoryEvents, at: tuple[int, ...]) -> Iterable[MemoryEvent]:
-    """Return events that free whatever is still allocated after ``blocks``."""
+    """Return events that free every activation that the given allocation events leave allocated."""
     allocated: dict[object, int] = {}
     for block, size in blocks:
         if size > 0:

@@ -1,4 +1,4 @@
-"""Predicts steps that cannot run here, from tables of how long torch's operators take inside real training steps.
+"""Predicts the time of a training step without running it here, from tables of measured torch operator times.
 
 `measure_operator_table` fills a table from real steps of various networks (`networks`); `estimate_step` looks up the
 time of any traced step. For each operator, it uses the first of these that is available:

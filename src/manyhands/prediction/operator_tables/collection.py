@@ -1,4 +1,4 @@
-"""Fills a table of operators: runs real training steps of various networks, and times the operators inside them.
+"""Builds a table of operator times by timing the torch operators inside real training steps of various networks.
 
 Everything is as in training: the replica, gradients in one vector, changing weights, the tuned allocator, and separate
 processes (as many side by side as there are co-runners, each with its own networks). Instrumented steps alternate with
@@ -86,7 +86,7 @@ def measure_networks(
     *,
     rounds: int = ROUNDS,
 ) -> list[NetworkMeasurement]:
-    """Measure as `measure_operator_table` does, but return separate results for each worker, network and batch size."""
+    """Time the operators of the benchmark networks, and return separate results per worker, network and batch size."""
     if budget_s <= 0 or threads < 1 or co_runners < 1:
         raise BadInput(
             f"a table of operators with budget_s={budget_s}, threads={threads}, co_runners={co_runners}: the first "
@@ -106,7 +106,7 @@ def parse_measurements(
     threads: int,
     co_runners: int,
 ) -> list[NetworkMeasurement]:
-    """Convert the records that workers return from `time_networks`."""
+    """Convert the plain records that workers return from `time_networks` to `NetworkMeasurement` objects."""
     all_cells = list_workloads(networks)
     return [
         NetworkMeasurement(
@@ -122,8 +122,8 @@ def parse_measurements(
 
 
 def build_table(observed: Sequence[NetworkMeasurement]) -> tuple[OperatorTime, ...]:
-    """Combine measurements into a table: each operator's median over networks and workers, overhead, and reference
-    rows.
+    """Combine per-network measurements into one table: each operator's median time over networks and workers, the
+    fitted framework overhead, and the step times of the reference workloads.
     """
     if not observed:
         return ()
@@ -201,7 +201,7 @@ class _InstrumentedTraining(host_slowdown.WorkloadTrainer):
         self._gradient_times: list[SlotTime] = []  # gradients, in uninstrumented steps
 
     def run_for(self, seconds: float, slot: int) -> None:
-        """Alternate between plain and instrumented steps for ``seconds``."""
+        """Train for the given time, alternating between steps timed as a whole and steps timed operator by operator."""
         for _ in timing.repeat_for(seconds, min_runs=MIN_STEPS):
             self._gradient_times.append((slot, self.compute()))
             self._update_times.append((slot, self.update()))
@@ -217,7 +217,9 @@ class _InstrumentedTraining(host_slowdown.WorkloadTrainer):
 
     @property
     def timed_steps(self) -> int:
-        """The number of timed steps that ran the recorded operators: all, unless control flow depends on values."""
+        """The number of instrumented steps that matched the recorded operator sequence: all of them, unless control
+        flow depends on values.
+        """
         return len(self._operator_times[0])
 
     def record(self, slowdowns: Sequence[float]) -> dict[str, Any]:

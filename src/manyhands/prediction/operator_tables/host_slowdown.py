@@ -1,4 +1,4 @@
-"""Measures how much slower this machine is now than when its table of operators was measured.
+"""Measures how much slower this machine is now than when its operator times were calibrated.
 
 A host's speed varies by up to a half, with clock rates, other guests and the placement of cores. So three reference
 workloads are trained again briefly, with as many processes and threads, and the table's times are multiplied by the
@@ -47,7 +47,7 @@ Baselines = tuple[tuple[str, str, float], ...]
 
 
 class WorkloadTrainer:
-    """Trains a network as in a real run: the same replica, gradients in one vector, one batch size, one worker.
+    """Trains a benchmark network on one worker at one batch size, with the replica and flat gradients of a real run.
 
     ``compute`` and ``update`` return how many seconds they took.
     """
@@ -71,13 +71,13 @@ class WorkloadTrainer:
         return [piece.grad for piece in self._replica.pieces]
 
     def compute(self) -> float:
-        """Compute the gradients of the next batch."""
+        """Compute the gradients of the next batch, and return the seconds that it took."""
         batch = self._batches[self._steps_done % NUM_BATCHES]
         self._steps_done += 1
         return timing.time_call(lambda: self._replica.gradients(batch))
 
     def update(self) -> float:
-        """Update the parameters."""
+        """Apply the optimizer's update, and return the seconds that it took."""
         return timing.time_call(self._apply_updates)
 
     def _apply_updates(self) -> None:
@@ -88,7 +88,7 @@ class WorkloadTrainer:
 def make_reference_row(
     cell: BenchmarkWorkload, seconds: float, spread: float, *, threads: int, co_runners: int
 ) -> OperatorTime:
-    """Return a reference workload's step time as a row of the table."""
+    """Return a reference workload's step time as a row of the table of operator times."""
     return OperatorTime(
         name=cell.network.model, phase=REFERENCE_PHASE, operands=(), results=(),
         options=f"batch {cell.batch}, {cell.optimizer}",
@@ -103,13 +103,13 @@ def time_burst(training: WorkloadTrainer, seconds: float) -> float:
 
 
 def get_baselines(table: Sequence[OperatorTime], threads: int, co_runners: int) -> Baselines:
-    """Return the reference workloads' times stored in ``table`` for these threads and co-runners."""
+    """Return the reference workloads' calibrated step times for these numbers of threads and processes."""
     phase_and_setup = (REFERENCE_PHASE, threads, co_runners)
     return tuple((x.name, x.options, x.seconds) for x in table if (x.phase, x.threads, x.co_runners) == phase_and_setup)
 
 
 class SlowdownMeter:
-    """Retimes, inside a worker, the reference workloads whose baseline times are known."""
+    """Times the reference workloads again inside a worker, to compare them with their calibrated step times."""
 
     def __init__(self, baselines: Baselines) -> None:
         earlier_s = {(name, options): seconds for name, options, seconds in baselines}
@@ -123,7 +123,9 @@ class SlowdownMeter:
                 training.compute()
 
     def measure_slowdown(self, seconds: float) -> float:
-        """Measure for ``seconds``, and return the ratio of current time to baseline; 1 without baselines."""
+        """Run the reference workloads, and return the ratio of their current to their calibrated time; 1 if there are
+        none.
+        """
         times_s = [time_burst(training, seconds / len(self._gauges)) for training, _ in self._gauges]
         return timing.compute_slowdown(times_s, [baseline_s for _, baseline_s in self._gauges])
 
@@ -134,7 +136,9 @@ def _get_reference_key(cell: BenchmarkWorkload) -> tuple[str, str]:
 
 
 def measure_slowdown(table: Sequence[OperatorTime], threads: int, co_runners: int) -> float:
-    """Return how much slower this machine is now (median over co-runners; 1 if unknown), measured once per process."""
+    """Return how much slower this machine is now than at calibration, or 1 if unknown. The result is the median over
+    concurrent workers, and is measured once per process.
+    """
     baselines = get_baselines(table, threads, co_runners)
     return _measure_slowdown_once(baselines, threads, co_runners) if baselines else 1.0
 
@@ -149,7 +153,7 @@ def _measure_slowdown_once(baselines: Baselines, threads: int, co_runners: int) 
 
 
 def measure_slowdown_in_worker(member: WorkerContext, baselines: Baselines) -> float:
-    """Measure the slowdown in this worker, at the same time as the others."""
+    """Measure how much slower the reference workloads run now than at calibration, in all workers at the same time."""
     gauge = SlowdownMeter(baselines)
     member.comm.barrier()
     return gauge.measure_slowdown(MEASUREMENT_S)

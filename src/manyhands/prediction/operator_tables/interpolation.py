@@ -1,4 +1,4 @@
-"""Predicts between measured points: a fit with few parameters, corrected by interpolating its errors.
+"""Interpolates between measured operator times: a small linear fit, corrected by interpolating its residuals.
 
     t(x) = f(x) · exp(Σ wᵢ rᵢ / Σ wᵢ),    rᵢ = log(tᵢ / f(xᵢ)),    wᵢ = |x − xᵢ|⁻²
 
@@ -28,7 +28,9 @@ FIT_TOLERANCE = 1e-9
 
 
 def fit_nonnegative(quantities: FloatArray, values: FloatArray, scale: FloatArray | None = None) -> FloatArray:
-    """Find the coefficients c ≥ 0 that minimize Σ ((Q·c − v) / scale)², ``(n, k), (n,) → (k,)``; exact, for small k.
+    """Solve a weighted non-negative least-squares problem exactly, for a small number k of coefficients.
+
+    Finds the c ≥ 0 that minimize Σ ((quantities·c − values) / scale)², ``(n, k), (n,) → (k,)``.
 
     By default ``scale`` is ``values``, so that relative errors count. The best solution equals the unbounded best one
     over its non-zero terms, so all subsets of terms are tried. Several may be equally good (bytes are often a multiple

@@ -1,4 +1,4 @@
-"""A table of operators prepared for look-up, by exact key or by the nearest operators of the same name.
+"""Looks up measured operator times, by exact match or from the most similar measured operators of the same name.
 
 An operator's position among others of its name consists of the logarithms of its operations, its bytes, the rows of its
 result, and the operations per element of the result (a product's inner dim, a convolution's window). A different
@@ -33,7 +33,7 @@ FEW_POINTS_ERROR, FALLBACK_ERROR = 0.3, 0.6
 
 
 def get_operator_key(x: TracedOperator | OperatorTime) -> OperatorKey:
-    """Return the key under which an operator is looked up in a table."""
+    """Return the key of an operator in a table of operator times: name, phase, shapes, options, dtype and layout."""
     return x.name, x.phase, x.operands, x.results, format_options(x), x.dtype, x.layout
 
 
@@ -63,7 +63,9 @@ def format_options(x: TracedOperator | OperatorTime) -> str:
 
 
 def get_cost_terms(x: TracedOperator | OperatorTime) -> tuple[float, float, float, float]:
-    """Return the terms whose weighted sum models an operator's time: 1, FLOPs, bytes, and an update's tensor count."""
+    """Return the features of the linear model of an operator's time: 1, FLOPs, bytes moved and, for an optimizer
+    update, the number of tensors.
+    """
     return 1.0, float(x.flops), float(x.moved_B), float(len(x.operands)) if x.phase == "update" else 0.0
 
 
@@ -118,7 +120,7 @@ def _hash_attributes(x: TracedOperator | OperatorTime) -> list[int]:
 
 
 class OperatorTable:
-    """The measured operator times for one number of threads and co-runners, indexed for lookup."""
+    """The operator times measured with one number of threads and of concurrent processes, indexed for lookup."""
 
     def __init__(self, rows: Iterable[OperatorTime]) -> None:
         by_name: dict[str, list[OperatorTime]] = defaultdict(list)
@@ -153,7 +155,7 @@ class OperatorTable:
         return name.predict_s(x), name.error
 
     def estimate_by_roofline(self, x: TracedOperator) -> tuple[float, float] | None:
-        """Estimate seconds and relative error from one roofline fitted to all measured operators; None if there are
-        none.
+        """Estimate an operator's seconds and relative error from one roofline fitted to all measured operators; return
+        None if none were measured.
         """
         return None if self._roof is None else (float(np.dot(get_cost_terms(x), self._roof)), FALLBACK_ERROR)

@@ -1,4 +1,4 @@
-"""The networks whose steps fill the table: small ones of every kind, in sizes that leave no wide gaps between shapes.
+"""Small benchmark networks of many kinds and sizes, whose training steps supply the table of operator times.
 
 Each network has several batch sizes, from one that fits a cache to one that does not. Each batch size uses another
 optimizer, since updates depend on parameters, not on samples. A step takes less than about 50 ms of a core, so that a
@@ -24,7 +24,7 @@ OPTIMIZERS = ("sgd(lr=0.001)", "sgd(lr=0.001, momentum=0.9)", "adam(lr=0.0001)",
 
 @dataclass(frozen=True)
 class BenchmarkNetwork:
-    """A model described by text, which can be sent to workers, and the shape of its inputs."""
+    """A benchmark model, given as a spec string that can be sent to workers, with its input shape and batch sizes."""
 
     model: str
     inputs: tuple[int, ...]
@@ -47,7 +47,7 @@ class BenchmarkNetwork:
 
 @dataclass(frozen=True)
 class BenchmarkWorkload:
-    """One network at one batch size with one optimizer."""
+    """One benchmark network at one batch size with one optimizer."""
 
     network: BenchmarkNetwork
     batch: int

@@ -51,7 +51,7 @@ class PhaseMarkingLoss:
 def record_operator_sequence(
     step: Callable[[], Any], model: nn.Module, gradients: Collection[Tensor], loss: PhaseMarkingLoss
 ) -> OperatorSequence:
-    """Run ``step`` once and record its operators.
+    """Run a training step once, and return the sequence of torch operators that it called.
 
     ``gradients`` are the flat gradient buffers, which distinguish gradient accumulation from other additions.
     """
@@ -72,8 +72,8 @@ class OperatorSequence(OperatorRecorder):  # type: ignore[no-untyped-call]
         self._recorded: list[bool] = []  # for each operator that passes the dispatcher; False if it moves nothing
 
     def match_times(self, stamps: OperatorTimer, excess: float) -> list[float] | None:
-        """Return each recorded operator's time in another step, or None if that step ran a different number of
-        operators.
+        """Return the time of each recorded operator in a later, timed step, or None if that step ran a different number
+        of operators.
         """
         if len(stamps.seconds) != len(self._recorded):
             return None
@@ -124,7 +124,8 @@ class OperatorTimer(TorchDispatchMode):
 
 
 def measure_timer_overhead_s() -> float:
-    """Measure the overhead included in each operator's time: a one-element operator with `OperatorTimer` minus without.
+    """Measure the seconds that `OperatorTimer` adds to each operator, by timing a one-element operator with and without
+    it.
 
     Called from Python without the mode, the operator is some 0.3 µs slower than called from backward; this is ignored.
     """

@@ -1,4 +1,5 @@
-"""An optimizer's update as one operator of a table; its name gives the kind of update, its operands the parameters.
+"""Represents an optimizer step as one entry in the table of operator times: its name gives the update rule, and its
+operands are the parameters.
 
 Plain SGD updates all parameters as one vector, so its time depends on the number of elements. Adam and the like update
 one parameter after the other with a dozen calls each, so theirs depends on the number of parameters as well.
@@ -36,7 +37,7 @@ def count_state_tensors(optimizer: torch.optim.Optimizer) -> int:
 def make_optimizer_operator(
     optimizer: torch.optim.Optimizer, numels: Sequence[int], dtype: str = "float32"
 ) -> TracedOperator:
-    """Describe the update of parameters with ``numels`` elements each as one operator."""
+    """Describe an optimizer step as a single operator; ``numels`` lists each parameter's number of elements."""
     size_B = sum(numels) * getattr(torch, dtype).itemsize
     update = operations.make_update_operator({"": size_B}, state=count_state_tensors(optimizer), dtype=dtype)
     return replace(

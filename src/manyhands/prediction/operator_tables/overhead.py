@@ -1,4 +1,5 @@
-"""Fits the cost of running a step besides its operators: autograd's graph, the dispatcher, Python.
+"""Models a training step's framework overhead: the time spent outside operators, in autograd, the dispatcher and
+Python.
 
     T − Σ tᵢ = a + b·operators + c·views + d·calls of modules
 
@@ -22,7 +23,9 @@ StepSample = tuple[float, float, int, int, int]
 
 
 def fit_overhead(steps: Sequence[StepSample], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
-    """Fit the overhead and return one table row per term; ``spread`` is the mean relative error of a whole step."""
+    """Fit the framework overhead per step, operator, view and module call, and return one table row for each.
+    ``spread`` is the mean relative error of a whole step.
+    """
     table = np.array(steps, dtype=float)
     step_s = table[:, 0]
     counts = np.column_stack([np.ones(len(table)), table[:, 2:]])
@@ -38,6 +41,6 @@ def fit_overhead(steps: Sequence[StepSample], *, threads: int, co_runners: int) 
 
 
 def estimate_overhead_s(rows: Mapping[str, OperatorTime], *, operators: int, views: int, calls: int) -> float:
-    """Estimate the overhead of a step with these numbers of operators, views and calls; 0 if nothing was measured."""
+    """Estimate a step's framework overhead from its numbers of operators, views and module calls; 0 if not measured."""
     counts = dict(zip(OVERHEAD_TERMS, (1, operators, views, calls), strict=True))
     return sum(row.seconds * counts[name] for name, row in rows.items())

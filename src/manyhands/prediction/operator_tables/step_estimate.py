@@ -1,4 +1,4 @@
-"""Predicts the time of a step that was never run, from a table of its operators."""
+"""Predicts the time of a traced training step from a table of measured operator times."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from manyhands.prediction.operator_tables.operator_timing import make_accumulate
 
 @dataclass(frozen=True)
 class OperatorEstimate:
-    """Seconds of one step by phase: forward, backward, update, and the host's overhead."""
+    """The estimated seconds of one training step by phase: forward, backward, update and framework overhead."""
 
     seconds: dict[str, float]
     #: The shares of the time that were looked up, interpolated, and taken from a roofline; their sum is 1. The host's
@@ -34,12 +34,12 @@ class OperatorEstimate:
 
     @property
     def total_s(self) -> float:
-        """Seconds of the whole step."""
+        """The estimated seconds of the training step, summed over all phases."""
         return math.fsum(self.seconds.values())
 
     @property
     def compute_s(self) -> float:
-        """Seconds of the step without the update."""
+        """The estimated seconds of the training step without the optimizer update."""
         return self.total_s - self.seconds["update"]
 
 
@@ -122,7 +122,7 @@ def _list_training_operators(operations: StepTrace, optimizer: torch.optim.Optim
 
 
 def _count_views(operations: StepTrace) -> int:
-    """Count the views in a training step.
+    """Count the view operators that a real training step runs, given its trace.
 
     A trace has one more for each parameter: there, the first gradient is not added to a vector.
     """

@@ -40,22 +40,22 @@ _IGNORED_TASK_FIELDS = ("epochs", "steps", "seconds", "target_accuracy", "seed",
 
 
 def load(context: PredictionContext, plan: ResolvedPlan) -> StepProfile | None:
-    """Return the profile of ``plan`` from the last day, or None."""
+    """Return the plan's cached step profile if it was measured within the last day, else None."""
     return PROFILES.load(_make_key(context, plan))
 
 
 def store(context: PredictionContext, plan: ResolvedPlan, profile: StepProfile) -> None:
-    """Cache ``profile``; if the task has live objects or user code, keep it only in this process."""
+    """Cache a plan's step profile; if the task has live Python objects or user code, keep it only in this process."""
     PROFILES.store(_make_key(context, plan), profile, on_disk=_is_persistable(context.task, plan))
 
 
 def decode_operation(fields: Sequence[Any]) -> CommOperation:
-    """Build an operation from its fields, as a worker sends them or a file stores them."""
+    """Rebuild a `CommOperation` from the list of its fields, as sent by a worker or stored in a file."""
     return CommOperation._make([*fields[:3], tuple(fields[3]), *fields[4:]])
 
 
 def _make_key(context: PredictionContext, plan: ResolvedPlan) -> str:
-    """Describe everything that a profile depends on; live objects count by their `get_unique_id`."""
+    """Build the cache key from everything that a step profile depends on; live objects count by `get_unique_id`."""
     task = {name: value for name, value in vars(context.task).items() if name not in _IGNORED_TASK_FIELDS}
     task |= {
         name: f"<{get_unique_id(task[name])}>" for name in _OBJECT_FIELDS if not isinstance(task[name], str | None)
@@ -97,7 +97,9 @@ def get_unique_id(x: Any) -> str:
 
 
 def _is_persistable(task: Task, plan: ResolvedPlan) -> bool:
-    """Return whether text fully describes task and plan; user code (``module:name``) may change between processes."""
+    """Return whether a profile can be cached on disk: the task and plan hold no live objects and no user code
+    (``module:name``), which may change between processes.
+    """
     parts = [*(getattr(task, name) for name in _OBJECT_FIELDS), *map(str, plan.as_table().values())]
     return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
 

@@ -1,4 +1,4 @@
-"""Measures how long a plan's own exchanges take here, at their own sizes, with the workers that are being profiled.
+"""Times a plan's communication operations on this machine, at their actual sizes, on the workers being profiled.
 
 A calibrated curve is some minutes old and measured at other sizes. With such a curve, the error of a predicted step is
 three times as large on a host with changing load. So each operation of a step is measured again for a moment, in the
@@ -40,7 +40,7 @@ def measure_curves(
     *,
     visited: bool = False,
 ) -> tuple[OperationCurve, ...]:
-    """Time ``operations`` at their own sizes on all of ``workers``, and return the curves for ``transport``.
+    """Time communication operations at their actual sizes on a worker group, and return curves of time against size.
 
     ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured by `server_timing`.
     """
@@ -57,7 +57,7 @@ def measure_curves(
 def measure_curves_in_worker(
     comm: Communicator, operations: Iterable[CommOperation], compute_s: float
 ) -> tuple[OperationCurve, ...]:
-    """Time ``operations`` on ranks that are already running. Collective; all ranks get the same curves."""
+    """Time communication operations on running ranks. Collective; all ranks get the same timing curves."""
     patterns = select_patterns_and_sizes(
         operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided
     )
@@ -76,7 +76,7 @@ def _build_curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int
 def measure_patterns(
     member: WorkerContext, patterns: dict[str, Sequence[int]], compute_s: float
 ) -> list[dict[str, Any]]:
-    """Measure each pattern at its sizes. Runs in each worker."""
+    """Time each communication pattern at its listed message sizes. Runs in each worker."""
     return [
         CurveMeter(member.comm, name, MEASUREMENT_S, max(sizes), compute_s).measure_sizes(sizes)
         for name, sizes in patterns.items()
@@ -86,7 +86,8 @@ def measure_patterns(
 def select_patterns_and_sizes(
     operations: Iterable[CommOperation], ranks: int, *, shares_memory: bool, one_sided: bool, visited: bool = False
 ) -> dict[str, Sequence[int]]:
-    """Return the patterns that cover ``operations``, and the sizes in bytes at which to measure each.
+    """Return the benchmark patterns that cover the given communication operations, each with its message sizes in
+    bytes.
 
     Covers operations between all ``ranks`` or between two of them, without those whose purpose is in
     `UNMEASURED_PURPOSES`.

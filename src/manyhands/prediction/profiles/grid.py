@@ -15,7 +15,7 @@ from manyhands.prediction.profiles.profile import StepProfile
 
 
 def interpolate_profiles(known: Sequence[StepProfile], share: int, passes: int) -> StepProfile:
-    """Return the profile of a plain step that computes ``share`` samples in each of ``passes`` micro-batches."""
+    """Derive a step profile for ``passes`` micro-batches of ``share`` samples from profiles at other batch sizes."""
     seconds_at: dict[float, float] = {}
     profile_at: dict[float, StepProfile] = {}
     for profile in known:

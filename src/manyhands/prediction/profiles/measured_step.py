@@ -1,4 +1,4 @@
-"""Measures what a worker's step computes: the user's own training step, run for a quarter of a second on this machine.
+"""Measures a worker's compute time by running the user's training step for a quarter of a second on this machine.
 
 As many processes as the plan has workers (and this host takes) run a rank's own code side by side: the model or its
 part, the optimizer, the strategy's arithmetic. A `MirrorCommunicator` replaces the exchanges, so only computing is
@@ -137,7 +137,7 @@ def count_co_runners(plan: ResolvedPlan) -> int:
 def profile_in_worker(
     member: WorkerContext, batches: Sequence[int], seconds: float, data_dir: str | None
 ) -> list[dict[str, Any]]:
-    """Time this rank's steps on a mirror communicator, at each global batch size. Runs in each worker."""
+    """Time this rank's training steps with mocked communication, at each global batch size. Runs in each worker."""
     task, plan = member.live
     by_batch = []
     for batch in batches:
@@ -158,7 +158,7 @@ def profile_in_worker(
 
 
 def prepare_step_timer(member: WorkerContext, task: Task, plan: ResolvedPlan, data_dir: str | None) -> ProfiledSteps:
-    """Prepare this rank's run on a mirror communicator. Collective.
+    """Set up this rank's training with mocked communication, and return an object that times its steps. Collective.
 
     Raises `AsymmetricRanksError`, here or at the first step, if the strategy's ranks differ in what they exchange.
     """
@@ -189,7 +189,7 @@ def prepare_step_timer(member: WorkerContext, task: Task, plan: ResolvedPlan, da
 
 
 def _can_mirror_servers(plan: ResolvedPlan) -> bool:
-    """Return whether the plan has shared-memory servers that still allow one rank's steps to be measured alone.
+    """Return whether the plan uses shared-memory parameter servers that can be mocked to profile one rank alone.
 
     If the servers do more than add, their work must be measurable, too.
     """
@@ -200,12 +200,12 @@ def _can_mirror_servers(plan: ResolvedPlan) -> bool:
 
 
 def _can_measure_visits(plan: ResolvedPlan) -> bool:
-    """Return whether all of the plan's workers are being profiled, each with the whole model."""
+    """Return whether parameter server accesses can be timed: all workers are profiled, each with the whole model."""
     return plan.mesh["data"] == plan.workers and can_measure_exchanges(plan)
 
 
 def _mock_pipeline_neighbors(run: RunState, mirror: MirrorCommunicator) -> MockHandover:
-    """Replace the neighbors of the run's pipeline stage with examples of what they send."""
+    """Replace the pipeline stages next to this rank with mocks that supply example activations and gradients."""
     pipeline = run.replica.pipeline
     assert pipeline is not None
     with torch.random.fork_rng(devices=[]):
@@ -226,7 +226,7 @@ def _mock_pipeline_neighbors(run: RunState, mirror: MirrorCommunicator) -> MockH
 
 
 class ProfiledSteps:
-    """Runs training steps through ``step`` (`TrainingLoop.take`), and times their compute, update and remainder."""
+    """Runs real training steps, and times each one's gradient computation, optimizer update and remaining work."""
 
     def __init__(self, run: RunState, mirror: MirrorCommunicator, handover: MockHandover | None, step: StepFn) -> None:
         self._step = step
@@ -246,9 +246,9 @@ class ProfiledSteps:
             self._handover.clear()
 
     def take(self, seconds: float, *, skipped: int = 0) -> None:
-        """Run steps for ``seconds``, at least `MIN_STEPS`; the times of the first ``skipped`` are discarded.
+        """Run and time training steps for ``seconds`` (at least `MIN_STEPS`), discarding the first ``skipped`` timings.
 
-        So are those of steps in which the native engine records or checks its program: a long run has few of them.
+        Steps in which the native engine records or checks its program are discarded too: a long run has few of them.
         """
         run = self._run
         replica = self._run.replica
@@ -281,18 +281,18 @@ class ProfiledSteps:
 
     @property
     def _computed_s(self) -> float:
-        """Seconds computed so far, without the mirrors' own time; in a pipeline, of actions with their hand-overs."""
+        """The compute seconds so far, without mocked communication but with a pipeline stage's hand-overs."""
         if self._handover is not None:
             return self._handover.spent_s
         return self._run.replica.compute_s - self._mirror.spent_cut.here_s
 
     @property
     def median_s(self) -> float:
-        """Median seconds that a step computes."""
+        """The median compute time of the measured steps, in seconds."""
         return float(np.median([row[0] for row in self._rows]))
 
     def make_visit_timer(self, comm: Communicator) -> ServerVisitTimer | None:
-        """Return a timer for server accesses; None without servers, or if not all workers are profiled."""
+        """Return a timer for parameter server accesses; None without servers or unless all workers are profiled."""
         kinds = self._mirror.spent.visits
         plan = self._run.plan
         if not kinds or not _can_measure_visits(plan):
@@ -322,7 +322,7 @@ def _measure(
     batches: Sequence[int],
     asked: Callable[[], Sequence[CommOperation]] | None = None,
 ) -> list[StepProfile]:
-    """Measure one profile per batch size. The exchanges do not depend on the batch size, so they are timed once."""
+    """Measure one step profile per batch size; communication does not depend on the batch size, so it is timed once."""
     with _start_workers(task, plan) as workers:
         by_rank = run_measurement(
             workers,
@@ -376,7 +376,9 @@ def list_operations(measured: StepProfile) -> list[CommOperation]:
 
 
 def _start_workers(task: Task, plan: ResolvedPlan) -> WorkerGroup:
-    """Start the workers; if all of the plan's are profiled, on its own transport, so that this can be timed too."""
+    """Start the profiling workers. If they are all of the plan's workers, use the plan's transport where possible, so
+    that it can be timed too.
+    """
     kind = get_transport(plan.transport)
     on_own_transport = kind.has_concurrent_threads() or (kind.accepts_live_objects() and can_measure_exchanges(plan))
     transport = plan.transport if on_own_transport else choose_process_transport()
@@ -391,7 +393,7 @@ def _start_workers(task: Task, plan: ResolvedPlan) -> WorkerGroup:
 
 
 def join_records(records: Sequence[dict[str, Any]]) -> StepProfile:
-    """Combine the records of all ranks into one profile, over the steps that all ranks have completed."""
+    """Combine the step timings of all ranks into one `StepProfile`, over the steps that all ranks have completed."""
     steps = min(len(record["rows"]) for record in records)
     rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)
     medians = np.median(rows, axis=(0, 1))

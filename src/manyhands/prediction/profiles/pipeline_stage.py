@@ -1,4 +1,4 @@
-"""Runs one rank of a pipeline without its neighbors, on examples of what they would send.
+"""Profiles one rank of a pipeline alone, by replacing its neighbors with examples of the tensors they would send.
 
 Inputs are what the stage before computes for a micro-batch, prepared beforehand; returned gradients are ones; what the
 rank sends is copied, as into a slot. So a rank runs its own row of the schedule as fast as it can. Each action is timed
@@ -56,7 +56,9 @@ class MockHandover:
         self._action_began = self._mirrored_s = 0.0  # when the current action began, and the mirrors' time until then
 
     def computed(self, action: PipelineAction, began: float, ended: float) -> None:
-        """Record which action has just computed. `Pipeline.on_action` calls this before the action's hand-over."""
+        """Record which pipeline action has just been computed. `Pipeline.on_action` calls this before the results are
+        sent.
+        """
         self._action = action.kind, action.stage
 
     def begin(self, schedule: PipelineSchedule) -> None:
@@ -64,7 +66,7 @@ class MockHandover:
         self._action_began, self._mirrored_s = time.perf_counter(), self._mirrored.here_s
 
     def post_progress(self, actions: int) -> None:
-        """Record the time of an action that has ended."""
+        """Record the duration of the pipeline action that has just ended, and start timing the next one."""
         since = self._action_began
         mirrored_s = self._mirrored_s
         self.begin(self._schedule)
@@ -73,12 +75,12 @@ class MockHandover:
         self.spent_s += took_s
 
     def finish(self, samples: int) -> None:
-        """Record what followed the batch's last action."""
+        """Record the time spent after the batch's last pipeline action, under the kind `END_ACTION`."""
         self._action = END_ACTION, self._action[1]
         self.did(0)
 
     def clear(self) -> None:
-        """Discard the times so far."""
+        """Discard the durations of the pipeline actions recorded so far."""
         self._seconds.clear()
 
     def compute_medians(self) -> list[list[Any]]:
@@ -119,7 +121,9 @@ class MockHandover:
         return [torch.ones_like(t) for t in self._get_example(stage, samples)[0] if t.is_floating_point()]
 
     def _get_example(self, boundary: int, samples: int) -> StageOutputs:
-        """Return the example for ``samples`` samples; for a short last batch, the first rows of a larger one."""
+        """Return a stage's example output for a micro-batch size; for a short last batch, the first rows of a larger
+        one.
+        """
         try:
             return self._examples[boundary, samples]
         except KeyError:

@@ -24,7 +24,9 @@ SOURCES: tuple[Source, ...] = ("measured", "operators", "roofline")
 
 @dataclass(frozen=True)
 class StepProfile:
-    """One worker's step without the time of its exchanges. The fields from ``steps`` on are known only if measured."""
+    """The compute times and communication operations of one worker's training step, without the time to communicate.
+    The fields from ``steps`` on are known only if the step was measured.
+    """
 
     compute_s: float  # forward and backward over ``samples``
     update_s: float  # the optimizer over ``elements``
@@ -58,7 +60,7 @@ class StepProfile:
 
     @property
     def cost(self) -> ComputeCost:
-        """The computing times, in the form that advances a simulated worker's clock."""
+        """The profile's compute times as a `ComputeCost`, which the simulator uses to advance a worker's clock."""
         return ComputeCost(
             compute_s=self.compute_s,
             update_s=self.update_s,

@@ -1,4 +1,4 @@
-"""Measures how long a worker's visits to its servers' memory take: the strategy's own store, one worker at a time.
+"""Times pushes to and pulls from shared-memory parameter servers, using the strategy's own store, one worker at a time.
 
     visit   lock;  push: θ ← u(θ, g);  pull: a copy of θ;  unlock
 
@@ -55,7 +55,7 @@ class ServerVisitTimer:
         self._pushed = [torch.empty_like(piece.flat) for piece in replica.pieces]
 
     def measure(self, compute_s: float, seconds: float = MEASUREMENT_S) -> VisitTimes:
-        """Time each kind of visit for ``seconds``; ``compute_s`` is how long a step computes between visits."""
+        """Time each kind of server access (push, pull, both) for ``seconds``, computing ``compute_s`` in between."""
         compute = make_compute_fn(compute_s)
         times = self._timed_comm.times
         times.clear()
@@ -92,7 +92,7 @@ class ServerVisitTimer:
 
 
 def build_visit_curves(by_worker: Sequence[VisitTimes], transport: str, ranks: int) -> tuple[OperationCurve, ...]:
-    """Build curves from the median times of all workers' visits, with one knot per shard size."""
+    """Build curves of parameter server push and pull times from all workers' medians, with one point per shard size."""
     by_size: dict[str, dict[int, list[float]]] = {}
     for visits in by_worker:
         for operation, n_B, visit_s in visits:
@@ -115,7 +115,7 @@ def build_visit_curves(by_worker: Sequence[VisitTimes], transport: str, ranks: i
 
 
 class _TimedCommunicator:
-    """Wraps ``comm`` and times its locks and memory accesses."""
+    """A communicator wrapper that times the parameter server accesses made under its locks."""
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -133,7 +133,7 @@ class _TimedCommunicator:
         self._requests.append((operation, x.nbytes, time.perf_counter()))
 
     def end_visit(self, began: float, ended: float) -> None:
-        """Record a visit's operations: the first starts when the visit began, the last ends when it ended."""
+        """Record the duration of each push or pull made under one lock, which was held from ``began`` to ``ended``."""
         requests = self._requests
         starts = [began, *(at for _, _, at in requests[1:]), ended]
         for (operation, n_B, _), t0, t1 in zip(requests, starts, starts[1:], strict=False):

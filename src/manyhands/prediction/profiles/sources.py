@@ -1,4 +1,4 @@
-"""Chooses the source of a step's profile, and calculates the profiles that are not measured.
+"""Obtains a training step's profile by measuring it, from calibrated operator times, or from a roofline model.
 
 measured     the user's own step, in as many processes as there are workers, on this machine
 operators    the sum of its operators' times, from this machine's tables
@@ -50,7 +50,8 @@ def get_step_profile(
     fresh: bool,
     asked: Callable[[], Sequence[CommOperation]] = tuple,
 ) -> StepProfile:
-    """Return the profile of a step of ``plan`` from the source ``compute``, or from the best one available.
+    """Return the profile of a plan's training step, by the method that ``compute`` names or else the best one
+    available.
 
     ``asked`` returns what a strategy exchanges if it does not work in lockstep, see `measure_profile`.
     """
@@ -76,13 +77,15 @@ def get_step_profile(
 
 
 def correct_for_host_speed(calculated: StepProfile, slower: float, rest_s: float) -> StepProfile:
-    """Correct a profile from tables for a machine that is ``slower`` times as slow now, and set its ``rest_s``."""
+    """Scale a calculated step profile by the machine's current slowdown, and set its remaining time per step
+    (``rest_s``).
+    """
     cost = calculated.cost.scale_by(slower)
     return replace(calculated, compute_s=cost.compute_s, update_s=cost.update_s, points=cost.points, rest_s=rest_s)
 
 
 def measure_fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH_MEASUREMENT_S) -> float:
-    """Median seconds to fetch ``samples`` random samples of ``data``, in a process with ``threads`` threads.
+    """Measure the median seconds to fetch a random batch of the given size from a dataset, with ``threads`` threads.
 
     It can be measured even where the model is not run; it is 10 to 25 % of a small model's step.
     """
@@ -93,7 +96,7 @@ def measure_fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float
 
 
 def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: Source) -> StepProfile:
-    """Calculate the profile of a traced step, at the largest share of a batch and at half of it."""
+    """Calculate a step profile from traced operators, at the largest per-worker batch size and at half of it."""
     task = context.task
     cluster = context.cluster
     model = context.model
@@ -150,7 +153,9 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
 
 
 def _find_nearest_rows(cluster: Cluster, plan: ResolvedPlan) -> tuple[Sequence[OperatorTime], int, int]:
-    """Return the operator table, and the measured threads and co-runners that are nearest to those of ``plan``."""
+    """Return the cluster's table of operator times, with the calibrated numbers of threads and concurrent processes
+    that are nearest to the plan's.
+    """
     table = () if cluster.measured is None else cluster.measured.operators
     if not table:
         raise BadInput(

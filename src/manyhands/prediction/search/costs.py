@@ -123,7 +123,7 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
         )
 
     def _round_up_steps(self, plan: ResolvedPlan, min_steps: int) -> int:
-        """Round ``min_steps`` up to a multiple of the period of the strategy's exchanges."""
+        """Round ``min_steps`` up to a multiple of the number of steps between the strategy's exchanges."""
         traffic = plan.strategy.traffic(64, plan.workers)
         period = max(part.every for part in (traffic, *traffic.also))
         return -(-min_steps // period) * period
@@ -139,7 +139,9 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
         return max(math.ceil(self._context.samples_per_worker(plan) / _count_passes(plan)), 1)
 
     def _profile_setup(self, setup: ProfilingSetup, shares: Sequence[int], template: ResolvedPlan) -> list[StepProfile]:
-        """Measure or calculate the profiles of a plain synchronous step with ``setup``, at each of ``shares``."""
+        """Measure or calculate a plain synchronous step's profile at each per-worker batch size in ``shares``, for one
+        setup of concurrent workers, threads and device.
+        """
         context = self._context
         (side_by_side, threads, device) = setup
         keeps_transport = device != "cpu" or get_transport(template.transport).has_concurrent_threads()
@@ -155,7 +157,7 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
         return get_step_profile(dataclasses.replace(self._context, task=task), plan, compute=self._compute, fresh=False)
 
     def _interpolate_profile(self, plan: ResolvedPlan) -> StepProfile:
-        """Interpolate the profile of ``plan`` between the shares that are known for its worker setup."""
+        """Interpolate a plan's step profile between the batch sizes profiled with the same worker setup."""
         setup = self._get_setup(plan)
         if setup in self._failures:
             raise self._failures[setup]
@@ -190,8 +192,8 @@ def _count_passes(plan: ResolvedPlan) -> int:
 
 
 def _find_simulation_mode(strategy: Strategy, workers: int) -> str:
-    """Return how a strategy's ranks are simulated: ``folded``, ``vectors``, ``ranks``, or ``numbers`` if it reads
-    values.
+    """Return how a strategy can be simulated: ``folded`` or ``vectors`` (one rank stands for all), ``ranks`` (each rank
+    separately), or ``numbers`` if it needs real tensor values.
     """
     piece = FlatBufferSpec("any", 0, 64, torch.float32, ((0, 64),))
     sized_run = run.build_probe_run(strategy, workers, piece, 2, ComputeCost(1.0, 0.1, 1, 64))

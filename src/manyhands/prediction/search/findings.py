@@ -1,4 +1,4 @@
-"""The state of a search in progress, from which a ranking can be produced at any moment.
+"""The state of a running search for the fastest plan, from which a ranking can be produced at any moment.
 
 Each plan is waiting, rejected, or has a cost. The cost is modeled until the plan has run, and measured from then on.
 """
@@ -29,7 +29,9 @@ SamplesToTarget = Mapping[str, Mapping[int, float]]
 
 
 class SearchState:
-    """The plans of a search and their costs. ``samples`` holds the samples to the target, as measured by a study."""
+    """The candidate plans of a search and their costs. ``samples`` holds the training samples needed to reach the
+    target metric, as measured by a study.
+    """
 
     def __init__(self, samples: SamplesToTarget | None = None) -> None:
         self.waiting: dict[ResolvedPlan, PlanResolution] = {}
@@ -43,7 +45,9 @@ class SearchState:
         self._settings: dict[ResolvedPlan, PlanContext] = {}
 
     def decide(self, plans: Iterable[Plan], decide: Callable[[Plan], PlanResolution]) -> None:
-        """Resolve each plan with ``decide`` and queue it, or reject it with the error that ``decide`` raises."""
+        """Resolve each candidate plan with the given callback and queue it; reject plans for which that raises
+        `BadInput`.
+        """
         for plan in plans:
             self.looked_at += 1
             with self.reject_on_error(plan, "cannot work"):
@@ -86,8 +90,8 @@ class SearchState:
         self._entries[plan] = self._with_learning(entry)
 
     def record_samples_to_target(self, plan: ResolvedPlan, samples: float | None) -> None:
-        """Record the samples that the plan's strategy and worker count need to reach the target; None if they missed
-        it.
+        """Record how many training samples the plan's strategy and worker count need to reach the target metric; None
+        means that the target was missed.
         """
         if samples is None:
             self._missed.add((str(plan.strategy), plan.workers))
@@ -97,7 +101,7 @@ class SearchState:
 
     @property
     def entries(self) -> list[Ranked]:
-        """All plans that have a cost."""
+        """All candidate plans whose time has been estimated or measured."""
         return list(self._entries.values())
 
     @property
@@ -114,7 +118,7 @@ class SearchState:
         return Ranking(cluster, self.looked_at, ranked, apart, refused, "target" if by_target else "epoch")
 
     def _with_learning(self, entry: Ranked) -> Ranked:
-        """Return ``entry`` with its samples to the target and the source of that number.
+        """Return a ranking entry with the training samples it needs to reach the target, and the source of that number.
 
         Exact plans converge identically on any number of workers; for others only their own number of replicas counts.
         """

@@ -1,4 +1,5 @@
-"""Compares the runs of a search, and decides which plans run again: those that may still be the fastest. Pure.
+"""Compares the timed trial runs of candidate plans, and chooses which to run again: those that may still be fastest.
+All functions are pure.
 
     log t = a_plan + b_round + noise          bar(n) = exp(Z · σ / √n) − 1
 
@@ -40,7 +41,7 @@ MAX_RIVALS = 3
 
 
 class PlanRun(NamedTuple):
-    """The step time of one run of a plan, and the round in which it ran."""
+    """The step time of one trial run of a plan, and the benchmark round in which it ran."""
 
     plan: ResolvedPlan
     round: int
@@ -55,7 +56,9 @@ class StepEstimate(NamedTuple):
 
 
 def fit_step_times(laps: Sequence[PlanRun]) -> dict[ResolvedPlan, StepEstimate]:
-    """Estimate each plan's step time and error bar from its runs, correcting for the machine's speed in each round."""
+    """Estimate each plan's step time and error bar from trial runs, correcting for machine speed in each benchmark
+    round.
+    """
     if not laps:
         return {}
     runs = Counter(lap.plan for lap in laps)
@@ -80,7 +83,7 @@ def fit_step_times(laps: Sequence[PlanRun]) -> dict[ResolvedPlan, StepEstimate]:
 
 
 def choose_next_round(entries: Sequence[Ranked], most_runs: int = MAX_RUNS) -> list[ResolvedPlan]:
-    """Return the plans to run next, with the leader among its rivals; an empty list if the race is over."""
+    """Return the plans to benchmark next: the fastest so far and those that may still beat it; empty when done."""
     if not entries:
         return []
     leader, *others = sorted(entries, key=get_sort_key)

@@ -1,4 +1,4 @@
-"""Estimates the cost of a search's plans with a model, and validates the search's options.
+"""Estimates the time and memory of a search's candidate plans with a cost model, and validates the search's options.
 
 1. Reject plans that do not fit into memory with a margin.
 2. Estimate the plans that need only a simulation of a few milliseconds.
@@ -34,10 +34,12 @@ class PlanCostModel(Protocol):
     """Estimates the time and memory of resolved plans."""
 
     def begin(self, plans: Sequence[ResolvedPlan]) -> None:
-        """Prepare for ``plans``, which are all the plans that the other methods will be called with."""
+        """Prepare to estimate the given plans; the other methods are called only with these plans."""
 
     def effort(self, plan: ResolvedPlan) -> tuple[str, float]:
-        """Return the budget that estimating ``plan`` draws on, and the fraction of it used; 0 if negligible."""
+        """Return how expensive it is to estimate a plan: the name of a search budget, and the fraction of that budget
+        used (0 if negligible).
+        """
 
     def least_s(self, plan: ResolvedPlan) -> float:
         """Return a lower bound for the seconds of an epoch."""
@@ -57,7 +59,7 @@ def estimate_plans(
     cost_model: PlanCostModel,
     rehearse: Callable[[PlanResolution], PlanResolution] = lambda resolved: resolved,
 ) -> Iterator[None]:
-    """Estimate the waiting plans as the module's docstring describes, yielding wherever the search may stop.
+    """Estimate the cost of a search's waiting plans, cheap estimates first, yielding wherever the search may stop.
 
     ``rehearse`` checks an expensive plan in a dry run on the model first, and raises if the plan cannot work.
     """
@@ -104,7 +106,7 @@ def prepare_plan(
     cost_model: PlanCostModel,
     rehearse: Callable[[PlanResolution], PlanResolution],
 ) -> ResolvedPlan | None:
-    """Dry-run a waiting plan and return the result; None if the dry run rejects it or it does not fit into memory."""
+    """Check a waiting plan in a dry run and return it resolved; None if it cannot work or does not fit into memory."""
     try:
         rehearsed = rehearse(findings.waiting[plan])
     except BadInput as e:

@@ -1,4 +1,4 @@
-"""Orders plans by cost, and determines how certain the order is and how many workers pay off. Pure.
+"""Orders plans by cost, and determines how certain the order is and how many workers pay off. All functions are pure.
 
     bars overlap   t_j (1 − e_j) ≤ t_1 (1 + e_1), t_1 the first of the order: the two may change places
     price          workers × hours of an epoch × price of a worker-hour
@@ -44,7 +44,9 @@ class MeasuredEpoch:
 
 @dataclass(frozen=True)
 class Ranked:
-    """A plan that can be run, with its cost; if it is ``timed``, all of ``prediction`` comes from its runs."""
+    """An entry of a ranking: a runnable plan and its predicted cost. If ``timed`` is set, the whole prediction comes
+    from real trial runs.
+    """
 
     plan: ResolvedPlan
     prediction: Prediction
@@ -56,13 +58,13 @@ class Ranked:
 
     @property
     def epoch_s(self) -> float:
-        """Seconds of an epoch."""
+        """The plan's predicted seconds per epoch."""
         summary = self.prediction.summary
         return summary.wall_s / summary.epochs
 
     @property
     def target_s(self) -> float | None:
-        """Seconds until the target is reached; None if unknown."""
+        """The predicted seconds of training until the target metric is reached; None if unknown."""
         if self.samples_to_target is None:
             return None
         return self.samples_to_target / self.prediction.summary.samples_per_s
@@ -116,7 +118,7 @@ class WorkerCountPoint:
 
     @property
     def time_s(self) -> float:
-        """The time that a `Sweep` compares."""
+        """The seconds per epoch, by which a `Sweep` compares worker counts."""
         return self.epoch_s
 
 
@@ -157,7 +159,7 @@ class Ranking:
 
     @property
     def choice(self) -> Ranked | None:
-        """The best plan."""
+        """The top-ranked plan, or None if no plan is ranked."""
         return next(iter(self.ranked), None)
 
     @property
@@ -176,7 +178,7 @@ class Ranking:
 
     @property
     def ties(self) -> tuple[Ranked, ...]:
-        """Plans that may be as fast as the first, within the error bars; a measured plan has that of its runs."""
+        """The other plans whose error bars overlap the best plan's; measured plans use the error of their runs."""
         return tuple(
             entry for entry in self.ranked[1:] if _get_error_bar(entry)[0] <= _get_error_bar(self.ranked[0])[1]
         )
@@ -190,8 +192,8 @@ class Ranking:
 
     @property
     def regret(self) -> float | None:
-        """How much slower the model's first choice ran than the best modeled plan, as a fraction; None unless two were
-        run.
+        """How much slower the plan that the cost model ranked first ran than the fastest plan, as a fraction. Only
+        plans both modeled and run count; None if there are fewer than two.
         """
         both = [
             (get_sort_key(e)[0] * e.modelled_s / e.epoch_s, get_sort_key(e)[0])
@@ -291,8 +293,8 @@ def group_by_reason(refused: Iterable[RejectedPlan]) -> list[list[RejectedPlan]]
 
 
 def sweep_worker_counts(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) -> WorkerCountSweep:
-    """Find the fastest plan for each number of workers, among single-worker plans and those parallelized like
-    ``choice``.
+    """Find the fastest plan for each number of workers, among single-worker plans and those with the same kind of
+    parallelism as the chosen plan.
     """
     best: dict[int, Ranked] = {}
     for entry in ranked:

@@ -41,7 +41,7 @@ _TOO_MANY_PLANS = (
 
 @dataclass(frozen=True)
 class SearchSpace:
-    """The options of a search; None stands for the default, see above.
+    """The values of each plan option that a search tries; None selects that option's default values.
 
     ``cores``: the machine's cores, which workers × threads must not exceed; None if each worker has its own device.
     ``base``: what all plans have in common.
@@ -65,8 +65,8 @@ class SearchSpace:
                     yield dataclasses.replace(self.base, workers=workers, threads=threads, **parts)
 
     def _list_threads(self, workers: int) -> Sequence[int]:
-        """List the threads per worker: by default one and the most that fit the cores; of given numbers, those that
-        fit.
+        """List the thread counts to try per worker: the requested ones that fit the cores, or by default 1 and the
+        largest that fits.
         """
         if self.cores is None:
             return self.threads or (1,)
@@ -111,7 +111,7 @@ class SearchSpace:
 
 
 def parse_search_lists(**options: Any) -> dict[str, Any]:
-    """Validate the options that are not None and convert them for `SearchSpace`; `InvalidPlan` lists all problems."""
+    """Validate a search's option lists and convert them for `SearchSpace`; `InvalidPlan` lists all problems."""
     readers: dict[str, tuple[Callable[[Any], Any], str]] = {
         "strategies": (parse_strategy, "E.g. local(every=8)."),
         "compressors": (parse_compressor, "E.g. top_k."),
@@ -172,8 +172,7 @@ def _normalize_option(value: Any, read: Callable[[Any], Any], cure: str, problem
 def list_plans(
     lists: dict[str, Any], cluster: Cluster, *, here: bool, cores: int, most: int, base: Plan, limit: int
 ) -> list[Plan]:
-    """List the plans of a search for this machine or for ``cluster``. Raise `BadInput` if there are none or over
-    ``limit``.
+    """List a search's candidate plans for this machine or a cluster; raise `BadInput` if there are none or too many.
 
     By default there are as many workers as cores or devices (on `DEFAULT_NODES` nodes if the cluster's size is
     unlimited), but at most ``most``, the samples of a batch.

@@ -1,4 +1,4 @@
-"""Finds the samples that a plan needs to reach the target of a search.
+"""Finds, by simulated training, how many samples a plan needs to reach a search's target metric.
 
 The plan learns the user's data in a simulation with real gradients, with the task's seed. It is evaluated at growing
 intervals, and the samples are interpolated between the last evaluation that misses the target and the first that
@@ -56,7 +56,7 @@ class _StopSimulation(ManyhandsError):
 
 
 class LearningRun:
-    """The evaluations of one simulated run, which ends at the target, after ``most_samples``, or at ``deadline``."""
+    """Runs a simulated training and collects its evaluations, until the target metric, a sample limit or a deadline."""
 
     def __init__(self, target: MetricTarget, deadline: float, most_samples: float = math.inf) -> None:
         self.history: list[Record] = []
@@ -69,8 +69,8 @@ class LearningRun:
         self._fewest_steps = 1
 
     def simulate(self, context: PredictionContext, entry: Ranked) -> float | None:
-        """Train the plan of ``entry`` in a simulation; return its samples to the target, or None. Raises as `simulate`
-        does.
+        """Simulate training with a ranked plan; return the samples needed to reach the target metric, or None if it is
+        not reached. Errors of the simulation propagate.
         """
         plan = entry.plan
         parts = entry.prediction.summary.step_parts_s
@@ -88,7 +88,7 @@ class LearningRun:
 
     @property
     def samples_to_target(self) -> float | None:
-        """The samples after which the evaluations first reach the target; None if none does."""
+        """The number of training samples at which the target metric is first reached; None if it never is."""
         return self._target.find_crossing((float(each["samples"]), self._get_value(each)) for each in self.history)
 
     def is_due(self, step: int) -> bool:
@@ -109,7 +109,7 @@ class LearningRun:
 
     @property
     def outcome(self) -> str:
-        """A phrase that describes how close a run came to the target that it missed."""
+        """A phrase that reports the best metric value of a run that missed its target."""
         best = min(map(self._get_value, self.history), key=self._target.compute_gap, default=math.nan)
         return "no value yet" if math.isnan(best) else f"at best {best:.4g} in {self.history[-1]['step']:,} steps"
 

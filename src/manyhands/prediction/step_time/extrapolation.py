@@ -39,7 +39,9 @@ class ShortRun:
 
 
 def estimate_error(times_s: Sequence[float]) -> float:
-    """Estimate how far, relatively, another run may be from the median of ``times_s``; `BUSY_ERROR` for one run."""
+    """Estimate by what fraction another run's step time may differ from the median of the given runs' step times;
+    return `BUSY_ERROR` if there is only one run.
+    """
     runs = len(times_s)
     if runs == 1:
         return BUSY_ERROR

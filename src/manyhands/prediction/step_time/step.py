@@ -1,4 +1,4 @@
-"""Predicts what a plan will cost on a cluster, before it is run: the cost of its step's profile, with an error bar.
+"""Predicts a plan's step time on a cluster, with an error bar, from a profile of its training step.
 
     error = √(Σ (fraction of the step × error of that fraction's source)²)
 
@@ -50,7 +50,8 @@ MAX_PROFILED_WORKERS = 8
 
 @dataclass(frozen=True)
 class Prediction:
-    """The result of `predict`. ``summary`` is the record of a run, without loss and accuracy, which are None.
+    """The predicted time, traffic and memory of a plan, as returned by `predict`. ``summary`` has the fields of a real
+    run's summary, with loss and accuracy set to None.
 
     ``error`` is the relative error of the step; ``sources`` gives the share of the step that each source contributes.
     """
@@ -108,7 +109,7 @@ def predict_step(
     steps: int = MAX_SIMULATED_STEPS,
     spans: VirtualTrace | None = None,
 ) -> Prediction:
-    """Predict the cost of a step of ``plan``, which must be decided.
+    """Predict the time and traffic of one training step of a resolved plan.
 
     ``profile``: the step's profile, if already known; otherwise it comes from the source ``compute``. ``steps``: the
     most steps to simulate. ``spans``: records who did what when, for strategies that run in virtual time.
@@ -182,14 +183,16 @@ def _check_predictable(plan: ResolvedPlan) -> None:
 
 
 def _compute_exchange_spread(estimate: CostEstimate, sources: Mapping[str, float]) -> float:
-    """Compute the relative error of the step that is due to the spread of calibrated exchanges."""
+    """Compute the part of a step time's relative error that comes from uncertainty in the communication times."""
     exchange_s = sum(estimate.exchange_s.values())
     communication = sum(fraction for name, fraction in sources.items() if name in estimate.exchange_s)
     return communication * estimate.exchange_spread_s / exchange_s if exchange_s else 0.0
 
 
 def _split_by_source(profile: StepProfile, estimate: CostEstimate) -> dict[str, float]:
-    """Compute the fraction of the step that each source contributes; waiting counts as computing."""
+    """Compute the fraction of the step time that comes from each kind of estimate (measured, roofline, formula …);
+    waiting counts as computing.
+    """
     parts: StepParts = estimate.summary.step_parts_s
     step_s = parts.compute + parts.communicate + parts.wait + parts.update + profile.rest_s
     if not step_s:

@@ -1,4 +1,5 @@
-"""The cost of a step: a `StepProfile`, plus what its exchanges take on a cluster (`simulation.costs.exchange`).
+"""Computes a training step's time on a cluster: the compute times of a `StepProfile`, plus the cost of communication
+from `simulation.costs.exchange`.
 
     step = compute + exposed communication + wait + update (+ bubble), of rank 0 in virtual time
 
@@ -60,7 +61,7 @@ def compute_step_cost(
     steps: int,
     spans: VirtualTrace | None = None,
 ) -> CostEstimate:
-    """Compute what steps with ``profile`` cost on the cluster of ``context``, by simulating at most ``steps`` of them.
+    """Estimate a plan's run time on a cluster from its step profile, by simulating at most ``steps`` steps.
 
     ``spans`` records who did what when, unless the steps are replayed in lockstep.
     """
@@ -94,7 +95,7 @@ def compute_step_cost(
 
 
 def list_requested_operations(context: PredictionContext, plan: ResolvedPlan) -> list[CommOperation]:
-    """List the operations that a plan's strategy requests in a few steps; none if they depend on values."""
+    """List the communication operations of a few steps of a plan's strategy; empty if they depend on tensor values."""
     numel = sum(p.numel() for p in context.model.parameters() if p.requires_grad)
     profile = StepProfile(compute_s=1e-3, update_s=1e-4, rest_s=0.0, samples=1.0, elements=numel, plain=True)
     prices = _ExchangeRecorder(plan.workers)
@@ -106,7 +107,7 @@ def list_requested_operations(context: PredictionContext, plan: ResolvedPlan) ->
 
 
 class _ExchangeRecorder(ExchangeCosts):
-    """Records the operations that it is asked for. All are free, as a profile has no cluster."""
+    """A cost model that records which communication operations are requested, and charges no time for them."""
 
     def __init__(self, workers: int) -> None:
         super().__init__(None, workers)
@@ -185,7 +186,7 @@ def _replay_in_lockstep(
 def _find_critical_path(
     plan: ResolvedPlan, profile: StepProfile, prices: ExchangeCosts, *, in_model_s: float
 ) -> tuple[StepProfile, list[float]]:
-    """Return a profile that computes as long as the pipeline's longest path, and each rank's idle fraction of that."""
+    """Return the profile with the pipeline's critical path as its compute time, and each rank's idle fraction."""
     schedule = build_cut(plan).schedule
     assert schedule is not None
     seconds = {(kind, stage): action_s for kind, stage, action_s in profile.actions}
@@ -212,7 +213,7 @@ def _find_critical_path(
 
 
 def _extend_to_whole_run(context: PredictionContext, plan: ResolvedPlan, outcome: SimulationOutcome) -> Measurement:
-    """Return the record of the task's whole run, at the mean time of the simulated steps."""
+    """Extrapolate the simulated steps, at their mean time, to a summary of the task's whole training run."""
     parameters = sum(p.numel() for p in context.model.parameters())
     simulated = summarize_outcome(context.task, plan, context.splits, outcome, parameters, None)
     mean_s = max(outcome.clocks.last) / max(outcome.steps, 1)
