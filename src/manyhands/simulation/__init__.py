@@ -1,4 +1,4 @@
-"""Training in virtual time: runs the strategies as if on a cluster that need not exist.
+"""Simulates distributed training on a virtual clock, running the real strategies as if on a given cluster.
 
     with_gradients   real gradients of many virtual workers in one process: loss and accuracy against virtual time
     sized/           no values at all: time and traffic of thousands of workers, approximated for 100,000

@@ -1,4 +1,4 @@
-"""Compute the gradients of all workers in one pass, where lock-step workers have equal parameters.
+"""Computes the gradients of all simulated workers in one vectorized pass, if their parameters are identical.
 
     g_p = ∇ (1/b) Σ_i ℓ(θ, x_pi)        p = 1 … P,   one vmap over p of one grad   (torch.func)
 
@@ -33,7 +33,7 @@ TOLERANCE = {torch.float32: 1e-5, torch.float64: 1e-12}
 
 
 class BatchedGradients:
-    """The gradients of all workers in a step, computed when the first worker asks and returned one by one."""
+    """Computes all simulated workers' gradients for a step at the first request, and hands each worker its own."""
 
     def __init__(
         self, model: nn.Module, loss: Callable[..., Any], workers: int, rows: Callable[[int], tuple[Any, Any, int]]
@@ -94,7 +94,7 @@ class BatchedGradients:
         return losses, gradients
 
     def _matches_unbatched(self, replica: DataReplica, batch: Batch, gradients: dict[str, Tensor], rank: int) -> bool:
-        """Compare the batched gradients, once, with what this worker computes itself."""
+        """Return whether the batched gradients match this worker's own backward pass; if not, disable batching."""
         self._checked = True
         DataReplica.gradients(replica, batch)  # a simulated replica would advance the virtual clock
         for spans in replica.spans:

@@ -1,4 +1,4 @@
-"""Run one rank of many alone, with real values, to measure what a rank computes.
+"""Runs one rank of a distributed job alone, on real tensors with mocked communication, to measure its compute time.
 
 A strategy's worker and a partitioned model run here as they would among ``size`` ranks, on real tensors and in real
 time, but no collective moves anything: the peers are assumed to hold what this rank holds. Gathered tensors are filled
@@ -38,7 +38,7 @@ MAX_REMEMBERED_SENDS = 64
 
 @dataclass
 class MirrorOverhead:
-    """The time spent on faking exchanges, which must not count as computation."""
+    """The time spent mocking communication, which must not count as compute time."""
 
     here_s: float = 0.0
     #: The operations on a server's memory under the current lock, and the different sequences under all locks so far.
@@ -47,7 +47,8 @@ class MirrorOverhead:
 
 
 class MirrorCommunicator(Communicator):
-    """Rank ``rank`` of ``size`` on a transport without other ranks. Nothing `overlaps`: no exchange is ever under way.
+    """A mock communicator that acts as one of ``size`` ranks and assumes that its peers hold the same data. Operations
+    complete at once, so none overlaps with computation.
 
     - ``shares_memory``: as on the real transport
     - ``really``: a communicator between as many mirrors, for what they broadcast before the first step
@@ -93,7 +94,7 @@ class MirrorCommunicator(Communicator):
         spent.here_s += time.perf_counter() - start
 
     def _is_shared_copy(self, x: Tensor | None) -> bool:
-        """Return whether real ranks would share one copy of ``x``. Here each has its own, so `is_common` is false."""
+        """Return whether real ranks would share one copy of ``x``. Each mock has its own, so `is_common` is false."""
         return x is not None and storage_id(x) in self._common
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
@@ -158,13 +159,15 @@ class MirrorCommunicator(Communicator):
             pass
 
     def locks(self, count: int) -> list[Lock]:
-        """Return a server's locks, which are always free; raise `AsymmetricRanksError` for other strategies."""
+        """Return mock parameter server locks that are always free; raise `AsymmetricRanksError` unless servers are
+        mocked.
+        """
         if not self._served:
             raise AsymmetricRanksError("locks")
         return [_FreeLock(self.spent) for _ in range(count)]
 
     def board(self) -> Board:
-        """Return a board on which no rank is behind; raise `AsymmetricRanksError` for other strategies."""
+        """Return mock progress counters on which no rank lags; raise `AsymmetricRanksError` without mock servers."""
         if not self._served:
             raise AsymmetricRanksError("board")
         return _EqualBoard(self.size)
@@ -176,7 +179,7 @@ class MirrorCommunicator(Communicator):
         return SingleCommunicator()
 
     def _make_groups(self) -> dict[frozenset[str], Communicator]:
-        """Create the groups of a real rank, with members computed from the mesh."""
+        """Create a mock communicator for each combination of mesh axes, with the members of the real group."""
         mesh = self.mesh
         split_axes = [a for a in mesh if mesh[a] > 1]
         groups: dict[frozenset[str], Communicator] = {frozenset(split_axes): self}
@@ -225,7 +228,7 @@ class _FreeLock:
 
 
 class _EqualBoard:
-    """A board whose ranks have all reached this one's value, or the value that is waited for."""
+    """Mock progress counters on which every rank has already reached this rank's value, or any value waited for."""
 
     def __init__(self, size: int) -> None:
         self._size, self._value = size, 0

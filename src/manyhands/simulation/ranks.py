@@ -33,7 +33,7 @@ from manyhands.simulation.sized import tensors
 
 
 class GreenletWorld(SimulatedWorld):
-    """A `SimulatedWorld` in one thread."""
+    """A `SimulatedWorld` that runs all its ranks as greenlets in one thread."""
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
         """Run ``fn`` on every rank; re-raise the first error unchanged if it is a `ManyhandsError`."""
@@ -90,7 +90,7 @@ class GreenletWorld(SimulatedWorld):
 
 
 class SizedCommunicator(SimulatedCommunicator):
-    """A communicator whose clock advances without giving up the turn.
+    """A communicator for simulations without tensor values, which advances its clock without yielding to other ranks.
 
     This is safe without values: no other rank can notice it before this rank's next operation.
     """
@@ -99,7 +99,7 @@ class SizedCommunicator(SimulatedCommunicator):
 
     @property
     def queues_server_accesses(self) -> bool:  # type: ignore[override]
-        """Whether requests are served one after the other, without a cost for waking a waiting rank."""
+        """Whether parameter server requests are queued and served in order, with no cost for waking a waiting rank."""
         return self.world.queue is not None and not self.world.lock_wakeup_s
 
     def elapse(self, seconds: float, doing: str = "compute") -> None:
@@ -127,7 +127,7 @@ class SizedCommunicator(SimulatedCommunicator):
 
 
 class SizedLock(InProcessLock):
-    """A lock that is taken by a single check if it is free."""
+    """A simulated lock with a fast path for when no other rank holds it or waits for it."""
 
     def __enter__(self) -> None:
         comm, turns = self._comm, self._turns
@@ -147,7 +147,7 @@ class SizedLock(InProcessLock):
 
 
 class SizedBoard(InProcessBoard):
-    """A board that returns at once if its counters are already high enough, which is the usual case."""
+    """Simulated progress counters whose `wait` returns at once if all are already high enough, as is usual."""
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
         counters = self._counters
@@ -158,7 +158,9 @@ class SizedBoard(InProcessBoard):
 
 
 class SizedWorld(GreenletWorld):
-    """Ranks without values: floating-point tensors in symmetric memory have only a size, except those in float64."""
+    """A simulated group of ranks whose floating-point communication buffers have a size but no values, except in
+    float64.
+    """
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
         """Run ``fn`` on every rank with the garbage collector off: ranks create no reference cycles."""
@@ -181,7 +183,9 @@ class SizedWorld(GreenletWorld):
         return tensors.zeros(numel, dtype)
 
     def run_operation(self, comm: InProcessCommunicator, operation: CommOperation) -> float:
-        """Run ``operation`` once ``comm``'s rank is the earliest, and return its cost when it is over."""
+        """Simulate a communication operation once the calling rank has the earliest clock, and return its cost in
+        seconds.
+        """
         me = comm.world_rank
         before = at = self.clocks[me]
         if self.failure is None:
@@ -196,7 +200,7 @@ class SizedWorld(GreenletWorld):
         return cost_s
 
     def settle(self, comm: InProcessCommunicator) -> None:
-        """Let ranks with an earlier clock go first."""
+        """Suspend the calling rank until all ranks with an earlier virtual clock have run."""
         me, ready = comm.world_rank, self._ready
         clock = self.clocks[me]
         if self.failure is None:
@@ -206,7 +210,7 @@ class SizedWorld(GreenletWorld):
         self._end_wait(comm, "to be the earliest", clock, 0.0)
 
     def _resume_at(self, at: float, me: int) -> None:
-        """Wait until the known time ``at``.
+        """Suspend the calling rank until the given virtual time.
 
         Unlike in other waits, no other rank needs to wake this one: it is in the queue already.
         """
@@ -240,7 +244,7 @@ class SizedWorld(GreenletWorld):
         return super()._pick_next_rank()
 
     def _end_wait(self, comm: InProcessCommunicator, doing: str, before: float, cost_s: float) -> None:
-        """Account for a wait that has ended."""
+        """Add a finished wait to the rank's counters and trace; raise if another rank has failed meanwhile."""
         if self.failure is not None:
             raise self.make_abort_error(comm, doing)
         now = self.clocks[comm.world_rank]

@@ -1,4 +1,4 @@
-"""Replicas whose computing takes virtual time: one with values, one without.
+"""Model replicas whose computation advances a virtual clock: one computes real gradients, the other only tracks sizes.
 
 Strategies use both like the replica of real training. `TimedReplica` computes, and then advances the virtual clock as
 its `ComputeClock` says. Gradients are taken at the parameters of the beginning of that time and arrive at its end, so
@@ -31,7 +31,7 @@ from manyhands.simulation.sized.folded import Vector
 
 
 class TimedReplica(DataReplica):
-    """A real replica in virtual time."""
+    """A model replica that computes real gradients and updates, and advances the virtual clock by their cost."""
 
     pace: ComputeClock
     #: Computes the gradients of all workers at once, where the result is the same; see `batched`.
@@ -102,7 +102,7 @@ _ZERO = torch.zeros(())
 
 
 class SizeOnlyReplica:
-    """A replica without values: its work only advances the virtual clock, and it has no norms and no state."""
+    """A model replica without tensor values or state, whose computations only advance the virtual clock."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ class SizeOnlyReplica:
         return {}
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
-        """Do nothing."""
+        """Ignore the masks of used parameters: all parameters count as used."""
 
     def regroup(self, comm: Communicator) -> None:
         """Do nothing: no worker is lost in a simulation."""
@@ -167,7 +167,7 @@ class SizeOnlyReplica:
         """Do nothing: no flat buffer is sparse."""
 
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
-        """Do nothing: there are no values."""
+        """Skip the L2 penalty: there are no gradient values to add it to."""
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
         return _ZERO
@@ -183,16 +183,16 @@ class SizeOnlyReplica:
         return []
 
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
-        """Do nothing."""
+        """Ignore the given optimizer state: this replica keeps none."""
 
     def format_state(self) -> dict[str, Any]:
         return {}
 
     def watch_every_step(self) -> None:
-        """Do nothing."""
+        """Do nothing: this replica does not track which parameters receive gradients."""
 
     def rest(self) -> None:
-        """Do nothing."""
+        """Do nothing: this replica has no evaluation parameters to switch to."""
 
     def load_format_state(self, state: Mapping[str, Any]) -> None:
-        """Do nothing."""
+        """Ignore the given state: `format_state` saves nothing for this replica."""

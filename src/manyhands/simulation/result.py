@@ -28,7 +28,7 @@ class VirtualTimes:
     compression: CompressionMeter = field(default_factory=CompressionMeter)  # of rank 0; its time is real, not virtual
 
     def store(self, comm: SimulatedCommunicator, replica: Replica, worker: Worker) -> None:
-        """Store the times of a rank that has done its last step."""
+        """Record a rank's final clock, waiting time and staleness; for rank 0, also its time and traffic totals."""
         self.last[comm.rank], self.wait_s[comm.rank] = comm.now, comm.counters.wait_s
         self.staleness.update(worker.staleness)
         if comm.rank == 0:

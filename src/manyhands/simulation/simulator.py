@@ -202,7 +202,7 @@ def build_sized_run(
     optimizer: torch.optim.Optimizer,
     cost: ComputeCost,
 ) -> sized_run.SizedRun:
-    """Build the settings of a run without values."""
+    """Build the settings of a simulation that tracks only tensor sizes, not values."""
     return sized_run.SizedRun(
         plan.strategy,
         plan.workers,

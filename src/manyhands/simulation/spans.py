@@ -15,7 +15,7 @@ from manyhands.training.logging.trace import MAX_SPANS, TraceSpan, write
 
 @keep_old_names(folded="make_folded_observer")
 class VirtualTrace:
-    """The spans of a run, at most `MAX_SPANS`."""
+    """A timeline of when each simulated rank computed, communicated or waited, limited to `MAX_SPANS` spans."""
 
     def __init__(self) -> None:
         self.spans: list[TraceSpan] = []
@@ -28,7 +28,7 @@ class VirtualTrace:
         self.left_out = 0
 
     def add(self, rank: int, kind: str, name: str, begun: float, ended: float, step: int | None) -> None:
-        """Add a span, unless it takes no time."""
+        """Add a time span of one rank's activity to the trace, unless its duration is zero."""
         if ended <= begun:
             return
         if len(self.spans) < MAX_SPANS:

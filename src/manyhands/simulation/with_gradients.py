@@ -65,18 +65,20 @@ class SharedSampler(Sampler):
 
 
 class EvaluationWatcher(Protocol):
-    """Chooses when a run is evaluated, and sees each record. It may end the run by raising a `ManyhandsError`."""
+    """A callback that chooses when a simulated run is evaluated and receives each result. It may end the run by raising
+    a `ManyhandsError`.
+    """
 
     def is_due(self, step: int) -> bool:
         """Return whether to evaluate after ``step``; every worker asks, and all must get the same answer."""
 
     def see(self, record: Mapping[str, Any]) -> None:
-        """Receive the record of an evaluation."""
+        """Receive the results of one evaluation: the step, samples, losses and test metrics."""
 
 
 @dataclass(frozen=True)
 class GradientRun:
-    """The settings of a run with values."""
+    """The settings of a simulation that computes real gradients."""
 
     task: Task
     plan: ResolvedPlan
@@ -90,7 +92,9 @@ class GradientRun:
 
 
 def _copy_if_live(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
-    """Copy the model if building returned the same module again: that is the user's live one, which must not change."""
+    """Return the model, or a copy if it is the user's own module instance (``built_before``), which must not be
+    changed.
+    """
     return copy_model(model) if model is built_before else model
 
 
@@ -120,7 +124,7 @@ class _SharedRunState:
 
 
 def run(settings: GradientRun, prices: ExchangeCosts, spans: VirtualTrace | None = None) -> SimulationOutcome:
-    """Simulate a run."""
+    """Simulate training with real gradients on virtual workers; return the timings, history and final state."""
     workers = settings.plan.workers
     world = GreenletWorld(workers, prices, queue=prices.queue, observe=None if spans is None else spans.observe)
     world.lock_wakeup_s = prices.woken_s
@@ -137,7 +141,7 @@ def run(settings: GradientRun, prices: ExchangeCosts, spans: VirtualTrace | None
 
 
 class _VirtualWorker:
-    """One virtual worker."""
+    """One simulated rank's training loop, with its own model replica, optimizer and sampler."""
 
     def __init__(
         self, settings: GradientRun, prices: ExchangeCosts, shared: _SharedRunState, comm: SimulatedCommunicator
@@ -200,7 +204,7 @@ class _VirtualWorker:
         return inputs, target, len(share.indices)
 
     def run(self) -> None:
-        """Train, evaluate and finish."""
+        """Run this rank's training steps and evaluations, then store the final state in the shared outcome."""
         comm, worker, task = self.comm, self._worker, self._settings.task
         with comm.count_as("consensus"):
             comm.barrier()
@@ -312,7 +316,7 @@ class _VirtualWorker:
 def measure_compute_cost(
     task: Task, plan: ResolvedPlan, splits: Splits, model: torch.nn.Module | None = None
 ) -> ComputeCost:
-    """Measure the cost of one worker's step in this process on its shares; ``model`` is as in `GradientRun`."""
+    """Time one worker's training step on its share of each batch, in this process; ``model`` is as in `GradientRun`."""
     comm = SingleCommunicator()
     with torch.random.fork_rng(devices=[]):
         model = _copy_if_live(build_model(task, splits, comm), model)

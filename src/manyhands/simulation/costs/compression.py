@@ -1,4 +1,4 @@
-"""Measure in this process how long payloads take to encode and to decode.
+"""Measures, in this process, how long gradient compressors take to compress and decompress.
 
 - `measure_codec_cost`: seconds per value to encode and to decode, once for each compressor. This is a table for
   simulations, which have too many ranks to run their exchanges, and also send payloads in other ways than by a mean. It
@@ -43,13 +43,15 @@ MAX_SAMPLE_NUMEL, BUDGET_S = SAMPLE_SIDE * SAMPLE_SIDE, 0.02
 
 @dataclass(frozen=True)
 class CodecCost:
-    """Seconds per value to encode it into a payload and to decode it; None: measured in this process."""
+    """A compressor's seconds per tensor element to encode and to decode; None means measure it in this process."""
 
     encode_s: float | None = None
     decode_s: float | None = None
 
     def seconds(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
-        """Return the seconds to encode ``encoded`` vectors and decode ``decoded`` ones, of ``numel`` values each."""
+        """Return the seconds to compress and decompress vectors of ``numel`` elements; ``encoded`` and ``decoded`` are
+        the numbers of vectors.
+        """
         if not numel or not (encoded or decoded):
             return 0.0
         encode_s, decode_s = self.encode_s, self.decode_s
@@ -61,7 +63,7 @@ class CodecCost:
 
 @functools.lru_cache(maxsize=64)
 def measure_codec_cost(compressor: Compressor) -> tuple[float, float]:
-    """Measure the seconds per value to encode and to decode."""
+    """Measure a compressor's seconds per tensor element to encode and to decode."""
     layout = VectorLayout(((SAMPLE_SIDE, SAMPLE_SIDE),))
     with use_torch_threads(1):
         if not isinstance(compressor, OneShot):
@@ -84,7 +86,7 @@ def measure_codec_cost(compressor: Compressor) -> tuple[float, float]:
 
 
 def measure_exchange_s(compressor: Compressor, layout: VectorLayout, size: int, budget_s: float = BUDGET_S) -> float:
-    """Measure the CPU seconds that one of ``size`` ranks spends on an exchange, without communication.
+    """Measure the CPU seconds that one rank spends on a compressed gradient exchange, excluding communication.
 
     The exchange runs on a communicator that moves nothing, so the fixed costs of tensors and slices are included.
     Layouts with more than `MAX_SAMPLE_NUMEL` values are measured in part and scaled up.
@@ -99,7 +101,7 @@ def measure_exchange_s(compressor: Compressor, layout: VectorLayout, size: int, 
 
 
 def measure_payload_s(compressor: Compressor, layout: VectorLayout, budget_s: float = BUDGET_S) -> tuple[float, float]:
-    """Measure the seconds per value to encode and to decode, for schemes whose payloads are independent."""
+    """Measure the seconds per element to encode and to decode, for a compressor that workers apply separately."""
     assert isinstance(compressor, OneShot)
     part = sample_layout(layout)
     state = Compressor.start(compressor, part, 0, 2)
@@ -126,7 +128,7 @@ def sample_layout(layout: VectorLayout) -> VectorLayout:
 
 
 def _measure_median_s(work: Callable[[Tensor], object], values: Tensor, budget_s: float = BUDGET_S) -> float:
-    """Measure the median CPU seconds of ``work`` on a copy of ``values``."""
+    """Measure the median CPU seconds of calling ``work`` on a fresh copy of a tensor."""
     x = values.clone()
     times = time_repeatedly(
         work, budget_s, prepare=lambda: x.copy_(values), min_runs=2, max_runs=49, clock=time.thread_time

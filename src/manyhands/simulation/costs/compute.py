@@ -1,4 +1,4 @@
-"""How long a worker computes: the cost of a step, times the stragglers' slowdown factors.
+"""Models a simulated worker's compute time: the cost of a training step, multiplied by straggler slowdown factors.
 
 A step's cost has three parts: forward and backward over a share, the optimizer over all elements, and the rest, such as
 fetching the batch and a strategy's own arithmetic. It is either given, measured in this process on one worker's share
@@ -32,7 +32,7 @@ WARMUP_STEPS = 5
 @keep_old_names(times="scale_by")
 @dataclass(frozen=True)
 class ComputeCost:
-    """The cost of a step.
+    """The time that one worker needs for a training step's forward and backward passes, update and other work.
 
     ``compute_s`` is for ``samples`` samples, ``update_s`` for ``elements`` parameters, ``rest_s`` for each step.
     ``points``: computing times at several shares, ``(samples, seconds)`` in order. ``coding``: the cost of compressors.
@@ -48,13 +48,13 @@ class ComputeCost:
 
     @classmethod
     def from_points(cls, compute_s: Mapping[int, float]) -> ComputeCost:
-        """Build the cost of a step that only computes, from its seconds by the number of samples."""
+        """Build a cost without update or overhead from a mapping of batch size to seconds of forward and backward."""
         points = tuple(sorted(compute_s.items()))
         samples, seconds = points[-1]
         return cls(compute_s=seconds, update_s=0.0, samples=samples, elements=1, points=points)
 
     def compute(self, samples: Any) -> Any:
-        """Return the seconds of forward and backward for a number of samples, or a vector of numbers; 0 for none."""
+        """Return the seconds of forward and backward for a batch size or an array of them; 0 for an empty batch."""
         if len(self.points) < 2:
             return self.compute_s * samples / self.samples
         return _interpolate(self.points, samples)
@@ -82,20 +82,20 @@ class ComputeClock:
     elapse: Callable[[Any, str], None]  # of a simulated communicator
 
     def compute(self, samples: Any) -> Any:
-        """Advance by one forward and backward plus the step's overhead. ``samples`` may be a vector."""
+        """Advance the clock by one forward and backward pass plus the step's overhead; ``samples`` may be an array."""
         seconds = self.cost.compute(samples) * next(self.factors)
         self.elapse(seconds + self.cost.rest_s, "compute")
         return seconds
 
     def update(self, lo: int, hi: int) -> float:
-        """Advance by the optimizer update of the slice from ``lo`` to ``hi``."""
+        """Advance the clock by the time of an optimizer update of the parameter elements from ``lo`` to ``hi``."""
         seconds = self.cost.update(max(hi - lo, 0))
         if seconds:
             self.elapse(seconds, "update")
         return seconds
 
     def code(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
-        """Advance by the time to encode ``encoded`` payloads and decode ``decoded`` ones."""
+        """Advance the clock by compression time; ``encoded`` and ``decoded`` count vectors of ``numel`` elements."""
         seconds = self.cost.coding.seconds(compressor, numel, encoded, decoded)
         if seconds:
             self.elapse(seconds, "compute")
@@ -112,7 +112,9 @@ def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
 
 
 def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> ComputeCost:
-    """Measure real steps on one worker's shares, with changing weights: medians over `MEASURE_S` after a warm-up."""
+    """Time real training steps of one replica for `MEASURE_S` after a warm-up; return the median compute and update
+    times.
+    """
     compute: list[float] = []
     update: list[float] = []
     step, deadline = 0, float("inf")

@@ -1,4 +1,5 @@
-"""The cost of an exchange on a cluster: α + βn on its links, and collectives by the best algorithm of their kind.
+"""Models communication time on a cluster: latency plus bytes over bandwidth (α + βn) for each link, and the fastest
+standard algorithm for each collective.
 
 n bytes, p ranks, α seconds of latency and 1/β bytes per second of the link, 1/γ bytes per second reduced:
 
@@ -55,7 +56,8 @@ SERVER_OPERATIONS = ("pull", "push")
 
 
 class ExchangeCosts:
-    """The seconds that operations take; before `begin` everything is free, so that setting up takes no time.
+    """Estimates the seconds of communication operations on a cluster. Until `begin` is called all operations are free,
+    so that setup takes no simulated time.
 
     ``transport``: use its measured curves, if the cluster has some; None: those of shared memory. A measured machine
     may have more workers than cores. ``here``: curves that replace those of the cluster, since they are newer, or
@@ -135,7 +137,7 @@ class ExchangeCosts:
         return seconds
 
     def sum_s(self, exchanges: Iterable[tuple[CommOperation, float]]) -> float:
-        """Add up the seconds of operations, each given with how often it occurs. Implies `begin`."""
+        """Return the total seconds of (communication operation, count) pairs. Calls `begin` first."""
         self.begin()
         return sum(self(operation) * times for operation, times in exchanges)
 
@@ -144,11 +146,11 @@ class ExchangeCosts:
         return self.sum_s([(CommOperation("all_reduce", payload_B, self._workers, tuple(range(self._workers))), 1)])
 
     def queue(self, operation: CommOperation) -> Hashable | None:
-        """Return the resource that the operation occupies: the server's port, or None."""
+        """Return the parameter server whose port a push or pull occupies; None for other operations."""
         return operation.destination if operation.name in SERVER_OPERATIONS else None
 
     def sends_s(self, size_B: int, sources: NDArray[np.int64], destinations: NDArray[np.int64]) -> NDArray[np.float64]:
-        """Return the seconds of each of many sends."""
+        """Return the seconds to send ``size_B`` bytes from each source rank to the corresponding destination rank."""
         seconds = np.zeros(len(sources))
         near = sources // self._per_node == destinations // self._per_node
         for level, chosen in (("within", near), ("between", ~near)):
@@ -188,7 +190,9 @@ class ExchangeCosts:
         return estimate or _make_formula_estimate(self._compute_closed_form_s(operation))
 
     def _compute_single_node_s(self, name: str, n: float, ranks: int) -> float:
-        """Evaluate the formula for a single node, which `TransportCurves` needs."""
+        """Compute the α-β model's seconds for an operation on ``n`` bytes within one node, for use by
+        `TransportCurves`.
+        """
         link = self._links["within"]
         if name == REREAD:
             return (ranks - 1) / ranks * n / link.bandwidth_Bps()
@@ -248,7 +252,9 @@ def _make_formula_estimate(seconds: float) -> ExchangeEstimate:
 
 
 def _compute_single_level_s(name: str, n: float, p: int, link: Link, users: int, gamma: float) -> float:
-    """Evaluate the formula for one level of links; ``users`` devices of a node send at the same time."""
+    """Compute the α-β model's seconds for a collective of ``n`` bytes among ``p`` ranks over one kind of link, which
+    ``users`` devices of a node use at the same time.
+    """
     alpha, beta = link.latency.si, 1 / link.bandwidth_Bps(users)
     rounds, fraction = math.ceil(math.log2(p)) if p > 1 else 0, (p - 1) / p
     match name:

@@ -1,4 +1,4 @@
-"""Estimate operation times from the curves that `manyhands calibrate` measured for a transport on this machine.
+"""Estimates communication times from the timing curves that `manyhands calibrate` measured for a transport.
 
     measured number of ranks    the curve
     other numbers of ranks      the closed form × (curve / closed form) at measured numbers of ranks; between two of
@@ -34,7 +34,7 @@ _TWO_RANKS = ("send", "pull", "push", WAKE_UP)
 
 
 class ExchangeEstimate(NamedTuple):
-    """An estimated time in seconds, its spread, and its source."""
+    """The estimated seconds of a communication operation, their uncertainty, and the source of the estimate."""
 
     seconds: float
     spread_s: float
@@ -42,7 +42,9 @@ class ExchangeEstimate(NamedTuple):
 
 
 class TransportCurves:
-    """The curves of one transport, for a run of ``workers``; ``form(name, bytes, ranks)`` is the closed form."""
+    """Estimates communication times from one transport's measured curves of time against message size. ``form(name,
+    bytes, ranks)`` is the analytic model that converts a curve to other numbers of ranks.
+    """
 
     def __init__(
         self, curves: Sequence[OperationCurve], workers: int, cores: int, form: Callable[[str, float, int], float]
@@ -93,7 +95,7 @@ class TransportCurves:
 
 
 def get_transport_curves(measured: Measurements | None, transport: str | None) -> list[OperationCurve]:
-    """Return the curves of a transport; None means shared memory, as between the workers of one simulated node."""
+    """Return a transport's calibrated timing curves; None selects shared memory, as used within a simulated node."""
     wanted = transport or Shared.name
     return [] if measured is None else [c for c in measured.curves if c.transport == wanted]
 

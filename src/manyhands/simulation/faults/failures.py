@@ -80,7 +80,7 @@ class Failures:
 
 
 def parse_failures(value: str | Failures) -> Failures:
-    """Parse a description of failures."""
+    """Parse a failure model from text such as ``failures(mtbf_s=2.6e6)``."""
     if isinstance(value, str) and parse_call(value, kind="failures").name != Failures.name:
         raise BadInput(f"failures {value!r}: the form is failures(mtbf_s=…, checkpoint_s=…, restart_s=…, every_s=…).")
     return build_from_spec("failures", value, registry.failures, Failures, "failures(mtbf_s=2.6e6)")
@@ -88,7 +88,9 @@ def parse_failures(value: str | Failures) -> Failures:
 
 @dataclass(frozen=True)
 class FailureTimeline:
-    """The real time of a run with failures: the work up to ``work_s[i]`` was saved at ``wall_s[i]``, from (0, 0) on."""
+    """Maps useful work to wall time in a run with failures: the first ``work_s[i]`` seconds of work were saved at wall
+    time ``wall_s[i]``, starting from (0, 0).
+    """
 
     work_s: list[float]
     wall_s: list[float]
@@ -109,7 +111,7 @@ class FailureTimeline:
         return self.work_s[-1] / self.wall_s[-1] if self.wall_s[-1] else 1.0
 
     def as_dict(self) -> dict[str, float]:
-        """Return plain values for a summary."""
+        """Return the total wall time, the useful fraction, the failure count and the time overheads as a dict."""
         totals = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)[3:]}
         return {"wall_s": self.wall_s[-1], "useful": self.useful, **totals}
 
@@ -122,7 +124,7 @@ def _make_no_progress_error(failures: Failures, workers: int, consequence: str, 
 
 
 def check_restarts(failures: Failures, workers: int) -> None:
-    """Raise `BadInput` if hardly any restart succeeds, which is known before a run is simulated."""
+    """Raise `BadInput`, before simulating, if workers fail so often that a restart would almost never complete."""
     if math.exp(-failures.restart_s * workers / failures.mtbf_s) < MIN_SUCCESS_PROBABILITY:
         raise _make_no_progress_error(failures, workers, "hardly any restart succeeds", "restart_s")
 
@@ -141,7 +143,7 @@ def _check_progress(work_s: float, failures: Failures, workers: int) -> None:
 
 
 def compute_expected_timeline(work_s: float, failures: Failures, workers: int) -> FailureTimeline:
-    """Compute the expected value of `sample_timeline`, for the end of the run only.
+    """Compute a run's expected wall time and overheads under failures: the mean of `sample_timeline` at the run's end.
 
     An attempt of t seconds fails e^{t/M} − 1 times before it succeeds, and all attempts take M times that.
     """
@@ -158,7 +160,7 @@ def compute_expected_timeline(work_s: float, failures: Failures, workers: int) -
 
 
 def has_too_many_events(work_s: float, failures: Failures, workers: int) -> bool:
-    """Return whether `sample_timeline` is expected to draw more than `MAX_EVENTS`."""
+    """Return whether a run is expected to have more than `MAX_EVENTS` failures and checkpoints, too many to sample."""
     return (
         compute_expected_timeline(work_s, failures, workers).failures + work_s / failures.interval_s(workers)
         > MAX_EVENTS

@@ -44,7 +44,7 @@ class Stragglers(ABC):
         """Draw the next ``n`` slowdown factors of a worker."""
 
     def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
-        """Yield the factors of all workers from one random stream, step by step without end."""
+        """Yield one array of all workers' slowdown factors per step, without end, from a single random generator."""
         while True:
             yield from np.stack(
                 [self.draw(generator, DRAW_BLOCK_SIZE, rank=p, workers=workers) for p in range(workers)], axis=1
@@ -52,7 +52,7 @@ class Stragglers(ABC):
 
 
 class RandomStragglers(Stragglers):
-    """Factors that are independent, with the same distribution for all workers and steps."""
+    """A straggler model whose slowdown factors are independent and identically distributed over workers and steps."""
 
     def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
         while True:
@@ -128,7 +128,7 @@ def parse_stragglers(value: str | Stragglers) -> Stragglers:
 
 
 class RecordedDelays:
-    """Replays the measured factors of workers side by side, in place of `Delays`, which draws them at random.
+    """Replays slowdown factors measured on concurrent workers; an alternative to the random factors of `Delays`.
 
     ``factors`` is (steps × measured workers). Each row is one point in time, which preserves correlated delays.
     Further workers reuse the columns, starting at other steps.
@@ -146,19 +146,21 @@ class RecordedDelays:
         return itertools.cycle(column.tolist())
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
-        """Iterate over the factors of all workers, step by step without end; the same numbers as from `of`."""
+        """Yield one array of all workers' slowdown factors per step, without end; the values match those of `of`."""
         width = self._factors.shape[1]
         blocks = -(-self.workers // width)
         shifted = [np.roll(self._factors, self._shift(n), axis=0) for n in range(blocks)]
         return itertools.cycle(np.concatenate(shifted, axis=1)[:, : self.workers])
 
     def _shift(self, block: int) -> int:
-        """Return the first step of a block of workers; the golden ratio spreads these evenly."""
+        """Return the step offset at which a group of workers replays the recording; the golden ratio spreads offsets
+        evenly.
+        """
         return int(len(self._factors) * (block * 0.6180339887498949 % 1.0))
 
 
 class Delays:
-    """The factors of all workers, step by step; without any kind of straggler nothing is drawn."""
+    """Draws each worker's slowdown factor for each step from straggler models; without any model, all factors are 1."""
 
     def __init__(self, kinds: Sequence[Stragglers], workers: int, seed: int) -> None:
         self.kinds, self.workers, self.seed = tuple(kinds), workers, seed
@@ -170,7 +172,7 @@ class Delays:
         return (factor for block in self._blocks(rank) for factor in block.tolist())
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
-        """Iterate over the factors of all workers, step by step without end; the same numbers as from `of`."""
+        """Yield one array of all workers' slowdown factors per step, without end; the values match those of `of`."""
         if not self.kinds:
             return itertools.repeat(np.ones(1))
         draws = [self._blocks(rank) for rank in range(self.workers)]
@@ -186,10 +188,10 @@ class Delays:
 
 
 class PooledDelays(Delays):
-    """Draws `rows` from one stream for each kind: a stream for each worker takes 5 kB a worker."""
+    """Slowdown factors whose `rows` use one random generator per straggler model, saving 5 kB per worker."""
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
-        """Iterate over the factors of all workers: the same distribution as from `of`, but other numbers."""
+        """Yield one array of all workers' slowdown factors per step, distributed as in `of` but drawn anew."""
         if not self.kinds:
             return super().rows()
         generators = np.random.default_rng(self.seed).spawn(len(self.kinds))

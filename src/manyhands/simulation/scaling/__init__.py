@@ -1,4 +1,4 @@
-"""The time to a result as the number of workers grows.
+"""Analyzes how the time to reach a training result changes with the number of workers.
 
 target   when a learning curve reaches a target
 sweep    times over numbers of workers: which numbers to try, the knee, the fastest and the cheapest

@@ -1,4 +1,4 @@
-"""Time and money to a result as workers grow: the result of `api.scale`.
+"""The result types of `api.scale`: the time and money needed to reach the same training result at each worker count.
 
     steps    S(B) = S₁ (1 + B_crit/B) / (1 + B_crit/B₁) with a global batch B, if one worker needs S₁ with its B₁
     money    workers × hours × price of a worker-hour
@@ -18,7 +18,7 @@ from manyhands.simulation.scaling.sweep import Sweep
 
 
 def compute_steps_to_result(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
-    """Compute the steps that ``batch`` needs to match the result of ``first_steps`` with ``first_batch``.
+    """Compute the steps that a global batch size needs to match the result of ``first_steps`` steps at ``first_batch``.
 
     >>> compute_steps_to_result(400, 100, 1000, None), compute_steps_to_result(400, 100, 1000, 400)
     (250, 400)
@@ -29,7 +29,7 @@ def compute_steps_to_result(batch: int, first_batch: int, first_steps: int, crit
 
 @dataclass(frozen=True)
 class ScalingPoint:
-    """A run to the result on one number of workers. ``useful``: the fraction of its time not lost to failures."""
+    """The simulated time and cost of training at one worker count; ``useful`` is the fraction not lost to failures."""
 
     workers: int
     sites: int
@@ -45,19 +45,21 @@ class ScalingPoint:
 
 @dataclass(frozen=True)
 class ScalingCurve(Sweep[ScalingPoint]):
-    """One strategy on ascending numbers of workers."""
+    """The simulated training time and cost of one strategy at increasing worker counts."""
 
     strategy: str
 
     @property
     def sizes(self) -> tuple[ScalingPoint, ...]:
-        """The run to the result on each number of workers."""
+        """The curve's points, one per worker count; an alias of ``points``."""
         return self.points
 
 
 @dataclass(frozen=True)
 class Scaling:
-    """The result of `scale`; ``refused`` has strategy, workers and the reason of each run that cannot work."""
+    """The result of `scale`: one scaling curve per strategy. ``refused`` lists (strategy, workers, reason) for each run
+    that cannot work.
+    """
 
     title: str
     curves: tuple[ScalingCurve, ...]

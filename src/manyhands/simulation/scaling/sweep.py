@@ -1,4 +1,4 @@
-"""Times over numbers of workers, and how many workers are worth it.
+"""Compares run times across worker counts, to find how many workers are worth using.
 
 gain   (t(w₁) / t(w₂))^(1 / log₂(w₂ / w₁)): the speed-up of doubling the workers, from one count to the next
 knee   the last count up to which every gain is at least `MIN_DOUBLING_GAIN`
@@ -24,7 +24,7 @@ class SweepPoint(Protocol):
 
     @property
     def time_s(self) -> float:
-        """The seconds that they take."""
+        """The seconds that the work takes on this number of workers."""
 
 
 PointT = TypeVar("PointT", bound=SweepPoint)
@@ -32,7 +32,7 @@ PointT = TypeVar("PointT", bound=SweepPoint)
 
 @dataclass(frozen=True)
 class Sweep(Generic[PointT]):
-    """The same work on several numbers of workers; ``points`` has at least one, in ascending order of workers."""
+    """The times of the same work at several worker counts; ``points`` is non-empty and sorted by worker count."""
 
     points: tuple[PointT, ...]
 

@@ -1,4 +1,4 @@
-"""A target for learning, and the cost at which a learning curve reaches it.
+"""Defines a target value for a test metric, and finds the samples or seconds at which a learning curve reaches it.
 
     at the first point that reaches the target y*, between (x₀, y₀) before it and (x₁, y₁):
     x* = x₀ + (x₁ − x₀) (y* − y₀)/(y₁ − y₀)

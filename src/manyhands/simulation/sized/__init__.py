@@ -1,1 +1,1 @@
-"""Simulation from tensor sizes alone, without values."""
+"""Simulates the time and traffic of training from tensor sizes alone, without computing tensor values."""

@@ -1,4 +1,4 @@
-"""The edges of `communication.graphs` as arrays, for more ranks than its dictionaries of weights can hold.
+"""Builds the topologies of `communication.graphs` as arrays of edges, which scale to more ranks than its dictionaries.
 
 Regular graphs are the same, edge for edge. A random graph is replaced by another of the same degree.
 """
@@ -24,7 +24,9 @@ MATCHING_ROUNDS = 32
 
 
 def build_edge_rounds(strategy: GraphStrategy, size: int) -> list[Receivers] | None:
-    """Build the graph's rounds for two or more ranks; None for the complete graph, which has too many edges."""
+    """Build an array of each rank's receivers for every communication round of the strategy's graph (two or more
+    ranks). Return None for the complete graph, which has too many edges.
+    """
     if strategy.graph == "complete":
         return None
     return [np.sort(receivers, axis=0) for receivers in _iter_rounds(strategy, size)]
@@ -70,7 +72,7 @@ def _draw_cycles(generator: np.random.Generator, size: int, length: int) -> NDAr
 
 
 def count_cross_site_senders(strategy: GraphStrategy, size: int, per_site: int) -> int:
-    """Count the ranks of the first site that reach another site if each picks one neighbor; at least 1."""
+    """Estimate how many ranks of the first site send to another site if each picks one graph neighbor; at least 1."""
     rounds = build_edge_rounds(strategy, size)
     share = 1 - per_site / size if rounds is None else np.mean([r[:, :per_site] >= per_site for r in rounds])
     return max(1, round(float(share) * per_site))

@@ -1,4 +1,4 @@
-"""Simulate all ranks by one, with a vector of clocks, for strategies whose workers all do the same.
+"""Simulates all ranks by running only one and tracking a clock for each, if they all call the same collectives.
 
 Ranks that call the same collectives in the same order, and nothing else, differ only in their clocks. So one of them
 runs the strategy's code, and for the others only the time is tracked:
@@ -38,11 +38,11 @@ FoldedObserver = Callable[[str, Vector, Vector, Vector], None]
 
 
 class AsymmetricRanksError(ManyhandsError):
-    """Ranks differ in what they exchange, so they must run one by one."""
+    """Raised when ranks communicate differently, so that one rank cannot stand for all and each must run separately."""
 
 
 class AllRanks(tuple[int, ...]):
-    """All ranks. Costs are cached by operation, and hashing 100,000 ranks each time would be most of a step."""
+    """A tuple of all ranks that caches its hash; hashing 100,000 ranks for each cost lookup would dominate a step."""
 
     @functools.cached_property
     def _hash(self) -> int:
@@ -53,7 +53,7 @@ class AllRanks(tuple[int, ...]):
 
 
 class FoldedCommunicator(Communicator):
-    """Rank 0 of ``size``, with the clocks of all ranks: one for each, or a single one if they are ``alike``."""
+    """A simulated communicator that runs only rank 0 and tracks every rank's clock, or a single clock if ``alike``."""
 
     def __init__(
         self,
@@ -121,7 +121,9 @@ class FoldedCommunicator(Communicator):
         self._sum(x, weight)
 
     def _sum(self, x: Tensor, weight: float | None) -> None:
-        """Multiply a sum by the number of ranks, since all hold the same values."""
+        """Emulate a reduction over identical ranks in place: multiply by the number of ranks for a sum, keep a mean as
+        it is.
+        """
         check_veto([weight])
         if weight is None and not x.is_meta:
             x.mul_(self.size)

@@ -1,4 +1,4 @@
-"""Simulate runs without values that have too many workers or steps for `sized.run`, and report the approximations.
+"""Approximates size-only simulations with too many workers or steps for `sized.run`, and reports the approximations.
 
     collectives of all workers   one rank with the clocks of all, as in `sized.run`, or `lockstep`
     messages over a graph        `over_graph`
@@ -50,7 +50,7 @@ def build_exchange_costs(strategy: Strategy, cluster: Cluster, workers: int) -> 
 
 
 def is_large(sized: SizedRun) -> bool:
-    """Return whether the exact simulation would exceed the limits above."""
+    """Return whether simulating the run exactly would exceed this module's limits on steps, ranks or random draws."""
     strategy, workers, steps = sized.strategy, sized.workers, sized.count_steps_and_samples()[0]
     max_ranks = MAX_GRAPH_RANKS if isinstance(strategy, GraphStrategy) else MAX_EXACT_RANKS
     if workers <= max_ranks and workers * steps * miniature.count_servers(strategy) <= MAX_EXACT_STEPS:
@@ -63,7 +63,9 @@ def is_large(sized: SizedRun) -> bool:
 
 
 def _try_folding(sized: SizedRun) -> FoldedCommunicator | None:
-    """Simulate up to the first exchange with one rank for all; return its communicator, or None if ranks differ."""
+    """Test whether one rank can stand for all, by simulating up to the first exchange; return its communicator, or
+    None.
+    """
     exchange, workers = sized.strategy.exchange, sized.workers
     if exchange.partners is not Partners.ALL:
         return None
@@ -79,7 +81,7 @@ def _try_folding(sized: SizedRun) -> FoldedCommunicator | None:
 
 
 def run(sized: SizedRun, cluster: Cluster) -> SimulationOutcome:
-    """Simulate a run of any size; the outcome lists its ``approximations``."""
+    """Simulate a run of any size from tensor sizes alone; the outcome lists the approximations that were made."""
     delays = sized.delays
     if sized.workers <= MAX_RANDOM_STREAMS or not isinstance(delays, Delays) or not delays.kinds:
         return _run_and_extrapolate(sized, cluster)

@@ -1,4 +1,4 @@
-"""Simulate workers in lock-step by repeating one step of the strategy, for code that loops over all workers.
+"""Simulates synchronous workers by repeating the cost of one step, for strategies whose code loops over all workers.
 
     step = max_p compute_p + rest
 
@@ -47,7 +47,9 @@ def replay(steps_s: Iterable[NDArray[np.float64]], workers: int, *, period: int,
 
 
 def run(sized: sized_run.SizedRun, prices: Callable[[], ExchangeCosts]) -> SimulationOutcome:
-    """Simulate a run of a strategy that is in `lockstep`."""
+    """Simulate a strategy whose workers synchronize in every step, reusing its second step's communication cost for
+    all.
+    """
     workers, (steps, samples) = sized.workers, sized.count_steps_and_samples()
     idle = replace(sized.cost, compute_s=0.0, points=())
     first = sized_run.run(

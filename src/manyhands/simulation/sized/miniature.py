@@ -1,4 +1,4 @@
-"""Approximate many workers by a few: the strategy's own code on `MINIATURE_RANKS` ranks, with full-size costs.
+"""Approximates many workers by running the strategy on only `MINIATURE_RANKS` ranks, with full-scale costs.
 
 Each rank is one of the P workers, evenly spaced, and stands for k of them.
 
@@ -58,7 +58,7 @@ class _MiniatureCommunicator(SizedCommunicator):
 
 
 class MiniatureWorld(SizedWorld):
-    """A few ranks whose operations cost what they would among all workers of ``sized``."""
+    """A small simulated group of ranks whose communication costs what it would among all workers of the full run."""
 
     def __init__(self, sized: sized_run.SizedRun, prices: ExchangeCosts) -> None:
         super().__init__(min(MINIATURE_RANKS, sized.workers), self._estimate_operation, queue=prices.queue)
@@ -99,7 +99,7 @@ class MiniatureWorld(SizedWorld):
         return float(self._prices.sends_s(operation.payload_B, senders, (senders + 1) % len(self._everyone)).sum())
 
     def _estimate_server_visit(self, operation: CommOperation) -> tuple[float, int]:
-        """Return the seconds to pull or push all shards of a buffer without waiting, and their number."""
+        """Return the seconds to pull or push all shards of a buffer without queueing, and the number of shards."""
         shards = self._shards.get(operation.payload_B) or max(self._shards.values())
         one = operation._replace(payload_B=-(-operation.payload_B // shards), source=self.workers[operation.ranks[0]])
         per_site = self._prices.per_site
@@ -122,7 +122,9 @@ class MiniatureWorld(SizedWorld):
         return self._sized.delays.of(self.workers[rank])
 
     def _iter_slowest_factors(self) -> Iterator[float]:
-        """Yield factors with which a rank that has the largest share keeps pace with the last of all workers."""
+        """Yield slowdown factors that make a rank with the largest batch share keep pace with the slowest of all
+        workers.
+        """
         sized, slack = self._sized, _get_staleness_bound(self._sized.strategy)
         waited_for = sized.workers - 1 - getattr(sized.strategy, "backups", 0)
         clocks, gates = np.zeros(sized.workers), deque[float]()
@@ -149,7 +151,7 @@ def _get_staleness_bound(strategy: Strategy) -> int | None:
 
 
 def _shrink_strategy(strategy: Strategy, workers: int, ranks: int) -> Strategy:
-    """Return the strategy with options that suit ``ranks`` instead of ``workers``."""
+    """Return a copy of the strategy with its servers, backups and graph degree reduced to suit fewer ranks."""
     options: dict[str, Any] = {}
     if count_servers(strategy) > 1:
         options["servers"] = 1
@@ -161,7 +163,9 @@ def _shrink_strategy(strategy: Strategy, workers: int, ranks: int) -> Strategy:
 
 
 def run(sized: sized_run.SizedRun, prices: ExchangeCosts) -> SimulationOutcome:
-    """Simulate a run of two or more workers; raise `AsymmetricRanksError` for messages a miniature cannot model."""
+    """Approximate a run of two or more workers on a few ranks; raise `AsymmetricRanksError` for communication that
+    cannot be scaled down.
+    """
     world, workers = MiniatureWorld(sized, prices), sized.workers
     small = dataclasses.replace(sized, strategy=_shrink_strategy(sized.strategy, workers, world.size))
     shares_as = [*world.workers[:-1], 0] if world.tracks_slowest_worker else world.workers

@@ -1,4 +1,4 @@
-"""Simulate workers that wait for their neighbors in a graph by one rank, with a vector of clocks.
+"""Simulates workers that exchange messages with graph neighbors, by running one rank and tracking a clock for each.
 
 The strategy's code runs as one of two ranks. When it sends to the other, every worker sends a message of that size to
 each of its neighbors in the graph of the full size; when it receives, every worker waits for all of its senders:
@@ -30,7 +30,9 @@ from manyhands.strategies.common.neighbors import GraphStrategy
 
 
 class GraphCommunicator(FoldedCommunicator):
-    """Rank 0 of two, with the clocks of all workers."""
+    """A simulated communicator that acts as rank 0 of two, and applies each send and receive to the clocks of all
+    workers along the graph's edges.
+    """
 
     def __init__(self, strategy: GraphStrategy, workers: int, prices: ExchangeCosts, *, shares_memory: bool) -> None:
         super().__init__(2, prices, alike=False, shares_memory=shares_memory)
@@ -74,7 +76,7 @@ class GraphCommunicator(FoldedCommunicator):
 
 @dataclass(frozen=True)
 class _GraphComputeClock(ComputeClock):
-    """Decodes a payload from each of ``degree`` neighbors where the strategy decodes one."""
+    """A compute clock that charges for decoding one payload per graph neighbor whenever the strategy decodes one."""
 
     degree: int
 

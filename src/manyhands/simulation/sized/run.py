@@ -1,4 +1,4 @@
-"""Simulate a run without values: the strategy's own code on replicas that have only sizes.
+"""Simulates training by running the strategy's own code on replicas whose tensors have sizes but no values.
 
 The first of these that is possible is used, with the same strategy object:
 
@@ -46,7 +46,7 @@ class GlobalStep(NamedTuple):
 
 
 def iter_global_steps(samples: int, batch_size: int, *, epochs: int | None, steps: int | None) -> Iterator[GlobalStep]:
-    """Yield the steps of a run, divided as by `training.sampling.sampler`."""
+    """Yield each training step's number and global batch size, as `training.sampling.sampler` forms batches."""
     number = epoch = position = 0
     size = min(batch_size, samples)
     while (epochs is None or epoch < epochs) and (steps is None or number < steps):
@@ -59,7 +59,7 @@ def iter_global_steps(samples: int, batch_size: int, *, epochs: int | None, step
 
 @dataclass(frozen=True)
 class SizedRun:
-    """The settings of a run without values."""
+    """The settings of a simulation that tracks only tensor sizes, not values."""
 
     strategy: Strategy
     workers: int
@@ -89,7 +89,7 @@ class SizedRun:
         return replace(self, length={"epochs": None, "steps": steps})
 
     def replica(self, comm: Communicator, pace: ComputeClock) -> SizeOnlyReplica:
-        """Build the replica of one rank."""
+        """Build one rank's `SizeOnlyReplica`, which advances the virtual clock instead of computing."""
         common = self.strategy.parameters == "common"
         share_count = 1 if self.strategy.uses_whole_batch else self.workers
         return SizeOnlyReplica(
@@ -98,7 +98,7 @@ class SizedRun:
 
 
 def build_probe_run(strategy: Strategy, workers: int, piece: FlatBufferSpec, steps: int, cost: ComputeCost) -> SizedRun:
-    """Build a short run on one flat buffer, which shows what ``strategy`` requires of workers and transport."""
+    """Build a short size-only simulation on one flat buffer, to find out what a strategy computes and communicates."""
     optimizer = optimizers.build("sgd(lr=0.1)", [torch.nn.Parameter(torch.zeros(1))])
     length = {"epochs": None, "steps": steps}
     delays = Delays((), workers, 0)
@@ -106,7 +106,7 @@ def build_probe_run(strategy: Strategy, workers: int, piece: FlatBufferSpec, ste
 
 
 def run(sized: SizedRun, prices: Callable[[], ExchangeCosts], spans: VirtualTrace | None = None) -> SimulationOutcome:
-    """Simulate a run: with one rank for all if possible, otherwise rank by rank."""
+    """Simulate a run from tensor sizes alone: with one rank standing for all if possible, otherwise rank by rank."""
     if spans is not None:
         _check_one_by_one(sized)
     with reject_value_reads(sized.strategy):
@@ -128,7 +128,7 @@ def _check_one_by_one(sized: SizedRun) -> None:
 
 @contextlib.contextmanager
 def reject_value_reads(strategy: Strategy) -> Iterator[None]:
-    """Raise `BadInput` if the strategy reads a value inside this context."""
+    """Raise `BadInput` if the strategy reads the value of a size-only tensor inside this context."""
     try:
         yield
     except MissingValuesError as e:
@@ -148,7 +148,7 @@ def _run_folded(sized: SizedRun, costs: ExchangeCosts, spans: VirtualTrace | Non
 def run_on_one_rank(
     sized: SizedRun, comm: FoldedCommunicator, pace: ComputeClock, costs: ExchangeCosts, spans: VirtualTrace | None
 ) -> SimulationOutcome:
-    """Run the strategy on a rank that keeps the clocks of all."""
+    """Simulate a run by executing the strategy on a single rank whose communicator tracks the clocks of all workers."""
     alike = len(comm.clocks) == 1 and not sized.delays.kinds
     replica = sized.replica(comm, pace)
     if not alike and not sized.strategy.uses_whole_batch:
@@ -201,7 +201,9 @@ def run_in_world(
     workers: Sequence[int],
     factors: Callable[[int], Iterator[float]],
 ) -> SimulationOutcome:
-    """Run the strategy on every rank of ``world``; rank p has the samples of ``workers[p]`` and ``factors(p)``."""
+    """Run the strategy on every simulated rank; rank p gets the batch share of worker ``workers[p]`` and the slowdown
+    factors ``factors(p)``.
+    """
     world.lock_wakeup_s = costs.woken_s
     clocks = VirtualTimes(last=[0.0] * world.size, wait_s=[0.0] * world.size)
     steps = list(sized.iter_steps())

@@ -146,7 +146,7 @@ class SizeOnlyTensor:
     # -- arithmetic ----------------------------------------------------------------------------------------------------
 
     def new_empty(self, numel: int, *, dtype: torch.dtype | None = None) -> SizeOnlyTensor:
-        """Return a new tensor with one dim."""
+        """Return a new one-dimensional size-only tensor with ``numel`` elements."""
         return SizeOnlyTensor((numel,), dtype or self.dtype)
 
     def clone(self, **_: Any) -> SizeOnlyTensor:
@@ -204,7 +204,7 @@ class SizeOnlyTensor:
 
 
 def zeros(numel: int, dtype: torch.dtype) -> Tensor:
-    """Allocate a communication tensor: floating-point payloads have only a size; counters and float64 have values.
+    """Allocate a communication buffer: size-only for floating-point dtypes other than float64, otherwise real zeros.
 
     Workers use float64 for control values that they synchronize.
     """
