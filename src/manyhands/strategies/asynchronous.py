@@ -48,7 +48,7 @@ class Asynchronous(ShardedServerStrategy):
 
 
 class AsynchronousWorker(ParameterServerWorker):
-    """Pushes and pulls together, so that each shard is locked once in a step."""
+    """A worker that pushes gradients and pulls parameters in one operation, locking each shard once per step."""
 
     def step(self, batch: Batch) -> Tensor:
         loss, usable = self.gradients(batch)

@@ -42,12 +42,12 @@ Choice = Literal["complete", "ring", "torus", "random_regular"]
 
 
 def choose_partner(neighbours: Sequence[int], rank: int, exchange: int, seed: int) -> int:
-    """Return the neighbor with whom ``rank`` averages in its own exchange number ``exchange``."""
+    """Pick the neighbor that a worker averages with, pseudo-randomly from the seed, its rank and its exchange count."""
     return random.Random(f"{seed} {rank} {exchange}").choice(neighbours)
 
 
 def average_pair_(own: Tensor, other: Tensor, delta: Tensor) -> None:
-    """Replace both by their mean, and add ``delta`` to ``own``."""
+    """Replace two workers' parameter vectors by their mean, then add the local update ``delta`` to ``own``."""
     other.add_(own).mul_(0.5)
     torch.add(other, delta, out=own)
 
@@ -74,7 +74,7 @@ class AsynchronousGossip(GraphStrategy):
     graph: Choice = "complete"
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of fetching n elements and writing n back."""
+        """Return the traffic of fetching a neighbor's whole parameter vector and writing it back."""
         return Traffic() if size == 1 else Traffic(2 * numel * itemsize, 2, every=self.every)
 
     def problems(self, setting: PlanContext) -> list[Problem]:
@@ -94,7 +94,9 @@ class AsynchronousGossip(GraphStrategy):
 
 
 class AsynchronousGossipWorker(IndependentWorker):
-    """Computes on a copy of its row of parameters; neighbors read and write the row itself."""
+    """An AD-PSGD worker. It publishes its parameters as a row of memory that neighbors read and write, and computes
+    gradients on a private copy.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: AsynchronousGossip) -> None:
         super().__init__(replica, comm)
@@ -102,7 +104,7 @@ class AsynchronousGossipWorker(IndependentWorker):
         self._allocate_rows()
 
     def _allocate_rows(self) -> None:
-        """Allocate a row and a lock for each worker of the group."""
+        """Allocate a published parameter vector (a row) and a lock for each worker of the group."""
         strategy = self._strategy
         self._alone = self.comm.size == 1
         vectors = zip(self.flats, self.groups, strict=True)
@@ -135,14 +137,14 @@ class AsynchronousGossipWorker(IndependentWorker):
         self._published = True
 
     def _fetch(self, i: int) -> Tensor:
-        """Copy this worker's row, which neighbors may have changed, into the model; return another copy."""
+        """Load this worker's published parameters, which neighbors may have changed, into the model; return a copy."""
         flat, rank = self.replica.pieces[i].flat, self.groups[i].rank
         with self._locks[i][rank]:
             flat.copy_(self._rows[i].get(rank))
         return flat.clone()
 
     def _put(self, i: int, start: Tensor) -> None:
-        """Add the optimizer's change to the row, which neighbors may have changed meanwhile."""
+        """Add the local update to this worker's published parameters, which neighbors may have changed meanwhile."""
         flat, rank, rows = self.replica.pieces[i].flat, self.groups[i].rank, self._rows[i]
         with self._locks[i][rank]:
             row = rows.get(rank).add_(flat.sub_(start))
@@ -164,7 +166,7 @@ class AsynchronousGossipWorker(IndependentWorker):
             flat.copy_(own_row)
 
     def consensus(self) -> Parameters:
-        """Return the mean of the rows, once all workers have stopped writing."""
+        """Return the mean of all workers' published parameters, once all have stopped writing."""
         if self._published:
             with self.comm.count_as("consensus"):
                 self.comm.barrier()
@@ -172,7 +174,7 @@ class AsynchronousGossipWorker(IndependentWorker):
         return super().consensus()
 
     def finish(self) -> None:
-        """Adopt the consensus; after that the rows are out of date."""
+        """Set the model to the mean of all workers' parameters, and mark the published parameters as out of date."""
         super().finish()
         self._published = False
 
@@ -182,13 +184,13 @@ class AsynchronousGossipWorker(IndependentWorker):
                 piece.flat.copy_(rows.get(group.rank))
 
     def regroup(self, comm: Communicator) -> None:
-        """Keep each surviving worker's row. A lost worker's row is dropped, with what others had averaged into it."""
+        """Continue with the surviving workers' parameters; a lost worker's are dropped, with what was averaged in."""
         self._adopt_row()
         super().regroup(comm)
         self._allocate_rows()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, with the parameters of this worker's row. Called while no worker trains."""
+        """Return the checkpoint state, with this worker's published parameters. Called while no worker trains."""
         self._adopt_row()
         return super().state_dict()
 

@@ -70,24 +70,28 @@ class BackupWorkers(ServerStrategy):
 
     @property
     def supports_uneven_shares(self) -> bool:
-        """True unless a robust rule replaces the mean."""
+        """Whether workers may take unequal shares of a batch; false with a robust aggregation rule."""
         return self.aggregate == "mean"
 
     @property
     def rule(self) -> Aggregation:
-        """The rule that ``aggregate`` names."""
+        """The gradient aggregation rule, parsed from the option ``aggregate``."""
         return parse_aggregation(self.aggregate)
 
     def count_awaited_workers(self, workers: int) -> int:
-        """Return the number of gradients that complete a round."""
+        """Return how many workers' gradients the server waits for before each update."""
         return max(1, workers - self.backups)
 
     def exact(self, setting: PlanContext) -> bool:
-        """Return True if rounds take the mean of all workers, and these do not clip their own gradients."""
+        """Return whether training equals one worker on the combined batch: with no backups, the mean
+        and no clipping.
+        """
         return setting.workers == 1 or (self.backups == 0 and self.aggregate == "mean" and not setting.clip)
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Check that a round waits for at least one worker, and for as many as a robust rule needs."""
+        """Check that each update waits for at least one gradient, and for as many as a robust
+        aggregation rule needs.
+        """
         problems = super().problems(setting)
         if setting.workers > 1 and self.backups >= setting.workers:
             problems.append(
@@ -110,7 +114,7 @@ class BackupWorkers(ServerStrategy):
 
 
 class BackupWorkersWorker(ParameterServerWorker):
-    """Sends its gradient to the current round, and waits for the end of the round if it was in time."""
+    """A worker that submits its gradient to the server and, unless it was late, waits for the combined update."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: BackupWorkers) -> None:
         super().__init__(replica, comm, strategy.open_store(replica, comm, replica.optimizer))
@@ -159,7 +163,9 @@ class BackupWorkersWorker(ParameterServerWorker):
         self._warned.add(key)
 
     def synchronize(self) -> None:
-        """Synchronize with the other workers. Rounds do not wait for this one meanwhile, as it may finish early."""
+        """Synchronize with the other workers. The server stops waiting for this one meanwhile, as it
+        may finish early.
+        """
         self.rounds.excuse(1)
         super().synchronize()
         self.rounds.excuse(-1)
@@ -167,7 +173,9 @@ class BackupWorkersWorker(ParameterServerWorker):
             self.comm.barrier()  # no round may begin while another worker is still excused from rounds
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the server's state and two counters. A round that was under way starts over."""
+        """Return the server's state and the counts of timely and late gradients. An unfinished aggregation round is not
+        saved.
+        """
         return super().state_dict() | {"in_time": self.in_time, "late": self.late}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

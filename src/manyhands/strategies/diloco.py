@@ -40,7 +40,9 @@ from manyhands.strategies.common.option_checks import check_integer_option
 
 
 def outer_step(centre: Tensor, mean: Tensor, velocity: Tensor, lr: float, momentum: float) -> tuple[Tensor, Tensor]:
-    """Return ``(c, v)`` after one Nesterov step, whose gradient is the workers' mean distance from the center."""
+    """Return the global parameters and their velocity after one outer Nesterov step on the gradient
+    ``centre - mean``.
+    """
     delta = centre - mean
     velocity = momentum * velocity + delta
     return centre - lr * (delta + momentum * velocity), velocity
@@ -84,12 +86,12 @@ class DiLoCo(CompressibleStrategy):
 
     @property
     def exchange(self) -> Exchange:
-        """An outer step of all workers, every ``inner`` steps."""
+        """The communication pattern: all workers take an outer optimizer step together every ``inner`` steps."""
         return Exchange(every=self.inner)
 
     @property
     def survives_worker_loss(self) -> bool:
-        """True unless workers exchange in every step."""
+        """Whether training continues after a worker is lost; true unless workers synchronize in every step."""
         return not self.lockstep
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
@@ -101,7 +103,9 @@ class DiLoCo(CompressibleStrategy):
 
 
 class DiLoCoWorker(IndependentWorker):
-    """Trains alone, and takes an outer step every ``inner`` steps; every worker keeps the same center."""
+    """A worker that trains locally, and every ``inner`` steps joins an outer step on the global parameters (the
+    center), of which every worker keeps an identical copy.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
         super().__init__(replica, comm, get_compressor(strategy))
@@ -131,12 +135,12 @@ class DiLoCoWorker(IndependentWorker):
         ]
 
     def consensus(self) -> Parameters:
-        """Return the center as an outer step taken now would leave it."""
+        """Return the global parameters that an outer optimizer step would produce now, without taking that step."""
         mean = self.compute_mean(self.sample_weight)
         return mean if self.is_synchronized or not self._center else tuple(c for c, _ in self._outer_steps(mean))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, including the center and its velocity."""
+        """Return the checkpoint state, including the global parameters and the outer optimizer's velocity."""
         return {**super().state_dict(), "centre": self._center, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -144,7 +148,7 @@ class DiLoCoWorker(IndependentWorker):
         self._load_center(state)
 
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Continue the period without an outer step; a new worker starts from worker 0's parameters."""
+        """Resume the inner steps after a worker was added, with no outer step; the new one copies worker 0's model."""
         super().restore_after_join(state, is_new=is_new)
         copy_all_(self.flats, state["parameters"])
         self.samples = 0.0 if is_new else state["samples"]

@@ -68,12 +68,14 @@ class Downpour(ShardedServerStrategy):
 
     @property
     def single_worker_matches_optimizer(self) -> bool:
-        """True if every gradient is pushed at once, to the user's own optimizer."""
+        """Whether one worker equals the plain optimizer: if it pushes and fetches in every step, and servers apply the
+        user's optimizer.
+        """
         return self.fetch == self.push == 1 and not self.server
 
     @property
     def server_optimizer_spec(self) -> str:
-        """The option ``server``."""
+        """The servers' optimizer as text (the option ``server``); empty if they apply the user's."""
         return self.server
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
@@ -108,7 +110,7 @@ def _build_server_optimizer(server: str) -> torch.optim.Optimizer:
 
 
 class DownpourWorker(ParameterServerWorker):
-    """Sums up gradients, and updates its own parameters between exchanges."""
+    """A worker that accumulates gradients for its next push, and updates its local parameters between fetches."""
 
     def __init__(self, replica: Replica, comm: Communicator, store: ParameterStore, strategy: Downpour) -> None:
         super().__init__(replica, comm, store)

@@ -58,18 +58,20 @@ DEFAULT_BETA = 0.9
 
 
 def compute_pull(x: Tensor, centre: Tensor, alpha: float) -> Tensor:
-    """Return the vector that a spring subtracts from a worker and adds to the center."""
+    """Return the elastic force ``alpha * (x - centre)``, which is subtracted from a worker and added to the center."""
     return alpha * (x - centre)
 
 
 def apply_elastic_update(xs: Sequence[Tensor], centre: Tensor, alpha: float) -> tuple[list[Tensor], Tensor]:
-    """Return the workers and the center after one simultaneous elastic update, without gradients."""
+    """Return the workers' parameters and the center after one simultaneous elastic update, without gradients."""
     pulls = [compute_pull(x, centre, alpha) for x in xs]
     return [x - p for x, p in zip(xs, pulls, strict=True)], centre + sum(pulls)
 
 
 def compute_max_stable_alpha(lr: float, workers: int, *, together: bool) -> float:
-    """Return the largest stable α on a quadratic of curvature 1 (see the module docstring), for 0 ≤ ``lr`` < 2."""
+    """Return the largest coupling strength α at which elastic averaging is stable on a quadratic of curvature 1, for 0
+    ≤ ``lr`` < 2; see the module docstring.
+    """
     if not together:
         return (4 - 2 * lr) / (4 - lr)
     return (4 - 2 * lr) / (workers * (2 - lr) + 2)
@@ -121,7 +123,7 @@ class Elastic(CompressibleStrategy):
 
     @property
     def exchange(self) -> Exchange:
-        """A pull of all workers, every ``every`` steps."""
+        """The communication pattern: all workers exchange with the center variable every ``every`` steps."""
         return Exchange(every=self.every)
 
     @property
@@ -135,7 +137,7 @@ class Elastic(CompressibleStrategy):
         return self.alpha is None and not self.momentum if self.centre_first is None else self.centre_first
 
     def stiffness(self, size: int) -> float:
-        """Return α for ``size`` workers."""
+        """Return the coupling strength α between a worker and the center: the option ``alpha``, or 0.9 / ``size``."""
         return DEFAULT_BETA / size if self.alpha is None else self.alpha
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
@@ -147,11 +149,11 @@ class Elastic(CompressibleStrategy):
         return Traffic(*self.compute_mean_traffic(shapes, size, itemsize), every=self.every)
 
     def exact(self, setting: PlanContext) -> bool:
-        """Return True for a single worker without ``momentum``."""
+        """Return whether training equals the plain optimizer: only for a single worker without ``momentum``."""
         return setting.workers == 1 and self.momentum == 0
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Check that the springs are not too stiff for so many workers, and that momentum is not applied twice."""
+        """Check that ``alpha`` is stable for the number of workers, and that momentum is not applied twice."""
         problems = []
         if self.compresses and self.mode == "round_robin":
             problems.append(
@@ -191,7 +193,9 @@ class Elastic(CompressibleStrategy):
 
 
 class ElasticWorker(IndependentWorker):
-    """Trains alone; every few steps all springs pull at once. Every worker keeps the same center."""
+    """A synchronous EASGD worker: it trains locally, and every few steps all workers and the center variable move
+    towards each other. Every worker keeps an identical copy of the center.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
         super().__init__(replica, comm, get_compressor(strategy))
@@ -233,7 +237,7 @@ class ElasticWorker(IndependentWorker):
             piece.flat.add_(velocity, alpha=self._strategy.momentum)
 
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
-        """Move the center, and return what the springs subtract from this worker."""
+        """Move the center towards the workers; return the elastic force to subtract from this worker's parameters."""
         weight = math.inf if self.halted_on_nonfinite else 1.0
         centre_first = self._strategy.moves_center_first
         pulls = [] if centre_first and self.compressed_mean is None else self._compute_pulls(flats)
@@ -253,7 +257,7 @@ class ElasticWorker(IndependentWorker):
         return [compute_pull(x, c, alpha) for x, c, alpha in zip(flats, self._center, self._alphas, strict=True)]
 
     def consensus(self) -> Parameters:
-        """Return the center; for a single worker, its parameters."""
+        """Return the center variable, which is the trained model; for a single worker, its own parameters."""
         if self.comm.size == 1 or not self._center:
             return Worker.consensus(self)
         return tuple(centre.clone() for centre in self._center)
@@ -269,7 +273,9 @@ class ElasticWorker(IndependentWorker):
 
 
 class RoundRobinWorker(ElasticWorker):
-    """The center passes from worker to worker, and returns from the last to the first while that one trains."""
+    """An EASGD worker that passes the center variable on in rank order; the last rank returns it to the first, which
+    keeps training meanwhile.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
         super().__init__(replica, comm, strategy)
@@ -277,7 +283,7 @@ class RoundRobinWorker(ElasticWorker):
         self._returning: list[Work] = []  # on the last worker: sends of the center to the first
 
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
-        """Receive the center, move it, pass it on, and return what the spring subtracts from this worker.
+        """Receive the center, update it and pass it on; return the elastic force to subtract from the parameters.
 
         A worker that has stopped updating passes it on unchanged.
         """
@@ -298,7 +304,7 @@ class RoundRobinWorker(ElasticWorker):
         return pulls
 
     def _await_center(self) -> None:
-        """Wait until the first worker has the center."""
+        """Complete the pending transfer of the center variable from the last worker back to the first."""
         for i, (centre, group) in enumerate(zip(self._center, self.groups, strict=False)):
             if self._centre_away and group.rank == 0:
                 group.recv(centre, group.size - 1, tag=i)

@@ -71,12 +71,13 @@ Choice = Literal["ring", "torus", "exponential", "complete", "random_regular", "
 
 
 def mix_(own: Tensor, rank: int, others: Mapping[int, Tensor], shares: Mapping[int, float]) -> None:
-    """Set ``own`` to ``Σ_p shares[p] θ_p``, summed in rank order; θ_rank is ``own`` and the rest are ``others``."""
+    """Overwrite this worker's parameters with the weighted sum of its own and its neighbors', added in rank order."""
     reduce_into(own, [own if p == rank else others[p] for p in shares], list(shares.values()))
 
 
 def remove_lost_shares(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> dict[int, float]:
-    """Return row ``rank`` of W without the ``lost`` workers, whose shares go to ``rank`` so that it still sums to 1.
+    """Return a worker's row of the mixing matrix W with the lost neighbors' weights added to its own, keeping the sum
+    1.
 
     If W is symmetric, the matrix of the remaining rows is symmetric and doubly stochastic, too.
     """
@@ -122,7 +123,9 @@ class Gossip(CompressibleStrategy, GraphStrategy):
 
     @property
     def survives_worker_loss(self) -> bool:
-        """False with compression, because only the neighbors of a lost worker know what it has sent so far."""
+        """Whether training continues after a worker is lost: the graph must exist for any size, and compression must be
+        off, because only the neighbors of a lost worker know what it has sent so far.
+        """
         return not self.compresses and super().survives_worker_loss
 
     @property
@@ -131,14 +134,14 @@ class Gossip(CompressibleStrategy, GraphStrategy):
         return self.survives_worker_loss
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of d messages or payloads per exchange, where a worker sends to d ranks."""
+        """Return the traffic of sending the parameters, or a compressed payload, to each neighbor in every exchange."""
         dense = GraphStrategy.traffic(self, sum(map(math.prod, shapes)), size, itemsize)
         if not self.compresses:
             return dense
         return replace(dense, sent_B=dense.messages * self.compressor.payload_B(make_layout(shapes, itemsize)))
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Check that the graph exists for so many workers; compression also needs a graph that does not change."""
+        """Check that the graph exists for the number of workers; compression also needs fixed neighbors."""
         problems, asked = GraphStrategy.problems(self, setting), f"compress={self.compress} with {self.name}"
         if not self.compresses:
             return problems
@@ -177,18 +180,18 @@ MAX_VARIANCE = 10.0
 
 
 def is_contractive(compressor: Compressor) -> bool:
-    """Return whether repeated differences bring the receiver's copy closer to the sender's parameters."""
+    """Return whether repeatedly sending compressed differences brings a receiver's copy closer to the original."""
     return compressor.is_contractive or (compressor.unbiased and compressor.variance(1 << 20) <= MAX_VARIANCE)
 
 
 def get_default_gamma(compressor: Compressor) -> float:
-    """Return the default for γ."""
+    """Return CHOCO-SGD's default averaging step size γ: twice the fraction of values sent, at most `MAX_GAMMA`."""
     inner = parse_compressor(getattr(compressor, "of", compressor))
     return min(MAX_GAMMA, 2 * getattr(inner, "ratio", getattr(inner, "most", 1.0)))
 
 
 class GossipWorker(NeighborWorker):
-    """Averages its parameters with those of its neighbors, weighted by its row of W."""
+    """A worker that averages its parameters with its neighbors', weighted by its row of the mixing matrix."""
 
     def mix(self, i: int, mixing: MixingRound) -> None:
         own, rank = self.replica.pieces[i].flat, self.groups[i].rank
@@ -238,7 +241,9 @@ class ChocoWorker(NeighborWorker):
         own.add_(mean - known, alpha=self._gamma)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, including the estimates x̂ and their mean."""
+        """Return the checkpoint state, including the neighbors' estimate of this worker's parameters and the weighted
+        mean of the estimates in its neighborhood.
+        """
         choco = {"known": self._known, "mean": self._mean, "compression": self._parcels.state_dict()}
         return {**super().state_dict(), **choco}
 

@@ -129,7 +129,7 @@ class HogwildWorker(IndependentWorker):
         return self.local_step(batch)
 
     def apply_local_update(self) -> None:
-        """Update, in the order of ranks with ``lock='round_robin'``."""
+        """Apply this worker's gradient to the shared parameters; with ``lock='round_robin'``, in rank order."""
         if not self._may_write:
             with self.comm.count_as("control"):
                 self.comm.barrier()

@@ -102,12 +102,14 @@ class Local(CompressibleStrategy):
 
     @property
     def exchange(self) -> Exchange:
-        """An average over all workers, every ``every`` steps."""
+        """The communication pattern: all workers average their parameters every ``every`` steps."""
         return Exchange(every=self.every)
 
     @property
     def survives_worker_loss(self) -> bool:
-        """True unless workers exchange in every step; losing a worker in the first ``switch`` steps ends the run."""
+        """Whether training continues after a worker is lost; false if workers synchronize in every step. Losing a
+        worker in the first ``switch`` steps still ends the run.
+        """
         return not self.lockstep
 
     def split_warmup(self) -> tuple[int, Local]:
@@ -119,7 +121,9 @@ class Local(CompressibleStrategy):
         return steps <= first or (steps - first) % self.every == 0
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of the averages: 2(P−1)/P · n elements each, or what the compressor sends."""
+        """Return the traffic of parameter averaging: an all-reduce per synchronization, or what the
+        compressor sends.
+        """
         sent_B, messages = self.compute_mean_traffic(shapes, size, itemsize)
         first = max(self.warmup, self.switch)
         later = Traffic(sent_B, messages, every=self.every, first=first + self.every)
@@ -129,7 +133,9 @@ class Local(CompressibleStrategy):
         return Traffic(sent_B, messages) + Traffic(-sent_B, -messages, first=first + 1) + later
 
     def exact(self, setting: PlanContext) -> bool:
-        """Return True with every=1, if the update is stateless and workers do not clip their own gradients."""
+        """Return whether training equals one worker on the combined batch: with every=1, a stateless optimizer, no
+        clipping and lossless compression.
+        """
         sums = self.every == 1 and setting.stateless and not setting.clip
         return setting.workers == 1 or (sums and self.compressor.lossless)
 
@@ -204,7 +210,7 @@ class LocalWorker(IndependentWorker):
         self.samples = 0.0
 
     def consensus(self) -> Parameters:
-        """Return the mean that an uncompressed synchronization would give now."""
+        """Return the sample-weighted mean of the workers' parameters, as an uncompressed synchronization would now."""
         return self.compute_mean(self.sample_weight)
 
     def state_dict(self) -> dict[str, Any]:

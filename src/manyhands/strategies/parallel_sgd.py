@@ -52,7 +52,7 @@ class ParallelSGD(Strategy):
 
 
 class ParallelSGDWorker(IndependentWorker):
-    """Trains alone; the consensus is the mean of all workers with equal weights."""
+    """A worker that trains without communication; the final model is the unweighted mean of all workers' models."""
 
     def step(self, batch: Batch) -> Tensor:
         return self.local_step(batch)

@@ -43,7 +43,8 @@ Choice = Literal["one_peer", "exponential", "directed_ring", "random_directed"]
 
 
 def merge_shares_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Tensor, float]]) -> float:
-    """Set ``own`` to Σ x_p / Σ w_p, summed in rank order, and return the new weight Σ w_p.
+    """Set ``own`` to the sum of the kept and received parameter shares divided by the sum of their push-sum weights,
+    and return that total weight. Shares are added in rank order.
 
     ``own`` and ``weight`` are the share that ``rank`` kept for itself, ``others`` those that arrived.
     """
@@ -56,7 +57,7 @@ def merge_shares_(own: Tensor, rank: int, weight: float, others: Mapping[int, tu
 
 
 def count_kept_shares(mixing: MixingRound, rank: int, lost: Collection[int]) -> int:
-    """Return the number of equal shares that ``rank`` keeps: its own, and those for ``lost`` workers."""
+    """Return how many equal shares of its parameters a worker keeps: its own, plus one for each lost receiver."""
     return 1 + sum(q in lost for q in mixing.receivers(rank))
 
 
@@ -88,14 +89,14 @@ class PushSum(GraphStrategy):
 
 
 class PushSumWorker(NeighborWorker):
-    """Keeps a weight for each flat buffer; its parameters are the de-biased ones."""
+    """A worker that keeps a push-sum weight for each flat buffer; its model holds the de-biased parameters."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: PushSum) -> None:
         super().__init__(replica, comm, strategy)
         self.weights = [1.0] * len(replica.pieces)
 
     def apply_local_update(self) -> None:
-        """Update z. The optimizer's change Δ applies to x, so z changes by Δ / w."""
+        """Apply the optimizer's update to the de-biased parameters, dividing the change by the push-sum weight."""
         pieces = self.replica.pieces
         uneven = [(piece.flat, piece.flat.clone(), w) for piece, w in zip(pieces, self.weights, strict=True) if w != 1]
         super().apply_local_update()
@@ -114,7 +115,7 @@ class PushSumWorker(NeighborWorker):
         self.weights[i] = merge_shares_(z, rank, shares * pushed, arrived)
 
     def consensus(self) -> Parameters:
-        """Return Σ x_p / Σ w_p, the mean of z weighted by w."""
+        """Return the mean of all workers' de-biased parameters, weighted by their push-sum weights."""
         if self.comm.size == 1:
             return super().consensus()
         mean = self.clone_parameters()
@@ -125,7 +126,7 @@ class PushSumWorker(NeighborWorker):
         return tuple(mean)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, including the weights."""
+        """Return the checkpoint state, including the push-sum weights."""
         return {**super().state_dict(), "weights": list(self.weights)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -61,12 +61,12 @@ class ReplicaAverage(Strategy):
         return self.what == "gradients"
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of an all-gather of P vectors: (P−1) · n elements."""
+        """Return the traffic of all-gathering every worker's whole vector: (P−1) · n elements for P workers."""
         return Traffic(compute_reference_bytes("all_gather", size * numel * itemsize, size), size - 1)
 
     def exact(self, setting: PlanContext) -> bool:
-        """Return True for gradients; for parameters only if the update is stateless and workers do not clip by
-        themselves.
+        """Return whether training equals one worker on the combined batch: always if gradients are averaged; if
+        parameters are, only with a stateless optimizer and no clipping.
         """
         return self.what == "gradients" or (setting.stateless and not setting.clip) or setting.workers == 1
 
@@ -75,7 +75,7 @@ class ReplicaAverage(Strategy):
 
 
 class ReplicaAverageWorker(Worker):
-    """Holds a matrix of P rows per flat buffer; row p is worker p's vector."""
+    """A worker that gathers all workers' gradients or parameters, one matrix row each, and averages them locally."""
 
     def __init__(self, replica: Replica, comm: Communicator, what: str) -> None:
         super().__init__(replica, comm)

@@ -82,7 +82,9 @@ class Sandblaster(Strategy):
         check_integer_option("backups", self.backups, 0, "how often a unit may be done again")
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of pulling a slice of every unit's gradient, and of an all-gather of slices."""
+        """Return the traffic of pulling a slice of each work unit's gradient and all-gathering the
+        updated parameters.
+        """
         if size == 1:
             return Traffic()
         lo, hi = compute_slice_bounds(numel, size)[0]
@@ -116,7 +118,9 @@ class Sandblaster(Strategy):
 
 
 class SandblasterWorker(Worker):
-    """Computes work units until none are left, then its slice of the step."""
+    """A worker that computes gradients of sub-batches (work units) until none are left, then applies its slice of the
+    L-BFGS update.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Sandblaster) -> None:
         super().__init__(replica, comm)
@@ -172,7 +176,9 @@ class SandblasterWorker(Worker):
         return loss
 
     def _work(self, batch: Batch, units: int) -> bool:
-        """Compute units until none are left; return whether all losses were finite."""
+        """Compute the gradients of sub-batches (work units) until none are left; return whether all
+        losses were finite.
+        """
         rank, replica = self.comm.rank, self.replica
         if rank < units:
             unit: int | None = self._units.begin_own(rank)
@@ -196,7 +202,9 @@ class SandblasterWorker(Worker):
         return True
 
     def _join(self, units: int) -> Tensor:
-        """Write this worker's slices of the combined gradient, in unit order, into ``grad``; return the loss."""
+        """Combine the work units' gradients, in order, into this worker's slice of ``grad``; return the
+        batch's loss.
+        """
         counts = self._counts[:units].tolist()
         total = 1.0 if self._sums else sum(counts)
         factors = [count / total if total else 0.0 for count in counts]
@@ -208,11 +216,11 @@ class SandblasterWorker(Worker):
         return torch.tensor(sum(f * x for f, x in zip(factors, self._losses[:units].tolist(), strict=True)))
 
     def reset_derived_state(self) -> None:
-        """Forget the history, since it describes other parameters."""
+        """Clear the L-BFGS history, which is invalid once the parameters have been replaced."""
         self._history.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's slice of the history, and the products, which are the same on all workers."""
+        """Return this worker's slice of the L-BFGS history, and the history's dot products, which all workers share."""
         history = self._history
         return {"rows": history.rows, "products": history.products, "kept": history.pair_count}
 

@@ -42,12 +42,12 @@ from manyhands.strategies.parameter_server.strategy import ShardedServerStrategy
 
 
 def get_required_clock(clock: int, staleness: int) -> int:
-    """Return the clock that every worker must have reached before a worker at ``clock`` may compute: c − s."""
+    """Return how many steps all workers must have completed before a worker that has done ``clock`` may go on."""
     return clock - staleness
 
 
 def must_read(seen: int, clock: int, staleness: int) -> bool:
-    """Return whether a cache that holds all updates stamped below ``seen`` is too old to compute with at ``clock``."""
+    """Return whether cached parameters, which include all updates of the first ``seen`` steps, are too stale to use."""
     return seen < get_required_clock(clock, staleness)
 
 
@@ -84,11 +84,13 @@ class StaleSynchronous(ShardedServerStrategy):
 
     @property
     def traffic_is_upper_bound(self) -> bool:
-        """True with ``cached``, which saves the first pull, and others as long as no worker is late."""
+        """Whether the declared traffic is only an upper bound: true with ``cached``, which skips unneeded pulls."""
         return self.cached
 
     def exact(self, setting: PlanContext) -> bool:
-        """Return True with staleness=0, if the update is stateless and workers do not clip their own gradients."""
+        """Return whether training equals one worker on the combined batch: with staleness=0, a stateless optimizer, no
+        clipping and lossless compression.
+        """
         sums = self.staleness == 0 and setting.stateless and not setting.clip
         return setting.workers == 1 or (sums and self.compressor.lossless)
 
@@ -142,7 +144,7 @@ class StaleSynchronousWorker(IndependentWorker):
 
     @property
     def staleness(self) -> Mapping[int, int]:
-        """How many reads had each staleness, in steps whose updates they may lack; never above the bound."""
+        """A histogram of parameter staleness: by how many steps each read may lag the others; never above the bound."""
         return self._staleness
 
     def consensus(self) -> Parameters:
@@ -150,12 +152,12 @@ class StaleSynchronousWorker(IndependentWorker):
         return super().consensus() if self.comm.size == 1 else self.store.snapshot()
 
     def regroup(self, comm: Communicator) -> None:
-        """Stop waiting for the clocks of workers that are lost."""
+        """Continue with the surviving workers, no longer waiting for the progress of lost ones."""
         super().regroup(comm)
         self.store.regroup(comm)
 
     def reset_derived_state(self) -> None:
-        """Give the replicas' parameters to the servers."""
+        """Overwrite the servers' parameters with those of the workers' model."""
         self.store.rebase()
 
     def state_dict(self) -> dict[str, Any]:
@@ -164,13 +166,15 @@ class StaleSynchronousWorker(IndependentWorker):
         return super().state_dict() | age | self.store.residuals()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore a `state_dict` of the same rank. Clocks begin again at 0, and the cache is as old as it was."""
+        """Restore this rank's `state_dict`. Progress counters restart at 0, and cached parameters keep their age."""
         super().load_state_dict(state)
         self._offset = self.steps
         self._seen = -state["behind"]
         self.store.load_residuals(state)
 
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Restart the clocks at 0, with a fresh cache."""
+        """Restore the state after a worker was added; progress counters restart at 0, with freshly
+        cached parameters.
+        """
         super().restore_after_join(state, is_new=is_new)
         self._offset = self.steps

@@ -79,22 +79,22 @@ class Synchronous(CompressibleStrategy, Strategy):
 
     @property
     def supports_model_parallel(self) -> bool:
-        """True for the mean, which works element by element; a robust rule compares whole vectors."""
+        """Whether the model may be partitioned: true for the mean, false for robust rules, which need whole vectors."""
         return self.aggregate == "mean"
 
     @property
     def averages_gradients(self) -> bool:
-        """True unless a robust rule replaces the mean."""
+        """Whether gradients are averaged, rather than combined by a robust aggregation rule."""
         return self.aggregate == "mean"
 
     @property
     def supports_uneven_shares(self) -> bool:
-        """True unless a robust rule or a vote of signs replaces the mean."""
+        """Whether workers may take unequal shares of a batch; false with robust aggregation or a majority sign vote."""
         return self.aggregate == "mean" and not self.compressor.is_sign_vote
 
     @property
     def rule(self) -> Aggregation:
-        """The rule that ``aggregate`` names."""
+        """The gradient aggregation rule, parsed from the option ``aggregate``."""
         return parse_aggregation(self.aggregate)
 
     @property
@@ -104,23 +104,27 @@ class Synchronous(CompressibleStrategy, Strategy):
 
     @property
     def single_worker_matches_optimizer(self) -> bool:
-        """False for compression schemes with their own momentum; otherwise a single worker compresses nothing."""
+        """Whether one worker equals the plain optimizer; false only if the compressor applies its own momentum."""
         return not self.compressor.replaces_optimizer
 
     @property
     def parameters(self) -> Literal["common", "own"]:
-        """``common`` if each element is updated by one worker only, so that one copy is enough."""
+        """Whether workers can share one copy of the parameters: ``common`` if each element has one writer, else
+        ``own``.
+        """
         alone = self.update == "replicated" or self.aggregate != "mean" or self.compresses
         return "own" if alone else "common"
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """Return `traffic`, or with compression what the compressor sends for tensors of these shapes."""
+        """Return one rank's traffic per step for gradients of these shapes, after compression if there is any."""
         if not self.compresses:
             return super().traffic_for_shapes(shapes, size, itemsize)
         return Traffic(*self.compute_mean_traffic(shapes, size, itemsize))
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of 2(P−1)/P · n elements for either kind of update; (P−1) · n under a robust rule."""
+        """Return one rank's traffic per step: 2(P−1)/P · n elements for P workers and n parameters, whether the update
+        is sharded or replicated, and (P−1) · n with robust aggregation.
+        """
         if self.compresses:
             return self.traffic_for_shapes(((numel,),), size, itemsize)
         n_B = numel * itemsize
@@ -134,7 +138,9 @@ class Synchronous(CompressibleStrategy, Strategy):
         )
 
     def exact(self, setting: PlanContext) -> bool:
-        """Return True with the mean and a lossless compressor, and for a single worker with a robust rule."""
+        """Return whether training equals one worker on the combined batch. Several workers need the plain mean and
+        lossless compression; a single worker may also use a robust rule.
+        """
         if setting.workers == 1:
             return self.single_worker_matches_optimizer
         return self.aggregate == "mean" and self.compressor.lossless
@@ -191,8 +197,8 @@ class Synchronous(CompressibleStrategy, Strategy):
             )
 
     def resolve(self, setting: PlanContext) -> Synchronous:
-        """Choose ``sharded`` where memory is shared and the optimizer allows it, else ``replicated``, which can overlap
-        with backward.
+        """Resolve ``update="auto"``: to ``sharded`` where memory is shared and the optimizer allows it, else to
+        ``replicated``, whose all-reduce can overlap with the backward pass.
         """
         if self.update != "auto":
             return self
@@ -213,7 +219,7 @@ class Synchronous(CompressibleStrategy, Strategy):
 
 
 class ShardedWorker(Worker):
-    """Reduce-scatters gradients, updates its slice, and all-gathers the parameters."""
+    """A ZeRO-1 worker: it reduce-scatters gradients, updates its slice of the parameters, and all-gathers them."""
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
@@ -280,7 +286,7 @@ class ReplicatedWorker(Worker):
         return loss, count
 
     def _count_pieces(self) -> None:
-        """Count one all-reduce for each flat buffer, as the plan declares; buckets are counted separately."""
+        """Record one all-reduce per flat buffer in the traffic counters, as the plan declares; buckets count apart."""
         comm = self.comm
         tally = comm.counters.tallies[comm.context.purpose]["all_reduce"]
         for piece, group in zip(self.replica.pieces, self._groups, strict=True):

@@ -25,7 +25,7 @@ from manyhands.interfaces import Replica
 
 
 def clip_(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]], *, sliced: bool) -> None:
-    """Scale ``grad[lo:hi]`` of each flat buffer in place, if the replica has a limit for the norm.
+    """Clip ``grad[lo:hi]`` of each flat buffer in place by the global gradient norm, if the replica clips.
 
     ``sliced``: each worker has its own part of the flat buffers, so squares are summed over workers.
     """
@@ -44,13 +44,13 @@ def clip_and_update(replica: Replica, comm: Communicator) -> None:
 
 
 def update_all(replica: Replica) -> None:
-    """Update all parameters by their gradients as they are."""
+    """Apply the optimizer to all parameters, using the current gradients without clipping them."""
     for piece in replica.pieces:
         replica.apply(piece, 0, piece.flat.numel())
 
 
 def get_full_bounds(replica: Replica) -> list[tuple[int, int]]:
-    """Return the bounds that cover each flat buffer."""
+    """Return the range ``(0, numel)`` of each of the replica's flat buffers."""
     return [(0, piece.flat.numel()) for piece in replica.pieces]
 
 
@@ -100,7 +100,7 @@ def _scale(replica: Replica, bounds: Sequence[tuple[int, int]], norm: Tensor) ->
 
 
 def scale_to_limit_(replica: Replica, bounds: Sequence[tuple[int, int]], norm: Tensor) -> None:
-    """Scale gradients whose norm is ``norm`` down to the replica's limit."""
+    """Scale the gradients in place so that their norm, currently ``norm``, is at most the replica's clipping limit."""
     assert replica.clip is not None
     factor = torch.clamp(replica.clip / (norm + 1e-6), max=1.0)
     for piece, (lo, hi) in zip(replica.pieces, bounds, strict=True):

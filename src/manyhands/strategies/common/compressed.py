@@ -1,4 +1,4 @@
-"""Compressed exchanges: means over all workers, and payloads for one server or neighbor (survey §VI-B).
+"""Compressed communication: averaging over all workers, and payloads for one server or neighbor (survey §VI-B).
 
     a mean     x̄ = (1/P) Σ_p C(s_p x_p + e_p),   s_p = P n_p / Σ n        `CompressedMean`
     a payload  C(x_p + e_p), sent to a server or a neighbor              `PayloadCodec`
@@ -52,23 +52,23 @@ from manyhands.strategies.common.step_sync import (
 
 @keep_old_names(mean_B="compute_mean_traffic", problems_of_compressor="find_compressor_problems")
 class CompressibleStrategy(Strategy):
-    """A strategy with the option ``compress``: what is sent instead of dense vectors."""
+    """A strategy whose option ``compress`` selects a compressor for the vectors that its workers send."""
 
     compress: str
 
     @property
     def compressor(self) -> Compressor:
-        """The compressor that ``compress`` names."""
+        """The compressor object, parsed from the option ``compress``."""
         return parse_compressor(self.compress)
 
     @property
     def compresses(self) -> bool:
-        """Whether ``compress`` is anything but ``none``."""
+        """Whether compression is enabled, that is, the option ``compress`` is not ``none``."""
         return self.compress != "none"
 
     @property
     def alone(self) -> str:
-        """The older name of `recipient`."""
+        """Who receives a worker's compressed payload; the older name of `recipient`."""
         return self.recipient
 
     @property
@@ -77,11 +77,11 @@ class CompressibleStrategy(Strategy):
         return self.compressor.variable or super().traffic_is_upper_bound
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return `traffic_for_shapes` for a single vector."""
+        """Return one rank's traffic for a flat buffer that is treated as a single 1-dim tensor."""
         return self.traffic_for_shapes(((numel,),), size, itemsize)
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Check the base class's conditions and the compressor."""
+        """Return the reasons why the strategy or its compressor cannot work in this setting."""
         return [*super().problems(setting), *self.find_compressor_problems(setting)]
 
     def find_compressor_problems(self, setting: PlanContext) -> list[Problem]:
@@ -99,9 +99,7 @@ class CompressibleStrategy(Strategy):
             object.__setattr__(self, "compress", str(self.compressor))
 
     def compute_mean_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int) -> tuple[int, int]:
-        """Return bytes and messages that a rank sends for a mean over ``size`` ranks of one flat buffer of these
-        ``shapes``.
-        """
+        """Return the bytes and messages that one rank sends to average tensors of these shapes over ``size`` ranks."""
         if not self.compresses:
             n_B = sum(map(math.prod, shapes)) * itemsize
             return compute_reference_bytes("all_reduce", n_B, size), 2 * (size - 1)
@@ -164,7 +162,7 @@ def check_compressor(
 
 
 class CompressorStates:
-    """What a compressor keeps from one exchange to the next, for each of several vectors."""
+    """A base class that saves and restores a compressor's state, such as residuals, for each of several vectors."""
 
     _states: list[CompressorState]
 
@@ -179,7 +177,7 @@ class CompressorStates:
 
 
 class CompressedMean(CompressorStates):
-    """Compressed means of one vector for each flat buffer, over the workers that hold it; keeps the residuals."""
+    """Averages one vector per flat buffer across workers with compression, and keeps the error-feedback residuals."""
 
     def __init__(
         self, replica: Replica, comm: Communicator, compressor: Compressor, axes: Sequence[frozenset[str]]
@@ -242,14 +240,14 @@ class PayloadCodec(CompressorStates):
         ]
 
     def pack_(self, i: int, x: Tensor, *, copies: int = 1) -> Tensor:
-        """Return the payload for vector ``i``, to be sent to ``copies`` others; ``x`` becomes what the payload decodes
-        to.
+        """Compress ``x`` with the ``i``-th compressor state and return the payload, which goes to ``copies`` receivers.
+        ``x`` is overwritten with the decompressed payload.
         """
         self._replica.coded(self._compressor, self._states[i].layout, 1.0, 1.0)
         return parcel.pack_(x, self._compressor, self._comm, self._states[i], copies=copies)
 
     def read(self, i: int, payload: Tensor) -> Tensor:
-        """Decode another worker's payload for its vector ``i``."""
+        """Decompress another worker's payload into a dense vector with the ``i``-th layout."""
         layout = self._states[i].layout
         self._replica.coded(self._compressor, layout, 0.0, 1.0)
         if payload.is_meta:

@@ -1,4 +1,4 @@
-"""The synchronous step on GPUs, in which the host reads no number: a `StepGuard` takes the place of the veto.
+"""The synchronous training step on GPUs, where a `StepGuard` checks for non-finite values without a host read.
 
     ḡ = Σ_p n_p g_p / Σ_p n_p
 
@@ -20,14 +20,18 @@ from manyhands.strategies.synchronous import ReplicatedWorker, Synchronous
 
 
 def can_guard(strategy: Strategy, workers: int) -> bool:
-    """Return whether a `GuardedWorker` computes the same as the resolved ``strategy``. A subclass may do anything."""
+    """Return whether `GuardedWorker` can run a resolved strategy: only plain `Synchronous` averaging,
+    not a subclass.
+    """
     if type(strategy) is not Synchronous or strategy.compresses or not strategy.averages_gradients:
         return False
     return workers == 1 or strategy.parameters == "own"
 
 
 class GuardedWorker(ReplicatedWorker):
-    """Never raises `NonFiniteLoss`; the caller reads the guard's reports. ``fused``: updates obey the guard."""
+    """A synchronous worker that detects non-finite steps on the GPU: the caller reads the guard's reports instead of
+    catching `NonFiniteLoss`. ``fused`` means that the optimizer's kernels skip such steps by themselves.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, guard: StepGuard, *, fused: bool) -> None:
         super().__init__(replica, comm)
@@ -64,7 +68,9 @@ class GuardedWorker(ReplicatedWorker):
         return (loss if loss.dtype is torch.float64 else loss.float()).reshape(())
 
     def _average(self, loss: Tensor, count: float, works: list[Work]) -> Tensor:
-        """Turn the sums of gradients into means; return 0, or NaN if some worker's loss is not finite."""
+        """Finish the all-reduces and divide the summed gradients by the workers' total weight. Return 0, or NaN if some
+        worker's loss is not finite.
+        """
         sums = torch.stack([loss.new_full((), count, dtype=torch.float64), loss.double() * 0])
         with self.comm.count_as("control"):
             works.append(self.comm.all_reduce(sums))

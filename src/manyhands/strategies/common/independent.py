@@ -34,7 +34,7 @@ _QUANTITIES = ("loss", "gradient", "change of the parameters")
 
 
 class UncoupledWorker(Worker):
-    """A worker that is not in lockstep, so that the others learn of its divergence only when all synchronize."""
+    """A worker that steps at its own pace; the others learn of its non-finite loss only when all synchronize."""
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
@@ -59,7 +59,9 @@ class UncoupledWorker(Worker):
         self.raise_if_diverged()
 
     def raise_if_diverged(self) -> None:
-        """Raise `NonFiniteLoss` on every worker for the earliest divergence. Collective, counted as ``control``."""
+        """Raise `NonFiniteLoss` on all workers, for the earliest step, if any has had a non-finite value. Collective,
+        counted as ``control``.
+        """
         step, what = self._diverged or (math.inf, _QUANTITIES[0])
         with self.comm.count_as("control"):
             reports = all_gather_rows(torch.tensor([step, _QUANTITIES.index(what)], dtype=torch.float64), self.comm)
@@ -69,7 +71,9 @@ class UncoupledWorker(Worker):
 
 
 class IndependentWorker(UncoupledWorker):
-    """Updates its own parameters; a subclass decides when and how to synchronize. ``compressor`` is for means."""
+    """A worker that updates its own parameters; subclasses decide when and how to synchronize them. ``compressor``
+    compresses what is averaged across workers.
+    """
 
     def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor | None = None) -> None:
         super().__init__(replica, comm)
@@ -87,7 +91,7 @@ class IndependentWorker(UncoupledWorker):
         return CompressedMean(self.replica, self.comm, self._mean_compressor, axes)
 
     def local_step(self, batch: Batch) -> Tensor:
-        """Compute the gradient of this worker's share and update by it; return the local loss. No communication."""
+        """Take one optimizer step on this worker's share of the batch, without communication; return the local loss."""
         loss = self.compute_local_gradient(batch)
         self.apply_local_update()
         return loss
@@ -142,12 +146,16 @@ class IndependentWorker(UncoupledWorker):
 
     @property
     def sample_weight(self) -> float:
-        """This worker's samples since the last synchronization; never 0, so that a mean always exists."""
+        """The number of samples this worker has trained on since the last synchronization; a tiny
+        weight instead of 0.
+        """
         return self.samples or MIN_WEIGHT
 
     @property
     def weight(self) -> float:
-        """This worker's weight in the mean at a synchronization; infinity is a veto."""
+        """This worker's weight when parameters are averaged; infinite after a non-finite step, which
+        stops all workers.
+        """
         return self.sample_weight if self._diverged is None else math.inf
 
     def average_(self, vectors: list[Tensor], weight: float) -> None:
@@ -178,7 +186,8 @@ class IndependentWorker(UncoupledWorker):
             flat.copy_(start).add_(change)
 
     def exchange_weights(self, changes: Sequence[Tensor], weight: float) -> list[float]:
-        """Return the weights of all workers, exchanged before anything enters a residual. Collective.
+        """Gather all workers' averaging weights, before a non-finite change can enter a compression residual.
+        Collective.
 
         After a veto, or if some worker's ``changes`` are not finite, all workers raise `NonFiniteLoss`.
         """
@@ -195,7 +204,7 @@ class IndependentWorker(UncoupledWorker):
         return self.compute_mean(1.0)
 
     def compute_mean(self, weight: float) -> Parameters:
-        """Return the weighted mean of all workers' parameters, which do not change. Collective, counted as
+        """Return the weighted mean of all workers' parameters without modifying them. Collective, counted as
         ``consensus``.
         """
         if self.comm.size == 1 or self.is_synchronized:
@@ -211,12 +220,12 @@ class IndependentWorker(UncoupledWorker):
         self.compressed_mean = self._new_compressed_mean()  # a compressor's state is laid out for a number of workers
 
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Keep the optimizer's state and the place in the period; residuals start at zero."""
+        """Restore optimizer state and step count after a worker was added; compression residuals start at zero."""
         self.steps, self.is_synchronized = state["steps"], state["alike"]
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's parameters, optimizer state and residuals, and its progress in the current period."""
+        """Return this worker's parameters, optimizer state, compression residuals, and step and sample counts."""
         optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
         period = {"steps": self.steps, "samples": self.samples, "alike": self.is_synchronized}
         residuals = {} if self.compressed_mean is None else {"compression": self.compressed_mean.state_dict()}

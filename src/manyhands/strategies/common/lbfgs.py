@@ -25,12 +25,16 @@ MIN_COSINE = 1e-8
 
 
 def has_positive_curvature(sy: float, ss: float, yy: float) -> bool:
-    """Return whether a pair with these products (sᵀy, sᵀs, yᵀy) may be kept: the function curves upwards along s."""
+    """Return whether an L-BFGS pair (displacement s, gradient change y) has positive curvature, from
+    its dot products.
+    """
     return sy > MIN_COSINE * math.sqrt(ss * yy)
 
 
 def run_two_loop_recursion(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
-    """Compute ``H · grad`` from pairs (s, y) of 1-dim vectors, oldest first; reference for `compute_coefficients`."""
+    """Multiply a gradient by the L-BFGS inverse Hessian estimate, from (displacement, gradient change) pairs, oldest
+    first. This is the reference for `compute_coefficients`.
+    """
     q, alphas = grad.clone(), []
     for s, y in reversed(pairs):
         alphas.append(s.dot(q) / y.dot(s))
@@ -44,8 +48,8 @@ def run_two_loop_recursion(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]])
 
 
 def compute_coefficients(products: Tensor) -> Tensor:
-    """Return the coefficients c with ``H g = Σ_i c_i b_i``, for the vectors b = (s_1, …, s_k, y_1, …, y_k, g), oldest
-    first.
+    """Compute the L-BFGS direction from dot products alone, as the coefficients of the stored displacements, gradient
+    changes and the gradient: b = (s_1, …, s_k, y_1, …, y_k, g), oldest first.
 
     ``products``: b_iᵀb_j, of shape (2k + 1, 2k + 1), float64.
     """
@@ -64,7 +68,7 @@ def compute_coefficients(products: Tensor) -> Tensor:
 
 
 class LBFGSHistory:
-    """One worker's part of the last ``most`` pairs: its slice of every vector, and all products.
+    """One worker's slice of the last ``most`` L-BFGS pairs (displacement, gradient change), and their dot products.
 
     Vectors are the rows of a matrix for each of ``widths`` (dtype and device as in ``like``): S, Y, then the newest
     displacement, the change of the gradient along it, and the gradient. Memory: 2 · most + 3 slices.
@@ -78,12 +82,14 @@ class LBFGSHistory:
 
     @property
     def displacements(self) -> list[Tensor]:
-        """The rows for θ_{t+1} − θ_t, to be written after each step."""
+        """The buffers for this worker's slice of the latest parameter change, which the caller fills
+        after each step.
+        """
         return [rows[2 * self._max_pairs] for rows in self.rows]
 
     def add_gradient(self, gradients: Sequence[Tensor]) -> Tensor:
-        """Store slices of a new gradient; return this slice's part of the products of the three newest vectors with
-        all vectors.
+        """Store this worker's slices of a new gradient. Return its partial dot products of the newest displacement,
+        gradient change and gradient with all stored vectors.
 
         Shape (3, 2 · most + 3), float64. The caller adds the parts of all slices.
         """
@@ -95,7 +101,9 @@ class LBFGSHistory:
         return part
 
     def compute_direction(self, newest: Tensor) -> list[Tensor]:
-        """Return slices of H g from `add_gradient`'s sums; keep the newest pair if it `has_positive_curvature`."""
+        """Return this worker's slices of the L-BFGS direction, given the dot products of `add_gradient` summed over
+        workers. The newest pair enters the history if its curvature is positive.
+        """
         m = self._max_pairs
         if has_positive_curvature(float(newest[0, -2]), float(newest[0, -3]), float(newest[1, -2])):
             slot = self.pair_count % m
@@ -116,7 +124,7 @@ class LBFGSHistory:
         return [rows.T @ c.to(rows) for rows in self.rows]
 
     def clear(self) -> None:
-        """Forget all pairs."""
+        """Discard all stored displacements, gradients and dot products."""
         self.pair_count = 0
         for x in (*self.rows, self.products):
             x.zero_()

@@ -1,5 +1,5 @@
-"""Learning as map and reduce, for a statistic of the data that is a sum over samples: parts of it are computed by
-tasks, and a lost part is computed again (survey §V-A).
+"""MapReduce-style learning: independent tasks each sum a statistic over a partition of the data, and a failed task is
+run again (survey §V-A).
 
     map       task i ↦ (i, S_i, n_i),   S_i = Σ_{z in part i} s(z)
     reduce    S / n = Σ_i S_i / Σ_i n_i,   each i once
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, eq=False)
 class PartialSum:
-    """The result of one task: the sum over its part, and the number of samples."""
+    """The result of one map task: a statistic summed over its partition of the data, and the number of samples."""
 
     task: int
     total: Tensor
@@ -43,7 +43,7 @@ class PartialSum:
 
 
 def reduce_parts(partials: Iterable[PartialSum], tasks: int) -> tuple[Tensor, float]:
-    """Compute ``(Σ S_i, Σ n_i)`` over tasks 0 … ``tasks`` − 1, from results in any order and with any repetitions."""
+    """Add up the map tasks' sums and sample counts, each task once; results may be in any order and repeated."""
     parts = _select_one_per_task(((partial.task, partial) for partial in partials), tasks)
     total = torch.empty_like(parts[0].total)
     reduce_into(total, [part.total for part in parts])
@@ -51,7 +51,7 @@ def reduce_parts(partials: Iterable[PartialSum], tasks: int) -> tuple[Tensor, fl
 
 
 def average_models(results: Iterable[tuple[int, Mapping[str, Any]]], tasks: int) -> dict[str, Any]:
-    """Return the mean of the models of tasks 0 … ``tasks`` − 1, from pairs of a task's number and its ``state_dict``.
+    """Average the models that independent tasks have trained, given as ``(task number, state_dict)`` pairs.
 
         model.load_state_dict(average_models([(1, second.state), (0, first.state)], tasks=2))
 

@@ -51,7 +51,7 @@ def _average(
     weight: float,
     device: torch.device,
 ) -> list[StateSlice]:
-    """Average the state at all ``places`` in one all-reduce; this worker contributes zeros where it has none."""
+    """Average the listed optimizer state slices in one all-reduce; this worker contributes zeros for those it lacks."""
     lengths = [hi - lo for _, _, lo, hi in places]
     flat = torch.zeros(sum(lengths), dtype=dtype, device=device)
     parts = torch.split(flat, lengths)
@@ -72,7 +72,7 @@ def _describe_slice(s: StateSlice) -> list[Any]:
 
 
 def _find_vector_state(descriptions: Sequence[Sequence[Any]]) -> dict[StateKey, str]:
-    """Return the places where some worker holds a vector, with its dtype; in the same order on every worker."""
+    """Return the key and dtype of every per-element optimizer state that any worker holds, in the same order on all."""
     return {
         (parameter, key, lo, hi): dtype
         for state in descriptions
@@ -82,7 +82,7 @@ def _find_vector_state(descriptions: Sequence[Sequence[Any]]) -> dict[StateKey, 
 
 
 def _find_scalar_state(descriptions: Sequence[Sequence[Any]]) -> list[StateSlice]:
-    """Return the scalar state of each parameter, from the first worker that has any."""
+    """Return each parameter's scalar optimizer state, such as a step count, from the first worker that has any."""
     by_parameter: dict[str, list[StateSlice]] = {}
     for worker_state in descriptions:
         worker_numbers: dict[str, list[StateSlice]] = {}

@@ -73,25 +73,29 @@ class GraphStrategy(Strategy):
 
     @property
     def survives_worker_loss(self) -> bool:
-        """True for graphs that exist for any number of workers."""
+        """Whether training continues after a worker is lost; true if the graph exists for any number of workers."""
         return graphs.supports_any_size(self.graph, self.degree)
 
     @property
     def exchange(self) -> Exchange:
-        """Neighbors in the graph, every ``every`` steps."""
+        """The communication pattern: workers exchange with their neighbors in the graph every ``every`` steps."""
         return Exchange(Partners.NEIGHBOURS, self.every)
 
     def period(self, workers: int, steps: int) -> int:
-        """Return the period in steps; it spans all rounds of ``one_peer``, which use ever slower links."""
+        """Return the number of steps after which the communication pattern repeats; for the ``one_peer`` graph that is
+        a full cycle through its peers, whose links are increasingly slow.
+        """
         rounds = max(1, (workers - 1).bit_length()) if self.graph == "one_peer" else 1
         return self.every * rounds if self.every <= steps else 1
 
     def rounds(self, size: int) -> Graph:
-        """Return the graph for ``size`` ranks."""
+        """Return the communication graph for ``size`` ranks, as the cycle of mixing rounds that
+        exchanges go through.
+        """
         return _build_graph(self.graph, size, self.degree, self.seed)
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of d messages of n elements per exchange, where a worker sends to d ranks."""
+        """Return the traffic of sending the whole parameter vector to each neighbor in every exchange."""
         if size == 1:
             return Traffic()
         d = len(self.rounds(size)[0].receivers(0))
@@ -101,7 +105,7 @@ class GraphStrategy(Strategy):
         return setting.workers == 1
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Check that the graph exists for so many workers."""
+        """Check that the chosen communication graph exists for the plan's number of workers."""
         why = graphs.find_graph_problem(self.graph, setting.workers, self.degree)
         return [] if why is None else [Problem(f"{self} with workers={setting.workers}", *why)]
 
@@ -111,7 +115,7 @@ _build_graph = functools.lru_cache(maxsize=16)(graphs.build_graph)
 
 
 class NeighborWorker(IndependentWorker):
-    """Trains alone and exchanges along the graph; a subclass says how it uses what arrives."""
+    """A worker that trains locally and exchanges parameters with its graph neighbors; subclasses define the mixing."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: GraphStrategy) -> None:
         super().__init__(replica, comm)
@@ -120,7 +124,9 @@ class NeighborWorker(IndependentWorker):
         self._renew_graphs()
 
     def allocate_messages(self, likes: Sequence[Tensor]) -> None:
-        """Allocate messages for `swap`, one for each flat buffer, that hold vectors like ``likes``."""
+        """Allocate the message buffers for exchanges with neighbors, one per flat buffer, sized for the
+        given tensors.
+        """
         self._outboxes = [_NeighborMessage(like) for like in likes]
         self._inboxes: list[list[_NeighborMessage]] = [[] for _ in likes]
 
@@ -146,10 +152,12 @@ class NeighborWorker(IndependentWorker):
 
     @abstractmethod
     def mix(self, i: int, mixing: MixingRound) -> None:
-        """Exchange flat buffer ``i`` in this round by `swap`, and mix what arrives into the parameters."""
+        """Exchange one flat buffer with the current neighbors through `swap`, and mix theirs into the parameters."""
 
     def _exchange(self, k: int) -> None:
-        """Do exchange number ``k`` of the run, counted from 1."""
+        """Mix all flat buffers with the neighbors in the run's ``k``-th exchange (from 1); synchronize if a stop is
+        due.
+        """
         if self.halted_on_nonfinite and self._spread is not None:
             self._stop_exchange = min(self._stop_exchange, k + self._spread - 1)
         if any(self.broken) or (
@@ -224,7 +232,7 @@ class NeighborWorker(IndependentWorker):
         tally.sent_B += sent * vector.nbytes
 
     def _try_on_edge(self, i: int, peer: int, do: Callable[[], T]) -> T | None:
-        """Call ``do`` and return its result; None if the edge to ``peer`` is broken or breaks during the call."""
+        """Run a communication call with a neighbor and return its result; None if the neighbor is or becomes lost."""
         if peer in self.broken[i]:
             return None
         try:
@@ -236,13 +244,13 @@ class NeighborWorker(IndependentWorker):
             return None
 
     def regroup(self, comm: Communicator) -> None:
-        """Create a graph for the remaining workers."""
+        """Continue with the surviving workers, and rebuild the communication graph for them."""
         super().regroup(comm)
         self._renew_graphs()
 
 
 class _NeighborMessage:
-    """A message to a neighbor: a header of three numbers, then a vector like ``like``."""
+    """A message buffer for a neighbor: a status header of three numbers, followed by one vector."""
 
     def __init__(self, like: Tensor) -> None:
         head_B = 3 * torch.float64.itemsize
@@ -251,13 +259,13 @@ class _NeighborMessage:
         self.body = self.whole[head_B:].view(like.dtype)
 
     def pack(self, vector: Tensor, due: float, peer_lost: bool, weight: float) -> None:
-        """Fill the message."""
+        """Write the status header and a copy of the vector into the message."""
         self.head.copy_(torch.tensor([due, peer_lost, weight], dtype=torch.float64))
         self.body.copy_(vector)
 
     def read_header(self) -> tuple[float, float, float]:
-        """Return the header: when a stop is due, whether a peer is lost, and the weight. Meta tensors give the
-        defaults.
+        """Return the exchange after which all workers stop, whether a peer is lost, and the sender's weight. Meta
+        tensors give the defaults.
         """
         if self.whole.is_meta:
             return math.inf, 0.0, 1.0

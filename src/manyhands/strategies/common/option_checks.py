@@ -1,4 +1,4 @@
-"""Checks of the options of strategies and rules. They raise `ValueError`, to which the plan adds what was asked."""
+"""Validation of the options of strategies and aggregation rules; the plan adds context to the `ValueError` raised."""
 
 from __future__ import annotations
 

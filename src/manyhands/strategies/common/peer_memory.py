@@ -1,4 +1,4 @@
-"""Memory of each worker that all others can read and write: shared memory, or a window (survey §VI-A).
+"""Per-worker memory that all other workers can access: shared memory, or a one-sided MPI window (survey §VI-A).
 
 The caller holds the lock. Transfers through windows are counted as ``service``; shared memory needs none.
 """
@@ -27,7 +27,9 @@ class ServiceWindow:
 
 
 class PeerRows:
-    """A row of ``numel`` elements for each worker, 0 at first. Collective; needs shared memory or one-sided access."""
+    """One vector (row) per worker, initially zero, that all workers can read and write. Collective; needs shared memory
+    or one-sided access.
+    """
 
     def __init__(self, comm: Communicator, numel: int, dtype: torch.dtype) -> None:
         self._window: ServiceWindow | None = None
@@ -39,9 +41,7 @@ class PeerRows:
             self._rows = comm.allocate(comm.size * numel, dtype, common=True).view(comm.size, -1)
 
     def get(self, rank: int) -> Tensor:
-        """Return the row of ``rank``, to be read, or changed and `put`; valid until the next `get` of another worker's
-        row.
-        """
+        """Return a worker's vector, to read or to modify and `put` back; valid until another worker's is fetched."""
         if self._window is not None:
             self._window.get(rank, (0, self._rows[rank]))
         return self._rows[rank]

@@ -41,7 +41,7 @@ MAX_SHAPE_CHANGES = 3
 
 
 class RunningState:
-    """Keeps buffers equal that a forward pass changes by each worker's own samples, as detected in the steps so far."""
+    """Detects module buffers that the forward pass updates from local samples, and keeps them equal on all workers."""
 
     def __init__(self, buffers: Callable[[], Sequence[BufferRef]], group: Communicator) -> None:
         self._buffers, self._group = buffers, group
@@ -115,7 +115,9 @@ class RunningState:
         return [name for name, d in zip(self._kept_equal, differs, strict=True) if d]
 
     def _classify_buffers(self, present: dict[str, Tensor], changed: Sequence[str]) -> None:
-        """Decide together which buffers are kept equal from now on. Collective."""
+        """Decide with all workers which changed buffers are synchronized from now on and which stay
+        local. Collective.
+        """
         with self._group.count_as("control"):
             reports = all_gather_json([changed, {name: describe_tensor(x) for name, x in present.items()}], self._group)
         for name in sorted({name for reported, _ in reports for name in reported}):
@@ -128,7 +130,7 @@ class RunningState:
                 self._kept_equal[name] = forms[0]
 
     def _average_buffers(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
-        """Average over workers in float64, in which the mean of equal float32 numbers is exact. Collective."""
+        """Average buffers over the workers, weighted by samples, in float64 so equal values stay exact. Collective."""
         likes = [self._get_value_or_zeros(name, present) for name in names]
         parts = [to_wire(like) for like in likes]
         flat = torch.cat([*(part.double().view(-1) for part in parts), parts[0].new_ones(1, dtype=torch.float64)])

@@ -1,4 +1,6 @@
-"""Common parts of the strategies that divide the update and exchange no gradients (Ma 2018, U2 and U2b)."""
+"""Base classes of the strategies in which each worker updates one slice of the parameters and no gradients are
+exchanged (Ma 2018, U2 and U2b).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ class SlicedUpdateStrategy(Strategy):
     )
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of an all-gather of slices: (P−1)/P · n elements."""
+        """Return the traffic of all-gathering the parameter slices: (P−1)/P · n elements for P workers,
+        n parameters.
+        """
         return Traffic(compute_reference_bytes("all_gather", numel * itemsize, size), size - 1)
 
     def exact(self, setting: PlanContext) -> bool:
@@ -51,7 +55,7 @@ class SlicedUpdateStrategy(Strategy):
 
 
 class SlicingWorker(Worker):
-    """Updates its slice and gathers those of the others.
+    """A worker that updates its own slice of the parameters and all-gathers the other workers' slices.
 
     ``own_batch``: use the gradient of its own share of the batch, not of the whole batch.
     """

@@ -44,13 +44,13 @@ def sync_used_parameters(replica: Replica, comm: Communicator) -> None:
 
 
 def get_mean_weight(loss: Tensor, count: float) -> float:
-    """Return this worker's weight in a mean: ``count``, or infinity (a veto) if its loss is not finite."""
+    """Return this worker's averaging weight: ``count``, or for a non-finite loss infinity, which stops all workers."""
     return count if math.isfinite(loss.item()) else math.inf
 
 
 def gather_weights(comm: Communicator, loss: Tensor, count: float, *, what: str = "loss") -> list[float]:
-    """Return the weights of all workers in rank order, for strategies without a weighted exchange. Counted as
-    ``control``.
+    """Gather all workers' averaging weights in rank order, and raise `NonFiniteLoss` if any loss is not finite. For
+    strategies without a weighted collective; counted as ``control``.
 
     An infinite ``count`` is a veto, too; ``what`` names what was not finite. It returns only after all workers have
     called it, so by then all have finished reading the parameters for this step.
@@ -71,12 +71,12 @@ def all_gather_weights(comm: Communicator, weight: float) -> list[float]:
 
 
 def get_group_ranks(comm: Communicator, axes: frozenset[str]) -> list[int]:
-    """Return the ranks of ``comm.over(axes)``, in that group's order."""
+    """Return the ranks in this worker's group along the given mesh axes, in that group's order."""
     return next(ranks for ranks in comm.mesh.groups(axes) if comm.rank in ranks)
 
 
 def all_gather_rows(row: Tensor, comm: Communicator) -> Tensor:
-    """Return the ``row`` of each rank, in rank order. Rows are equally long, of int64 or float64. Collective."""
+    """All-gather one int64 or float64 vector per rank, of equal length, into a matrix in rank order. Collective."""
     return gather_rows_(torch.zeros(comm.size, row.numel(), dtype=row.dtype), row, comm)
 
 
@@ -89,8 +89,8 @@ def gather_rows_(rows: Tensor, row: Tensor, comm: Communicator) -> Tensor:
 
 
 def all_gather_json(value: Any, comm: Communicator) -> list[Any]:
-    """Return the ``value`` of each rank, in rank order. It must fit into JSON. Collective; sends little if all are
-    equal.
+    """All-gather one JSON-serializable value per rank, in rank order. Collective; sends only a hash if
+    all are equal.
     """
     text = json.dumps(value).encode()
     digest = int.from_bytes(hashlib.sha256(text).digest()[:8], "little") >> 1

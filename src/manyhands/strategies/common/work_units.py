@@ -21,7 +21,7 @@ from torch import Tensor
 
 
 class WorkUnits:
-    """Tracks which of ``max_units`` units have been begun and finished; each of ``workers`` begins with its own."""
+    """A shared record of which parts of a batch (work units) have been started and finished by the workers."""
 
     def __init__(
         self,
@@ -37,13 +37,13 @@ class WorkUnits:
         self._finished = allocate(most, torch.int64).numpy()
 
     def begin_own(self, rank: int) -> int:
-        """Begin this worker's own unit, which others take only when no other is left."""
+        """Start and return the work unit reserved for this rank, which others take only when no other unit is left."""
         with self._lock:
             self._begun[rank] += 1
         return rank
 
     def take(self, units: int) -> int | None:
-        """Begin another of the first ``units`` units; None if none is left."""
+        """Claim an unstarted work unit, or else an unfinished one as a backup task; return its index, or None."""
         with self._lock:
             free = next((u for u in range(self._workers, units) if not self._begun[u]), None)
             if free is None and self._backups:
@@ -62,6 +62,6 @@ class WorkUnits:
         return first
 
     def clear(self) -> None:
-        """Begin the next batch. One worker calls it, once all know that no unit is left."""
+        """Reset all work units for the next batch. One worker calls this, once all know that no unit is left."""
         self._begun[:] = 0
         self._finished[:] = 0

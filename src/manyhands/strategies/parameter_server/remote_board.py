@@ -20,8 +20,8 @@ OTHERS, ANY = -1, -2
 
 
 def have_counters_reached(counters: Sequence[int], least: int, of: int, me: int) -> bool:
-    """Return whether the counters of all ``OTHERS`` than ``me``, of ``ANY`` rank, or of rank ``of`` are at least
-    ``least``.
+    """Return whether the awaited workers' progress counters have reached ``least``. ``of`` selects these workers: a
+    single rank, ``ANY`` rank, or all ``OTHERS`` than ``me``.
     """
     if of == ANY:
         return any(least <= c < FAILED_RANK_COUNTER for c in counters)
@@ -33,7 +33,7 @@ def _find_late_ranks(counters: Sequence[int], least: int, of: int, me: int) -> l
 
 
 class RemoteBoard:
-    """A `communicator.Board` whose counters are on the first server."""
+    """Per-worker progress counters (a `communicator.Board`) that are stored on the first parameter server."""
 
     def __init__(self, comm: Communicator, number: int) -> None:
         assert comm.servers is not None
@@ -74,7 +74,7 @@ class RemoteBoard:
 
 
 class ServerBoards:
-    """The server's side of all boards: the posted counters, and the waiting workers."""
+    """The server side of `RemoteBoard`: it stores the workers' progress counters and answers those waiting on them."""
 
     def __init__(self, world: Communicator, workers: int) -> None:
         self._world, self._workers = world, workers
@@ -83,12 +83,14 @@ class ServerBoards:
         self._lost: set[int] = set()
 
     def post(self, worker: int, board: int, value: int) -> None:
-        """Store a counter, and answer the workers that have waited for it."""
+        """Store a worker's progress counter, and answer the workers whose wait is now over."""
         self._counters_of(board)[worker] = value
         self._answer_waiting_workers()
 
     def wait(self, worker: int, board: int, least: int, of: int) -> None:
-        """Answer with the counters now, so that a timeout can name who is late, and again once they are high enough."""
+        """Send a worker the progress counters now, so that a timeout can name who is late, and again once they reach
+        the awaited value.
+        """
         self._send_counters(worker, board)
         if not have_counters_reached(self._counters_of(board), least, of, worker):
             self._waiting.append((worker, board, least, of))

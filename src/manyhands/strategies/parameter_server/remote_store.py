@@ -1,4 +1,4 @@
-"""The workers' side of servers that are ranks: shards are sent as messages, over gloo (survey §VI-A).
+"""The client of parameter servers that run as separate ranks; shards travel as messages over gloo (survey §VI-A).
 
 Shard j of every flat buffer lies on server j, the rank P + j of ``comm.servers``; `server` describes its work. A worker
 sends its requests to all servers at once and receives the answers in the servers' order, so no two of them can wait for
@@ -39,7 +39,7 @@ from manyhands.strategies.robust.aggregation import Aggregation
 
 
 class RemoteStore(ParameterStore, RoundClient):
-    """A `ParameterStore` whose servers are ranks. Rounds are just two more requests, so it is its own `RoundClient`."""
+    """A `ParameterStore` whose servers are separate ranks. It is also the `RoundClient` for aggregation rounds."""
 
     def _allocate_shards(self) -> None:
         comm = self.comm
@@ -83,7 +83,7 @@ class RemoteStore(ParameterStore, RoundClient):
 
     @contextlib.contextmanager
     def _send_requests(self) -> Iterator[Callable[..., None]]:
-        """Yield a function that sends a request; the sends are waited for at the end, after the answers."""
+        """Yield a function that sends a request to a server without blocking; wait for all sends on exit."""
         works: list[Work] = []
 
         def ask(rank: int, request: Tensor, *payload: Tensor) -> None:
@@ -96,7 +96,7 @@ class RemoteStore(ParameterStore, RoundClient):
                 work.wait()
 
     def _command(self, ranks: Sequence[int], request: Tensor, *payload: Tensor) -> None:
-        """Send a request that returns no values to some servers, and wait until they have done it."""
+        """Send a request that returns no values to the given servers, and wait for their acknowledgements."""
         with self._send_requests() as ask:
             for rank in ranks:
                 ask(rank, request, *payload)
@@ -105,14 +105,16 @@ class RemoteStore(ParameterStore, RoundClient):
                 self._receive(rank, message, beginning)
 
     def _receive(self, rank: int, message: Tensor, beginning: Tensor) -> tuple[int, int]:
-        """Receive an answer into a `allocate_response`; return version and lateness."""
+        """Receive a server's response into ``message``; return the shard's version and the staleness of the push."""
         self._world.recv(message, rank, RESPONSE_TAG)
         version, late, stopped = beginning.tolist()
         self._stopped |= bool(stopped)
         return int(version), int(late)
 
     def _receive_shard(self, s: int, into: Tensor | None = None) -> tuple[int, int]:
-        """Receive version and lateness of shard ``s``, and its values if there is a place to copy them ``into``."""
+        """Receive a server's response for one shard; return version and staleness, and copy values to ``into`` if
+        given.
+        """
         message, beginning, values = self._frames[s]
         version, late = self._receive(
             self._places[s][0], message[:RESPONSE_HEADER_B] if into is None else message, beginning
@@ -125,11 +127,13 @@ class RemoteStore(ParameterStore, RoundClient):
         return self._world.recv(torch.zeros(n, dtype=torch.int64), rank, RESPONSE_TAG).tensor
 
     def _encode_payload_length(self, payload: Tensor) -> int:
-        """Return the value of ``packed`` in `requests.build_header`."""
+        """Return the request header's ``packed`` field: 0 without compression, else 1 + the payload's
+        length in bytes.
+        """
         return 0 if self._parcels is None else 1 + payload.numel()
 
     def _send_parts(self, what: RequestKind, parts: Sequence[Tensor]) -> None:
-        """Send a SET or ADD request with one of ``parts`` for each shard."""
+        """Send each shard its tensor in a request to set or add to its values, and wait for the responses."""
         with self._send_requests() as ask:
             for s, (rank, i) in self._places.items():
                 ask(
@@ -143,7 +147,7 @@ class RemoteStore(ParameterStore, RoundClient):
                 self._receive_shard(s)
 
     def _fetch(self, into: Mapping[int, Tensor]) -> dict[int, int]:
-        """Pull the shards for which ``into`` has a place; return their versions."""
+        """Pull shards into the destination tensors, given by shard index; return the shards' versions."""
         for values in into.values():
             self.comm.record_access("pull", values)
         with self._send_requests() as ask:
@@ -232,7 +236,7 @@ class RemoteStore(ParameterStore, RoundClient):
         self._send_parts(RequestKind.ADD, packed)
 
     def _list_parameters(self, *shards: int) -> list[int]:
-        """Return the parameter of each unit of these shards."""
+        """Return the indices of the model parameters that overlap each of the given shards, shard by shard."""
         return [unit.parameter for s in shards for unit in self.units[self.shards[s].units]]
 
     def _merge_used(self, used: Tensor) -> Tensor:

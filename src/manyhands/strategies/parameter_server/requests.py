@@ -1,4 +1,4 @@
-"""The messages between workers and servers that are ranks (survey §VI-A).
+"""The message protocol between workers and parameter servers that run as separate ranks (survey §VI-A).
 
     OPEN       rank 0 describes the shards and their updates; earlier shards are dropped
     SET        the values of a shard
@@ -50,7 +50,7 @@ RESPONSE_HEADER_B = 3 * 8
 
 
 class RequestKind(IntEnum):
-    """The kinds of requests."""
+    """The operations that a worker can request from a parameter server; the module docstring describes each."""
 
     LEAVE, OPEN, SET, PULL, PUSH, ADD, USE, KEEP, RESTORE, STOP, POST, WAIT, LOOK_UP, PUSH_ROWS = range(14)
     ROUNDS, BRING, ASIDE = range(14, 17)
@@ -66,7 +66,7 @@ def build_header(
     packed: int = 0,
     group: Mapping[str, Any] | None = None,
 ) -> Tensor:
-    """Build the header of a request.
+    """Build the fixed-length float64 header of a request to a parameter server.
 
     ``count``    for OPEN, USE and rows: how many elements follow; for PUSH: whether to return values; for WAIT: whom;
                  for BRING: whether the worker has a vote
@@ -89,7 +89,7 @@ def build_json_request(what: RequestKind, content: Mapping[str, Any]) -> tuple[T
 
 
 def allocate_response(numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
-    """Allocate a response with ``numel`` values; return it as bytes, and views of its three numbers and its values."""
+    """Allocate a buffer for a server's response; return it as bytes, with views of its header and of its values."""
     message = torch.zeros(RESPONSE_HEADER_B + numel * dtype.itemsize, dtype=torch.uint8)
     return message, message[:RESPONSE_HEADER_B].view(torch.float64), message[RESPONSE_HEADER_B:].view(dtype)
 

@@ -1,4 +1,4 @@
-"""A round combines several workers' gradients at one version of the shards into one update (survey §VI-A).
+"""Aggregation rounds: a server combines gradients of the same parameter version into one update (survey §VI-A).
 
     ḡ = Σ_p n_p g_p / Σ_p n_p   over the first n to come,   or A(g_1, …, g_n) by a rule of `robust`
 
@@ -33,17 +33,17 @@ END_OF_A_ROUND = "backup_workers (until the end of the round)"
 
 
 class RoundOutcome(IntEnum):
-    """A round was APPLIED, or dropped because it had too FEW votes, or was SPOILT by values that are not finite."""
+    """How an aggregation round ended: APPLIED, or dropped for too FEW gradients or as SPOILT by non-finite values."""
 
     APPLIED, FEW, SPOILT = range(3)
 
 
 class RoundClient(ABC):
-    """One worker's interface to rounds; created by `Store.start_rounds`."""
+    """A worker's interface to a server's gradient aggregation rounds; created by `ParameterStore.start_rounds`."""
 
     @abstractmethod
     def submit(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, RoundOutcome]:
-        """Send one gradient for each flat buffer to the round whose parameters this worker has, then pull all shards.
+        """Submit gradients to the aggregation round of this worker's parameter version, then pull all parameters.
 
         Returns how many rounds it was late, and if it was in time (0), the outcome of the round once that has ended.
         For ``weight`` and ``votes`` see `AggregationRound.add_vectors`.
@@ -51,11 +51,13 @@ class RoundClient(ABC):
 
     @abstractmethod
     def excuse(self, by: int) -> None:
-        """Stop rounds from waiting for this worker (``by=1``), or make them wait for it again (``by=-1``)."""
+        """Tell the server to aggregate without waiting for this worker (``by=1``), or to wait again (``by=-1``)."""
 
 
 class AggregationRound:
-    """The current round; it waits for ``needed`` of ``workers``. The caller needs exclusive access to its memory."""
+    """The gradients collected for a server's next update, which is due once ``needed`` of the workers have submitted.
+    The caller must have exclusive access to this object's memory.
+    """
 
     def __init__(
         self,
@@ -74,7 +76,9 @@ class AggregationRound:
         self.counts = allocate(6, torch.int64).numpy()
 
     def add_vectors(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
-        """Add a worker's vectors, none if ``weight`` is 0; ``votes`` is false for a sum over no samples."""
+        """Record a worker's submission and add its gradients, unless ``weight`` is 0. ``votes`` is false for the
+        gradient of a summed loss over no samples, which robust rules do not compare.
+        """
         self.counts[ARRIVED] += 1
         if not weight:
             return
@@ -88,30 +92,34 @@ class AggregationRound:
         self.counts[VOTES if votes else IDLE] += 1
 
     def row(self, *, votes: bool) -> int:
-        """Return the row of the next vector: 0 for a mean; else votes are at the beginning, others at the end."""
+        """Return the matrix row for the next gradient: always 0 for a running mean. Otherwise gradients that vote fill
+        the rows from the top, and the others from the bottom.
+        """
         if self._averages:
             return 0
         return int(self.counts[VOTES]) if votes else self._needed - 1 - int(self.counts[IDLE])
 
     @property
     def rows(self) -> set[int]:
-        """The rows that hold vectors."""
+        """The indices of the matrix rows that hold submitted gradients."""
         if self._averages:
             return {0} if self.weight else set()
         return {*range(self.counts[VOTES]), *range(self._needed - self.counts[IDLE], self._needed)}
 
     def excuse(self, by: int) -> None:
-        """Change by ``by`` the number of workers that are not waited for."""
+        """Add ``by`` to the number of workers whose gradients the round does not wait for."""
         self.counts[EXCUSED] += by
 
     @property
     def is_complete(self) -> bool:
-        """Whether all workers that the round waits for have come."""
+        """Whether enough workers have submitted gradients to end the round."""
         arrived = int(self.counts[ARRIVED])
         return arrived > 0 and arrived >= min(self._needed, self._workers - int(self.counts[EXCUSED]))
 
     def end(self, number: int) -> list[Tensor] | None:
-        """End the round and begin the next; return the combined vectors (the round's memory), or None for no update."""
+        """End the round and begin the next; return the combined gradients, or None if there is no update. The result
+        may be a view of the round's memory.
+        """
         votes, idle, weight = int(self.counts[VOTES]), int(self.counts[IDLE]), float(self.weight)
         arrived = int(self.counts[ARRIVED])
         self.counts[: IDLE + 1] = 0
@@ -145,13 +153,13 @@ class AggregationRound:
 
 
 def name_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
-    """Return a copy of the timeout ``e`` that names the ``ranks`` for which the server was waiting."""
+    """Return a copy of a timeout error that names the ranks for which the server was waiting."""
     names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
     return DeadlineExceeded(e.rank, names, e.step, e.seconds, doing)
 
 
 def explain_round_timeout(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
-    """Return a copy of the timeout ``e`` that names the workers who are late for round ``number``.
+    """Return a copy of a timeout error that names the workers that have not submitted to an aggregation round.
 
     ``last_rounds`` has each worker's last round plus 1, or `FAILED_RANK_COUNTER` if it is excused.
     """

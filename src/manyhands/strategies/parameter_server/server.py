@@ -78,7 +78,7 @@ def _leave(world: Communicator, workers: int) -> None:
 
 
 def _serve(world: Communicator, workers: int) -> None:
-    """Answer the first ``workers`` ranks until all have left."""
+    """Serve the workers' requests, one at a time, until every worker has disconnected."""
     present = set(range(workers))
     store: _ServerStore | None = None
     boards = ServerBoards(world, workers)
@@ -118,7 +118,7 @@ def _receive_json(world: Communicator, worker: int, size_B: int) -> Any:
 
 
 class _ServerStore(SharedMemoryStore):
-    """One server's shards: each is a flat buffer of its own, stored in a frame that can be sent directly."""
+    """The shards on one server rank; each is stored inside a response message, so it is sent without a copy."""
 
     def __init__(self, world: Communicator, description: Mapping[str, Any]) -> None:
         self._world = world
@@ -145,10 +145,10 @@ class _ServerStore(SharedMemoryStore):
         return float(self._descriptions[i]["first"])
 
     def rebase(self) -> None:
-        """Do nothing: SET sends the values."""
+        """Do nothing: a server rank receives new parameter values through SET requests instead."""
 
     def handle(self, worker: int, request: Sequence[float]) -> None:
-        """Receive the payload that the header ``request`` announces, do what it asks, and answer; see `requests`."""
+        """Serve one worker request: receive its payload, carry out the operation, and respond; see `requests`."""
         kind, s, read, count, in_use, packed = map(int, request[:FIXED_HEADER_LENGTH])
         shard, units = self.shards[s], self.shards[s].units
         match kind:
@@ -205,7 +205,7 @@ class _ServerStore(SharedMemoryStore):
                 raise CommunicationError(f"server {self._world.rank} got the unknown request {kind} from rank {worker}")
 
     def _begin_update(self, s: int, read: int, hyperparameters: Sequence[float], *, in_use: bool) -> int:
-        """Adopt the settings of a push to shard ``s``, and count a new version; return how late the push is."""
+        """Adopt a push's hyperparameters and advance the shard's version; return the push's staleness."""
         used = self._used[self.shards[s].units]  # a parameter here is a unit
         if in_use:
             used[:] = 1
@@ -216,7 +216,7 @@ class _ServerStore(SharedMemoryStore):
         return late
 
     def _start_rounds(self, worker: int, settings: Mapping[str, Any]) -> None:
-        """Start rounds as ROUNDS describes: how many workers they wait for, of how many, and the rule."""
+        """Set up gradient aggregation rounds from a request's settings: gradients needed, worker count and rule."""
         rule, workers = parse_aggregation(settings["rule"]), settings["workers"]
         self._round = AggregationRound(
             self.replica.pieces, settings["needed"], workers, rule, allocate=self.comm.allocate
@@ -226,7 +226,9 @@ class _ServerStore(SharedMemoryStore):
         self.answer(worker)
 
     def _receive_submission(self, worker: int, read: int, *, votes: bool, in_use: bool) -> None:
-        """Receive a gradient and add it to the current round if it is in time; answer who has come, and lateness."""
+        """Receive a worker's gradient and add it to the current aggregation round, unless it is stale. Respond with
+        which workers have submitted, and to a late worker also with its staleness and the new parameters.
+        """
         about = self._receive(worker, 1 + len(self.flats) * HEADER_LENGTH, torch.float64)
         weight, headers = float(about[0]), about[1:].view(-1, HEADER_LENGTH)
         gradients = [self._receive_like(flat, worker) for flat in self.flats] if weight else []
@@ -248,7 +250,7 @@ class _ServerStore(SharedMemoryStore):
         self._end_round()
 
     def _end_round(self) -> None:
-        """Respond to the workers that wait for the round, if it has ended."""
+        """Apply the aggregation round if it is complete, and send the new parameters to the waiting workers."""
         number = self.version
         if not self.finish(self._round):
             return
@@ -261,7 +263,7 @@ class _ServerStore(SharedMemoryStore):
             self.answer(worker, s, late, values=True)
 
     def answer(self, worker: int, s: int = 0, late: int = 0, *, values: bool = False) -> None:
-        """Send version and lateness, and with ``values`` also the shard's values."""
+        """Send a worker a shard's version and the staleness of its push, and optionally the shard's values."""
         message, beginning, _ = self._frames[s]
         self._write_header(beginning, s, late)
         self._send(worker, message if values else message[:RESPONSE_HEADER_B])
@@ -273,7 +275,7 @@ class _ServerStore(SharedMemoryStore):
         return self.flats[s].view(-1, self.replica.pieces[s].width)
 
     def _receive_vector(self, s: int, worker: int, packed: int) -> Tensor:
-        """Receive a vector of shard ``s``, dense or as a payload; see `requests.build_header`."""
+        """Receive a worker's gradient or parameter change for one shard, and decompress it if it is compressed."""
         if not packed:
             return self._receive_like(self.flats[s], worker)
         compressor, layout = self._readers.get(s) or self._readers.setdefault(s, self._reader(s))

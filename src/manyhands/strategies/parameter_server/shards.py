@@ -23,7 +23,7 @@ from manyhands.strategies.common.compressed import make_layout
 
 
 class Shard(NamedTuple):
-    """``pieces[piece].flat[lo:hi]``; ``units`` are the parts of it that belong to single parameters."""
+    """The range ``[lo, hi)`` of one flat buffer that one parameter server holds."""
 
     piece: int
     lo: int
@@ -38,11 +38,11 @@ class Shard(NamedTuple):
 
     @property
     def first_row(self) -> int:
-        """The row of its table with which the shard begins."""
+        """The index of the shard's first row in its embedding table."""
         return self.lo // self.width
 
     def find_row_range(self, rows: Tensor) -> slice:
-        """Return the range of ``rows``, which are in order, that lies in this shard."""
+        """Return the slice of the sorted embedding row indices ``rows`` that fall into this shard."""
         return slice(*torch.searchsorted(rows, rows.new_tensor([self.first_row, self.hi // self.width])).tolist())
 
 

@@ -39,7 +39,7 @@ from manyhands.strategies.robust.aggregation import Aggregation
 
 
 class SharedMemoryStore(ParameterStore):
-    """Shards in shared memory, each under a lock."""
+    """A parameter store whose shards lie in shared memory, each protected by a lock."""
 
     def _allocate_shards(self) -> None:
         comm, pieces = self.comm, self.replica.pieces
@@ -71,7 +71,7 @@ class SharedMemoryStore(ParameterStore):
                     slot.fill_(self._get_initial_state_value(i))
 
     def _lock_shard(self, s: int, to: ShardAccess, rows: Tensor | None = None) -> AbstractContextManager[None]:
-        """Acquire exclusive access of kind ``to`` to shard ``s``, or to some ``rows`` of its table."""
+        """Return a context manager that gives exclusive access to a shard, or to some of its embedding rows."""
         return self._locks[s]
 
     def rebase(self) -> None:
@@ -141,7 +141,7 @@ class SharedMemoryStore(ParameterStore):
         self.staleness[late] += 1
 
     def _update_rows(self, shard: Shard, rows: Tensor, gradient: Tensor, late: int) -> None:
-        """Apply the servers' optimizer to some rows of a table; it would not change the others."""
+        """Apply the servers' optimizer to the given rows of an embedding table; it would not change the other rows."""
         rule, group = self._rule_and_group(shard, late)
         updates = self._updates[shard.units]
         updates += 1
@@ -161,11 +161,13 @@ class SharedMemoryStore(ParameterStore):
 
     @property
     def version(self) -> int:
-        """The first shard's version, as this worker last saw it; in rounds it is the number of updates."""
+        """The first shard's version as this worker last saw it, which also numbers the current aggregation round."""
         return int(self._versions[0])
 
     def finish(self, round: AggregationRound) -> bool:
-        """Apply ``round`` if it is complete; return whether it was. Its number is the shards' version until then."""
+        """Apply an aggregation round's combined gradient and advance all shard versions, if the round is complete.
+        Return whether it was.
+        """
         if not round.is_complete:
             return False
         vectors = round.end(self.version)
@@ -211,8 +213,8 @@ class SharedMemoryStore(ParameterStore):
         return rule, group
 
     def _advance_update_ranges(self, shard: Shard) -> list[tuple[int, int, int]]:
-        """Count an update, and return ``(lo, hi, t)`` for each range of used parameters that is updated for the t-th
-        time.
+        """Advance the step counts of a shard's used parameters; return ``(lo, hi, count)`` for each contiguous range
+        with the same count.
         """
         updates = self._updates[shard.units]
         if not self.replica.watching and (updates == updates[0]).all():
@@ -263,7 +265,7 @@ class SharedMemoryStore(ParameterStore):
 
 
 class SharedMemoryRounds(RoundClient):
-    """Rounds in memory that all workers share: the last worker to come applies the combined gradients."""
+    """Gradient aggregation rounds in shared memory: the worker that completes a round applies the update."""
 
     def __init__(self, store: SharedMemoryStore, round: AggregationRound) -> None:
         comm = store.comm
@@ -301,7 +303,7 @@ class SharedMemoryRounds(RoundClient):
             self._finish()
 
     def _lock_round(self, to: ShardAccess) -> AbstractContextManager[object]:
-        """Acquire exclusive access to READ or UPDATE the current round; no other worker may change the shards."""
+        """Return the lock on the current aggregation round; while it is held, no other worker may change the shards."""
         return self._lock
 
     def _finish(self) -> None:

@@ -89,7 +89,7 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def _look_up(self, i: int, rows: Tensor) -> None:
-        """Pull the rows of flat buffer ``i`` that a forward pass is about to look up."""
+        """Pull the embedding rows that a forward pass is about to look up in the sparse flat buffer ``i``."""
 
     def _rule(self, i: int) -> UpdateRule:
         assert self.optimizer is not None
@@ -115,7 +115,7 @@ class ParameterStore(ABC):
         return self.replica.pieces[shard.piece].flat[shard.lo : shard.hi]
 
     def _touched_rows(self, shard: Shard, vectors: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the rows of ``shard`` that the last backward has touched, and their gradients in ``vectors``."""
+        """Return the indices and gradients of a shard's embedding rows that the last backward pass touched."""
         rows = self.replica.pieces[shard.piece].rows
         assert rows is not None
         here = shard.find_row_range(rows)
@@ -137,8 +137,8 @@ class ParameterStore(ABC):
         """Report which parameters this worker uses (1 or 0 for each), and return which any worker uses."""
 
     def _pack(self, vectors: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[Tensor]]:
-        """Return the messages to all shards for ``vectors`` (one for each flat buffer), and the vectors that they
-        decode to.
+        """Split one vector per flat buffer into one payload per shard, compressed if there is a compressor. Return the
+        payloads, and the vectors that they decode to.
         """
         if self._parcels is None:
             return [s.select_from(vectors) for s in self.shards], vectors
@@ -165,14 +165,16 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def start_rounds(self, needed: int, rule: Aggregation) -> RoundClient:
-        """Start rounds: from now on ``rule`` joins ``needed`` gradients into one update. Collective.
+        """Switch to aggregation rounds, in which ``rule`` combines ``needed`` gradients into one update. Collective.
 
-        All shards must lie on one server, see `start_rounds`.
+        All shards must lie on one server, see `rounds`.
         """
 
     @abstractmethod
     def snapshot(self) -> Parameters:
-        """Return all parameters, once all workers have called it. Collective, counted as ``consensus``."""
+        """Return a copy of the servers' parameters once all workers have called. Collective, counted as
+        ``consensus``.
+        """
 
     @abstractmethod
     def stop(self, step: int) -> None:
@@ -189,14 +191,14 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def create_board(self) -> Board:
-        """Create a board of counters, all 0. Collective."""
+        """Create one progress counter per worker, initially 0, on which other workers can wait. Collective."""
 
     @abstractmethod
     def rebase(self) -> None:
         """Copy rank 0's parameters to the shards. Collective."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the versions that this worker has pulled; on rank 0 also the servers' state."""
+        """Return this worker's pulled shard versions and compression residuals; on rank 0 also the servers' state."""
         servers_state = self._servers_state() if self.comm.rank == 0 else {}
         return {"read": list(self.read), **self.residuals(), **servers_state}
 
@@ -210,19 +212,19 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def _servers_state(self) -> dict[str, Any]:
-        """Return the optimizer's ``slots``, the shards' ``versions``, the units' ``updates``, and the parameters
-        ``used``.
+        """Return the servers' checkpoint state: optimizer state (``slots``), shard ``versions``, the count of
+        ``updates`` of each parameter within each shard, and flags for the parameters ``used`` so far.
         """
 
     @abstractmethod
     def _load_servers_state(self, state: Mapping[str, Any]) -> None:
-        """Restore a `_servers_state`."""
+        """Restore the servers' optimizer state and counters from the result of `_servers_state`."""
 
     def residuals(self) -> dict[str, Any]:
         """Return the residuals of this worker's compressed pushes."""
         return {} if self._parcels is None else {"compression": self._parcels.state_dict()}
 
     def load_residuals(self, state: Mapping[str, Any]) -> None:
-        """Restore the result of `residuals`."""
+        """Restore this worker's compression residuals from the result of `residuals`."""
         if self._parcels is not None:
             self._parcels.load_state_dict(state["compression"])

@@ -1,4 +1,4 @@
-"""Common parts of the strategies on parameter servers: where they can run, and in how many shards.
+"""Base classes of the parameter-server strategies: which transports they support, and how many shards they use.
 
 Where a server is memory, the pushing worker does the server's work under a shard's lock. Workers begin with different
 shards, so with as many shards as workers two of them rarely wait for the same lock. Where servers are ranks, each takes
@@ -38,11 +38,13 @@ class ServerStrategy(Strategy):
 
     @property
     def traffic_is_upper_bound(self) -> bool:
-        """True, because a worker whose share is empty has nothing to push."""
+        """Whether the declared traffic is only an upper bound: always, since a worker without samples
+        pushes nothing.
+        """
         return True
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of a push and a pull."""
+        """Return one worker's traffic per step: pushing a gradient and pulling the parameters."""
         one_way = shards.traffic(((numel,),), size, itemsize, self.shards)
         return one_way + one_way
 
@@ -71,7 +73,7 @@ class ServerStrategy(Strategy):
         return problems
 
     def count_server_ranks(self, *, in_memory: bool) -> int:
-        """Return one rank for each shard, or none if servers are memory."""
+        """Return the number of extra ranks for servers: one per shard, or 0 if workers access the shards in memory."""
         return 0 if in_memory else self.shards
 
     def open_store(
@@ -103,7 +105,7 @@ class ShardedServerStrategy(CompressibleStrategy, ServerStrategy):
 
     @property
     def shards(self) -> int:
-        """``servers``, or 1 while that is None."""
+        """The number of parameter shards: the option ``servers``, or 1 if that is unset."""
         return self.servers or 1
 
     def push_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int, *, every: int = 1) -> Traffic:
@@ -111,11 +113,11 @@ class ShardedServerStrategy(CompressibleStrategy, ServerStrategy):
         return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=get_compressor(self))
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """Return the traffic of a (compressed) push and a pull."""
+        """Return one worker's traffic per step: pushing a (compressed) gradient and pulling the parameters."""
         return shards.traffic(shapes, size, itemsize, self.shards) + self.push_traffic(shapes, size, itemsize)
 
     def resolve(self, setting: PlanContext) -> Self:
-        """Set ``servers`` if it is None."""
+        """Fill in the default number of servers: one per worker if shards are accessed in memory, else one."""
         if self.servers is not None:
             return self
         ranks = self.count_server_ranks(in_memory=setting.servers_in_memory)

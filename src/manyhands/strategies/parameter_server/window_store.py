@@ -42,7 +42,9 @@ WindowRegion = tuple[int, Tensor]
 
 
 def _place_aligned(end: int, copies: Sequence[Tensor]) -> tuple[list[WindowRegion], int]:
-    """Place vectors like ``copies`` at aligned offsets after ``end``; return their positions and the new end."""
+    """Lay out tensors at cache-line-aligned byte offsets from ``end``; return (offset, tensor) pairs
+    and the new end.
+    """
     parts = []
     for copy in copies:
         start = -(-end // CACHE_LINE_B) * CACHE_LINE_B
@@ -52,7 +54,7 @@ def _place_aligned(end: int, copies: Sequence[Tensor]) -> tuple[list[WindowRegio
 
 
 class _ShardLocation(NamedTuple):
-    """The position of each part of a shard in its owner's memory, with this worker's copy of it."""
+    """Where a shard's values, optimizer state and counters lie in its owner's MPI window, each with a local copy."""
 
     owner: int
     version: WindowRegion
@@ -68,10 +70,12 @@ class _ShardLocation(NamedTuple):
 
 
 class WindowStore(SharedMemoryStore):
-    """A `SharedMemoryStore` in which `flats` and counts are copies, not shared memory; see the module docstring."""
+    """A parameter store in one-sided MPI windows; it runs `SharedMemoryStore`'s code on local copies of the shards."""
 
     def _allocate_shards(self) -> None:
-        """Allocate copies of everything, and a window for the stop word, for use (on rank 0), and for shards."""
+        """Allocate local copies of all shards, and an MPI window for the stop flag, the used-parameter flags (on rank
+        0) and the shards that this rank owns.
+        """
         super()._allocate_shards()
         comm = self.comm
         self._stop_word = 0, torch.from_numpy(self._stop)
@@ -117,7 +121,7 @@ class WindowStore(SharedMemoryStore):
                 self._window.put(place.owner, *counts, *zip(places, changed, strict=True))
 
     def sync_used_parameters(self) -> None:
-        """Read first which parameters others have reached, then add those that only this worker has."""
+        """Fetch the flags of the parameters that have received a gradient on any worker, then publish this worker's."""
         _, shared_use = self._in_use
         if not self._used.all():
             self._window.get(0, self._in_use)
@@ -144,7 +148,7 @@ class WindowStore(SharedMemoryStore):
         self.comm.barrier()
 
     def snapshot(self) -> Parameters:
-        """Return all parameters, as `Store.snapshot` does; counted as n elements pulled."""
+        """Fetch and return a copy of all the servers' parameters; counted as one full pull. Collective."""
         with self.comm.count_as("consensus"):
             self.comm.barrier()
             for place in self._places:
@@ -153,7 +157,7 @@ class WindowStore(SharedMemoryStore):
         return super().snapshot()
 
     def stop(self, step: int) -> None:
-        """Request a stop by writing the stop word into each worker's memory."""
+        """Ask all workers to stop, by writing the stop flag into each worker's MPI window."""
         super().stop(step)
         for rank in range(self.comm.size):
             self._window.put(rank, self._stop_word)
@@ -179,7 +183,7 @@ class WindowStore(SharedMemoryStore):
 
 
 class WindowRound(AggregationRound):
-    """A `AggregationRound` in a window of rank 0; only the vectors that a worker needs are transferred. Collective.
+    """An `AggregationRound` in rank 0's MPI window; a worker transfers only the gradients it needs. Collective.
 
         take   get the counts, for a mean also its value so far;   take g;   put the counts and the changed row
         end    get the rows of the others;   end the round;   put the counts
@@ -211,7 +215,7 @@ class WindowRound(AggregationRound):
         ]
 
     def add_vectors(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
-        """Add a worker's vectors, and write them to rank 0 unless this completes the round."""
+        """Add a worker's gradients to the aggregation round, and write them to rank 0 unless they complete it."""
         row = {self.row(votes=votes)} if weight else set[int]()
         self._window.get(0, *self._get_row_regions(self.rows & row))
         super().add_vectors(vectors, weight, votes=votes)
@@ -225,7 +229,7 @@ class WindowRound(AggregationRound):
 
 
 class WindowRounds(SharedMemoryRounds):
-    """Rounds of ``store``, whose workers access each other's memory; the current round lies in rank 0's."""
+    """A worker's client for gradient aggregation rounds over one-sided MPI; rank 0's window holds the current round."""
 
     _store: WindowStore
     round: WindowRound

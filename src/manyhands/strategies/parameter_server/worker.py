@@ -1,4 +1,4 @@
-"""Common parts of the workers on parameter servers: gradients without a barrier, and a joint stop."""
+"""The base class of parameter-server workers: they compute gradients independently and stop together on divergence."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from manyhands.strategies.parameter_server.store import ParameterStore
 
 
 class ParameterServerWorker(UncoupledWorker):
-    """Computes gradients with the parameters that it has pulled; a subclass says when it pulls and pushes."""
+    """A worker that computes gradients at parameters pulled from servers; subclasses decide when to pull and push."""
 
     def __init__(self, replica: Replica, comm: Communicator, store: ParameterStore) -> None:
         super().__init__(replica, comm)
@@ -33,8 +33,8 @@ class ParameterServerWorker(UncoupledWorker):
         return loss, usable
 
     def compute_local_gradient(self, batch: Batch) -> tuple[Tensor, bool, str]:
-        """Compute a gradient; return the loss, whether it had samples, and what is not finite: "loss", "gradient" or
-        "".
+        """Compute and clip a gradient. Return the loss, whether the batch had samples, and the name of the non-finite
+        quantity: "loss", "gradient", or "" if there is none.
         """
         self.steps += 1
         replica = self.replica
@@ -58,7 +58,7 @@ class ParameterServerWorker(UncoupledWorker):
 
     @property
     def staleness(self) -> Mapping[int, int]:
-        """How many gradients had each staleness, in updates between a worker's pull and its push."""
+        """A histogram of gradient staleness: the number of server updates between this worker's pull and its push."""
         return self.store.staleness
 
     def consensus(self) -> Parameters:
@@ -71,7 +71,7 @@ class ParameterServerWorker(UncoupledWorker):
         self.store.regroup(comm)
 
     def reset_derived_state(self) -> None:
-        """Give the replicas' parameters to the servers."""
+        """Overwrite the servers' parameters with those of the workers' model."""
         self.store.rebase()
 
     def state_dict(self) -> dict[str, Any]:
@@ -85,7 +85,9 @@ class ParameterServerWorker(UncoupledWorker):
         self.store.load_state_dict(state["store"])
 
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Keep the servers' state, and pull; residuals start at zero."""
+        """Restore the servers' state after a worker was added, and pull parameters; compression residuals start at
+        zero.
+        """
         self.steps = state["steps"]
         self.store.load_state_dict({**state["store"], **self.store.residuals()})
         self.store.pull()

@@ -1,4 +1,4 @@
-"""The interface of all rules: n workers' vectors in, one vector out.
+"""The interface of gradient aggregation rules, which combine one vector per worker into a single vector.
 
     x = A(x_1, …, x_n),   at most f of the x_p arbitrary
 
@@ -43,27 +43,27 @@ class Aggregation(ABC):
 
     @property
     def min_vectors(self) -> int:
-        """How many vectors the rule needs for its guarantee."""
+        """The minimum number of workers' vectors for which the rule's fault tolerance holds."""
         return 1
 
     @abstractmethod
     def count_tolerated(self, vectors: int) -> int:
-        """Return how many of ``vectors`` may be arbitrary without moving the result away from the others."""
+        """Return how many faulty (Byzantine) vectors the rule tolerates among the given number of vectors."""
 
     def without(self, failed: int) -> Self:
-        """Return the same rule for the remaining vectors, after ``failed`` arbitrary ones have been detected and left
-        out.
-        """
+        """Return the rule to apply to the remaining vectors after ``failed`` faulty ones have been removed."""
         return self
 
     @abstractmethod
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """Combine vectors part by part: from ``(n, numel)``, with vector p in row p, to ``(numel,)``."""
+        """Aggregate the workers' vectors: reduce each ``(workers, numel)`` matrix in ``parts`` to a ``(numel,)``
+        vector.
+        """
 
 
 @dataclass(frozen=True)
 class BoundedFaultAggregation(Aggregation):
-    """A rule that tolerates ``f`` arbitrary vectors."""
+    """An aggregation rule that tolerates a configured number ``f`` of faulty (Byzantine) vectors."""
 
     f: int = 1
 
@@ -75,7 +75,7 @@ class BoundedFaultAggregation(Aggregation):
         return self.f
 
     def without(self, failed: int) -> Self:
-        """Return the same rule with a smaller f."""
+        """Return a copy of this rule whose fault bound ``f`` is reduced by the number of faulty vectors removed."""
         return replace(self, f=self.f - failed)
 
 
@@ -85,12 +85,12 @@ def parse_aggregation(value: str | Aggregation) -> Aggregation:
 
 
 def is_row_finite(parts: Sequence[Tensor], row: int) -> bool:
-    """Return whether vector ``row`` is finite; ``parts`` as in `Aggregation.combine`."""
+    """Return whether one worker's vector, which is row ``row`` of every matrix in ``parts``, is finite."""
     return all(is_finite(rows[row]) for rows in parts)
 
 
 def check_enough_vectors(rule: Aggregation, vectors: int, whose: str, cure: str) -> list[Problem]:
-    """Return a problem if ``rule`` needs more than ``vectors``; ``whose`` and ``cure`` complete its message."""
+    """Return a problem if an aggregation rule gets too few vectors; ``whose`` and ``cure`` complete its message."""
     if vectors >= rule.min_vectors:
         return []
     return [

@@ -29,7 +29,8 @@ from manyhands.strategies.robust.aggregation import BoundedFaultAggregation
 
 
 def compute_squared_distances(parts: Sequence[Tensor]) -> Tensor:
-    """Compute ‖x_p − x_q‖² over all parts, as an ``(n, n)`` float64 matrix on the host with an infinite diagonal.
+    """Compute the pairwise squared distances between n workers' vectors, as an ``(n, n)`` float64 CPU matrix with an
+    infinite diagonal.
 
     It uses differences, not ‖x‖² + ‖y‖² − 2x·y, because that loses small distances to cancellation.
     """
@@ -50,7 +51,7 @@ def compute_scores(distances: Tensor, f: int) -> Tensor:
 
 
 def select_best_ranks(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
-    """Return the m vectors with the smallest scores, best first; the lower rank wins ties."""
+    """Return the indices of the ``m`` vectors with the lowest Krum scores, best first; the lower index wins ties."""
     ranks: list[int] = torch.argsort(compute_scores(compute_squared_distances(parts), f), stable=True)[:m].tolist()
     return ranks
 
@@ -71,7 +72,7 @@ class Krum(BoundedFaultAggregation):
 
     @property
     def min_vectors(self) -> int:
-        """The minimum number of vectors: 2f + 3, by the paper's theorem."""
+        """The minimum number of vectors that Krum needs to tolerate f faulty ones: 2f + 3, by the paper's theorem."""
         return 2 * self.f + 3
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
@@ -97,7 +98,9 @@ class MultiKrum(Krum):
 
     @property
     def min_vectors(self) -> int:
-        """The minimum number of vectors: 2f + 3 by the paper's theorem, of which at least m are honest."""
+        """The minimum number of vectors: 2f + 3 to tolerate f faulty ones, and enough that the m averaged can be
+        honest.
+        """
         return max(super().min_vectors, (self.m or 0) + self.f)
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 
 class RobustWorker(Worker):
-    """Holds a matrix of P rows per flat buffer; row p is worker p's gradient."""
+    """A synchronous worker that gathers all workers' gradients and combines them by a robust aggregation rule."""
 
     def __init__(self, replica: Replica, comm: Communicator, rule: Aggregation) -> None:
         super().__init__(replica, comm)

@@ -38,7 +38,7 @@ class TrimmedMean(BoundedFaultAggregation):
 
     @property
     def min_vectors(self) -> int:
-        """The minimum number of vectors: 2f + 1, so that at least one value is left."""
+        """The minimum number of vectors: 2f + 1, so that one value is left after trimming f from each end."""
         return 2 * self.f + 1
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
