@@ -49,22 +49,22 @@ class Block:
 
     @classmethod
     def from_ranges(cls, whole: Tensor, dim: int, ranges: Sequence[tuple[int, int]]) -> Block:
-        """Return the block of these ranges along one dim."""
+        """Create the block that covers the given index ranges of a tensor along one dim."""
         return cls(tuple(whole.shape), ((dim, tuple((lo, hi) for lo, hi in ranges)),), order=_get_memory_order(whole))
 
     @classmethod
     def from_flat_range(cls, whole: Tensor, lo: int, hi: int, *, axis: str) -> Block:
-        """Return the block of elements ``[lo, hi)`` in memory order."""
+        """Create the block that covers elements ``[lo, hi)`` of a tensor, counted in memory order."""
         return cls(tuple(whole.shape), ((FLAT, ((lo, hi),)),), axis=axis, order=_get_memory_order(whole))
 
     @property
     def owned_numel(self) -> int:
-        """The number of elements that are not copies; they come first."""
+        """The number of elements that this worker owns; they precede any copies of elements owned elsewhere."""
         return self._count(self.ranges)
 
     @property
     def numel(self) -> int:
-        """The number of elements, copies included."""
+        """The number of elements that this worker holds, including copies of elements owned elsewhere."""
         return self.owned_numel + (self._count(self.copies) if self.copies else 0)
 
     def _count(self, by_dim: tuple[tuple[int, Ranges], ...]) -> int:
@@ -72,7 +72,7 @@ class Block:
         return lengths[FLAT] if FLAT in lengths else math.prod((dict(enumerate(self.shape)) | lengths).values())
 
     def take(self, whole: Tensor) -> Tensor:
-        """Return this block of ``whole`` as a new contiguous tensor."""
+        """Extract this worker's part from the full tensor, as a new contiguous tensor."""
         if self.ranges and self.ranges[0][0] == FLAT:
             ((lo, hi),) = self.ranges[0][1]
             part = (whole.permute(self.order) if self.order else whole).reshape(-1)[lo:hi].clone()
@@ -83,7 +83,7 @@ class Block:
         return torch.cat([_select_ranges(whole, self.ranges).view(-1), copies.view(-1)]) if self.owned_numel else copies
 
     def put(self, part: Tensor, whole: Tensor) -> None:
-        """Write ``part`` to its place in ``whole``, leaving out the copies."""
+        """Write this worker's part into its place in the full tensor, skipping elements that it does not own."""
         places = self.take(torch.arange(math.prod(self.shape)).view(self.shape)).view(-1)
         whole.view(-1)[places[: self.owned_numel]] = part.reshape(-1)[: self.owned_numel]
 
@@ -92,14 +92,18 @@ class Block:
         return torch.empty_permuted(self.shape, self.order or tuple(range(len(self.shape))), device="meta")
 
     def compute_flat_indices(self) -> Tensor:
-        """Return the index in the whole tensor's memory of each element, in the part's memory order: ``(numel,)``."""
+        """Return a vector with each of the block's elements' offset in the full tensor's memory, in the
+        block's order.
+        """
         order = self.order or tuple(range(len(self.shape)))
         in_memory = torch.arange(math.prod(self.shape)).view([self.shape[d] for d in order])
         return self.take(in_memory.permute([order.index(d) for d in range(len(order))])).view(-1)
 
 
 def _get_memory_order(whole: Tensor) -> tuple[int, ...]:
-    """Compute `Block.order`; empty for memory with gaps or overlaps, because a replica changes that layout."""
+    """Return a tensor's dims from slowest to fastest in memory. The result is empty for a contiguous tensor, and for
+    one with gaps or overlaps, because a replica changes that layout.
+    """
     if whole.is_contiguous():
         return ()
     order = sorted(range(whole.dim()), key=lambda d: whole.stride(d), reverse=True)

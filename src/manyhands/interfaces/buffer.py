@@ -33,7 +33,7 @@ class BufferRef:
 
     @property
     def tensor(self) -> Tensor | None:
-        """The tensor that is there now, if any."""
+        """The tensor that the module currently holds under this buffer's name, or None."""
         return self.holder.get(self.key)
 
     def put(self, value: Tensor) -> None:
@@ -90,7 +90,7 @@ class BufferSnapshot:
         self._values: list[Tensor] = []
 
     def capture(self, places: Sequence[BufferRef]) -> None:
-        """Copy the buffers' present values."""
+        """Save a copy of the current values of the given module buffers."""
         if places is self._places and self._statistics:  # their shapes never change; every step comes here
             foreach_copy_(self._values, [holder[key] for holder, key in self._statistics])
             return
@@ -105,7 +105,7 @@ class BufferSnapshot:
         self._statistics = [(b.holder, b.key) for b in self._buffers] if plain else []
 
     def restore(self) -> None:
-        """Restore the copied values; buffers created since then stay."""
+        """Write the saved values back into the module buffers; buffers created since the snapshot are left alone."""
         for buffer, value in zip(self._buffers, self._values, strict=True):
             buffer.put(value)
 

@@ -23,36 +23,36 @@ MIN_SCALE = 2.0**-14
 
 
 class LossScale:
-    """The factor of the loss that keeps float16 gradients from rounding to zero."""
+    """The dynamic loss scale, kept on the device, that stops float16 gradients from rounding to zero."""
 
     def __init__(self, device: torch.device) -> None:
         self.factor = torch.full((), INITIAL_SCALE, dtype=torch.float32, device=device)
         self._good_steps = torch.zeros((), dtype=torch.int32, device=device)
 
     def unscale_(self, gradients: list[Tensor], overflow: Tensor) -> None:
-        """Divide ``gradients`` by the factor, and set ``overflow`` to whether any is not finite."""
+        """Divide the gradients in place by the loss scale, and set ``overflow`` to whether any is not finite."""
         check_finite_and_unscale_(gradients, overflow.zero_(), self.factor.reciprocal())
 
     def update(self, overflow: Tensor, *, unless: Tensor) -> None:
-        """Lower the factor after an overflow, and raise it after `GROWTH_INTERVAL` steps without one."""
+        """Lower the loss scale after an overflow, and raise it after `GROWTH_INTERVAL` steps without one."""
         factor, good_steps = self.factor.clone(), self._good_steps.clone()
         update_scale_(factor, good_steps, overflow, GROWTH_FACTOR, BACKOFF_FACTOR, GROWTH_INTERVAL)
         self.factor = torch.where(unless, self.factor, factor)
         self._good_steps = torch.where(unless, self._good_steps, good_steps)
 
     def state(self) -> list[float]:
-        """Return the factor, and the number of steps since it last changed."""
+        """Return the loss scale, and the number of steps since it last changed."""
         return [self.factor.item(), self._good_steps.item()]
 
     def load(self, state: Sequence[float]) -> None:
-        """Continue from a `state`."""
+        """Restore the loss scale and its step counter from the result of `state`."""
         self.factor.fill_(state[0])
         self._good_steps.fill_(state[1])
 
 
 class StepGuard:
-    """Device-side flags, each 0 or 1 in float32, that stop the current step's update; ``skips`` steps in a row may
-    fail.
+    """Device-side flags (0 or 1 in float32) that cancel an optimizer step whose loss or gradient norm is not finite. Up
+    to ``skips`` consecutive steps may be skipped.
     """
 
     def __init__(self, device: torch.device, skips: int, scale: LossScale | None) -> None:
@@ -75,11 +75,11 @@ class StepGuard:
             self.failed.clamp_(min=self.found_inf * (self._scale.factor <= MIN_SCALE))
 
     def check_norm(self, norm: Tensor) -> None:
-        """Fail if the gradients' ``norm`` is not finite, unless they have overflowed."""
+        """Mark the step as failed if the gradient norm is not finite, unless loss scaling caused the overflow."""
         self._check(norm if self._scale is None else norm.masked_fill(self.found_inf.bool(), 0))
 
     def decide(self, loss: Tensor, all_losses: Tensor) -> None:
-        """Fail if ``all_losses`` is not finite; after this, flags and report are final."""
+        """Mark the step as failed if any worker's loss is not finite, then finalize the flags and the step's report."""
         self._check(all_losses)
         if self._scale is not None:
             self._scale.update(self.found_inf, unless=self.failed.bool())

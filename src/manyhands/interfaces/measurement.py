@@ -14,7 +14,7 @@ from manyhands._internal.renamed import keep_old_names
 @keep_old_names(of="from_values")
 @dataclass(frozen=True)
 class Spread:
-    """Median with the tenth and ninetieth percentile, in seconds."""
+    """The median, 10th and 90th percentile of a set of timings, in seconds."""
 
     median: float
     p10: float
@@ -22,7 +22,7 @@ class Spread:
 
     @classmethod
     def from_values(cls, values: Sequence[float]) -> Spread:
-        """Return the spread of ``values``; all zero if there are none."""
+        """Compute the median, 10th and 90th percentile of the values; all zero if there are none."""
         if not values:
             return cls(0.0, 0.0, 0.0)
         ordered = sorted(values)

@@ -108,15 +108,14 @@ class Replica(Protocol):
 
     @property
     def runs(self) -> int:
-        """The number of buckets in which `gradients` reports gradients, so that some are sent while others are
-        computed.
+        """The number of gradient buckets that `gradients` reports, so that communication can overlap with backward.
 
         1 where there are too few gradients for that: the last bucket is sent when nothing is left to compute.
         """
         ...
 
     def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
-        """Compute forward and backward over one share; the gradients overwrite those in the flat buffers. Local.
+        """Run forward and backward on this worker's share of a batch, overwriting the flat gradients. Local.
 
         Returns ``(loss, count)``: the local mean loss (0-dim, detached) and the weight with which loss and gradient
         enter the mean over workers (samples, or what the loss counted). A loss that is a *sum* over samples has count 1
@@ -130,8 +129,8 @@ class Replica(Protocol):
         ...
 
     def reached(self) -> dict[int, Tensor]:
-        """Return, for each flat buffer that may have unused parameters, a mask with 1 for those that have had a
-        gradient.
+        """Return a mask of the parameters that have received a gradient, for each flat buffer that may have unused
+        ones.
 
         Torch does not update a parameter that never had a gradient, so `apply` and `norm` skip those that this worker's
         backward passes did not reach. Workers that must apply identical updates sum these masks over the ranks that
@@ -140,7 +139,8 @@ class Replica(Protocol):
         ...
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
-        """Stop updating the parameters that are 0 in the masks ``reached`` (or in a sum of such masks).
+        """Exclude from updates the parameters that are 0 in the usage masks from `reached` (or in their sum over
+        ranks).
 
         A flat buffer whose mask has no 0 is no longer tracked.
         """
@@ -151,8 +151,8 @@ class Replica(Protocol):
         ...
 
     def before_lookup(self, piece: int, tell: Callable[[Tensor], None]) -> None:
-        """Call ``tell`` with the rows of a sparse flat buffer that a training forward will look up, once each, in
-        order.
+        """Register a callback that receives the sorted, unique row indices that a training forward pass is about to
+        look up in a sparse embedding table.
         """
         ...
 
@@ -165,7 +165,7 @@ class Replica(Protocol):
         ...
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
-        """Update ``piece.flat[lo:hi]`` by the optimizer from ``piece.grad[lo:hi]``, with the L2 term (once).
+        """Apply the optimizer to elements ``[lo, hi)`` of a flat buffer, adding the L2 term unless it is already added.
 
         Bounds may change from call to call; the optimizer's state is split and joined accordingly where that is
         possible.
@@ -173,12 +173,14 @@ class Replica(Protocol):
         ...
 
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
-        """Add the loss's L2 term to ``pieces[i].grad[lo:hi]`` now, so that `norm` sees it; `apply` then does not."""
+        """Add the L2 penalty's gradient to the given range of each flat buffer now, so that `norm` includes it; `apply`
+        then does not add it again.
+        """
         ...
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        """Return the 2-norm of ``pieces[i].grad[lo:hi]`` over all i (0-dim); for whole buffers it equals torch's bit
-        for bit.
+        """Return the 2-norm (0-dim) of the gradients in the given range of each flat buffer; for whole buffers it
+        equals torch's bit for bit.
         """
         ...
 
@@ -199,11 +201,11 @@ class Replica(Protocol):
         ...
 
     def format_state(self) -> dict[str, Any]:
-        """Return the state that a simulated number format keeps on this worker."""
+        """Return this worker's state of a simulated number format, such as Flexpoint's exponents; empty without one."""
         ...
 
     def load_format_state(self, state: Mapping[str, Any]) -> None:
-        """Restore a `format_state` of the same rank."""
+        """Restore the simulated number format's state from this rank's `format_state`."""
         ...
 
     def watch_every_step(self) -> None:
@@ -215,7 +217,7 @@ class Replica(Protocol):
         ...
 
     def rest(self) -> None:
-        """Switch to the parameters for evaluation until the next `gradients`.
+        """Switch to the optimizer's evaluation weights, if it has any, until the next call of `gradients`.
 
         Schedule-free optimizers train with other parameters.
         """

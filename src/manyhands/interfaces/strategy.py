@@ -60,7 +60,7 @@ class Strategy(Capabilities, Guarantees, ServerRequirements, MessageHints, PlanH
 
 
 class Worker(RecoveryHooks, ABC):
-    """The state of a strategy on one rank."""
+    """The running instance of a strategy on one rank: it holds the strategy's state and takes the training steps."""
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         self.replica = replica
@@ -77,21 +77,22 @@ class Worker(RecoveryHooks, ABC):
         """
 
     def consensus(self) -> Parameters:
-        """Return the parameters that `finish` would set now; by default this worker's own. Collective.
+        """Return the one set of parameters that represents all workers, such as their mean, which `finish` would adopt.
+        By default these are this worker's own. Collective.
 
         Evaluation, export and checkpoints use them. This traffic is counted separately.
         """
         return tuple(piece.flat for piece in self.replica.pieces)
 
     def finish(self) -> None:
-        """Replace this worker's parameters by the consensus. Collective."""
+        """End training by setting this worker's parameters to the model that represents all workers. Collective."""
         for piece, consensus in zip(self.replica.pieces, self.consensus(), strict=True):
             if piece.flat.data_ptr() != consensus.data_ptr():
                 piece.flat.copy_(consensus)
 
     @property
     def staleness(self) -> Mapping[int, int]:
-        """The number of gradients by staleness: how many updates of other workers (under ssp: steps) they missed."""
+        """A histogram of gradient staleness: how many updates of other workers (under ssp: steps) each one missed."""
         return {}
 
     def state_dict(self) -> dict[str, Any]:

@@ -50,7 +50,7 @@ def from_wire(x: Tensor, like: Tensor) -> Tensor:
 def slice_samples(
     tree: Any, lo: int | None = None, hi: int | None = None, *, first: int | None = None, last: int | None = None
 ) -> Any:
-    """Return samples ``[lo, hi)`` of a pytree of tensors, as views; ``first`` and ``last`` are aliases."""
+    """Slice every tensor of a pytree to samples ``[lo, hi)``, as views; ``first`` and ``last`` alias the bounds."""
     start = first if lo is None else lo
     stop = last if hi is None else hi
     if start is None or stop is None or (lo is not None and first is not None) or (hi is not None and last is not None):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True)
 class Traffic:
-    """Payload bytes and messages that one rank sends when workers exchange, under the operations' reference algorithms.
+    """The payload bytes and messages that one rank sends per exchange, assuming each collective's reference algorithm.
 
     Workers exchange in the steps ``first``, ``first + every``, … (the first step is 1; ``first=0`` means ``every``: at
     the end of each period). ``also`` holds exchanges of other periods; traffics can be added.
@@ -52,6 +52,6 @@ class Traffic:
         return (replace(self, also=()), *self.also)
 
     def _count_exchanges(self, steps: int, after: int) -> int:
-        """Return how many of the steps ``after + 1 … after + steps`` are ``first + i · every``."""
+        """Return the number of exchanges in the ``steps`` training steps that follow step number ``after``."""
         counts = [max(0, (last - self._first_step) // self.every + 1) for last in (after + steps, after)]
         return counts[0] - counts[1]

@@ -19,7 +19,9 @@ from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
     whole_batch="uses_whole_batch",
 )
 class Capabilities(CommunicationPattern):
-    """By default a strategy runs on any device and in a user's loop, with a dense model that is not partitioned."""
+    """The features that a strategy supports. By default it runs on any device and in a user's own training loop, with a
+    dense model that is not partitioned.
+    """
 
     #: Whether every worker computes on the whole global batch rather than on a share of it.
     uses_whole_batch: ClassVar[bool] = False
@@ -30,12 +32,12 @@ class Capabilities(CommunicationPattern):
 
     @property
     def user_loop_unsupported_reason(self) -> str:
-        """Why it cannot run in a user's loop (`manyhands.join`); empty if it can."""
+        """Why the strategy cannot run in a user's own training loop (`manyhands.join`); empty if it can."""
         return "it updates parameters within forward and backward." if self.updates_during_passes else ""
 
     @property
     def supports_model_parallel(self) -> bool:
-        """Whether it supports a model that is partitioned among workers.
+        """Whether the strategy supports a model that is partitioned among workers.
 
         A worker then holds some flat buffers alone and others together with other workers.
         """
@@ -43,7 +45,7 @@ class Capabilities(CommunicationPattern):
 
     @property
     def supports_pipeline(self) -> bool:
-        """Whether it supports a model that is split into pipeline stages.
+        """Whether the strategy supports a model that is split into pipeline stages.
 
         Workers then communicate only with those of the same stage, whose group `Strategy.start` receives.
         """
@@ -51,7 +53,7 @@ class Capabilities(CommunicationPattern):
 
     @property
     def supports_sparse_gradients(self) -> bool:
-        """Whether it supports row-sparse gradients (see `Piece`); otherwise all gradients are dense."""
+        """Whether the strategy supports row-sparse gradients (see `Piece`); otherwise all gradients are dense."""
         return False
 
     @property

@@ -15,7 +15,9 @@ from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
     weighs_shares="supports_uneven_shares",
 )
 class Guarantees(CommunicationPattern):
-    """By default one worker equals plain PyTorch, runs are reproducible, and the declared traffic is exact."""
+    """The properties that a strategy guarantees. By default one worker equals plain PyTorch, runs are reproducible, and
+    the declared traffic is exact.
+    """
 
     #: Whether all workers hold bit-identical parameters after every step.
     identical: ClassVar[bool] = False
@@ -32,7 +34,9 @@ class Guarantees(CommunicationPattern):
 
     @property
     def single_worker_matches_optimizer(self) -> bool:
-        """Whether a single worker does exactly what the user's optimizer does; false if a second rule follows it."""
+        """Whether a single worker does exactly what the user's optimizer does; false if the strategy adds its own
+        update.
+        """
         return True
 
     @property

@@ -15,7 +15,7 @@ from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
     uncompressed="no_compression_reason",
 )
 class MessageHints(CommunicationPattern):
-    """The defaults describe a strategy that sends gradients."""
+    """Phrases that describe a strategy in error messages and reports; the defaults suit one that sends gradients."""
 
     #: What its workers send if not gradients, with a verb: "changes of parameters are".
     payload_description: ClassVar[str] = ""

@@ -35,7 +35,9 @@ class Exchange:
     updates_within="updates_during_passes",
 )
 class CommunicationPattern:
-    """A strategy declares `exchange`, by default all workers in every step; the other members follow from it."""
+    """With whom and how often a strategy's workers communicate. A strategy declares `exchange` (by default all workers,
+    in every step), and the other members are derived from it.
+    """
 
     @property
     def exchange(self) -> Exchange:
@@ -48,7 +50,9 @@ class CommunicationPattern:
         return self._communicates_with(Partners.ALL, Partners.STAGES, Partners.NODES) and self.exchange.every == 1
 
     def period(self, workers: int, steps: int) -> int:
-        """Return the period, in steps, of the rarest exchange in a run of ``steps``; 1 if there is none."""
+        """Return the number of steps between the least frequent exchanges in a run of this length; 1 if
+        there is none.
+        """
         every = self.exchange.every or 1
         return every if every <= steps else 1
 
@@ -72,7 +76,8 @@ class CommunicationPattern:
 
     @property
     def follows_schedule(self) -> bool:
-        """Whether a partitioned model follows a schedule.
+        """Whether the passes of a partitioned model run in an order that is fixed in advance, as in a pipeline
+        schedule.
 
         Otherwise messages are handled as they arrive: there are no micro-batches, and the order of a step's exchanges,
         and so its time, is known only afterwards.

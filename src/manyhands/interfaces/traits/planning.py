@@ -24,16 +24,20 @@ class PlanContext:
 
     @property
     def servers_in_memory(self) -> bool:
-        """Whether parameter servers are memory, shared or accessed one-sidedly, and need no ranks of their own."""
+        """Whether workers access server shards directly, in shared memory or MPI windows, so no server ranks are
+        needed.
+        """
         return self.shares_memory or self.one_sided
 
 
 @keep_old_names(after_warm_up="split_warmup", with_state_shared="with_sharded_state")
 class PlanHooks:
-    """By default a strategy accepts every plan, has no options to resolve and does not claim to be exact."""
+    """A strategy's hooks to validate and complete a plan. By default it accepts every plan, has no options to resolve
+    and does not claim to equal single-worker training.
+    """
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Return what cannot work in this setting; the plan is rejected with these messages."""
+        """Return the reasons why the strategy cannot run in this setting; the plan is rejected with these messages."""
         return []
 
     def exact(self, setting: PlanContext) -> bool:

@@ -17,7 +17,9 @@ from manyhands.communication.communicator import Communicator
     take_over="restore_after_join",
 )
 class RecoveryHooks:
-    """The defaults suit workers that communicate in every step and derive no state from the parameters."""
+    """A worker's hooks for errors and for lost or added workers. The defaults suit workers that communicate in every
+    step and derive no state from the parameters.
+    """
 
     comm: Communicator
     #: The original ranks of the workers that are still alive.
@@ -36,7 +38,9 @@ class RecoveryHooks:
         """
 
     def drop_failed_ranks(self) -> None:
-        """Continue without killed workers (`Strategy.survives_worker_loss`), as `synchronize` begins. Collective."""
+        """Remove killed workers from the group, at the start of `synchronize`. Collective; for strategies that set
+        `Strategy.survives_worker_loss`.
+        """
         lost = self.comm.sync_failed_ranks()
         if lost:
             self.ranks = [rank for p, rank in enumerate(self.ranks) if p not in lost]
@@ -57,7 +61,8 @@ class RecoveryHooks:
         """
 
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Restore what is still valid of a state dict after a join; follows `reset_derived_state`. Collective.
+        """Restore the parts of a state dict that stay valid after a worker was added to the run. Collective; called
+        after `reset_derived_state`.
 
         The parameters are the consensus. ``state`` is this rank's, or worker 0's if this worker ``is_new``.
         """

@@ -15,7 +15,7 @@ from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
     servers_update="servers_apply_optimizer",
 )
 class ServerRequirements(CommunicationPattern):
-    """By default a strategy needs no server ranks."""
+    """What a strategy needs from parameter servers; by default it needs no server ranks."""
 
     #: Whether servers only add what is pushed to them, which takes almost no time.
     servers_only_add: ClassVar[bool] = False
@@ -23,7 +23,7 @@ class ServerRequirements(CommunicationPattern):
     def count_server_ranks(self, *, in_memory: bool) -> int:
         """Return the number of ranks needed as servers, besides the workers; ``comm.servers`` reaches them.
 
-        ``in_memory`` is `Setting.servers_in_memory`.
+        ``in_memory`` is `PlanContext.servers_in_memory`.
         """
         return 0
 
