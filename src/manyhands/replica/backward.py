@@ -1,4 +1,4 @@
-"""A ``loss.backward()`` without torch's preparations, which take 6 µs of a step that may take 120.
+"""A faster ``loss.backward()`` that calls the autograd engine directly, saving 6 µs of a step that may take 120 µs.
 
 `torch.Tensor.backward` looks for tensor subclasses, checks shapes and makes a tensor of ones before it calls the
 engine. Here the loss is a plain 0-dim tensor, and the tensor of ones is reused. The engine's entry point is private to
@@ -31,7 +31,7 @@ def backward(loss: Tensor) -> None:
 
 
 def backward_from(outputs: tuple[Tensor, ...], gradients: tuple[Tensor, ...]) -> None:
-    """Accumulate into the leaves from ``outputs``, given a gradient of the same shape, dtype and device for each.
+    """Backpropagate from ``outputs``, given a gradient of the same shape, dtype and device for each.
 
     Equal to `torch.autograd.backward`, but without its checks of these (35 µs for one output).
     """

@@ -29,14 +29,14 @@ def split_into_buckets(
 
 
 def count_buckets(pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B) -> int:
-    """Return the number of buckets; 1 if all gradients fit into one."""
+    """Return the number of buckets into which gradients are split for communication; 1 if all fit into one."""
     if sum(piece.grad.nbytes for piece in pieces) <= bucket_B:
         return 1
     return len(split_into_buckets(pieces, spans, bucket_B))
 
 
 class BucketNotifier:
-    """Counts the gradients of each bucket while backward runs, and announces full buckets."""
+    """Calls a hook during the backward pass whenever all gradients of the next bucket have been computed."""
 
     def __init__(
         self, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B
@@ -60,12 +60,12 @@ class BucketNotifier:
                 s.parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
 
     def begin(self, ready: GradientReadyHook) -> None:
-        """Start a step; nothing is announced before `last_pass`."""
+        """Start a step that reports finished gradient buckets to ``ready``; none is reported before `last_pass`."""
         self._ready, self._done, self._loss_and_count = ready, 0, None
         self._waiting = list(self._parameters_in)
 
     def last_pass(self, loss: Tensor, count: float) -> None:
-        """Start announcing: the backward pass that follows makes gradients final."""
+        """Start reporting finished buckets, because the next backward pass is the last one of this step."""
         self._loss_and_count = (loss, count)
 
     def _on_gradient(self, parameter: Tensor) -> None:
@@ -76,7 +76,7 @@ class BucketNotifier:
             self._announce()
 
     def finish(self, loss: Tensor, count: float) -> None:
-        """Announce the buckets that backward did not complete (unused parameters, an empty share)."""
+        """Report the gradient buckets that backward did not complete, due to unused parameters or an empty batch."""
         self._loss_and_count = (loss, count)
         while self._done < len(self._buckets):
             self._announce()

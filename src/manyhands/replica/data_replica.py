@@ -144,7 +144,7 @@ class DataReplica(ModelWithLoss):
             self._start_engine(engine)
 
     def _start_engine(self, name: str) -> None:
-        """Let the engine ``name`` compute the gradients."""
+        """Start the named execution engine on the model and loss, and route gradient computation through it."""
         program = engines.load(name)().start(self.model, self.loss)
         self._callable_model = program.model
         self.inference_model = program.answers or self.model
@@ -235,11 +235,15 @@ class DataReplica(ModelWithLoss):
 
     @property
     def checked_passes(self) -> int:
-        """The number of recorded passes so far that torch has repeated as a check, which takes several times longer."""
+        """How often eager PyTorch has recomputed a pass recorded by the native engine, to verify it. Such a pass takes
+        several times longer.
+        """
         return 0 if self._follower is None else self._follower.statistics.checks
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        """Return the gradients' norm; for a small recorded model by one call instead of one per parameter."""
+        """Return the gradient norm; for a small model on the native engine, in one call instead of one
+        per parameter.
+        """
         # The choice must be the same on all ranks and after a resume, since it changes the rounding.
         if not (self._is_small_native and self._usage_may_vary) or any(s.unused for group in self.spans for s in group):
             return super().norm(bounds)
@@ -266,7 +270,9 @@ class DataReplica(ModelWithLoss):
 
     @contextlib.contextmanager
     def _collect_gradients(self) -> Iterator[None]:
-        """Run the passes without existing gradients, so that none has to be zeroed first; replaces `_track_usage`."""
+        """Let backward allocate new gradients, which saves zeroing them, and copy them to the flat buffers on exit.
+        Tracks unused parameters in place of `_track_usage`.
+        """
         with views.collect_gradients(self._dense_views) as unused:
             yield
         if not self.watching:
@@ -293,7 +299,7 @@ class DataReplica(ModelWithLoss):
         self.places = find_buffer_refs(self.model)  # the first forward pass may have created some
 
     def watch_every_step(self) -> None:
-        """Track unused parameters in every step, unless all of the model's code is torch's or ours."""
+        """Track unused parameters in every step, unless the model consists only of torch and manyhands modules."""
         self._usage.resets_every_step = self._usage_may_vary
 
     @functools.cached_property
@@ -344,7 +350,7 @@ class DataReplica(ModelWithLoss):
 
 
 def _clear(piece: Piece) -> None:
-    """Set the gradient to zero; only its nonzero entries, if these are known."""
+    """Zero a flat buffer's gradient; only its nonzero entries, if these are known."""
     if piece.entries is None:
         piece.grad.zero_()
     else:

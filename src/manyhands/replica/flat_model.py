@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 @keep_old_names(obey="attach_guard", adopt="set_buffers", using="use_parameters")
 class FlatModel:
-    """A worker's model and optimizer, with the parameters in ``comm``'s symmetric memory.
+    """A worker's model and optimizer, with parameters and gradients in flat buffers that the communicator allocates.
 
     - ``common``: one copy of the parameters may serve all workers, as the strategy keeps them equal
     - ``l2``: factor of the L2 penalty, which is added to gradients and not to the loss
@@ -113,7 +113,7 @@ class FlatModel:
         return [x for b in self.places if (x := b.tensor) is not None]
 
     def set_buffers(self, buffers: Sequence[Tensor]) -> None:
-        """Replace all `buffers` by these, which may have other shapes."""
+        """Replace the values of all of the model's buffers, in order; the new tensors may have other shapes."""
         for b, value in zip([b for b in self.places if b.tensor is not None], buffers, strict=True):
             b.put(value)
 
@@ -221,7 +221,7 @@ class FlatModel:
             self.observe("update", t0)
 
     def attach_guard(self, guard: StepGuard) -> bool:
-        """Put all steps under the control of ``guard``; return whether `apply` then skips failed updates by itself."""
+        """Let a `StepGuard` control all steps; return whether `apply` then skips non-finite updates by itself."""
         if (scale := self.loss_scale) is not None:
             self._backward = lambda loss: backward(loss * scale.factor)
         return self._updates.fuse(guard.found_inf)
@@ -302,7 +302,7 @@ class FlatModel:
         self._barrier_if_shared()
 
     def _barrier_if_shared(self) -> None:
-        """Wait until each worker has written its slice of shared memory, which the others read."""
+        """Wait until all workers have written their parameter slices, if the parameters lie in shared memory."""
         if any(self._comm.is_common(piece.flat) for piece in self.pieces):
             self._comm.barrier()
 
@@ -316,7 +316,9 @@ class FlatModel:
 
     @contextlib.contextmanager
     def use_parameters(self, parameters: Sequence[Tensor], buffers: Sequence[Tensor] = ()) -> Any:
-        """Use the model with other parameters (such as a consensus) and buffers; restores this worker's own after."""
+        """Temporarily load other flat parameters (such as the workers' mean) and buffers into the
+        model, and yield it.
+        """
         places = [(b, b.tensor) for b in self.places]
         existing = [(b, x) for b, x in places if x is not None]
         pairs = [(p.flat, other) for p, other in zip(self.pieces, parameters, strict=True)]
@@ -343,7 +345,7 @@ class FlatModel:
 
 
 def _warn_of_cudnn_copies(model: nn.Module, in_flat_buffers: set[int]) -> None:
-    """Explain torch's warning about RNN weights, whose advice does not apply.
+    """Warn that cuDNN may copy RNN weights in flat buffers, and that torch's advice to flatten them does not apply.
 
     cuDNN wants them at the start of a storage, in an order that only cuDNN knows. Otherwise torch copies them in each
     call, with the same result.

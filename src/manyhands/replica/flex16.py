@@ -35,7 +35,9 @@ from manyhands.interfaces import is_finite
 
 
 class Flex16:
-    """Rounds the tensors of a model's training and keeps Autoflex's state for each, by name."""
+    """Simulates Flexpoint training by rounding weights, activations and gradients; keeps each tensor's
+    exponent state.
+    """
 
     def __init__(self, model: nn.Module, scheme: Flexpoint | None = None) -> None:
         self._model, self._scheme = model, scheme or Flexpoint()
@@ -43,7 +45,7 @@ class Flex16:
 
     @property
     def overflows(self) -> int:
-        """The number of writes so far in which a value did not fit and was clipped."""
+        """The number of tensor roundings so far in which a value exceeded the Flexpoint range and was clipped."""
         return sum(int(state.numbers["overflows"]) for state in self._states.values())
 
     def round_tensor(self, name: str, x: Tensor) -> Tensor:
@@ -86,11 +88,11 @@ class Flex16:
         return output
 
     def state_dict(self) -> dict[str, Any]:
-        """Return Autoflex's state for every tensor."""
+        """Return the state of the exponent predictor (Autoflex) for every rounded tensor."""
         return {name: state.state_dict() for name, state in self._states.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load a `state_dict`."""
+        """Restore every tensor's exponent predictor from the result of `state_dict`."""
         self._states.clear()
         for name, saved in state.items():
             self._state(name, VectorLayout(((1,),))).load_state_dict(saved)

@@ -64,7 +64,7 @@ class ParameterUsage:
         return {i: torch.tensor([float(span.name in self._used) for span in self._spans[i]]) for i in tracked}
 
     def merge_flags(self, piece: int) -> list[str]:
-        """Adopt a flat buffer's flags after the ranks have synchronized them; return the unused parameters' names."""
+        """Adopt a flat buffer's ``unused`` flags once the ranks have synchronized them; return the unused names."""
         self._used.update(span.name for span in self._spans[piece] if not span.unused)
         unused = [span.name for span in self._spans[piece] if span.unused]
         if not unused and not self.resets_every_step:

@@ -85,13 +85,11 @@ class ModelWithLoss(FlatModel):
         return loss, count
 
     def _compute_loss_weight(self, inputs: Any, target: Any, samples: int) -> float:
-        """Return the weight of a mean loss over ``samples`` samples in a mean over shares."""
+        """Return the weight of these samples' mean loss when it is averaged with other workers or micro-batches."""
         return compute_loss_weight(self._counter, inputs, target, samples)
 
     def _compute_total_loss(self, result: Any, inputs: Any, target: Any, samples: int) -> tuple[Tensor, float]:
-        """Return the loss summed over ``samples`` samples, and its count; ``result`` is what the loss returned for
-        them.
-        """
+        """Convert what the loss function returned into a sum over the samples; return that sum and its item count."""
         if isinstance(result, Tensor):
             weight = self._compute_loss_weight(inputs, target, samples)
             return _zero_if_weightless(result, weight) * weight, weight
@@ -101,7 +99,9 @@ class ModelWithLoss(FlatModel):
         return total, float(samples if counted is None else counted)
 
     def _count_passes(self, batch: Batch) -> int:
-        """Return the number of micro-batches. If passes exchange rows, it must not depend on `min_micro_batch_size`."""
+        """Return the number of micro-batches for a batch. `min_micro_batch_size` is ignored if workers exchange
+        activations, since their numbers of exchanges must match.
+        """
         return min(
             self._micro_batches,
             max(batch.count // (1 if self._whole_batch.exchanges else self.min_micro_batch_size), 1),
@@ -164,7 +164,7 @@ class ModelWithLoss(FlatModel):
         return batch.count / batch.total
 
     def _scale_summed_loss(self, total: Tensor) -> Tensor:
-        """Scale a sum over a share, so that the mean over shares is the sum over the batch.
+        """Multiply a summed loss by the number of workers, so that their mean equals the sum over the whole batch.
 
         The loss has to declare ``reduction='sum'``: a worker with an empty share never calls it, but must know this.
         """

@@ -1,4 +1,4 @@
-"""Updates only those rows of a large table that a batch uses; the others have no gradient.
+"""Sparse updates of embedding tables: only the rows that a batch looks up have a gradient and are updated.
 
 A table is the weight of an ``nn.Embedding`` or ``nn.EmbeddingBag`` made with ``sparse=True``. It becomes a separate
 flat buffer; after backward ``piece.rows`` lists the rows and ``piece.grad`` holds their gradients, one after the other.
@@ -21,7 +21,7 @@ from manyhands.interfaces import Piece, StateSlice
 
 
 def find_sparse_tables(model: nn.Module) -> dict[int, nn.Module]:
-    """Return the modules that look up rows in a weight with sparse gradients, by the weight's id."""
+    """Return the model's embedding modules that have ``sparse=True``, keyed by the ``id`` of their weight."""
     modules: dict[int, nn.Module] = {}
     for module in model.modules():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
@@ -39,7 +39,7 @@ def supports_row_updates(optimizer: torch.optim.Optimizer, group: int) -> bool:
 
 
 def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
-    """Move the gradient that backward has stored in ``parameter.grad`` into the flat buffer."""
+    """Move an embedding table's gradient from ``parameter.grad`` into its flat buffer, as row indices and values."""
     gradient, parameter.grad = parameter.grad, None
     if gradient is None:
         piece.rows, piece.grad = piece.flat.new_empty(0, dtype=torch.int64), piece.flat.new_empty(0)
@@ -69,7 +69,7 @@ class RowUpdate:
         self._steps = 0
 
     def __call__(self) -> None:
-        """Update once by the flat buffer's gradient."""
+        """Apply one SGD or Adagrad step to the embedding rows that have a gradient."""
         piece, group = self._piece, self._optimizer.param_groups[self._piece.group]
         assert piece.rows is not None
         table, values = piece.flat.view(-1, piece.width), piece.grad.view(-1, piece.width)
@@ -85,7 +85,7 @@ class RowUpdate:
         table.index_add_(0, piece.rows, values / squares[piece.rows].sqrt_().add_(group["eps"]), alpha=-rate)
 
     def state(self) -> list[StateSlice]:
-        """Return the state in the form of torch's Adagrad."""
+        """Return the embedding table's optimizer state, under the keys of torch's Adagrad."""
         if self._squares is None:
             return [StateSlice(self._parameter, "used", -1, -1, torch.ones(()))] if self._steps else []
         return [
@@ -94,7 +94,7 @@ class RowUpdate:
         ]
 
     def load(self, state: Sequence[StateSlice]) -> None:
-        """Load a `state`, which may be divided at any bounds."""
+        """Load the embedding table's optimizer state, which may have been saved in slices with any bounds."""
         for part in state:
             if part.parameter != self._parameter:
                 continue

@@ -27,7 +27,7 @@ from manyhands.communication.communicator import Communicator
 
 
 class BatchNormGroup(Protocol):
-    """The part of `whole_batch.WholeBatch` that is needed here."""
+    """What synchronized batch normalization needs from `whole_batch.WholeBatch`: a sum over the group of workers."""
 
     group: Communicator
     weight: float
@@ -58,7 +58,7 @@ def track_statistics(norm: BatchNormBase, mean: Tensor, variance: Tensor, count:
 
 
 def _compute_moments(x: Tensor, step: BatchNormGroup) -> tuple[Tensor, Tensor, int]:
-    """Return mean and biased variance of each channel over all workers, in float64, and the number of values in it."""
+    """Return each channel's mean and biased variance over all workers, in float64, and the values per channel."""
     channels, count = x.shape[1], x.numel() // max(x.shape[1], 1)
     variance, mean = (
         torch.var_mean(_upcast(x), _get_reduction_dims(x), correction=0) if count else x.new_zeros(2, channels)

@@ -30,7 +30,9 @@ Passes = Callable[[], tuple[Tensor, float]]
 
 
 class VerifiedStep:
-    """Runs an engine's ``step``; call `check` instead until it has been verified against torch (`is_verified`)."""
+    """An engine's forward and backward step, used only once its gradients have matched eager PyTorch's. Call `check`
+    instead of the object until `is_verified` is true.
+    """
 
     def __init__(self, step: WholeStep, engine: str, parameters: Sequence[Tensor], *, sums: bool, warns: bool) -> None:
         self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, warns
@@ -43,7 +45,9 @@ class VerifiedStep:
         self._tries = 0
 
     def __call__(self, batch: Batch, micro_batches: int, shares: int) -> tuple[Tensor, float] | None:
-        """Write the gradients and return the mean loss and its weight; None: torch has to compute this batch."""
+        """Compute gradients with the engine; return the mean loss and its weight, or None if torch must
+        do this batch.
+        """
         generator = torch.get_rng_state() if self._step.draws else None
         buffers = [buffer.clone() for buffer in self._step.changes] if micro_batches > 1 else []
         result = self._compute(batch, micro_batches, shares)
@@ -77,7 +81,7 @@ class VerifiedStep:
         return total, 1.0 if self._sums else float(n)
 
     def check(self, batch: Batch, micro_batches: int, shares: int, by_torch: Passes) -> tuple[Tensor, float] | None:
-        """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's.
+        """Compute a batch with both the engine and torch; keep the engine's gradients if they match, else torch's.
 
         Returns None for a batch that the step does not take, as a call does: a resumed run must treat it the same.
         """

@@ -1,4 +1,4 @@
-"""Gives a forward pass the rows of the whole batch although each worker computes only a share of it.
+"""Lets a forward pass use tensors of the whole global batch, although each worker computes only its share.
 
     z = [x_0; …; x_P−1]        ∂x_q = Σ_p w_p ∂_p z[rows of q] / w_q
 
@@ -31,7 +31,7 @@ from manyhands.replica.sync_batch_norm import normalize
 
 
 class WholeBatch:
-    """The current step, through which a model or a loss reaches the samples of all workers."""
+    """The per-step context through which `gather` and `nn.SyncBatchNorm` reach the samples of all workers."""
 
     def __init__(self, model: nn.Module, comm: Communicator, *, micro_batches: int, in_step: bool) -> None:
         self.group = comm.get_axis_group(frozenset({"data"}))
@@ -58,12 +58,12 @@ class WholeBatch:
 
     @property
     def is_used(self) -> bool:
-        """Whether workers exchange rows within this step, or may do so."""
+        """Whether workers exchange activations during this step's forward and backward passes, or may do so."""
         return self._is_short_batch or self.exchanges
 
     @property
     def exchanges(self) -> bool:
-        """Whether workers are known to exchange rows within this step."""
+        """Whether workers are known to exchange activations during this step's forward and backward passes."""
         return self._used and not self._has_all_samples
 
     def __enter__(self) -> None:
@@ -82,7 +82,9 @@ class WholeBatch:
             del norm.__dict__["forward"]
 
     def join_remaining_exchanges(self) -> None:
-        """Contribute zeros to the other workers' exchanges until all are done; called after this worker's last pass."""
+        """Contribute zeros to the all-reduces of workers that still have micro-batches, after this
+        worker's last one.
+        """
         while self._is_short_batch:
             active, numel, kind = self._announce(0, 0, 0)
             if not active:
@@ -106,7 +108,8 @@ class WholeBatch:
         return result
 
     def count(self, counted: float) -> float:
-        """Return the divisor of this worker's total loss, which is also its weight: what its loss has ``counted``.
+        """Return the divisor of this worker's summed loss, which is also its averaging weight; normally the number of
+        items, such as tokens, that its loss has ``counted``.
 
         If workers exchange rows it is the mean of all workers' counts: a worker whose own loss counts nothing may have
         rows that matter to the others.

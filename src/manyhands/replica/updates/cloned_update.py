@@ -26,7 +26,7 @@ GROUP_KEY_PREFIX = "group."
 
 
 class ClonedUpdate(SliceOptimizer):
-    """An update by any optimizer, with one tensor per parameter."""
+    """Updates a slice of a flat buffer with a clone of the user's optimizer, which gets one tensor per parameter."""
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[ParameterSpan], lo: int, hi: int
@@ -69,7 +69,7 @@ class ClonedUpdate(SliceOptimizer):
         self._clone.step(_no_closure)
 
     def use_eval_weights(self) -> bool:
-        """Call ``eval()`` on an optimizer that has modes, as schedule-free ones do; return whether it has."""
+        """Call the optimizer's ``eval()`` if it has one, as schedule-free optimizers do; return whether it has one."""
         if self._has_modes:
             self._clone.eval()  # type: ignore[attr-defined]
         return self._has_modes
@@ -130,7 +130,7 @@ class ClonedUpdate(SliceOptimizer):
 
 
 class OptimizerState(ClonedUpdate):
-    """The state that the user's optimizer itself holds for a flat buffer, in the same form; it is not for updating."""
+    """An adapter that saves and loads the user's optimizer's own state for a flat buffer; it performs no updates."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[ParameterSpan]) -> None:
         SliceOptimizer.__init__(self, optimizer, piece, spans, 0, piece.flat.numel())
@@ -138,7 +138,7 @@ class OptimizerState(ClonedUpdate):
         self._known_options = optimizer.param_groups[0]
 
     def load(self, state: Sequence[StateSlice]) -> None:
-        """Replace the state. Where ``state`` has none, the optimizer starts over."""
+        """Replace the optimizer's state for this flat buffer; parameters that ``state`` omits are reset."""
         state = [dataclasses.replace(s, values=s.values.clone()) for s in state if s.key != "used"]
         for part in self._parts:
             self._clone.state.pop(part, None)

@@ -1,4 +1,5 @@
-"""SGD, Adam and AdamW by torch's fused kernels: one for a run of parameters, which a flag on the device can stop.
+"""SGD, Adam and AdamW updates by torch's fused kernels, which a device-side flag can cancel. One kernel call updates a
+contiguous range of parameters.
 
 Results equal those of the optimizer with ``fused=True``, and those without it up to rounding.
 """
@@ -19,7 +20,9 @@ from manyhands.replica.updates.vector_update import ParameterRun, VectorUpdate
 
 
 def find_fused_rule(optimizer: torch.optim.Optimizer, piece: Piece) -> UpdateRule | None:
-    """Return the rule of ``piece``, if it has a fused kernel and the user has not said ``fused=False``."""
+    """Return a flat buffer's update rule if it has a fused kernel and the user has not set
+    ``fused=False``, else None.
+    """
     if optimizer.param_groups[piece.group].get("fused") is False:
         return None
     rule = find_local_rule(optimizer, piece.group, fused=True)
@@ -27,7 +30,9 @@ def find_fused_rule(optimizer: torch.optim.Optimizer, piece: Piece) -> UpdateRul
 
 
 class FusedUpdate(VectorUpdate):
-    """Leaves parameters and state as they are while ``found_inf`` is 1, so only the device can count Adam's steps."""
+    """An optimizer update by fused kernels that changes nothing while the device flag ``found_inf`` is 1. Adam's step
+    count is therefore kept on the device.
+    """
 
     def __init__(
         self,

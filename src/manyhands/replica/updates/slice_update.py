@@ -56,7 +56,7 @@ class SliceOptimizer(ABC):
 
     @abstractmethod
     def __call__(self, gradients: Sequence[Tensor] | None = None) -> None:
-        """Step once, by the flat buffer's gradient or by ``gradients``: one whole gradient per parameter, in order."""
+        """Take one optimizer step, using the flat buffer's gradient or ``gradients`` (one per parameter, in order)."""
 
     @abstractmethod
     def state(self) -> list[StateSlice]:
@@ -73,7 +73,7 @@ class SliceOptimizer(ABC):
         """Handle a change in the set of parameters that are in use."""
 
     def load(self, state: Sequence[StateSlice]) -> None:
-        """Load this slice's part of ``state``, which may be divided at any bounds."""
+        """Load the optimizer state of this slice from ``state``, which may have been saved with other slice bounds."""
         by_name = defaultdict(list)
         for part in state:
             by_name[part.parameter].append(part)

@@ -1,5 +1,4 @@
-"""Keeps the updates of a replica's flat buffers for the bounds that strategies ask for, which may change from step to
-step.
+"""Keeps one optimizer for each slice of a flat buffer that a strategy updates; slices may change from step to step.
 
 When the bounds change, optimizer state moves with its elements into the new updates. State from a checkpoint is kept
 until an update asks for its elements.
@@ -25,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class SliceOptimizers:
-    """The updates of all flat buffers. Flat buffers and their spans may be added later."""
+    """The per-slice optimizers of all of a replica's flat buffers. Buffers and their parameters may be added later."""
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]]
@@ -43,7 +42,7 @@ class SliceOptimizers:
         update()
 
     def get_slice(self, i: int, lo: int, hi: int) -> SliceOptimizer:
-        """Return the update of elements ``[lo, hi)`` of dense flat buffer ``i``, cached until the bounds change."""
+        """Return the optimizer for elements ``[lo, hi)`` of dense flat buffer ``i``, cached until the bounds change."""
         try:
             return self.slices[i, lo, hi]
         except KeyError:
@@ -65,8 +64,8 @@ class SliceOptimizers:
                 update.refresh_unused()
 
     def fuse(self, found_inf: Tensor) -> bool:
-        """Switch to fused kernels, which ``found_inf`` can stop, before the first update; return whether all updates
-        do.
+        """Switch to fused optimizer kernels, which the flag ``found_inf`` can cancel; return whether all flat buffers
+        will use them. Call this before the first update.
         """
         self._found_inf = found_inf
         return not self.slices and all(find_fused_rule(self._optimizer, piece) for piece in self._pieces)
@@ -81,7 +80,7 @@ class SliceOptimizers:
         return VectorUpdate(self._optimizer, rule, piece, spans, lo, hi)
 
     def _create_slice(self, i: int, lo: int, hi: int) -> SliceOptimizer:
-        """Create the update for new bounds, with the state of existing updates that overlap.
+        """Create the optimizer for a new slice, taking over the state of the existing slices that overlap it.
 
         What lies outside the new bounds stays in updates of its own. Raises if a parameter's elements have had
         different numbers of updates, so that their state cannot be joined; no strategy does so on purpose.
@@ -137,7 +136,7 @@ class SliceOptimizers:
         return state
 
     def load(self, state: Sequence[StateSlice]) -> None:
-        """Load a `state`; each slice takes its part of it when it is first used."""
+        """Load optimizer state saved by `state`; each slice takes its part when it is first used."""
         self._saved = tuple(state)
         self.slices.clear()
         for update in self.rows.values():
@@ -145,7 +144,7 @@ class SliceOptimizers:
         self.begin()
 
     def begin(self) -> None:
-        """Switch to the weights that are trained before the first gradient, if the optimizer has two sets."""
+        """Switch to the training weights before the first step, if the optimizer has separate ones for evaluation."""
         if has_modes(self._optimizer):
             for i, piece in enumerate(self._pieces):
                 self.get_slice(i, 0, piece.flat.numel())

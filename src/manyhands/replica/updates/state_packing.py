@@ -1,4 +1,4 @@
-"""Packs optimizer state that is no tensor of its parameter's shape (numbers, LBFGS's lists of steps) into tensors."""
+"""Encodes optimizer state such as Python numbers and LBFGS's lists as tensors, so that checkpoints can store it."""
 
 from __future__ import annotations
 

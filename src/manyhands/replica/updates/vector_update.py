@@ -1,6 +1,6 @@
-"""Updates by rules on flat vectors: one pass over a run of parameters instead of one for each parameter.
+"""Optimizer updates on flat vectors: adjacent parameters are updated together instead of one tensor at a time.
 
-A run consists of neighbors that have had the same number of updates, which usually is the whole slice. What torch
+A *run* is a range of adjacent parameters with the same number of updates, usually the whole slice. What torch
 keeps for each parameter, such as its count of steps, is kept once a run; `state` gives it per parameter, as torch does.
 """
 
@@ -24,7 +24,7 @@ CHUNK_NUMEL = 131072
 
 
 def find_rule_for_buffer(optimizer: torch.optim.Optimizer, piece: Piece) -> UpdateRule | None:
-    """Return the rule that updates ``piece``, or None if the optimizer itself has to.
+    """Return the flat-vector update rule for a flat buffer, or None if the optimizer's own ``step`` must be used.
 
     Rules other than SGD's are for the CPU only: on other devices torch's own implementations round differently.
     """
@@ -36,7 +36,7 @@ def find_rule_for_buffer(optimizer: torch.optim.Optimizer, piece: Piece) -> Upda
 
 @dataclass(eq=False)
 class _RunScalars:
-    """State that is the same for all elements of a run: the number of updates so far, and the rule's scalars."""
+    """The scalar optimizer state that a range of adjacent parameters shares: the step count and the rule's scalars."""
 
     steps: int = 0
     numbers: dict[str, Tensor] = field(default_factory=dict)
@@ -55,7 +55,9 @@ UpdateChunk = tuple[Tensor, Tensor, list[Tensor]]
 
 @dataclass(eq=False)
 class ParameterRun:
-    """Elements ``[start, stop)`` of a flat buffer, divided into ``parts`` that are updated in turn."""
+    """Adjacent parameters with equal scalar optimizer state: elements ``[start, stop)`` of a flat buffer, divided into
+    chunks (``parts``) that are updated in turn.
+    """
 
     start: int
     stop: int
@@ -65,7 +67,7 @@ class ParameterRun:
 
 
 class VectorUpdate(SliceOptimizer):
-    """An update by a rule that computes the same as the optimizer."""
+    """Updates a slice of a flat buffer with a flat-vector function that reproduces the torch optimizer's step."""
 
     def __init__(
         self,
@@ -116,7 +118,7 @@ class VectorUpdate(SliceOptimizer):
             self._unused, self._runs = unused, None
 
     def _build_runs(self) -> list[ParameterRun]:
-        """Divide the parameters that are in use into runs."""
+        """Group the used parameters into contiguous ranges with equal step counts and scalar optimizer state."""
         for name in self._rule.vectors:
             if name not in self._vectors:
                 self._vectors[name] = torch.zeros_like(self._flat)
@@ -139,7 +141,7 @@ class VectorUpdate(SliceOptimizer):
         return runs
 
     def _split_into_chunks(self, run: ParameterRun) -> None:
-        """Choose a run's function and its parts."""
+        """Choose the fastest update function for a range of parameters, and split the range into chunks for it."""
         flat, grad, state = self._part(run, run.start, run.stop)
         run.apply = choose_fastest_update(self._rule.apply, [flat, grad, *state])
         # torch's operations create temporary vectors; those of small parts fit into a cache and take little memory.
@@ -157,7 +159,7 @@ class VectorUpdate(SliceOptimizer):
     # -- plain SGD, which is a single torch operation --------------------------------------------------------------
 
     def _is_plain(self, group: dict[str, Any]) -> bool:
-        """Return whether an update only adds the gradient."""
+        """Return whether the SGD step is one scaled addition: no momentum, decay, maximize or unused parameters."""
         return group["momentum"] == group["weight_decay"] == 0 and not group["maximize"] and not self._unused
 
     def _add_gradient(self, gradients: Sequence[Tensor] | None, rate: float) -> None:
