@@ -100,7 +100,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
 
 
 def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:
-    """Return ``spec`` with the learning rate ``lr``; unchanged if ``lr`` is None."""
+    """Return an optimizer's text or factory with its learning rate set to ``lr``; unchanged if ``lr`` is None."""
     _reject_instance(spec, "optimizer")
     if lr is None:
         return spec
@@ -136,7 +136,7 @@ def _reject_instance(spec: Any, name: str) -> None:
 
 
 def _get_required_parameters(factory: Callable[..., Any]) -> list[str]:
-    """Return the required parameters of a factory, and ``named_parameters``."""
+    """Return the names of a factory's required arguments, plus ``named_parameters`` if it accepts that."""
     try:
         parameters = inspect.signature(factory).parameters.values()
     except (TypeError, ValueError):
@@ -165,7 +165,9 @@ def build_probe(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = Non
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:
-    """Return whether a slice of the parameters can be updated alone, by `ELEMENTWISE` or by declaration."""
+    """Return whether an optimizer works element by element, so that any slice of the parameters can be
+    updated alone.
+    """
     return type(optimizer) in ELEMENTWISE or getattr(optimizer, "elementwise", False) is True
 
 

@@ -21,13 +21,13 @@ ScheduleSpec = str | Callable[[Optimizer], LRScheduler]
 
 
 def build(spec: ScheduleSpec | None, optimizer: Optimizer, *, steps: int | None = None) -> LRScheduler | None:
-    """Return the schedule that ``spec`` describes, for ``optimizer``; None if ``spec`` is None.
+    """Create a learning-rate scheduler for an optimizer from its text or factory; return None if ``spec`` is None.
 
         build("cosine(T_max=100)", optimizer)
         build("onecycle(max_lr=0.1)", optimizer, steps=600)
         build(lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda step: 0.9**step), optimizer)
 
-    ``steps`` is the length of the run; it is the default of ``T_max`` and ``count_total_steps``.
+    ``steps`` is the length of the run; it is the default of ``T_max`` and ``total_steps``.
     """
     if spec is None:
         return None

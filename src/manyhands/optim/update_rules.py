@@ -50,7 +50,9 @@ def _apply_decay(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
 
 
 def sgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply SGD: plain, with momentum, or Nesterov's. State: the momentum, if there is one."""
+    """Apply an SGD step in place: plain, with momentum or with Nesterov momentum. State: the momentum
+    buffer, if any.
+    """
     g = _apply_decay(theta, g, group)
     momentum = group["momentum"]
     if momentum != 0:
@@ -64,7 +66,7 @@ def sgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mappi
 
 
 def adagrad_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply Adagrad. State: the sum of squares."""
+    """Apply an Adagrad step in place. State: the sum of squared gradients."""
     g = _apply_decay(theta, g, group)
     (squares,) = state
     if t == 1 and group["initial_accumulator_value"]:
@@ -82,7 +84,7 @@ def _update_moments(g: Tensor, first: Tensor, second: Tensor, group: Mapping[str
 
 
 def adam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply Adam, or AdamW if the group has decoupled decay. State: two means; with AMSGrad also the largest."""
+    """Apply an Adam or AdamW step in place. State: both moments; with AMSGrad also the largest second moment so far."""
     (beta1, beta2), lr = group["betas"], group["lr"]
     g = _apply_decay(theta, g, group)
     first, second, *largest = state
@@ -94,7 +96,9 @@ def adam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
 
 
 def rmsprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply RMSprop. State: the mean square; with momentum its buffer; if centered the mean."""
+    """Apply an RMSprop step in place. State: the mean squared gradient, then the momentum buffer if there is momentum,
+    then the mean gradient if centered.
+    """
     g = _apply_decay(theta, g, group)
     squares, *further = state
     squares.mul_(group["alpha"]).addcmul_(g, g, value=1 - group["alpha"])
@@ -110,7 +114,7 @@ def rmsprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
 
 
 def adadelta_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply Adadelta. State: the mean squares of gradients and of changes."""
+    """Apply an Adadelta step in place. State: the running means of squared gradients and of squared updates."""
     g = _apply_decay(theta, g, group)
     rho, eps = group["rho"], group["eps"]
     squares, changes = state
@@ -121,7 +125,7 @@ def adadelta_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: 
 
 
 def adamax_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply Adamax. State: the mean and the largest gradient."""
+    """Apply an Adamax step in place. State: the first moment and the decayed maximum of the gradient's magnitude."""
     beta1, beta2 = group["betas"]
     g = _apply_decay(theta, g, group)
     first, largest = state
@@ -131,7 +135,7 @@ def adamax_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Ma
 
 
 def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply NAdam. State: Adam's two vectors, and the product of all μ so far."""
+    """Apply an NAdam step in place. State: Adam's two moments, and the product of all momentum factors so far."""
     (beta1, beta2), lr, decay = group["betas"], group["lr"], group["momentum_decay"]
     g = _apply_decay(theta, g, group)
     first, second, product = state
@@ -147,7 +151,9 @@ def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Map
 
 
 def radam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply RAdam. State: Adam's two vectors. While the mean square covers at most 5 gradients (ρ), it is not used."""
+    """Apply an RAdam step in place. State: Adam's two moments; the second is not used while it effectively averages at
+    most 5 gradients (ρ ≤ 5).
+    """
     (beta1, beta2), step = group["betas"], float(t)
     g = _apply_decay(theta, g, group)
     first, second = state
@@ -178,7 +184,9 @@ def rprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Map
 
 
 def asgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Apply ASGD. State: the mean of θ; then two scalars, the current learning rate and the weight of θ in the mean."""
+    """Apply an averaged SGD step in place. State: the running mean of the parameters, then two scalars: the current
+    learning rate and the weight of new parameters in that mean.
+    """
     lr, shrinking = group["lr"], group["lambd"]
     mean, rate, weight = state
     if t == 1:
@@ -196,7 +204,7 @@ def asgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
 
 @dataclass(frozen=True)
 class UpdateRule:
-    """One of the functions above, with torch's names for its state: vectors, then scalars."""
+    """An optimizer's flat-vector update function, with torch's names for its state vectors and state scalars."""
 
     apply: UpdateFunction
     vectors: tuple[str, ...]
@@ -204,7 +212,7 @@ class UpdateRule:
 
     @property
     def slots(self) -> int:
-        """The number of state vectors."""
+        """The number of optimizer state vectors that the rule keeps, each as long as the parameters."""
         return len(self.vectors)
 
 
@@ -233,7 +241,7 @@ SERVER_RULES = (sgd_, adagrad_, adam_)
 
 
 def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> UpdateRule | None:
-    """Return the rule for a parameter group; None if there is none, or if it would skip the optimizer's own hooks."""
+    """Return the flat-vector update rule for a parameter group; None if there is none or it would skip step hooks."""
     rule = _RULES.get(type(optimizer))
     if rule is None or has_step_hooks(optimizer) or options.get("differentiable"):
         return None
