@@ -1,4 +1,4 @@
-"""The plan: how the work is split. Everything in it is decided and validated before a process starts.
+"""Plans, which describe how training is parallelized. A plan is resolved and validated before any process starts.
 
 Start with `Plan` in `description`. `validation.resolve` decides every ``auto`` and reports every problem.
 """

@@ -17,7 +17,7 @@ WORKER_OVERHEAD_B = 30_000_000
 
 @dataclass(frozen=True)
 class PlanEnvironment:
-    """The machine, the optimizer and the loss, as far as a plan depends on them."""
+    """The facts about the machine, launcher, optimizer and batch that are needed to resolve and validate a plan."""
 
     cores: int
     gpus: int = 0
@@ -48,5 +48,5 @@ class ProblemList(list[Problem]):
     """All problems of a plan, collected so that they can be reported together."""
 
     def add(self, asked: str, rule: str, cure: str) -> None:
-        """Add a `Problem`."""
+        """Append a `Problem` made of what the user asked for, the rule that it breaks, and how to fix it."""
         self.append(Problem(asked, rule, cure))

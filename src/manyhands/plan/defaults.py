@@ -1,4 +1,4 @@
-"""Record the options that a task's or plan's specs leave at their defaults, and fill them in again later.
+"""Record the option defaults of specs (text such as ``top_k(ratio=0.01)``) in a task or plan, and restore them later.
 
 A spec such as ``dgc(warmup=5)`` means something else once a default changes. With the recorded `Defaults` it keeps its
 meaning. A spec is identified by its role: the field of `Task` or `Plan`, or the option of a strategy, that holds it.
@@ -36,7 +36,7 @@ Defaults = Mapping[OptionKey, Any]
 
 
 class SpecRole(NamedTuple):
-    """How the specs of one role are called."""
+    """How one kind of spec, such as a model's or an optimizer's, maps to a registry and to its factory's arguments."""
 
     registry: Registry
     leading: tuple[str, ...] = ()  # parameters that the caller passes before the spec's own positional values
@@ -63,7 +63,7 @@ ROLES = {
 
 
 class SpecOption(NamedTuple):
-    """The value of an option, and whether its spec names it."""
+    """The value of one option of a spec, and whether it was given explicitly or is the default."""
 
     key: OptionKey
     value: Any
@@ -71,7 +71,9 @@ class SpecOption(NamedTuple):
 
 
 def iter_options(table: Mapping[str, Any]) -> Iterator[SpecOption]:
-    """Yield all options of the specs in ``table``, also of nested ones; those left out have their current defaults."""
+    """Yield every option of the specs in a task's or plan's fields, nested ones too; omitted ones have
+    their defaults.
+    """
     for role, text in table.items():
         if (call := _parse(role, text)) is None:
             continue
@@ -83,7 +85,7 @@ def iter_options(table: Mapping[str, Any]) -> Iterator[SpecOption]:
 
 
 def fill_defaults(table: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
-    """Return ``table`` with ``defaults`` written into its specs, where they differ from the current defaults.
+    """Return a task's or plan's fields with recorded defaults written into the specs, where today's defaults differ.
 
     >>> fill_defaults({"compress": "entropy", "workers": 2}, {OptionKey("compress", "strom", "threshold"): 0.5})
     {'compress': "entropy(of='strom(threshold=0.5)')", 'workers': 2}
@@ -110,7 +112,7 @@ def _fill_spec(role: str, text: Any, defaults: Defaults) -> Any:
 
 
 def omit_defaults(role: str, text: Any, defaults: Defaults) -> Any:
-    """Return a spec without the options that `fill_defaults` writes into it.
+    """Remove from a spec's text the options that `fill_defaults` would write back from the recorded defaults.
 
     >>> defaults = {OptionKey("compress", "strom", "threshold"): 0.5}
     >>> omit_defaults("compress", "entropy(of='strom(threshold=0.5)')", defaults)
@@ -131,7 +133,7 @@ def omit_defaults(role: str, text: Any, defaults: Defaults) -> Any:
 
 
 def format_defaults(defaults: Defaults) -> dict[str, list[str]]:
-    """Return ``defaults`` as specs by role. TOML could not hold the values themselves: it has no None."""
+    """Format recorded defaults as lists of spec strings by field, since TOML cannot hold values such as None."""
     grouped: dict[str, dict[str, dict[str, Any]]] = {}
     for key, value in defaults.items():
         grouped.setdefault(key.role, {}).setdefault(key.name, {})[key.option] = value
@@ -141,7 +143,7 @@ def format_defaults(defaults: Defaults) -> dict[str, list[str]]:
 
 
 def parse_defaults(table: Mapping[str, Any]) -> dict[OptionKey, Any]:
-    """Read the result of `format_defaults`."""
+    """Parse recorded option defaults from the spec strings that `format_defaults` returns."""
     defaults: dict[OptionKey, Any] = {}
     for role, texts in table.items():
         if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):

@@ -37,7 +37,7 @@ def _parse_mesh_option(text: str) -> Mesh:
 
 @dataclass(frozen=True)
 class Plan:
-    """How the work is split.
+    """How training is parallelized: the strategy, the number and mesh of workers, the transport and related options.
 
         Plan(strategy="synchronous", workers=2)
 
@@ -117,7 +117,7 @@ class Plan:
         return f"plan({', '.join(changed)})"
 
     def as_table(self) -> dict[str, Any]:
-        """Return the fields as TOML can hold them, strategy and mesh as text."""
+        """Return the plan's fields as a TOML-serializable dict, with strategy and mesh as text."""
         table = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)}
         table["strategy"] = str(self.strategy)
         if isinstance(self.mesh, Mesh):

@@ -1,4 +1,4 @@
-"""Choose the engine of a plan (``auto`` stays if there is a choice), and reject one that cannot work with it.
+"""Choose a plan's execution engine, or reject an incompatible one; ``auto`` stays if the model has to decide.
 
 Whether an engine can compute the user's model is decided by the engine itself once the model is built
 (`prediction.auto.engine_choice`).
@@ -33,7 +33,7 @@ def choose_plan_engine(plan: Plan, mesh: Mesh, device: str, facts: PlanEnvironme
 
 
 def find_engine_problems(engine: str, plan: Plan, mesh: Mesh, device: str) -> ProblemList:
-    """Return why ``engine`` (not ``eager``) cannot compute by ``plan``.
+    """Return the reasons why an engine other than ``eager`` cannot run this plan.
 
     A partitioned model gets such an engine only if the plan names it, so ``auto`` and searches keep eager there.
     """
@@ -63,7 +63,9 @@ def find_engine_problems(engine: str, plan: Plan, mesh: Mesh, device: str) -> Pr
 
 
 def find_engine_name_error(engine: object) -> UnknownName | Problem | None:
-    """Return what is wrong with an engine's name: it must be in the table, or the user's ``my_pkg.module:Name``."""
+    """Return an error unless the name is ``auto``, a registered engine or a user's
+    ``my_pkg.module:Name`` engine class.
+    """
     if engine in (AUTO, *engines):
         return None
     if not isinstance(engine, str) or ":" not in engine:

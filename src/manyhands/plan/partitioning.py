@@ -15,7 +15,7 @@ from manyhands.plan.description import Plan, parse_strategy
 
 
 def build_cut(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = None) -> Cut:
-    """Build the plan's `Cut`; ``mesh`` and ``strategy`` replace the plan's where those are not resolved yet."""
+    """Build the plan's model partitioning (`Cut`); pass ``mesh`` and ``strategy`` if the plan is not resolved yet."""
     if mesh is None:
         assert isinstance(plan.mesh, Mesh)
         mesh = plan.mesh
@@ -47,7 +47,9 @@ def build_cut(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = 
 
 
 def check_cuts(plan: Plan, mesh: Mesh, setting: PlanContext, strategy: Strategy, problems: list[Problem]) -> None:
-    """Add to ``problems`` what the plan's `Cut` does not support, and options for an axis that the mesh lacks."""
+    """Append to ``problems`` what the plan's model partitioning does not support, and options for a
+    missing mesh axis.
+    """
     cut = build_cut(plan, mesh, strategy)
     for name, value, axis, rule in (
         ("tensor", plan.tensor, cut.axis, "the model is split among the ranks of the mesh's tensor axis."),

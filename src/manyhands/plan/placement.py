@@ -1,4 +1,4 @@
-"""Place the workers: how many, on which device, by which transport, on which mesh."""
+"""Choose a plan's number of workers, device, transport and mesh."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def count_server_ranks(plan: ResolvedPlan) -> int:
 
 
 def choose_device(plan: Plan, facts: PlanEnvironment, workers: int, problems: ProblemList, notes: list[str]) -> str:
-    """Choose the device.
+    """Return the device on which a plan trains: ``cpu`` or ``cuda``.
 
     With ``auto``, GPUs are used by the nccl transport. If the transport is ``auto`` too, they are also used by a single
     worker and if there is one for every worker, unless the plan would be rejected there.
@@ -226,7 +226,7 @@ def _choose_auto_transport(facts: PlanEnvironment, workers: int, device: str, no
 def _choose_launcher_transport(
     plan: Plan, requested: type[Transport] | None, facts: PlanEnvironment, device: str, problems: ProblemList
 ) -> str:
-    """Return the requested transport, or the one that the launcher's ranks have for this device."""
+    """Return the transport for ranks that a launcher started: the requested one, else the best for the device."""
     usable = _get_launcher_transports(facts.launcher)
     alone = facts.launched == 1
     if requested is None:
@@ -242,7 +242,7 @@ def _choose_launcher_transport(
 
 
 def choose_mesh(plan: Plan, workers: int, problems: ProblemList) -> Mesh:
-    """Return the plan's mesh; workers that it leaves over become replicas along ``data``."""
+    """Return the plan's mesh, adding a ``data`` axis for the remaining workers if it has none."""
     mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh(data=workers)
     if "data" not in mesh and workers % mesh.size == 0:
         mesh = Mesh([("data", workers // mesh.size), *mesh.axes])
@@ -264,7 +264,7 @@ def choose_mesh(plan: Plan, workers: int, problems: ProblemList) -> Mesh:
 
 
 def _suggest_meshes(requested: Mesh, workers: int) -> list[str]:
-    """Return the first few meshes with this number of workers, over the requested axes and data, as text.
+    """Return a few meshes, as text, that fit the number of workers and use only the requested axes and ``data``.
 
     >>> _suggest_meshes(Mesh(pipeline=3), 4), _suggest_meshes(Mesh(data=3, tensor=2), 2)
     (['pipeline=4', 'data=2,pipeline=2', 'data=4'], ['data=2', 'tensor=2'])

@@ -16,7 +16,7 @@ EQUAL_SHARES = "equal"
 
 
 def parse_proportions(shares: object) -> tuple[float, ...]:
-    """Return the positive numbers that ``shares`` lists; none if it is anything else.
+    """Parse comma-separated positive proportions of a batch; return an empty tuple for any other value.
 
     >>> parse_proportions("2,1.5"), parse_proportions("auto"), parse_proportions("1,0")
     ((2.0, 1.5), (), ())
@@ -31,7 +31,7 @@ def parse_proportions(shares: object) -> tuple[float, ...]:
 def check_shares(
     plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts: PlanEnvironment, problems: ProblemList
 ) -> None:
-    """Add to ``problems`` the first reason why batches cannot be divided as the plan says."""
+    """Append to ``problems`` the first reason why batches cannot be divided in the plan's proportions (``shares``)."""
     if plan.shares == EQUAL_SHARES:
         return
     option = f"shares={plan.shares}"
@@ -65,13 +65,13 @@ def check_shares(
 
 
 def check_equal_shares(plan: Plan | None) -> None:
-    """Reject unequal shares in a plan whose cost is to be predicted."""
+    """Raise `InvalidPlan` if a plan divides batches unequally among workers, which cost predictions do not support."""
     if plan is not None and plan.shares != EQUAL_SHARES:
         raise InvalidPlan([_make_unequal_shares_problem(plan)])
 
 
 def check_stream_shares(plan: Plan) -> None:
-    """Reject shares that change during a run, for data that is a stream."""
+    """Raise `InvalidPlan` for ``shares=auto`` with several workers, as a streamed data set cannot be rebalanced."""
     if plan.shares == AUTO and plan.workers != 1:
         rule = "a stream's reader receives its share once, before it starts."
         fix = "Give proportions, e.g. shares=2,1, or use a data set with numbered samples."

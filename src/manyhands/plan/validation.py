@@ -1,4 +1,4 @@
-"""Decide every ``auto`` of a plan and find every problem, before a process starts."""
+"""Resolve a plan's ``auto`` options and report all of its problems, before any process starts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from manyhands.strategies.common.gpu_step import can_guard
 
 @dataclass(frozen=True)
 class PlanResolution:
-    """A plan with every ``auto`` decided, and notes on what the user should know about it."""
+    """A plan with its ``auto`` options resolved, the context it was validated in, and notes for the user."""
 
     plan: ResolvedPlan
     setting: PlanContext
@@ -35,7 +35,8 @@ class PlanResolution:
 
 
 def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
-    """Decide every ``auto``; raise `InvalidPlan` with *all* problems, or `UnknownName` if a wrong name is the only one.
+    """Validate a plan and choose values for its ``auto`` options. Raise `InvalidPlan` with *all* problems, or
+    `UnknownName` if a wrong name is the only one.
 
     ``engine=auto`` stays if there is a choice, because the choice depends on the model.
     """
@@ -95,7 +96,7 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
 
 
 def _check_limits(plan: Plan, facts: PlanEnvironment) -> None:
-    """Reject numbers beyond the limits at once: the other checks take time and memory that grow with them."""
+    """Reject oversized counts, such as of workers, first: the other checks take time and memory that grow with them."""
     mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh()
     workers = plan.workers if isinstance(plan.workers, int) else mesh.size
     problems = ProblemList()
@@ -121,7 +122,7 @@ def _check_limits(plan: Plan, facts: PlanEnvironment) -> None:
 
 
 def _count_passes(plan: Plan, ranks: int) -> int:
-    """Return the forward passes of a pipeline's schedule without building it; 0 if there is no pipeline."""
+    """Return the number of forward passes per step (stages × micro-batches) in a pipeline; 0 if there is none."""
     if ranks == 1:
         return 0
     chunks = parse_call(plan.pipeline, kind="pipeline").kwargs.get("chunks") if plan.pipeline else None
@@ -225,7 +226,7 @@ def _check_names(plan: Plan, problems: ProblemList) -> list[UnknownName]:
 
 
 def _check_options(plan: Plan, problems: ProblemList) -> None:
-    """Check options that are a number or one of a few words."""
+    """Append a problem for each numeric or enumerated plan option that has an invalid value."""
 
     def check(name: str, valid: bool, rule: str, example: object) -> None:
         if not valid:
