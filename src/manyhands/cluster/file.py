@@ -78,7 +78,7 @@ def parse(text: str, *, name: str = "(text)") -> Cluster:
 
 
 def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
-    """Write a file that `read` reads back as an equal `Cluster`. The file is written completely or not at all."""
+    """Atomically write a cluster to a TOML file that `read` loads back as an equal `Cluster`."""
     try:
         with files.open_atomic(Path(os.path.realpath(path))) as file:
             file.write(dumps(cluster))
@@ -141,7 +141,7 @@ def _parse_cluster(table: Mapping[str, Any], location: EntryLocation) -> Cluster
 
 
 def _parse_component(kind: type[Any], entry: Any, location: EntryLocation) -> Any:
-    """Read a `Device`, a `Node` or a `Link`."""
+    """Parse and validate the TOML table of a `Device`, `Node` or `Link`, and return an instance of that class."""
     defaults = {f.name: f.default for f in dataclasses.fields(kind)}
     table = location.check_table(entry, defaults)
     rules = get_plausible_ranges(kind)

@@ -12,7 +12,7 @@ from manyhands.errors import BadInput, UnknownName
 
 @dataclass(frozen=True)
 class EntryLocation:
-    """The entry under ``keys`` in the file ``name`` with content ``text``; ``location / key`` is a child entry."""
+    """The position of an entry in a cluster file, as a path of TOML keys; ``location / key`` locates a child entry."""
 
     name: str
     text: str
@@ -22,7 +22,7 @@ class EntryLocation:
         return EntryLocation(self.name, self.text, (*self.keys, key))
 
     def reject(self, reason: str) -> NoReturn:
-        """Raise `BadInput` for this entry."""
+        """Raise `BadInput` with the file name, line and key of this entry, followed by the reason."""
         entry = f": {'.'.join(self.keys)}" if self.keys else ""
         raise BadInput(f"{self._format_file_and_line()}{entry}: {reason}")
 
@@ -56,7 +56,7 @@ _ENTRY = re.compile(r"^\s*([A-Za-z0-9_.\-\"' ]+?)\s*=")
 
 
 def _find_entry_lines(text: str) -> dict[tuple[str, ...], int]:
-    """Map each entry to its line (tomllib does not report it) by scanning for headers and keys at line starts.
+    """Map each TOML key path to its line number, which tomllib does not report, by scanning for headers and keys.
 
     Rows of an array of arrays that begin on their own line are numbered from 0.
     """

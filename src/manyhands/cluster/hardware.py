@@ -62,7 +62,7 @@ class Device:
 
 @dataclass(frozen=True, kw_only=True)
 class Node:
-    """A machine: its number of devices, and what they share."""
+    """One machine of a cluster: its number of devices, and the CPU cores and memory that these devices share."""
 
     devices: Annotated[Quantity, PlausibleRange("the devices of a node", "number", 1, 4096, "8 count")]
     cores: Annotated[Quantity | None, PlausibleRange("the cores of a node", "number", 1, 4096, "64 count")] = None
@@ -75,7 +75,7 @@ class Node:
 @keep_old_names(seconds="transfer_time_s")
 @dataclass(frozen=True, kw_only=True)
 class Link:
-    """One level of links between devices."""
+    """The latency and bandwidth of one level of a cluster's interconnect, such as NVLink or Ethernet."""
 
     kind: str
     latency: Annotated[Quantity, PlausibleRange("a link's latency", "time", 1e-8, 5.0, "2 us")]
@@ -93,7 +93,9 @@ class Link:
         return self.bandwidth.si * efficiency / max(1.0, min(sharing, users))
 
     def transfer_time_s(self, size_B: float, users: int = 1) -> float:
-        """Return α + βn, the time to send ``size_B`` bytes while ``users`` devices of a node send at once."""
+        """Return latency plus size / bandwidth: the time to send a message while ``users`` devices of a node send at
+        once.
+        """
         return self.latency.si + size_B / self.bandwidth_Bps(users)
 
 
@@ -126,16 +128,16 @@ class Cluster:
 
     @property
     def devices(self) -> int | None:
-        """The number of all devices; None: unlimited."""
+        """The total number of devices in the cluster, or None if the number of nodes is unlimited."""
         return None if self.nodes is None else int(self.nodes.si) * self.devices_per_node
 
     @property
     def devices_per_site(self) -> int | None:
-        """The number of devices of a site; None: there is one site."""
+        """The number of devices at one site (such as a data center), or None if the cluster has only one site."""
         return None if self.nodes_per_site is None else int(self.nodes_per_site.si) * self.devices_per_node
 
     def count_sites(self, workers: int) -> int:
-        """Return the number of sites that ``workers`` occupy."""
+        """Return how many sites (such as data centers) this number of workers occupies, with one device each."""
         return -(-workers // (self.devices_per_site or workers))
 
     def count_nodes(self, workers: int) -> int:
@@ -149,11 +151,15 @@ class Cluster:
         return needed
 
     def get_link_level(self, workers: int) -> str:
-        """Return the outermost level of links that ``workers`` use inside a site: ``within`` or ``between``."""
+        """Return the outermost link level used inside a site: ``within`` if the workers fit on one node, else
+        ``between``.
+        """
         return "between" if self.count_nodes(workers) > 1 else "within"
 
     def get_link(self, level: str) -> Link:
-        """Return the link of a level; raise `BadInput` if the file does not describe it."""
+        """Return the `Link` at an interconnect level such as ``within``; raise `BadInput` if the cluster has none
+        there.
+        """
         if level not in self.links:
             raise BadInput(
                 f"cluster {self.name}: no link {level!r}; it has {', '.join(self.links) or 'none'}. Add [link.{level}] "

@@ -30,7 +30,8 @@ OPERATIONS = (
 @keep_old_names(at="interpolate_time_s", spread_at="get_spread")
 @dataclass(frozen=True, kw_only=True)
 class OperationCurve:
-    """One operation on ``ranks`` ranks of a transport: medians at increasing sizes, in bytes of one rank's tensor.
+    """The measured median time of one communication operation by tensor size per rank, for one transport and group
+    size.
 
     ``operation`` is one of `OPERATIONS`. Only one or two ranks take part in ``send``, ``pull``, ``push`` and ``woken``;
     there, ``ranks`` is the size of the whole group.
@@ -49,7 +50,7 @@ class OperationCurve:
     probe_s: tuple[float, ...] = ()
 
     def interpolate_time_s(self, size_B: float) -> float:
-        """Return the time for a size: log-log interpolation between measured sizes, linear in bytes beyond the last."""
+        """Estimate the operation's time at a size: log-log between measured sizes, linear beyond the largest."""
         sizes, seconds = self.sizes_B, self.seconds
         if len(sizes) == 1 or size_B <= sizes[0]:
             return seconds[0]
@@ -64,7 +65,9 @@ class OperationCurve:
         return low * math.exp(fraction * math.log(high / low))
 
     def get_spread(self, size_B: float) -> float:
-        """Return the relative spread at the next larger measured size."""
+        """Return the relative spread of the timings at the first measured size of at least ``size_B``, else at the
+        largest.
+        """
         return self.spread[min(bisect.bisect_left(self.sizes_B, size_B), len(self.spread) - 1)]
 
 
@@ -97,7 +100,7 @@ class OperatorTime:
 @keep_old_names(curve="find_curve")
 @dataclass(frozen=True, kw_only=True)
 class Measurements:
-    """All measurements of one machine, and the conditions under which they were made."""
+    """The communication and operator timings of one machine from `manyhands calibrate`, and their conditions."""
 
     when: str  # ISO 8601, UTC
     curves: tuple[OperationCurve, ...] = ()
@@ -108,7 +111,7 @@ class Measurements:
     notes: tuple[str, ...] = ()
 
     def find_curve(self, transport: str, operation: str, ranks: int) -> OperationCurve | None:
-        """Return the curve for exactly this number of ranks, or None."""
+        """Return the measured timings of an operation on a transport with exactly this number of ranks, or None."""
         for curve in self.curves:
             if (curve.transport, curve.operation, curve.ranks) == (transport, operation, ranks):
                 return curve

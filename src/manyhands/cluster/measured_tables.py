@@ -1,4 +1,4 @@
-"""Read, validate and write the tables under [measured] of a cluster file, one line per curve.
+"""Read, validate and write the calibration timings in the ``[measured]`` section of a cluster file.
 
     [measured]
     when = "2026-11-21T19:00:00Z"
@@ -85,7 +85,7 @@ def _format_toml_value(value: Any) -> str:
 
 
 def parse_measurements(entry: Any, location: EntryLocation) -> Measurements:
-    """Parse and validate the table [measured]."""
+    """Parse and validate the ``[measured]`` section of a cluster file, which holds calibration timings."""
     table = location.check_table(entry, ("when", "notes", "host", "curves", "operators"))
     when = table.get("when")
     try:

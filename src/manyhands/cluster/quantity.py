@@ -104,7 +104,7 @@ class PlausibleRange:
 
 
 def parse_quantity(what: str, value: object, example: str) -> float:
-    """Read text such as ``64MB`` or ``5 ms``, or a number in SI units. ``example`` shows the kind of unit."""
+    """Convert text such as ``64MB`` or ``5 ms``, or a plain number, to SI units; ``example`` sets the kind of unit."""
     measures = UNITS[example.lstrip("0123456789.")][0]
     units = {unit: factor for unit, (kind, factor) in UNITS.items() if kind == measures}
     if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < math.inf:
