@@ -35,7 +35,7 @@ TensorFunction = Callable[[Tensor], Tensor]
 
 
 def start_sum_(x: Tensor, group: Communicator) -> Work:
-    """Begin ``x ← Σ_p x``; ``x`` is contiguous."""
+    """Start an in-place all-reduce that sums the contiguous tensor ``x`` over the group, and return its `Work`."""
     with group.count_as("cut"):
         return group.all_reduce(x)
 
@@ -80,7 +80,9 @@ def send_and_receive(x: Tensor, to: int, into: Tensor, frm: int, group: Communic
 
 
 def exchange_parts(parts: Sequence[Tensor], shapes: Sequence[Sequence[int]], group: Communicator) -> list[Tensor]:
-    """Send ``parts[p]`` to each rank p; returns the part from each rank q, which has ``shapes[q]``."""
+    """Run an uneven all-to-all: send ``parts[p]`` to each rank p, and return a tensor of ``shapes[q]`` from each rank
+    q.
+    """
     own = parts[group.rank].contiguous()
     received = [own] * group.size
     for shift in range(1, group.size):
@@ -90,7 +92,7 @@ def exchange_parts(parts: Sequence[Tensor], shapes: Sequence[Sequence[int]], gro
 
 
 def reduce_scatter_uneven(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-    """Return this rank's shard along ``dim`` of ``Σ_p whole_p``, added in rank order.
+    """Sum a tensor over all ranks, in rank order, and return this rank's shard of the sum along ``dim``.
 
     This is a reduce-scatter by messages, whose parts may have any lengths, including 0.
     """
@@ -120,7 +122,7 @@ class _Conjugate(torch.autograd.Function):
 
 
 def apply_conjugate(x: Tensor, forward: TensorFunction, backward: TensorFunction) -> Tensor:
-    """Return ``forward(x)``, with ``backward`` as the function that maps its gradient to that of ``x``."""
+    """Apply ``forward`` to ``x`` as an autograd operation whose backward pass applies ``backward`` to the gradient."""
     return _Conjugate.apply(x, forward, backward)  # type: ignore[no-untyped-call, no-any-return]
 
 

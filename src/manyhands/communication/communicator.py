@@ -34,14 +34,14 @@ FAILED_RANK_COUNTER = 2**62
 
 
 class Work(Protocol):
-    """An operation in progress. `wait` returns when the result may be read, and raises the operation's error."""
+    """A handle on an asynchronous communication operation; `wait` blocks until it ends, and raises its error if any."""
 
     def wait(self) -> None:
         """Block until the operation has finished."""
 
 
 class Lock(Protocol):
-    """A lock that one rank holds at a time; a context manager with a deadline, whose error names the holder."""
+    """A mutex shared by all ranks, used as a context manager. If acquiring it times out, the error names the holder."""
 
     #: Ranks known to have died while they held it: this rank took the lock after them.
     lost: list[int]
@@ -56,7 +56,9 @@ GatherRows = Callable[[bytes], bytes]
 
 
 class ProgressCounters(Protocol):
-    """One increasing counter per rank. An update is visible soon, at the latest when its rank has called `read`."""
+    """One increasing progress counter per rank, which all ranks can read. An update may become visible with a delay,
+    but at the latest when the updating rank has called `read`.
+    """
 
     def post(self, value: int) -> None:
         """Set this rank's counter."""
@@ -66,16 +68,17 @@ class ProgressCounters(Protocol):
 
 
 class Board(ProgressCounters, Protocol):
-    """Counters that all ranks see at once, and can wait for."""
+    """Per-rank progress counters whose updates all ranks see immediately, and on which a rank can block."""
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        """Wait until the counters of the other ranks (or of ``rank``) are at least ``least``; return the lowest of all.
+        """Block until the counter of every other rank (or only of ``rank``) reaches ``least``; return the lowest
+        counter.
 
         The deadline's message names the ranks that are behind.
         """
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        """Wait until any counter is at least ``least``."""
+        """Block until at least one rank's progress counter reaches ``least``."""
 
 
 #: The position of a part in a window, in bytes from the window's beginning; for a matrix, the position of each row.
@@ -89,10 +92,10 @@ class OneSidedWindow(Protocol):
     """
 
     def get(self, frm: int, *parts: tuple[WindowOffset, Tensor]) -> None:
-        """Fill the tensors from the memory of rank ``frm``."""
+        """Read from rank ``frm``'s window into local tensors, given as (byte offset, tensor) pairs."""
 
     def put(self, to: int, *parts: tuple[WindowOffset, Tensor]) -> None:
-        """Write the tensors to the memory of rank ``to``."""
+        """Write local tensors, given as (byte offset, tensor) pairs, into rank ``to``'s window."""
 
 
 class CompletedWork:
@@ -107,7 +110,7 @@ DONE = CompletedWork()
 
 @dataclass(frozen=True)
 class Received:
-    """A message: its sender and its content (``tensor`` is the ``like`` that was passed, now filled)."""
+    """The result of a point-to-point receive: the sender's rank and the caller's buffer, now filled."""
 
     source: int
     tensor: Tensor
@@ -184,7 +187,7 @@ class Communicator(ABC):
 
     @property
     def counters(self) -> CommCounters:
-        """What this rank has communicated, through this communicator and the groups split from it."""
+        """This rank's communication statistics, including those of the groups split from this communicator."""
         return self.context.counters
 
     @property
@@ -200,7 +203,8 @@ class Communicator(ABC):
     # -- memory ----------------------------------------------------------------------------------------------------
 
     def allocate(self, numel: int, dtype: torch.dtype = torch.float32, *, common: bool = False) -> Tensor:
-        """Allocate zero-filled symmetric memory of ``numel`` elements. Collective.
+        """Allocate a zeroed flat tensor on every rank, which some transports can communicate without a copy.
+        Collective.
 
         ``common=True`` promises that the caller keeps the contents equal on all ranks, so one copy can serve them all.
         Where `shares_memory` is true there is one copy; elsewhere each rank gets its own.
@@ -223,23 +227,27 @@ class Communicator(ABC):
         )
 
     def locks(self, count: int) -> list[Lock]:
-        """Create ``count`` locks that all ranks share, to guard common memory or windows. Collective.
+        """Create ``count`` locks shared by all ranks, to guard shared memory or one-sided windows. Collective.
 
         Only where `shares_memory` or `one_sided`; a strategy that needs locks declares it when the plan is made.
         """
         raise BadInput(f"transport={self.transport} has no memory that its workers share, so it has no locks.")
 
     def board(self) -> Board:
-        """Create a board of counters, all 0. Collective; only where `shares_memory` or `one_sided`."""
+        """Create a `Board`: one progress counter per rank, initially 0, on which ranks can block. Collective; requires
+        `shares_memory` or `one_sided`.
+        """
         raise BadInput(f"transport={self.transport} has no memory that its workers share, so it has no board.")
 
     @contextlib.contextmanager
     def open_progress_counters(self) -> Iterator[ProgressCounters]:
-        """Provide one counter per rank, all 0, also on transports without a `board`. Collective."""
+        """Yield one progress counter per rank, initially 0, even on transports that lack `board`. Collective."""
         yield self.board()
 
     def open_small_gather(self) -> contextlib.AbstractContextManager[GatherRows | None]:
-        """Provide a function that gathers a few bytes faster than `all_gather`, or None. Collective."""
+        """Return a context manager that yields a fast all-gather function for a few bytes, or None if the transport has
+        none. Collective.
+        """
         return contextlib.nullcontext()
 
     def record_access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
@@ -258,7 +266,7 @@ class Communicator(ABC):
         return 0
 
     def release(self, mark: int) -> None:
-        """Free the memory and the groups made since ``mark``. Collective; may be repeated for the same mark.
+        """Free the memory and the subgroups created since the given `mark`. Collective; may be repeated for one mark.
 
         For ranks that run one job after another. Memory on which some rank still has a tensor (or a group) stays until
         a later release finds it unused. The mesh becomes ``data=size`` again, and groups from `get_axis_group` end.
@@ -271,7 +279,7 @@ class Communicator(ABC):
     # -- collectives -----------------------------------------------------------------------------------------------
 
     def all_reduce(self, x: Tensor, *, weight: float | None = None) -> Work:
-        """Set ``x`` to ``Σ_p x_p`` on every rank, or with weights to the mean ``Σ w_p x_p / Σ w_p``.
+        """Replace ``x`` on every rank by its sum over all ranks, or by the weighted mean if each rank passes a weight.
 
         Do not touch ``x`` before ``wait()``. Either every rank gives a weight or none does; the weight travels with the
         data and is not counted as payload.
@@ -302,7 +310,8 @@ class Communicator(ABC):
         return compute_slice_bounds(x.numel(), self.size)[self.rank]
 
     def all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]] | None = None) -> Work:
-        """Fill ``x`` in place: rank p contributes ``x[lo_p:hi_p]``. The default bounds are those of `reduce_scatter`.
+        """All-gather ``x`` in place, each rank contributing its slice in ``bounds`` (by default as in
+        `reduce_scatter`).
 
         On common memory there is only one copy, so this is just a barrier.
         """
@@ -314,7 +323,7 @@ class Communicator(ABC):
         return self._all_gather(_flatten(x), compute_slice_bounds(x.numel(), self.size) if bounds is None else bounds)
 
     def all_to_all(self, x: Tensor) -> Tensor:
-        """Send one of the P equal chunks of ``x`` to each rank; return the chunks for this rank, in rank order."""
+        """Split ``x`` into one equal chunk per rank, exchange the chunks, and return those received, in rank order."""
         if x.numel() % self.size:
             raise BadInput(
                 f"all_to_all of {x.numel()} elements over {self.size} ranks: every rank gets an equal chunk, so the "
@@ -330,7 +339,7 @@ class Communicator(ABC):
         return DONE if self.size == 1 else self._broadcast(_flatten(x), root)
 
     def barrier(self) -> None:
-        """Block until every rank has called it."""
+        """Block until every rank of the group has reached this barrier."""
         self.counters.tallies[self.context.purpose]["barrier"].calls += 1
         if self.size > 1:
             self._barrier()
@@ -344,7 +353,7 @@ class Communicator(ABC):
         return self._send(_flatten(x), to, tag)
 
     def recv(self, like: Tensor, frm: int | None = None, tag: int = 0) -> Received:
-        """Receive into ``like`` from rank ``frm``, or from any rank; the result names the sender.
+        """Receive a message into ``like`` from rank ``frm`` (None: any rank); return the sender's rank and the tensor.
 
         A message whose length differs from ``like``'s is an error; `GlooCommunicator` documents how gloo handles it.
         """
@@ -369,7 +378,7 @@ class Communicator(ABC):
     # -- groups ----------------------------------------------------------------------------------------------------
 
     def split_off_servers(self, servers: int) -> Communicator:
-        """Split off the last ``servers`` ranks: workers get the group of workers, servers the group of servers.
+        """Split the group into workers and parameter servers (the last ``servers`` ranks); return this rank's subgroup.
 
         The `servers` attribute of either group is this communicator. Collective. The group ends with this one, or at
         its next `release`.
@@ -386,7 +395,7 @@ class Communicator(ABC):
         return group
 
     def split_with_mesh(self, mesh: Mesh) -> Communicator:
-        """Create a group of the same ranks with another mesh. Collective. The group ends with this one."""
+        """Create a communicator over the same ranks with another mesh, to be closed with this one. Collective."""
         group = self.split(0)
         group.mesh = mesh
         self._open_groups.append(group)
@@ -440,7 +449,8 @@ class Communicator(ABC):
         return rank in self.get_failed_ranks()
 
     def sync_failed_ranks(self) -> list[int]:
-        """Return the same list of failed ranks on all survivors, to pass to `exclude_ranks`. Collective for them.
+        """Return a list of failed ranks that is identical on all surviving ranks, each of which must call this method.
+        Pass the list to `exclude_ranks`.
 
         Rank 0 is never in the list. Nor is a rank that dies after it has entered this call: the next operation with it
         raises `PeerLost`.
@@ -448,7 +458,7 @@ class Communicator(ABC):
         return []
 
     def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
-        """Create a group of the remaining ranks, in the same order. Collective for them."""
+        """Create a communicator without the ``lost`` ranks, in the same order. All remaining ranks must call this."""
         raise BadInput(f"transport={self.transport} cannot continue when a rank is lost.")
 
     def gather_out_of_band(self, value: int, within_s: float) -> list[int]:
@@ -475,7 +485,7 @@ class Communicator(ABC):
 
     @contextlib.contextmanager
     def count_as(self, purpose: str) -> Iterator[None]:
-        """Count the operations inside for ``purpose`` instead of ``step``; counting.py lists the purposes."""
+        """Record the traffic inside the block under ``purpose`` instead of ``step``; counting.py lists the purposes."""
         before, self.context.purpose = self.context.purpose, purpose
         try:
             yield
@@ -483,7 +493,9 @@ class Communicator(ABC):
             self.context.purpose = before
 
     def _count(self, operation: str, x: Tensor, messages: int, *, place: int = 0) -> None:
-        """Count one operation; ``place`` is this rank's distance from the root of a broadcast."""
+        """Add one operation to the traffic statistics; ``place`` is the rank's distance from the
+        root of a broadcast.
+        """
         context = self.context
         size = self.size
         tally = context.counters.tallies[context.purpose][operation]
@@ -498,7 +510,7 @@ class Communicator(ABC):
 
     @contextlib.contextmanager
     def _count_wait_time(self) -> Iterator[None]:
-        """Count the time spent inside as waiting for peers."""
+        """Add the duration of the ``with`` block to this rank's time spent waiting for peers."""
         t0 = time.perf_counter()
         try:
             yield
@@ -552,11 +564,11 @@ class Communicator(ABC):
 
     @abstractmethod
     def _alone(self) -> Communicator:
-        """Return the group of this rank only, made without the others; also used where size is 1."""
+        """Return a communicator containing only this rank, without involving other ranks; also called if size is 1."""
 
 
 def make_length_error(rank: int, source: int, tag: int, sent_B: int, like: Tensor) -> CommunicationError:
-    """Build the error for a message that does not fit ``like``; ``rank`` and ``source`` are world ranks."""
+    """Build the error for a message whose size differs from that of the receive buffer; ranks are world ranks."""
     return CommunicationError(
         f"rank {rank} received {sent_B} bytes from rank {source} (tag {tag}) into a tensor of {like.numel()} × "
         f"{like.element_size()} bytes: that tensor must have the length and dtype of the message"

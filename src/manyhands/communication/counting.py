@@ -1,4 +1,4 @@
-"""What a rank has communicated, counted the same way on every transport.
+"""Per-rank communication statistics (calls, messages, bytes and time), counted the same way on every transport.
 
 Payload bytes follow the *reference algorithm* of each operation (P ranks, n bytes of payload), whatever the transport
 really does. A transport that knows the real number reports it in ``CommCounters.moved_B``:
@@ -37,7 +37,9 @@ UNMEASURED_PURPOSES = OFF_STEP_PURPOSES | {"control"}
 
 @functools.lru_cache(maxsize=4096)
 def compute_reference_bytes(operation: str, n_B: int, size: int, rank: int = 0, root: int = 0) -> int:
-    """Compute the payload bytes that ``rank`` sends in one operation on ``n_B`` bytes (table above), rounded down."""
+    """Compute the bytes, rounded down, that one rank sends in an operation on ``n_B`` bytes under its textbook
+    algorithm, such as ring all-reduce.
+    """
     if size == 1:
         return 0
     if operation == "all_reduce":
@@ -53,7 +55,7 @@ def compute_reference_bytes(operation: str, n_B: int, size: int, rank: int = 0, 
 
 @dataclass
 class OperationCount:
-    """The count of one operation: calls, messages and payload bytes under the reference algorithm."""
+    """Totals for one kind of communication operation: calls, and the messages and bytes of its textbook algorithm."""
 
     calls: int = 0
     messages: int = 0
@@ -62,7 +64,7 @@ class OperationCount:
 
 @dataclass
 class CommCounters:
-    """One rank's communication statistics so far, by purpose (the table above) and operation."""
+    """One rank's cumulative communication statistics, by purpose (such as ``step`` or ``control``) and operation."""
 
     tallies: dict[str, dict[str, OperationCount]] = field(
         default_factory=lambda: defaultdict(lambda: defaultdict(OperationCount))
@@ -75,11 +77,11 @@ class CommCounters:
     compression: CompressionMeter = field(default_factory=CompressionMeter)
 
     def sent_B(self, purpose: str = "step") -> int:
-        """Return the payload bytes sent for ``purpose``."""
+        """Return the payload bytes that this rank has sent in one traffic category, such as ``step`` or ``control``."""
         return sum(t.sent_B for t in self.tallies[purpose].values())
 
     def messages(self, purpose: str = "step") -> int:
-        """Return the number of messages sent for ``purpose`` under the reference algorithms."""
+        """Return how many messages this rank sent in one traffic category, assuming textbook collective algorithms."""
         return sum(t.messages for t in self.tallies[purpose].values())
 
 

@@ -1,4 +1,5 @@
-"""Communication graphs for gossip over P ranks, as the rounds of a mixing x_q ← Σ_p W_qp x_p.
+"""Communication graphs for gossip averaging over P ranks. In each round, rank q replaces its vector by a weighted sum
+of its own and its neighbors' vectors: x_q ← Σ_p W_qp x_p.
 
 W_qp is the share of rank p's vector in what rank q holds afterwards. A graph is a tuple of rounds that are used in
 turn; in each, every rank sends to d others. All columns of W add up to 1, so that Σ_p x_p is conserved. If all rows do
@@ -16,7 +17,7 @@ too (W is *doubly stochastic*), every x_p tends to the mean; otherwise x_p / w_p
     random_directed   1          given       1/(d+1)         columns add up to 1, rows do not
 
 The gap is 1 − |λ₂| of the product of all rounds: disagreement shrinks as (1 − gap)^periods. Exponential graphs are
-circulant, hence doubly stochastic forevery P; if P is not a power of two, ``one_peer`` still tends to the mean but
+circulant, hence doubly stochastic for every P; if P is not a power of two, ``one_peer`` still tends to the mean but
 does not reach it.
 
 Papers: X. Lian et al. (2017), arXiv:1705.09056 (ring); B. Ying et al. (2021), arXiv:2110.13363 (exponential and
@@ -40,7 +41,9 @@ from manyhands.errors import BadInput
 
 @dataclass(frozen=True)
 class MixingRound:
-    """One round: ``shares[p][q]`` is W_qp, the share of rank p's vector that rank q takes; also for q = p."""
+    """The weights of one gossip averaging round: ``shares[p][q]`` is the fraction of rank p's vector that rank q takes,
+    including q = p.
+    """
 
     shares: tuple[Mapping[int, float], ...]
 
@@ -54,11 +57,11 @@ class MixingRound:
         return tuple(sorted(q for q in self.shares[rank] if q != rank))
 
     def get_incoming_weights(self, rank: int) -> dict[int, float]:
-        """Return the non-zero entries of row ``rank`` of W by source rank, including ``rank`` itself."""
+        """Return the weight that ``rank`` gives to each vector it averages, by source rank and including its own."""
         return {p: receivers[rank] for p, receivers in enumerate(self.shares) if rank in receivers}
 
     def matrix(self) -> Float64[Tensor, "p p"]:
-        """Return the matrix W."""
+        """Return the dense mixing matrix W, where ``W[q, p]`` is the fraction of rank p's vector that rank q takes."""
         w = torch.zeros(self.size, self.size, dtype=torch.float64)
         for p, receivers in enumerate(self.shares):
             for q, share in receivers.items():
@@ -74,7 +77,8 @@ Graph = tuple[MixingRound, ...]
 
 
 def make_uniform_weights(receivers: Sequence[Collection[int]]) -> MixingRound:
-    """Give each rank and its d receivers equal weights of its vector, so that columns add up to 1.
+    """Build a gossip round in which each rank splits its vector equally among itself and its receivers, so that the
+    columns of the mixing matrix add up to 1.
 
     So do the rows if all ranks send to and receive from equally many.
     """
@@ -158,7 +162,7 @@ SWAPS_PER_EDGE = 10
 
 
 def _balanced_hops(size: int, degree: int) -> list[int]:
-    """Return equal offsets in both directions, and one to the opposite rank if ``degree`` is odd."""
+    """Return the neighbor offsets ±1, ±2, … of a regular circulant graph, plus ``size // 2`` if ``degree`` is odd."""
     hops = [h for hop in range(1, degree // 2 + 1) for h in (hop, -hop)]
     return [*hops, size // 2] if degree % 2 else hops
 
@@ -185,7 +189,7 @@ def exponential(size: int) -> Graph:
 
 
 def one_peer(size: int) -> Graph:
-    """Build ⌈log₂P⌉ rounds; in round k each rank sends to the rank 2^k after it, so data reaches all ranks."""
+    """Build the one-peer exponential graph: ⌈log₂ size⌉ rounds; in round k each rank sends to the rank 2^k ahead."""
     return tuple(_circulant(size, [hop]) for hop in _list_powers_of_two(size)) or (_circulant(size, []),)
 
 
@@ -194,7 +198,7 @@ def _list_powers_of_two(size: int) -> list[int]:
 
 
 def matching(size: int, seed: int = 0) -> Graph:
-    """Build P−1 rounds of disjoint pairs in which every pair occurs once, in an order drawn from ``seed``."""
+    """Build a gossip schedule of ``size`` − 1 rounds of disjoint rank pairs; each pair occurs once, in seeded order."""
     rng = random.Random(seed)
     order = rng.sample(range(size), size)
     last = size - 1
@@ -291,7 +295,7 @@ def find_graph_problem(graph: str, size: int, degree: int | None = None) -> tupl
 
 
 def supports_any_size(graph: str, degree: int | None = None) -> bool:
-    """Return whether the graph exists forevery number of ranks, so that it can be drawn again when ranks are lost."""
+    """Return whether the graph exists for every number of ranks, so that it can be drawn again when ranks are lost."""
     return graph not in ("torus", "matching") and (graph not in GRAPHS_WITH_DEGREE or degree is None)
 
 
@@ -299,7 +303,9 @@ def supports_any_size(graph: str, degree: int | None = None) -> bool:
 
 
 def spectral_gap(graph: Graph) -> float:
-    """Compute 1 − |λ₂| of the product of all rounds. Disagreement shrinks as (1 − gap)^periods; 0 if it does not."""
+    """Compute the spectral gap 1 − |λ₂| of the product of a gossip graph's mixing matrices. The ranks' disagreement
+    shrinks by a factor of 1 − gap per cycle through all rounds, so 0 means no convergence.
+    """
     if graph[0].size == 1:
         return 1.0
     product = functools.reduce(lambda done, mixing: mixing.matrix() @ done, graph[1:], graph[0].matrix())
@@ -308,7 +314,7 @@ def spectral_gap(graph: Graph) -> float:
 
 
 def compute_diameter(graph: Graph) -> int | None:
-    """Count the exchanges that data needs, at most, to get from any rank to all others, starting at any round.
+    """Count the gossip rounds that data needs, in the worst case, to reach all ranks from any rank and starting round.
 
     None if it never does, because the graph does not connect its ranks.
     """

@@ -30,14 +30,14 @@ def compute_slice_bounds(numel: int, size: int) -> tuple[tuple[int, int], ...]:
 
 
 def check_veto(weights: Sequence[float | None]) -> None:
-    """Raise `Vetoed` for the first rank whose weight is not finite, if there is one."""
+    """Raise `Vetoed` for the first rank whose averaging weight is not finite, by which a rank cancels a reduction."""
     for rank, weight in enumerate(weights):
         if weight is not None and not math.isfinite(weight):
             raise Vetoed(rank)
 
 
 def normalize_weights(weights: Sequence[float | None]) -> list[float] | None:
-    """Return ``w_p / Σ w`` for each rank; None for a plain sum; all 0 if all weights are 0.
+    """Scale the ranks' averaging weights to add up to 1; return None if no rank has a weight, and zeros if all are 0.
 
     Raises `Vetoed` as `check_veto` does.
     """
@@ -53,7 +53,7 @@ def normalize_weights(weights: Sequence[float | None]) -> list[float] | None:
 
 
 def reduce_into(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | None = None) -> None:
-    """Write ``Σ_p factors[p] · parts[p]``, added in rank order, into ``out``, which may be one of the parts.
+    """Sum the tensors in rank order, each scaled by its factor if given, into ``out``, which may be one of them.
 
     Half precision is accumulated in float32 and rounded once. A part with factor 0 is not read: a rank without samples
     may hold anything. A single part with factor 1 stays the same bit for bit.

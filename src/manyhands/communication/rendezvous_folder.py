@@ -23,7 +23,7 @@ LOCK_FILE = "owner"
 
 
 class RendezvousFolder(Rendezvous):
-    """A new folder at ``path``, owned by this process until it is closed. It holds the workers' file or socket.
+    """A temporary folder for the file or socket through which workers connect, owned by this process until closed.
 
     It lies in ``place``, by default the temporary directory.
     """

@@ -84,7 +84,7 @@ def format_ranks(ranks: Sequence[int]) -> str:
 
 
 def parse_mesh(text: str) -> Mesh:
-    """Read ``data=2,pipeline=3`` (also with ``mesh(…)`` around it)."""
+    """Parse a `Mesh` from text such as ``data=2,pipeline=3`` or ``mesh(data=2, pipeline=3)``."""
     body = text.strip()
     if body.startswith("mesh(") and body.endswith(")"):
         body = body[5:-1]

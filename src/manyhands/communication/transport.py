@@ -1,4 +1,4 @@
-"""`Transport`: the properties of a transport, so that no other code needs to know its name.
+"""The base class `Transport`, which declares a communication backend's capabilities so that no code tests its name.
 
 A new transport is one file with a class like `Shared`, and one line in the table of ``transports/__init__.py``. One
 from outside the package needs no line: it is reached as ``my_pkg.module:Name``, which is also its `name`.
@@ -66,14 +66,16 @@ class Rendezvous:
     memory_fd: int = -1
 
     def report_lost_rank(self, rank: int) -> bool:
-        """Notify the other workers that ``rank`` has died and they continue; return False if that is impossible."""
+        """Notify the other workers that ``rank`` has died and the job continues; return False if they cannot be
+        notified.
+        """
         return False
 
     def fail(self, rank: int) -> None:
         """Notify the other workers, where possible, that ``rank`` has died and the job has failed."""
 
     def get_step(self, rank: int) -> int | None:
-        """Return the training step that ``rank`` was in, if others can see it."""
+        """Return the last training step that ``rank`` published, or None if the launcher cannot see it."""
         return None
 
     def close(self) -> None:
@@ -126,7 +128,7 @@ class Transport(ABC):
 
     @classmethod
     def has_in_memory_servers(cls) -> bool:
-        """Return whether a parameter server is just memory, common or accessed one-sidedly, and needs no rank."""
+        """Return whether a parameter server can live in shared or one-sided memory, without a rank of its own."""
         return cls.shares_memory or cls.one_sided
 
     @classmethod
@@ -136,7 +138,7 @@ class Transport(ABC):
 
     @classmethod
     def runs_in_caller(cls) -> bool:
-        """Return whether workers run inside the process that starts them."""
+        """Return whether workers run inside the launching process, on its own thread or on additional threads."""
         return cls.start in (StartMethod.CALLER, StartMethod.THREADS)
 
     @classmethod
@@ -168,7 +170,7 @@ class Transport(ABC):
 
     @classmethod
     def find_problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
-        """Return why such a machine cannot start ``workers`` workers, or None if it can."""
+        """Return why this transport cannot run ``workers`` workers on a machine with the given resources, or None."""
         missing = cls.get_unsupported_os_reason()
         return None if missing is None else Problem(f"transport={cls.name}", f"{missing.reason}.", f"{missing.cure}.")
 
@@ -183,7 +185,7 @@ class Transport(ABC):
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:
-        """Yield notes for the user; ``launched`` is true if an external launcher has started the workers."""
+        """Yield this transport's caveats for the user; ``launched`` means an external launcher started the workers."""
         return iter(())
 
     @classmethod
@@ -215,7 +217,7 @@ class Transport(ABC):
 
 
 def validate_transport(transport: Any, name: str) -> type[Transport]:
-    """Return ``kind`` if it is a transport that can start workers, else raise `BadInput`."""
+    """Return ``transport`` if it is a `Transport` subclass that can start workers, else raise `BadInput`."""
     if not (isinstance(transport, type) and issubclass(transport, Transport)):
         raise BadInput(f"transport {name}: it must be a subclass of manyhands.extend.Transport, not {transport!r}.")
     if not isinstance(getattr(transport, "start", None), StartMethod):

@@ -1,4 +1,4 @@
-"""The base class of every compressor: a description, the method `aggregate`, and error feedback around it.
+"""The base class of all gradient compressors, which averages compressed gradients with optional error feedback.
 
     x_p = g_p + e_p;   ḡ = (1/P) Σ_p C(x_p);   e_p ← x_p − C(x_p)
 
@@ -43,7 +43,7 @@ SubtractSent = Callable[[Tensor], None]
 
 
 class ExchangeCost(NamedTuple):
-    """What a rank sends in one step under an operation's reference algorithm, and by which route."""
+    """The nominal bytes and messages that one rank sends per gradient exchange, and the communication pattern used."""
 
     sent_B: int
     messages: int
@@ -56,7 +56,7 @@ CollectiveCall = tuple[Literal["all_reduce", "all_gather", "all_to_all"], int]
 
 
 def compute_all_reduce_cost(route: Literal["sum", "dense"], size: int, *nbytes: int) -> ExchangeCost:
-    """Compute the cost of consecutive all-reduces of ``nbytes`` each."""
+    """Compute the bytes and messages that one rank sends in a series of ring all-reduces of the given sizes."""
     return ExchangeCost(
         sum(compute_reference_bytes("all_reduce", n, size) for n in nbytes), 2 * (size - 1) * len(nbytes), route
     )
@@ -65,7 +65,7 @@ def compute_all_reduce_cost(route: Literal["sum", "dense"], size: int, *nbytes: 
 @keep_old_names(approaches="is_contractive", longest="max_numel", votes="is_sign_vote")
 @dataclass(frozen=True)
 class Compressor(ABC):
-    """The description of a scheme: comparable, printable (`str` parses back), with its guarantees.
+    """Base class of gradient compressors: an immutable, comparable configuration whose `str` can be parsed back.
 
     ``feedback``: what was left out of one step is added to the next.
     """
@@ -103,31 +103,35 @@ class Compressor(ABC):
 
     @property
     def is_contractive(self) -> bool:
-        """Whether ‖x − C(x)‖ ≤ ‖x‖, up to rounding: repeatedly sending the difference then converges."""
+        """Whether the compression error never exceeds the input in norm, up to rounding, so that repeatedly sending the
+        remaining error converges.
+        """
         return True
 
     @property
     def is_sign_vote(self) -> bool:
-        """Whether the result consists of signs, without the magnitude of the input."""
+        """Whether the aggregated gradient is a majority vote of signs, which discards the gradients' magnitudes."""
         return False
 
     def contraction(self, numel: int) -> float:
-        """Return δ in ‖x − C(x)‖² ≤ (1 − δ) ‖x‖² forevery x of ``numel`` values (in expectation if C is random).
+        """Return the guaranteed contraction factor δ of the compressor C: ‖x − C(x)‖² ≤ (1 − δ) ‖x‖² for every vector x
+        of ``numel`` values (in expectation if C is random).
 
         0 means that nothing is guaranteed.
         """
         return 0.0
 
     def variance(self, numel: int) -> float:
-        """Return ω in E ‖x − C(x)‖² ≤ ω ‖x‖² for an unbiased scheme; inf means that nothing is guaranteed."""
+        """Return the variance bound ω of an unbiased compressor C, E ‖x − C(x)‖² ≤ ω ‖x‖²; inf if there is no bound."""
         return math.inf
 
     @abstractmethod
     def payload_B(self, layout: VectorLayout) -> int:
-        """Return the bytes of one vector's payload; an upper bound if its length is variable."""
+        """Return the size in bytes of one compressed vector; an upper bound if the size depends on the values."""
 
     def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
-        """Return what each of ``size`` ranks sends in a step; an upper bound if the length is variable.
+        """Return the bytes and messages that each of ``size`` ranks sends per step; an upper bound if payload sizes
+        vary.
 
         The default is for schemes whose `rounds` are all-reduces.
         """
@@ -135,7 +139,7 @@ class Compressor(ABC):
         return compute_all_reduce_cost("sum", size, *(n_B for _, n_B in rounds)) if rounds else ZERO_COST
 
     def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
-        """Return the collectives that `exchange` runs for a payload of ``payload_B`` bytes, except ``control``."""
+        """List the collectives, with their sizes in bytes, of one gradient exchange, excluding control messages."""
         return [("all_reduce", payload_B)] if size > 1 and layout.numel else []
 
     @abstractmethod
@@ -146,7 +150,7 @@ class Compressor(ABC):
         """
 
     def start(self, layout: VectorLayout, rank: int = 0, size: int = 1, index: int = 0) -> CompressorState:
-        """Create the state for the first step. Raise `BadInput` for a vector that is too long."""
+        """Create a worker's initial state for compressing one vector; raise `BadInput` if the vector is too long."""
         if self.max_numel is not None and layout.numel > self.max_numel:
             raise BadInput(
                 f"compress={self} of {layout.numel} values in one tensor group: its indices can number at most "
@@ -157,7 +161,7 @@ class Compressor(ABC):
         return state
 
     def prepare(self, state: CompressorState) -> None:
-        """Add to a new state what the scheme needs before the first step."""
+        """Add the compressor's buffers to a new state; by default the zeroed error-feedback residual, if needed."""
         if self.feedback and state.size > 1:
             state.tensors["residual"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
@@ -195,7 +199,7 @@ class Compressor(ABC):
 
 
 def parse_compressor(value: str | Compressor) -> Compressor:
-    """Parse a compressor from its text; `str` of the result parses back to an equal one."""
+    """Build a compressor from text such as ``top_k(ratio=0.01)``; `str` of the result parses back to an equal one."""
     return _parse_cached(value) if isinstance(value, str) else _parse(value)
 
 

@@ -86,7 +86,7 @@ class DeepGradientCompression(Sparsifier):
 
     @property
     def variable(self) -> bool:
-        """True if there is a warm-up."""
+        """Whether the payload size changes between steps: true with a warm-up or without a fixed ``ratio``."""
         return self.warmup > 0 or self.ratio is None
 
     def density(self, step: int) -> float:
@@ -97,7 +97,7 @@ class DeepGradientCompression(Sparsifier):
         return max(ratio, WARMUP_DENSITY_FACTOR ** (1 + 4 * step // self.warmup)) if step < self.warmup else ratio
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Return the bytes of an index and a value per entry, in the first step."""
+        """Return the payload size of the first step, which is the largest: an index and a value per sent entry."""
         return count_entries(self.density(0), layout.numel) * (4 + layout.itemsize)
 
     def prepare(self, state: CompressorState) -> None:
@@ -105,7 +105,7 @@ class DeepGradientCompression(Sparsifier):
         state.tensors["velocity"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
     def aggregate(self, gradient: Tensor, comm: Communicator, state: CompressorState) -> Tensor:
-        """Average compressed velocities instead of gradients; see `Compressor.aggregate`."""
+        """Apply clipping and momentum locally, then compress the resulting velocity and average it over all ranks."""
         velocity = state.tensors["velocity"].mul_(self.momentum)
         scale = 1.0
         if self.clip is not None:

@@ -73,7 +73,7 @@ class Entropy(OneShot):
 
     @cached_property
     def inner(self) -> OneShot:
-        """The scheme whose payloads are coded."""
+        """The wrapped compressor, whose payloads are entropy-coded."""
         inner = parse_compressor(self.of)
         assert isinstance(inner, OneShot)
         return inner
@@ -100,7 +100,7 @@ class Entropy(OneShot):
         return self.inner.variance(numel)
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Return the upper bound: the inner scheme's bytes plus one."""
+        """Return the maximum payload size: that of the wrapped compressor plus one header byte."""
         return self.inner.payload_B(layout) + 1
 
     def prepare(self, state: CompressorState) -> None:
@@ -185,7 +185,7 @@ def _read_count(coded: Bytes, numel: int) -> int:
 
 
 def _encode_words(payload: Bytes) -> Bytes:
-    """Encode Strom's words: the gaps between indices, then the signs."""
+    """Entropy-code a `Strom` payload of 32-bit entries as Rice-coded index gaps followed by a bitmap of signs."""
     words = payload.view(np.uint32)
     return np.concatenate([_encode_gaps((words & ~SIGN_BIT).astype(np.int64)), np.packbits(words >= SIGN_BIT)])
 
@@ -200,7 +200,9 @@ def _decode_words(coded: Bytes, numel: int) -> Bytes:
 
 
 def encode_planes(payload: Bytes, word: int) -> Bytes:
-    """Encode each byte position of the words as a plane, after 4 bytes with its length and whether it is coded."""
+    """Split a payload of ``word``-byte values into one plane per byte position, and Huffman-code the planes that
+    shrink. A 4-byte header gives each plane's length and whether it is coded.
+    """
     parts = []
     for plane in payload.reshape(-1, word).T:
         data = plane.tobytes()

@@ -41,7 +41,7 @@ MAX_EXPONENT = 31
 
 
 def compute_exponent(largest: NDArray[np.float64]) -> NDArray[np.int64]:
-    """Return the largest e from 0 to 31 with ``largest`` ≤ 32767 · 2^−e."""
+    """Return, for each magnitude, the largest exponent e in 0..31 at which magnitude · 2^e fits a 16-bit mantissa."""
     with np.errstate(divide="ignore"):
         fitting = np.floor(np.log2(MAX_MANTISSA / largest))
     return np.clip(fitting, 0, MAX_EXPONENT).astype(np.int64)
@@ -73,7 +73,7 @@ class Flexpoint(OneShot):
             self._require(name, is_positive(getattr(self, name)), "a number above 0")
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count two bytes per value, and one per tensor."""
+        """Return the payload size: two bytes per value and one exponent byte per tensor."""
         return 2 * layout.numel + len(layout.tensors)
 
     def prepare(self, state: CompressorState) -> None:
@@ -85,7 +85,9 @@ class Flexpoint(OneShot):
         state.numbers["overflows"] = 0
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:
-        """Encode ``x``, and predict the exponents of the next write."""
+        """Quantize ``x`` to 16-bit mantissas with one exponent per tensor, and predict the
+        exponents of the next call.
+        """
         values = x.numpy()
         starts = state.layout.tensors
         exponents = state.tensors["exponents"].numpy()
@@ -103,7 +105,7 @@ class Flexpoint(OneShot):
         return as_payload(mantissas.astype(np.int16), used.astype(np.uint8))
 
     def _predict_exponents(self, largest: NDArray[np.float64], state: CompressorState) -> None:
-        """Predict the exponents of the next write from the largest mantissas of this one (Autoflex)."""
+        """Predict each tensor's exponent for the next encoding from its recent largest magnitudes (Autoflex)."""
         exponents, phi, writes = (state.tensors[n].numpy() for n in ("exponents", "phi", "writes"))
         kappa = np.ldexp(1.0, -exponents)
         over = largest > MAX_MANTISSA

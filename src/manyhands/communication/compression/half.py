@@ -32,7 +32,7 @@ from manyhands.errors import DamagedPayload
 @keep_old_names(rounded="round_to_format")
 @dataclass(frozen=True)
 class Half(OneShot):
-    """Values of two bytes, added up by the transport."""
+    """Base class of compressors that cast gradients to a 16-bit floating-point format and all-reduce them."""
 
     summable = True
     format: ClassVar[torch.dtype]
@@ -40,7 +40,7 @@ class Half(OneShot):
     feedback: bool = field(default=False, kw_only=True)
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count two bytes per value."""
+        """Return the payload size: two bytes per value."""
         return 2 * layout.numel
 
     # Always one all-reduce, not the cheapest route.

@@ -42,11 +42,13 @@ class Int8(OneShot):
         self._require("block", is_int_at_least(self.block, 1), "an integer of values from 1")
 
     def contraction(self, numel: int) -> float:
-        """Return 1 − b/(4·127²) if positive, else 0; the factor 1.001 allows for floating-point rounding."""
+        """Return the contraction factor for blocks of b values, max(0, 1 − b/(4·127²)), with a 0.1 % margin for
+        rounding.
+        """
         return max(0.0, 1 - 1.001 * min(self.block, numel) / (4 * MAX_LEVEL**2))
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count one byte per value, and one scale per block."""
+        """Return the payload size in bytes: one byte per value and one scale per block."""
         return layout.numel + layout.itemsize * len(layout.blocks(self.block))
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:

@@ -42,7 +42,7 @@ class Uncompressed(OneShot):
     feedback: bool = field(default=False, kw_only=True)
 
     def contraction(self, numel: int) -> float:
-        """Return 1, since nothing is left out."""
+        """Return a contraction factor of 1, since there is no compression error."""
         return 1.0
 
     def variance(self, numel: int) -> float:

@@ -1,4 +1,4 @@
-"""1-bit SGD: a sign forevery value, and two means per column that replace the values (Seide et al. 2014).
+"""1-bit SGD: a sign for every value, and two means per column that replace the values (Seide et al. 2014).
 
     q_i = mean of the x_j ≥ 0 of its column  if x_i ≥ 0,  else mean of the x_j < 0
 
@@ -32,7 +32,9 @@ from manyhands.communication.compression.compressor import Paper
 
 
 def compute_levels(x: NDArray[Any], positive: NDArray[np.bool_], starts: NDArray[np.int64]) -> NDArray[Any]:
-    """Compute the means of the ``positive`` and of the other values in each run from ``starts``: ``(2, runs)``."""
+    """Compute the two quantization levels of each segment of ``x``: the mean of its non-negative values and the mean of
+    its negative values. Segments begin at ``starts``; the result has shape ``(2, segments)``.
+    """
     counts = np.add.reduceat(positive.view(np.uint8), starts, dtype=np.int32 if x.size < 2**31 else np.int64)
     others = np.diff(starts, append=x.size) - counts
     part = torch.from_numpy(x).clamp(min=0).numpy()  # `numpy.maximum` takes twice as long
@@ -63,11 +65,11 @@ class OneBit(OneShot):
     scatters = True
 
     def contraction(self, numel: int) -> float:
-        """Return 1/n, which a vector with a single large value attains."""
+        """Return the worst-case contraction factor 1/numel, which a vector with a single large value attains."""
         return 1 / numel
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count one bit per value, and two means per column."""
+        """Return the payload size in bytes: one sign bit per value and two means per column of weights."""
         return 2 * layout.itemsize * len(layout.columns) + -(-layout.numel // 8)
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:

@@ -36,7 +36,7 @@ from manyhands.communication.compression.compressor import CollectiveCall, Compr
 
 
 class LowRankMatrix(NamedTuple):
-    """A tensor that is sent at low rank, and its position in the vector."""
+    """The offset in the flat gradient, the shape and the approximation rank of a matrix that PowerSGD factorizes."""
 
     at: int
     rows: int
@@ -72,7 +72,7 @@ class PowerSGD(Compressor):
         self._require("seed", is_int_at_least(self.seed, 0), "an integer from 0")
 
     def matrices(self, layout: VectorLayout) -> tuple[list[LowRankMatrix], list[tuple[int, int]]]:
-        """Return the matrices that are sent at low rank, and the bounds of what is sent unchanged."""
+        """Return the gradient matrices to factorize, and the flat index ranges of the tensors to send uncompressed."""
         low_rank = list[LowRankMatrix]()
         dense = list[tuple[int, int]]()
         at = 0
@@ -91,18 +91,18 @@ class PowerSGD(Compressor):
         return low_rank, dense
 
     def _lengths(self, layout: VectorLayout) -> tuple[int, int, int]:
-        """Count the elements of all Ps, of the unchanged tensors, and of all Qs."""
+        """Count the elements of all left factors P, of the uncompressed tensors, and of all right factors Q."""
         low_rank, dense = self.matrices(layout)
         ps = sum(m.rows * m.rank for m in low_rank)
         qs = sum(m.columns * m.rank for m in low_rank)
         return ps, sum(hi - lo for lo, hi in dense), qs
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Return the bytes of both factors and of the unchanged tensors."""
+        """Return the payload size in bytes: both low-rank factors of each matrix, plus the uncompressed tensors."""
         return sum(self._lengths(layout)) * layout.itemsize
 
     def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
-        """Return two all-reduces, or one if no matrix is sent at low rank."""
+        """List the two all-reduces of a gradient exchange with their sizes; only one if no matrix is factorized."""
         if size == 1 or not layout.numel:
             return []
         ps, dense, qs = self._lengths(layout)
@@ -110,7 +110,7 @@ class PowerSGD(Compressor):
         return [first, ("all_reduce", qs * layout.itemsize)] if qs else [first]
 
     def prepare(self, state: CompressorState) -> None:
-        """Add the residual and the initial Qs, which are the same on all workers."""
+        """Add the error-feedback residual and the initial factors Q, identical on all workers, to a new state."""
         super().prepare(state)
         if state.size > 1:
             draw = state.random(self.seed, alike=True).standard_normal(self._lengths(state.layout)[2])

@@ -74,28 +74,28 @@ class QSGD(OneShot):
 
     @property
     def variable(self) -> bool:
-        """True with Elias coding."""
+        """Whether the payload size depends on the values, which it does with Elias coding."""
         return self.coding == "elias"
 
     @property
     def level_bits(self) -> int:
-        """Bits per level."""
+        """The number of bits that store one value's quantization level, excluding its sign."""
         return math.ceil(math.log2(self.levels + 1))
 
     def variance(self, numel: int) -> float:
-        """Return min(d/s², √d/s) for buckets of d values and s levels."""
+        """Return the relative quantization variance bound: min(d/s², √d/s) for buckets of d values and s levels."""
         d = min(self.bucket, numel)
         return min(d / self.levels**2, math.sqrt(d) / self.levels)
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count a sign and a level per value, and one norm per bucket."""
+        """Return the maximum payload size in bytes: a sign and quantization level per value, and a norm per bucket."""
         return int(self.variable) + self._head_B(layout) + bits.planes_B(layout.numel, 1 + self.level_bits)
 
     def _head_B(self, layout: VectorLayout) -> int:
         return layout.itemsize * len(layout.blocks(self.bucket))
 
     def quantize(self, x: NDArray[Any], random: np.random.BitGenerator) -> tuple[NDArray[Any], NDArray[np.uint8]]:
-        """Return the norms of the buckets, and ξ of every value.
+        """Quantize ``x`` by stochastic rounding; return each bucket's L2 norm and each value's unsigned integer level.
 
         Computed in integers of 2^−23 of a level: a random number below one level is added to s·|x|/norm, and the
         fraction is then truncated.
@@ -170,7 +170,9 @@ class QSGD(OneShot):
 
 
 def to_elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Bytes:
-    """Encode the number of non-zero levels and the gaps' code length (4 bytes each), then gaps, signs and levels."""
+    """Encode the non-zero quantization levels as Elias-coded index gaps, sign bits and Elias-coded levels. A header
+    gives their count and the size of the coded gaps, in 4 bytes each.
+    """
     indices = np.flatnonzero(level)
     gaps = bits.to_gamma(np.diff(indices, prepend=-1))
     head = np.array([indices.size, gaps.size], np.uint32)
@@ -178,7 +180,7 @@ def to_elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Byte
 
 
 def from_elias(coded: bits.Bytes, numel: int, levels: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the indices of the non-zero levels, and these levels with their signs."""
+    """Decode the output of `to_elias` into the indices and signed values of the non-zero quantization levels."""
     if coded.size < 8:
         raise DamagedPayload(f"qsgd: the Elias code has {coded.size} bytes; its lengths alone need 8")
     count, gaps_B = coded[:8].view(np.uint32).tolist()

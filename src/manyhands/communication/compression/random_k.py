@@ -59,15 +59,15 @@ class RandomK(Compressor):
         self._require("seed", is_int_at_least(self.seed, 0), "an integer from 0")
 
     def contraction(self, numel: int) -> float:
-        """Return k/n, in expectation, with feedback; else 0."""
+        """Return the expected contraction factor: the fraction of values sent with error feedback, else 0."""
         return count_entries(self.ratio, numel) / numel if self.feedback else 0.0
 
     def variance(self, numel: int) -> float:
-        """Return n/k − 1 without feedback; else inf."""
+        """Return the relative variance n/k − 1 of sending k of n values, or inf (no bound) with error feedback."""
         return math.inf if self.feedback else numel / count_entries(self.ratio, numel) - 1
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count one value per entry."""
+        """Return the payload size in bytes: one value per selected entry, and no indices."""
         return count_entries(self.ratio, layout.numel) * layout.itemsize
 
     def indices(self, state: CompressorState) -> NDArray[np.int64]:
@@ -77,7 +77,7 @@ class RandomK(Compressor):
         return draw.choice(n, count_entries(self.ratio, n), replace=False, shuffle=False)
 
     def encode(self, x: Tensor, indices: NDArray[Any]) -> Tensor:
-        """Return the values that are sent, in their own dtype."""
+        """Return the entries of ``x`` at ``indices`` in their own dtype, rescaled to be unbiased if feedback is off."""
         chosen = torch.from_numpy(x.numpy()[indices])
         return chosen if self.feedback else chosen.mul_(x.numel() / len(indices))
 

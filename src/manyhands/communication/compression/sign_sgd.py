@@ -50,20 +50,22 @@ class SignSGD(OneShot):
 
     @property
     def is_sign_vote(self) -> bool:
-        """True without feedback."""
+        """Whether the result is a majority vote of signs, which it is without error feedback."""
         return not self.feedback
 
     def contraction(self, numel: int) -> float:
-        """Return 1/n with feedback; else 0."""
+        """Return the contraction factor: 1/numel with error feedback, else 0 (no bound)."""
         return 1 / numel if self.feedback else 0.0
 
     @property
     def is_contractive(self) -> bool:
-        """True with feedback, where signs have a scale."""
+        """Whether the compression error is bounded by the input's norm: only with error feedback, which scales the
+        signs.
+        """
         return self.feedback
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count one bit per value, and with feedback one scale per tensor."""
+        """Return the payload size in bytes: one bit per value and, with error feedback, one scale per tensor."""
         return (layout.itemsize * len(layout.tensors) if self.feedback else 0) + -(-layout.numel // 8)
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:
@@ -89,7 +91,7 @@ class SignSGD(OneShot):
             values += signs
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
-        """Exchange by the cheapest route; without feedback, reduce the result to its signs."""
+        """Average the ranks' sign-compressed vectors into ``out``; without error feedback, keep the majority sign."""
         sent = super().exchange(x, out, comm, state)
         if not self.feedback:
             out.sign_()

@@ -1,6 +1,6 @@
 """Strom's threshold: a value is sent once it has accumulated to τ, as one index and one sign (Strom 2015).
 
-    r ← r + g;   forevery i with |r_i| ≥ τ:  send (i, sign r_i);   r_i ← r_i − τ · sign r_i
+    r ← r + g;   for every i with |r_i| ≥ τ:  send (i, sign r_i);   r_i ← r_i − τ · sign r_i
 
 g is the gradient, r the residual, τ = ``threshold``. Each entry sends one τ per step; what exceeds it stays for the
 next steps. τ is *subtracted*. Public descriptions clear r_i instead, which loses the excess.
@@ -44,7 +44,7 @@ MIN_DENSITY = 1e-3
 
 
 def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
-    """Encode each |x| ≥ threshold as one word: its index, and in the highest bit whether it is negative."""
+    """Encode each entry with |x| ≥ threshold as a 32-bit word: its index, with the top bit set if it is negative."""
     indices = find_above_threshold(x, threshold)
     words: NDArray[np.uint32] = indices.astype(np.uint32)
     words |= np.signbit(x[indices]).astype(np.uint32) << np.uint32(31)
@@ -52,7 +52,7 @@ def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
 
 
 def decode(words: NDArray[np.uint32], numel: int) -> tuple[NDArray[np.int64], NDArray[np.int8]]:
-    """Decode words into their indices and signs."""
+    """Decode the 32-bit words made by `encode` into gradient indices and signs (±1)."""
     indices = (words & ~SIGN_BIT).astype(np.int64)
     check_indices(indices, numel, "strom")
     return indices, 1 - 2 * (words >> np.uint32(31)).astype(np.int8)
@@ -61,7 +61,7 @@ def decode(words: NDArray[np.uint32], numel: int) -> tuple[NDArray[np.int64], ND
 def decode_entries(
     coded: NDArray[np.uint8], threshold: float, layout: VectorLayout, name: str, *, head_B: int = 0
 ) -> SparseEntries:
-    """Return the entries of a payload whose words begin after ``head_B`` bytes."""
+    """Decode a Strom payload into indices and values of ±threshold, skipping a header of ``head_B`` bytes."""
     if coded.size % 4:
         raise DamagedPayload(f"{name}: the payload has {coded.size} bytes, which is not a multiple of 4")
     indices, signs = decode(coded[head_B:].view(np.uint32), layout.numel)
@@ -85,11 +85,11 @@ class Strom(Sparsifier):
 
     @property
     def head_B(self) -> int:
-        """The bytes before a payload's words."""
+        """The size in bytes of the payload header, which holds the threshold if it is chosen automatically; else 0."""
         return HEADER_B if self.threshold is None else 0
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Return the upper bound: 4 bytes per value, and the threshold if it is chosen automatically."""
+        """Return the maximum payload size: 4 bytes per value, plus the threshold if it is chosen automatically."""
         return self.head_B + 4 * layout.numel
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:

@@ -5,7 +5,7 @@
 Each worker has its own τ and sends it along. It begins at ``threshold``. Without that, τ is not adapted but is chosen
 anew in every step, as by `strom`; the fraction that may be sent then falls to ``most``, and nothing is clipped.
 
-- Coding: a word of 4 bytes per entry, or two bits forevery value of the vector, whichever is shorter. So a payload
+- Coding: a word of 4 bytes per entry, or two bits for every value of the vector, whichever is shorter. So a payload
   never exceeds n/4 + 8 bytes.
 - ``clip_every``: after so many steps the residual is clipped to ±``clip``·τ, so that old gradients do not disturb later
   steps. That *breaks* conservation; the state keeps the removed magnitude as ``clipped``.
@@ -85,7 +85,7 @@ class StromAdaptive(Sparsifier):
             self._require(name, is_int_at_least(getattr(self, name), 0), "an integer of steps, or 0 for never")
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Return the upper bound: two bits per value, and the threshold."""
+        """Return the maximum payload size in bytes: two bits per value, plus the threshold."""
         return HEADER_B + min(4 * layout.numel, planes_B(layout.numel, 2))
 
     def prepare(self, state: CompressorState) -> None:
@@ -100,7 +100,7 @@ class StromAdaptive(Sparsifier):
         return result
 
     def trim(self, state: CompressorState) -> None:
-        """Clip the residual every ``clip_every`` steps."""
+        """Clip the error-feedback residual every ``clip_every`` steps, if an initial ``threshold`` was given."""
         if self.threshold is not None and self.clip_every and state.numbers["step"] % self.clip_every == 0:
             residual = state.tensors["residual"]
             bound = self.clip * state.numbers["threshold"]
@@ -109,7 +109,7 @@ class StromAdaptive(Sparsifier):
             state.numbers["clipped"] += before - float(residual.abs().sum(dtype=torch.float64))
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:
-        """Encode ``x``, and adapt the threshold."""
+        """Encode the entries of ``x`` that reach the threshold, then adapt the threshold to how many were sent."""
         step = state.count()
         values = x.numpy()
         if self.threshold is None:
@@ -133,7 +133,7 @@ class StromAdaptive(Sparsifier):
         return as_payload(np.array([header]), body)
 
     def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
-        """Decode a sparse payload; return None if it has two bits per value."""
+        """Decode a sparse payload into indices and values; return None if the payload uses the dense bitmap format."""
         coded = payload.numpy()
         layout = state.layout
         header = read_threshold(payload, state.layout, self.name)

@@ -8,7 +8,7 @@ beyond s are then clipped to it, which makes C less noisy but biased.
 The route with fewer bytes is taken. Either two bits per value and all scales are gathered, or all workers use the
 largest scale and one all-reduce adds the ternary numbers up as integers of ⌈log₂(2P+1)⌉ bits.
 
-Payload: n/4 bytes and one value per tensor; added up, 8 bytes forevery ⌊63/⌈log₂(2P+1)⌉⌋ values.
+Payload: n/4 bytes and one value per tensor; added up, 8 bytes for every ⌊63/⌈log₂(2P+1)⌉⌋ values.
 Guarantee: unbiased for clip=0, E C(x) = x; E ‖x − C(x)‖² ≤ (√n − 1) ‖x‖² for a tensor of n values. No feedback by
 default, because feedback is for schemes whose errors keep the same direction.
 
@@ -75,19 +75,21 @@ class TernGrad(OneShot):
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
-        """True if nothing is clipped."""
+        """Whether the quantization is unbiased, which it is when clipping is disabled."""
         return not self.clip
 
     def variance(self, numel: int) -> float:
-        """Return √n − 1 if nothing is clipped; else inf."""
+        """Return the bound √numel − 1 on the relative quantization variance, or inf if clipping is enabled."""
         return math.inf if self.clip else math.sqrt(numel) - 1
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count two bits per value, and one scale per tensor."""
+        """Return the payload size in bytes: two bits per value and one scale per tensor."""
         return layout.itemsize * len(layout.tensors) + planes_B(layout.numel, 2)
 
     def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
-        """Return the cost of the cheaper route: that of `OneShot`, or adding up integers."""
+        """Return the bytes and messages per rank of the cheaper exchange: `OneShot`'s, or summing packed ternary
+        values.
+        """
         gathered = super().cost(layout, size)
         sent_B = sum(
             compute_reference_bytes(operation, n_B, size) for operation, n_B in _list_sum_collectives(layout, size)
@@ -115,7 +117,9 @@ class TernGrad(OneShot):
         return result
 
     def draw(self, x: Tensor, scales: Tensor, state: CompressorState) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-        """Draw the masks where C(x) is positive and negative. Values beyond their scale are never drawn as 0."""
+        """Randomly round ``x`` to ternary values, and return masks of the +1 and the −1 entries. Values beyond their
+        tensor's scale never become 0.
+        """
         layout = state.layout
         values = x.numpy()
         uniform = state.uniform(self.seed)
@@ -142,7 +146,9 @@ class TernGrad(OneShot):
         values += decoded
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
-        """Exchange by the cheaper route."""
+        """Average the ranks' ternary gradients into ``out``: by an all-reduce of packed integers if that is cheaper,
+        else as `OneShot` does.
+        """
         layout = state.layout
         size = comm.size
         if self.cost(layout, size).route != "sum":

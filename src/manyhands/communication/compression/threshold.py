@@ -32,12 +32,13 @@ DENSITY_DECAY_SCALE = 8
 
 
 def compute_density(step: int, least: float) -> float:
-    """Return the fraction of the values to send in ``step``; it falls to ``least``."""
+    """Return the fraction of gradient values to send at a training step; it decays from `MAX_DENSITY` to ``least``."""
     return max(least, min(MAX_DENSITY, DENSITY_DECAY_SCALE / (step + 1)))
 
 
 def choose_threshold(x: NDArray[Any], share: float = 1.0) -> float:
-    """Choose the threshold with the least error that at most the fraction ``share`` of x reaches; 0 if x is zero.
+    """Choose the threshold that minimizes the compression error while sending at most the fraction ``share`` of the
+    values; return 0 if all values are zero.
 
     More values reach it only if so many are nearly equal to the largest. Values that are not finite do not count, so
     that a run which diverges ends at its next loss, and not at a payload that seems damaged.

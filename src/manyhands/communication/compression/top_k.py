@@ -46,11 +46,11 @@ class TopK(Sparsifier):
         check_ratio(self.ratio)
 
     def contraction(self, numel: int) -> float:
-        """Return k/n."""
+        """Return the contraction factor of top-k sparsification, which is the fraction of the values that is sent."""
         return count_entries(self.ratio, numel) / numel
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count an index and a value per entry."""
+        """Return the payload size in bytes: a 4-byte index and a value for each selected entry."""
         return count_entries(self.ratio, layout.numel) * (4 + layout.itemsize)
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:

@@ -47,11 +47,11 @@ class TwoBit(OneShot):
 
     @property
     def head_B(self) -> int:
-        """The bytes before a payload's bits."""
+        """The size in bytes of the payload header, which holds the threshold if it is chosen automatically; else 0."""
         return HEADER_B if self.threshold is None else 0
 
     def payload_B(self, layout: VectorLayout) -> int:
-        """Count two bits per value, and the threshold if it is chosen automatically."""
+        """Return the payload size in bytes: two bits per value, plus the threshold if it is chosen automatically."""
         return self.head_B + planes_B(layout.numel, 2)
 
     def encode(self, x: Tensor, state: CompressorState) -> Tensor:

@@ -40,7 +40,7 @@ def list_process_transports() -> list[str]:
 
 
 def choose_process_transport() -> str:
-    """Return the first of `list_process_transports` that works on this machine."""
+    """Return the fastest transport between CPU processes that is available here; the slowest one if none is."""
     known = list_process_transports()
     return next((name for name in known if get_transport(name).get_unavailable_reason() is None), known[-1])
 

@@ -1,4 +1,4 @@
-"""What gloo, NCCL and MPI have in common: errors of these libraries become errors that name the worker and the step.
+"""Code shared by the gloo, NCCL and MPI transports, which turns backend errors into errors naming the rank and step.
 
 A library numbers the ranks of each group from 0 and knows no training steps. The errors made here name ranks of the
 whole world, also inside groups of groups.
@@ -19,7 +19,7 @@ from manyhands.errors import DeadlineExceeded, PeerLost
 
 
 class ExternalCommunicator(Communicator):
-    """A communicator that wraps an external library."""
+    """Base class of communicators that wrap a native communication library: gloo, NCCL or MPI."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class ExternalCommunicator(Communicator):
 
     @abstractmethod
     def _await(self, request: Any, doing: str, peer: int | None) -> None:
-        """Wait for the library's ``request``, and raise a `CommunicationError` if it fails."""
+        """Wait for an asynchronous gloo, NCCL or MPI request, and raise `CommunicationError` if it fails."""
 
     def _step(self) -> int | None:
         return self._world.step if self.step is None else self.step
@@ -56,7 +56,9 @@ class ExternalCommunicator(Communicator):
 
     @contextmanager
     def _count_time(self, doing: str) -> Iterator[None]:
-        """Count the time inside, as waiting if nothing moves, else as communicating; libraries do not separate them."""
+        """Record the block's duration as waiting time for barriers and receives, else as communication time. The native
+        libraries do not report the two separately.
+        """
         t0 = time.perf_counter()
         try:
             yield
@@ -70,7 +72,7 @@ class ExternalCommunicator(Communicator):
 
 @dataclass(eq=False)
 class PendingWork:
-    """The `Work` of a library's operation in progress; ``then`` is called once, when it has ended."""
+    """The `Work` of an asynchronous gloo, NCCL or MPI operation; `wait` calls ``then`` once, after it completes."""
 
     comm: ExternalCommunicator
     doing: str

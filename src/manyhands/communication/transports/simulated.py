@@ -67,7 +67,7 @@ class Simulated(Transport):
 
     @classmethod
     def world(cls, size: int, *, timeout_s: float) -> SimulatedWorld:
-        """See `Transport.world`. A deadlock is found at once, so no wait has a deadline."""
+        """Create a `SimulatedWorld` of ``size`` ranks; the timeout is ignored, since deadlocks are detected at once."""
         return SimulatedWorld(size)
 
 
@@ -105,14 +105,16 @@ class SimulatedCommunicator(InProcessCommunicator):
         counters.moved_B += x.nbytes
 
     def _arrived(self, tag: int) -> bool:
-        """Check by this rank's virtual clock; no rank that runs later can send a message that has arrived by now."""
+        """Return whether a message with ``tag`` has arrived by this rank's virtual time. No rank that runs later can
+        send one that would have arrived by then.
+        """
         self.world.settle(self)
         at = ReceiveEvent(self.group, self.rank, None, tag).get_ready_time()
         return at is not None and at <= self.now
 
 
 class SimulatedWorld(World[InProcessCommunicator]):
-    """``size`` ranks on virtual clocks that start at 0.
+    """A deterministic simulation that runs ``size`` ranks one at a time, each with a virtual clock that starts at 0.
 
     - ``price`` returns the cost of an operation in seconds (None: all are free).
     - ``queue`` names what an operation occupies while it lasts (None: nothing that others would wait for).
@@ -160,7 +162,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
         return self.clocks[rank]
 
     def charge(self, operation: CommOperation, ranks: Sequence[int]) -> tuple[float, float]:
-        """Return the end time and the cost of an operation that begins when the last of ``ranks`` has arrived."""
+        """Return the virtual end time and duration of an operation that begins when all ``ranks`` have arrived."""
         return self._begin(operation, max([self.clocks[rank] for rank in ranks]))
 
     def _begin(self, operation: CommOperation, begins: float) -> tuple[float, float]:
@@ -176,7 +178,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
         return begins + cost_s, cost_s
 
     def wake(self, ranks: Sequence[int]) -> None:
-        """Queue those of ``ranks`` whose event has become due."""
+        """Schedule those of the given blocked ranks whose awaited event now has a known completion time."""
         for rank in ranks:
             waits = self._waits[rank]
             if waits is not None:

@@ -54,7 +54,8 @@ class ThreadsCommunicator(InProcessCommunicator):
 
 
 class ThreadsWorld(World[InProcessCommunicator]):
-    """``size`` ranks on threads, which `run` starts; or the caller's own threads each take a `communicator`.
+    """A group of ``size`` ranks that run as concurrent threads, started by `run` or by the caller, whose threads then
+    each take a `communicator`.
 
     In the second case, call `abort` from a thread that fails, so that its peers need not wait for their deadline.
     """
@@ -68,11 +69,11 @@ class ThreadsWorld(World[InProcessCommunicator]):
         return ThreadsCommunicator(self, group, index)
 
     def exclusive(self) -> AbstractContextManager[object]:
-        """Hold the world's lock."""
+        """Return the lock that guards all ranks' collectives and mailboxes."""
         return self._lock
 
     def wake(self, ranks: Sequence[int]) -> None:
-        """Let ``ranks`` check again what they wait for."""
+        """Wake the threads of the given ranks, so that they recheck the events that they wait for."""
         for rank in ranks:
             self._conditions[rank].notify_all()
 

@@ -38,7 +38,9 @@ def as_payload(*parts: NDArray[Any]) -> Tensor:
 
 
 def split_into_chunks(numel: int, width: int = 8) -> list[slice]:
-    """Cut a vector into slices of about `CHUNK_NUMEL` values; all but the last are multiples of ``width`` and of 8."""
+    """Return slices of about `CHUNK_NUMEL` values that cover a vector; all lengths but the last are multiples of
+    ``width`` and of 8.
+    """
     step = math.lcm(width, 8)
     step *= max(1, CHUNK_NUMEL // step)
     return [slice(lo, min(lo + step, numel)) for lo in range(0, numel, step)]
@@ -50,7 +52,7 @@ def to_planes(values: NDArray[Any], bits: int) -> Bytes:
 
 
 def planes_B(numel: int, bits: int) -> int:
-    """Return the bytes of ``bits`` bitmaps of ``numel`` values each."""
+    """Return the size in bytes of ``numel`` integers of ``bits`` bits, stored as one bitmap per bit."""
     return bits * -(-numel // 8)
 
 
@@ -77,7 +79,8 @@ def from_signed_planes(coded: Bytes, numel: int) -> NDArray[np.int8]:
 def add_where_(
     values: NDArray[Any], which: NDArray[np.uint8], one: NDArray[Any], zero: NDArray[Any], lengths: Integers
 ) -> None:
-    """Add ``one`` to each value whose bit in ``which`` is set and ``zero`` to the others; both have one number per run.
+    """Add ``one`` in place to the values whose flag in ``which`` is set, and ``zero`` to the others. Both arrays hold
+    one number per consecutive segment of the values; ``lengths`` gives the segment sizes.
 
     `numpy.where` branches, and the processor mispredicts every other branch; here a bit mask selects.
     """
@@ -129,7 +132,7 @@ def from_rice(coded: Bytes, count: int, r: int) -> Integers:
 
 
 def choose_rice_parameter(values: Integers) -> int:
-    """Return the r that makes the code of geometrically distributed numbers shortest: log₂ of ln 2 times their mean."""
+    """Return the Rice code parameter that is best for geometrically distributed values: log₂(mean · ln 2), rounded."""
     mean = float(values.mean()) if values.size else 0.0
     return max(0, round(float(np.log2(max(mean * np.log(2), 1.0)))))
 
@@ -141,7 +144,7 @@ def _to_unary(lengths: Integers) -> NDArray[np.uint8]:
 
 
 def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Integers, int]:
-    """Return the first ``count`` lengths, and the position after them."""
+    """Decode ``count`` unary-coded integers from an array of bits; return them and the position of the next bit."""
     ends = np.flatnonzero(flags)[:count]
     if ends.size < count:
         raise DamagedPayload(f"the payload has {ends.size} coded numbers, but announces {count}")
@@ -149,7 +152,7 @@ def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Integers, int]:
 
 
 def _to_remainders(values: Integers, lengths: Integers) -> NDArray[np.uint8]:
-    """Return the ``lengths`` lower bits of each value, the highest first."""
+    """Concatenate the lowest ``lengths[i]`` bits of each ``values[i]`` into a bit array, most significant first."""
     begins = np.cumsum(lengths) - lengths
     flags = np.zeros(int(lengths.sum()), np.uint8)
     for j in range(int(lengths.max(initial=0))):

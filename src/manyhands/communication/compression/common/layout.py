@@ -15,7 +15,7 @@ Shape = tuple[int, ...]
 
 
 class VectorLayout:
-    """The tensors that a flat vector consists of, end to end.
+    """The shapes and offsets of the tensors that are concatenated in a flat vector.
 
     Calculations are in float64 for float64 tensors, else in float32.
     """
@@ -36,7 +36,7 @@ class VectorLayout:
 
     @cached_property
     def columns(self) -> NDArray[np.int64]:
-        """The start offset of each column: the weights into one unit (a row in torch), or else a whole tensor."""
+        """The start offset of each output unit's weights (a row in torch); a 1-D tensor counts as one such column."""
         ends = [np.zeros(0, np.int64)]
         for shape, end in zip(self.shapes, self._ends.tolist(), strict=True):
             numel = math.prod(shape)
@@ -45,11 +45,11 @@ class VectorLayout:
         return _starts(np.concatenate(ends))
 
     def blocks(self, width: int) -> NDArray[np.int64]:
-        """Return the start offset of each run of ``width`` values, regardless of tensor bounds."""
+        """Return the start offset of each block of ``width`` consecutive values, ignoring tensor boundaries."""
         return np.arange(0, self.numel, width)
 
     def lengths(self, starts: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return the lengths of the runs that begin at ``starts``."""
+        """Return the lengths of the consecutive segments of the flat vector that begin at the offsets ``starts``."""
         return np.diff(starts, append=self.numel)
 
     def part(self, lo: int, hi: int) -> VectorLayout:

@@ -43,7 +43,7 @@ class CompressionMeter:
         return replace(self)
 
     def record(self, whole: Tensor, unsent: Tensor) -> None:
-        """Count a vector and the part of it that was not sent; ``whole`` is overwritten."""
+        """Accumulate the squared norms of a vector and of its sent and unsent parts; ``whole`` is overwritten."""
         self.whole_squared += _squared_norm(whole)
         self.unsent_squared += _squared_norm(unsent)
         self.sent_squared += _squared_norm(whole.sub_(unsent))
@@ -55,17 +55,17 @@ class CompressionMeter:
 
     @property
     def ratio(self) -> float | None:
-        """How many times fewer bytes were sent; None if nothing was sent."""
+        """The compression ratio, dense bytes divided by bytes sent; None if nothing was sent."""
         return self.dense_B / self.sent_B if self.sent_B else None
 
     @property
     def error(self) -> float | None:
-        """‖x − C(x)‖ / ‖x‖ over all measured vectors; None if there were none or all were zero."""
+        """The relative L2 compression error over all measured vectors; None if there were none or all were zero."""
         return math.sqrt(self.unsent_squared / self.whole_squared) if self.whole_squared else None
 
     @property
     def kept(self) -> float | None:
-        """‖C(x)‖² / ‖x‖² over all measured vectors; None if there were none or all were zero."""
+        """The measured vectors' squared norm after compression divided by that before; None if the latter is 0."""
         return self.sent_squared / self.whole_squared if self.whole_squared else None
 
 

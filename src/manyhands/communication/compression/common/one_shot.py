@@ -52,7 +52,7 @@ class SparseEntries(NamedTuple):
 
 
 class OneShot(Compressor):
-    """A compressor that encodes one payload per worker independently; the module docstring lists the routes."""
+    """Base class of compressors in which each worker encodes its gradient independently into one byte payload."""
 
     #: Slices can be encoded separately, and their mean again, in payloads of known length.
     scatters: ClassVar[bool] = False
@@ -69,11 +69,13 @@ class OneShot(Compressor):
         """
 
     def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
-        """Decode a sparse ``payload`` into its entries; return None for a dense one. Raises as `add_` does."""
+        """Decode a sparse payload into indices and values, or return None if it is dense; may
+        raise `DamagedPayload`.
+        """
         return None
 
     def trim(self, state: CompressorState) -> None:
-        """Adjust the residual after a payload has been sent; does nothing by default."""
+        """Adjust the error-feedback residual after a payload has been sent; does nothing by default."""
 
     def decode(self, payload: Tensor, state: CompressorState) -> Tensor:
         """Decode ``payload`` into a dense vector."""
@@ -84,7 +86,9 @@ class OneShot(Compressor):
     def _scales_and_codes(
         self, payload: Tensor, layout: VectorLayout, count: int, most: float = 1.0
     ) -> tuple[NDArray[Any], NDArray[np.uint8]]:
-        """Check a payload of fixed length, and split it into ``count`` scales and codes of numbers up to ``most``."""
+        """Validate a fixed-length payload, and split it into its ``count`` leading scale factors and its quantized
+        values. Each scale must stay finite when multiplied by ``most``.
+        """
         check_length(payload, self.payload_B(layout), self.name)
         coded = payload.numpy()
         head_B = count * layout.itemsize
@@ -93,7 +97,7 @@ class OneShot(Compressor):
         return scales, coded[head_B:]
 
     def start(self, layout: VectorLayout, rank: int = 0, size: int = 1, index: int = 0) -> CompressorState:
-        """Create the state for the first step, with a state for each slice if slices are encoded separately."""
+        """Create a worker's initial compression state, with a sub-state per slice if slices are encoded separately."""
         state = super().start(layout, rank, size, index)
         if self.cost(layout, size).route == "scatter":
             bounds = compute_slice_bounds(layout.numel, size)
@@ -106,7 +110,9 @@ class OneShot(Compressor):
         return state
 
     def cost(self, layout: VectorLayout, size: int) -> ExchangeCost:
-        """Return the cost of the cheapest route; of equal ones, that with the fewest messages."""
+        """Return the bytes and messages per rank of the cheapest way to exchange payloads (gather, scatter or dense
+        all-reduce): the fewest bytes, then the fewest messages.
+        """
         if size == 1 or not layout.numel:
             return ZERO_COST
         payload_B = self.payload_B(layout)
@@ -120,7 +126,7 @@ class OneShot(Compressor):
         return best._replace(messages=2 * (size - 1)) if self.variable else best
 
     def rounds(self, layout: VectorLayout, size: int, payload_B: int) -> list[CollectiveCall]:
-        """Return the collectives of the cheapest route."""
+        """List the collectives, with their sizes in bytes, of the cheapest way to exchange the payloads."""
         if size == 1 or not layout.numel:
             return []
         if self.cost(layout, size).route == "scatter":
@@ -135,11 +141,13 @@ class OneShot(Compressor):
         return [("all_reduce", dense_B)]
 
     def _slice_B(self, layout: VectorLayout, size: int) -> int:
-        """Return the bytes of the longest slice's payload, which is the length of the messages to all owners."""
+        """Return the largest payload size among the vector's per-rank slices; all slice messages are padded to it."""
         return max(self.payload_B(layout.part(lo, hi)) for lo, hi in compute_slice_bounds(layout.numel, size))
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: CompressorState) -> SubtractSent:
-        """Exchange by the cheapest route."""
+        """Write the mean of all ranks' compressed ``x`` to ``out`` by the collectives that send the fewest bytes, and
+        return a function that subtracts the sent part from a residual.
+        """
         layout = state.layout
         size = comm.size
         if not layout.numel:
@@ -162,7 +170,9 @@ class OneShot(Compressor):
         return lambda residual: self.add_(residual, payload, state, -1)
 
     def _set_mean(self, out: Tensor, payloads: Sequence[Tensor], state: CompressorState) -> None:
-        """Write the payloads' mean into ``out``, which is zero; if few elements change, only these are processed."""
+        """Write the mean of the decoded payloads into the zeroed ``out``, touching only non-zero entries if they are
+        few.
+        """
         entries = [self.entries(part, state) for part in payloads]
         sparse = [part for part in entries if part is not None]
         if len(sparse) < len(entries) or sum(part.indices.size for part in sparse) * MIN_SPARSITY_FACTOR > out.numel():

@@ -33,7 +33,9 @@ def supports_point_to_point(compressor: Compressor) -> bool:
 def create_sender_state(
     compressor: OneShot, layout: VectorLayout, rank: int, index: int, *, feedback: bool
 ) -> CompressorState:
-    """Create a sender's initial state for its vector number ``index``."""
+    """Create a worker's initial state for compressing one vector in point-to-point messages. ``index`` distinguishes
+    the worker's vectors, so that each has its own random stream.
+    """
     state = Compressor.start(compressor, layout, rank, 2, index)
     if not feedback:
         state.tensors.pop("residual", None)

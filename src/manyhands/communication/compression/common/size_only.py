@@ -39,7 +39,7 @@ def draw_sample(compressor: Compressor, numel: int) -> Tensor:
 
 
 def estimate_payload_bytes(compressor: Compressor, layout: VectorLayout) -> int:
-    """Return the bytes of a payload; for schemes of variable length, estimate them from a random vector."""
+    """Return the size of a compressed payload; if it depends on the values, estimate it by encoding a random vector."""
     if not compressor.variable or not layout.numel:
         return compressor.payload_B(layout)
     assert isinstance(compressor, OneShot)
@@ -54,7 +54,7 @@ def _bytes_per_value(compressor: OneShot, dtype: torch.dtype) -> float:
 
 
 def dry_run_exchange(x: Tensor, compressor: Compressor, comm: Communicator, layout: VectorLayout) -> None:
-    """Run the operations of `Compressor.aggregate` on ``comm``, with tensors that, like ``x``, have no values."""
+    """Issue the collectives of a compressed gradient exchange on meta tensors, so that only their sizes matter."""
     meter = comm.counters.compression
     before_B = comm.counters.sent_B(comm.context.purpose)
     for operation, n_B in compressor.rounds(layout, comm.size, estimate_payload_bytes(compressor, layout)):
@@ -74,7 +74,7 @@ def uses_all_reduce_only(compressor: Compressor, layout: VectorLayout) -> bool:
 
 
 def count_codec_passes(compressor: Compressor, layout: VectorLayout, size: int) -> tuple[float, float]:
-    """Count the whole vectors that each rank encodes and decodes per exchange, including feedback's subtraction."""
+    """Return how many full vectors each rank encodes and decodes per gradient exchange, including error feedback."""
     operations = [name for name, _ in compressor.rounds(layout, size, estimate_payload_bytes(compressor, layout))]
     subtractions = float(compressor.feedback)
     if not operations:

@@ -26,13 +26,13 @@ SAMPLE_NUMEL = 16_384
 
 
 class Sparsifier(OneShot):
-    """A scheme whose payload holds some entries of the vector; all others are zero."""
+    """Base class of compressors that send only selected entries of a gradient and treat the others as zero."""
 
     max_numel = MAX_NUMEL
 
     @abstractmethod
     def entries(self, payload: Tensor, state: CompressorState) -> SparseEntries | None:
-        """Decode ``payload`` into its entries; return None only if the scheme overrides `add_`."""
+        """Decode a payload into indices and values; only a subclass that overrides `add_` may return None."""
 
     def add_(self, out: Tensor, payload: Tensor, state: CompressorState, sign: int = 1) -> None:
         received = self.entries(payload, state)
@@ -96,7 +96,7 @@ def pack(indices: NDArray[np.int64], values: NDArray[Any]) -> Tensor:
 
 
 def unpack(payload: Tensor, layout: VectorLayout, name: str) -> SparseEntries:
-    """Decode the result of `pack`, checking it so that the caller cannot write outside the vector."""
+    """Decode a payload made by `pack` into indices and values; raise `DamagedPayload` if either is invalid."""
     coded = payload.numpy()
     k = coded.size // (4 + layout.itemsize)
     check_length(coded, k * (4 + layout.itemsize), name)

@@ -1,4 +1,4 @@
-"""What a worker keeps from step to step for one compressed vector, and the random numbers it draws for it."""
+"""A worker's persistent state for compressing one vector: error-feedback residual, counters and random streams."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class CompressorState:
     touched: Tensor | None = None
 
     def begin_exchange(self) -> bool:
-        """Count an exchange that begins now, and return whether its error is measured (see `meter`)."""
+        """Count a new gradient exchange, and return whether to measure its compression error (see `meter`)."""
         self.exchanges += 1
         return (self.exchanges - 1) % meter.MEASURE_EVERY == meter.FIRST_MEASURED
 
@@ -44,7 +44,9 @@ class CompressorState:
         return value
 
     def random(self, seed: int, *, alike: bool = False) -> np.random.Generator:
-        """Return a reproducible generator for this step: the same on all ranks if ``alike``, else one per rank."""
+        """Return a new, reproducibly seeded NumPy generator: identical on all ranks if ``alike``, else distinct per
+        rank.
+        """
         stream = 0 if alike else self.rank + 1
         return np.random.Generator(np.random.SFC64([seed, self.index, self.count("draws"), stream]))
 

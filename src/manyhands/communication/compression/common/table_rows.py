@@ -1,6 +1,6 @@
 """Sparse-row gradients: only those rows of a table (an embedding) are sent that a batch has looked up.
 
-    ḡ[r] = (1/P) Σ_p g_p[r]   forevery row r that some worker has looked up; all others have no gradient
+    ḡ[r] = (1/P) Σ_p g_p[r]   for every row r that some worker has looked up; all others have no gradient
 
 Payload: 4 + w · itemsize bytes per row of w values, gathered: (P−1)/P of all workers' rows. The workers first gather
 their numbers of rows, 8 bytes per worker. So the cost of a step depends on the batch and not on the table.
@@ -25,7 +25,7 @@ from manyhands.errors import DamagedPayload
 def average_sparse_rows(
     rows: Tensor, values: Tensor, width: int, comm: Communicator, counts: Sequence[int]
 ) -> tuple[Tensor, Tensor]:
-    """Return the sorted rows that any rank has, and their mean values as one flat tensor. Collective.
+    """Average a row-sparse gradient over all ranks; return the sorted row indices and flat mean values. Collective.
 
     ``rows`` are this rank's row numbers, ``values`` their values, and ``counts`` is the number of rows of each rank.
     """

@@ -32,13 +32,13 @@ class CommOperation(NamedTuple):
 
 
 class WaitEvent(ABC):
-    """Something a rank waits for; its text completes "rank 0 waits in …"."""
+    """Base class of the conditions on which an in-process rank blocks; its `str` completes "rank 0 waits in …"."""
 
     cost_s = 0.0  # the part of the wait that is the operation itself, not waiting for peers (virtual time only)
 
     @abstractmethod
     def get_ready_time(self) -> float | None:
-        """Return the time on the world's clock at which the event happened, or None if it has not yet."""
+        """Return the time (real or simulated) at which the event occurs, or None if it still depends on other ranks."""
 
     def describe_missing_ranks(self) -> str:
         """Describe the ranks that must act before the event can happen."""
@@ -82,7 +82,7 @@ class CollectiveEvent(WaitEvent):
 
 
 class QueuedMessage(NamedTuple):
-    """A tensor in transit; a receive from any rank takes messages in the order of these fields."""
+    """A point-to-point message in a mailbox; a receive from any rank takes the earliest, then the lowest sender's."""
 
     at: float
     source: int
@@ -125,7 +125,7 @@ class ReceiveEvent(WaitEvent):
 
 @dataclass
 class ElapsedTimeEvent(WaitEvent):
-    """The passing of a rank's own time, while it is ``doing`` something."""
+    """A wait that ends at a known time, representing how long a rank's own computation or transfer takes."""
 
     at: float
     doing: str
@@ -140,7 +140,7 @@ class ElapsedTimeEvent(WaitEvent):
 
 
 class LockState:
-    """A lock: its holder and the ranks that wait for it, in the order of asking."""
+    """The shared state of a lock among in-process ranks: its holder and the waiting ranks, in request order."""
 
     def __init__(self, label: str) -> None:
         self.label = label
@@ -167,12 +167,12 @@ class LockEvent(WaitEvent):
         return f"{format_ranks([self.turns.queue[0][1]])}, which holds it"
 
     def give_up(self, rank: int) -> None:
-        """Leave the queue."""
+        """Remove this rank from the lock's queue of waiting ranks."""
         self.turns.queue.remove(self.me)
 
 
 class BoardState:
-    """A board: every rank's counter, their minimum and maximum, and when one of them last changed."""
+    """The shared state of a `Board`: all ranks' progress counters, their extremes, and the time of the last update."""
 
     def __init__(self, size: int) -> None:
         self.values = [0] * size
@@ -185,7 +185,7 @@ class BoardState:
         self.waiting: set[int] = set()
 
     def post(self, index: int, value: int, at: float) -> bool:
-        """Set one counter; return whether that may end a wait."""
+        """Set one rank's progress counter, and return whether the change may unblock a waiting rank."""
         before, self.values[index] = self.values[index], value
         self.changed_at = at
         counts = self._at
@@ -204,7 +204,7 @@ class BoardState:
 
 
 class AllCountersEvent(WaitEvent):
-    """A rank waiting until the counters of all others, or only that of ``only``, are at least ``least``.
+    """A wait until the progress counter of every other rank, or of the single rank ``only``, reaches ``least``.
 
     Usually the waiting rank's own counter is that high already. Then the minimum of all counters decides, and neither
     asking nor posting takes longer with more ranks. The event is due at the last change: a rank that already waits is
@@ -239,12 +239,12 @@ class AllCountersEvent(WaitEvent):
         return counters.changed_at if counters.least >= least else None
 
     def describe_missing_ranks(self) -> str:
-        """Describe the ranks that are behind."""
+        """Name, for an error message, the ranks whose progress counters are still below the awaited value."""
         return format_ranks([self.members[i] for i in self.among if self.counters.values[i] < self.least])
 
 
 class AnyCounterEvent(AllCountersEvent):
-    """A rank waiting until any counter of a board is at least ``least``."""
+    """A wait until at least one rank's progress counter reaches ``least``."""
 
     def __init__(self, counters: BoardState, members: Sequence[int], least: int, doing: str, *, me: int) -> None:
         super().__init__(counters, members, least, doing, me=me)
@@ -252,7 +252,7 @@ class AnyCounterEvent(AllCountersEvent):
 
     @property
     def among(self) -> Sequence[int]:
-        """All ranks."""
+        """The ranks whose progress counters can end the wait: all ranks of the group."""
         return range(len(self.members))
 
     def get_ready_time(self) -> float | None:

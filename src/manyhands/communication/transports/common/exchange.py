@@ -1,4 +1,4 @@
-"""What a collective does to the tensors of its ranks, when all of them are in one process.
+"""The data movement of each collective, for ranks whose tensors all live in one process.
 
 These pure functions take the ranks' tensors, in rank order, and fill them. Nothing here waits or knows about ranks: in
 `in_process`, the last rank to arrive calls one of these functions for all. Sums use `reduction`, so they are bit-equal
@@ -20,7 +20,7 @@ MIN_RANKS_FOR_SINGLE_PASS = 4
 
 
 def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
-    """Set every part to the sum (or weighted mean) of all, computed in the first part and then copied."""
+    """Set every rank's tensor to the sum (or weighted mean) of all, computed in the first tensor and then copied."""
     factors = normalize_weights(weights)
     if parts[0].is_meta:
         return
@@ -30,7 +30,7 @@ def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None
 
 
 def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
-    """Set slice p of part p to the sum (or weighted mean) of that slice; other slices stay unchanged."""
+    """Set slice p of rank p's tensor to that slice's sum (or weighted mean) over all ranks; keep the rest as it is."""
     factors = normalize_weights(weights)
     if parts[0].is_meta:
         return
@@ -46,7 +46,7 @@ def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> 
 
 
 def all_gather(parts: Sequence[Tensor], bounds: Sequence[tuple[int, int]]) -> None:
-    """Fill ``bounds[p]`` of every part from part p; elements outside the bounds stay unchanged."""
+    """Copy the slice ``bounds[p]`` of each rank p's tensor into all ranks' tensors; leave other elements unchanged."""
     if parts[0].is_meta or all(_is_same_memory(part, parts[0]) for part in parts):
         return
     if len(parts) >= MIN_RANKS_FOR_SINGLE_PASS and all(a[1] == b[0] for a, b in itertools.pairwise(bounds)):
@@ -61,7 +61,7 @@ def all_gather(parts: Sequence[Tensor], bounds: Sequence[tuple[int, int]]) -> No
 
 
 def all_to_all(parts: Sequence[Tensor]) -> list[Tensor]:
-    """Transpose the matrix of chunks: chunk p of result q is chunk q of part p."""
+    """Return each rank's all-to-all result: chunk p of rank q's result is chunk q of rank p's input tensor."""
     if parts[0].is_meta:
         return list(parts)
     shape = len(parts), parts[0].numel() // len(parts)
@@ -73,7 +73,7 @@ def all_to_all(parts: Sequence[Tensor]) -> list[Tensor]:
 
 
 def broadcast(parts: Sequence[Tensor], root: int) -> None:
-    """Copy the root's part into every part."""
+    """Copy the root rank's tensor into every rank's tensor."""
     if parts[0].is_meta:
         return
     for part in parts:

@@ -134,7 +134,7 @@ class InProcessCommunicator(Communicator):
         return [self._lock(turns) for turns in shared]
 
     def board(self) -> Board:
-        """Create counters in the process's memory that record when they changed."""
+        """Create per-rank progress counters in this process's memory that record when they last changed. Collective."""
         return self._board(self._make_once(lambda: BoardState(self.size), "board"))
 
     def _make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
@@ -211,7 +211,7 @@ class InProcessCommunicator(Communicator):
         *,
         root: int | None = None,
     ) -> Any:
-        """Run a collective and return this rank's result; the last rank to arrive calls ``move`` on all offers."""
+        """Run a collective and return this rank's result; the last to arrive calls ``move`` on all ranks' inputs."""
         world = self.world
         group = self.group
         if x is None:
@@ -257,7 +257,8 @@ class InProcessCommunicator(Communicator):
 
 
 class _OperationTimer:
-    """Counts the time inside as communicating, without waits; raises in an aborted world.
+    """A context manager that records its duration, less waiting, as communication time; it raises if the run is
+    aborted.
 
     A class, because a generator takes twice as long.
     """
@@ -283,7 +284,7 @@ class _OperationTimer:
 
 
 class InProcessBoard:
-    """One rank's view of a board."""
+    """One rank's handle on the progress counters (`Board`) shared by ranks that are threads of one process."""
 
     def __init__(self, comm: InProcessCommunicator, counters: BoardState) -> None:
         self._comm = comm
@@ -325,7 +326,7 @@ class InProcessBoard:
 
 
 class InProcessLock:
-    """One rank's view of a lock."""
+    """One rank's handle on a first-come, first-served lock shared by ranks that are threads of one process."""
 
     def __init__(self, comm: InProcessCommunicator, turns: LockState) -> None:
         self._comm = comm

@@ -36,7 +36,7 @@ Comm = TypeVar("Comm", bound=_RankInfo)
 
 
 class World(ABC, Generic[Comm]):
-    """All ranks of one run, and how they wait for each other."""
+    """Base class that runs all ranks inside one process and defines how they block on and wake each other."""
 
     #: Seconds from the release of a lock until the next rank continues; 0 where clocks are real and include it.
     lock_wakeup_s = 0.0
@@ -56,7 +56,7 @@ class World(ABC, Generic[Comm]):
         """Return the communicator of rank ``index`` of ``group``."""
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
-        """Allocate symmetric memory for one rank, or for all ranks that share it."""
+        """Allocate the zeroed tensor that `Communicator.allocate` returns to one rank, or to all that share it."""
         return torch.zeros(numel, dtype=dtype)
 
     @abstractmethod
@@ -68,21 +68,21 @@ class World(ABC, Generic[Comm]):
         return time.perf_counter()
 
     def settle(self, comm: Comm) -> None:
-        """Prepare for an action of ``comm``'s rank that other ranks may observe; does nothing by default."""
+        """Prepare a rank for an action that other ranks can observe; this hook does nothing by default."""
         return
 
     def charge(self, operation: CommOperation, ranks: Sequence[int]) -> tuple[float, float]:
-        """Return the end time and the cost of ``operation``, which ``ranks`` begin now. Call it inside `exclusive`."""
+        """Return the end time and simulated cost of an operation that ``ranks`` begin now. Call inside `exclusive`."""
         # Real time passes by itself; operations are only numbered, so that messages arrive in order.
         return float(next(self._stamps)), 0.0
 
     @abstractmethod
     def wake(self, ranks: Sequence[int]) -> None:
-        """Make ``ranks`` check again what they wait for. Call it inside `exclusive`."""
+        """Make the given blocked ranks recheck the events that they wait for. Call inside `exclusive`."""
 
     @abstractmethod
     def wait(self, comm: Comm, event: WaitEvent) -> None:
-        """Return when ``event`` is due. Called outside `exclusive`."""
+        """Block the calling rank until ``event`` occurs. Call outside `exclusive`."""
 
     def communicator(self, rank: int) -> Comm:
         """Return the communicator of ``rank``."""
@@ -96,7 +96,7 @@ class World(ABC, Generic[Comm]):
             self.wake(range(self.size))
 
     def make_abort_error(self, comm: Comm, doing: str) -> CommunicationError:
-        """Return the error that a rank raises when it finds the world aborted."""
+        """Build the `PeerLost` error that a rank raises when it finds that the run has been aborted."""
         peer, reason = self.failure or (None, "")
         error = PeerLost(comm.world_rank, peer, comm.step, doing)
         error.add_note(reason)

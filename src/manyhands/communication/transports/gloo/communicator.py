@@ -1,4 +1,4 @@
-"""One worker's communicator on gloo: connecting, serving, and continuing without workers that have died."""
+"""The gloo communicator: connection setup, receiving as a parameter server, and recovery from dead workers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ NETWORK_TIMEOUT_S = 10.0
 
 
 class GlooCommunicator(TorchCommunicator):
-    """CPU tensors over TCP; GPU tensors go through the host's memory. On one host it listens on loopback only.
+    """A communicator that sends tensors over TCP with gloo, copying GPU tensors through host memory. On a single host
+    it listens on loopback only.
 
     - A message shorter than the tensor it is received into fills the beginning of the tensor without an error. A longer
       one ends the receiving process (gloo's own check, torch 2.13). Sending the length first would double every
@@ -114,7 +115,7 @@ class GlooCommunicator(TorchCommunicator):
         return True
 
     def sync_failed_ranks(self) -> list[int]:
-        """Check in with rank 0, which replies with the ranks that are missing."""
+        """Return the same list of failed ranks on all survivors: each reports to rank 0, which sends back the list."""
         if self.size == 1 or self._launchers_notices is None:
             return []
         missing = torch.zeros(self.size, dtype=torch.int64)
@@ -159,7 +160,9 @@ class GlooCommunicator(TorchCommunicator):
         return group
 
     def _wait_for_members(self, store: Any, members: Sequence[int]) -> None:
-        """Wait until all members are here, because gloo does not report a death to a rank that is connecting."""
+        """Wait until all members of a new group have registered in the store, since gloo misses deaths while
+        connecting.
+        """
         t0 = time.perf_counter()
         store.set(f"came/{self.rank}", "")
         missing = list(members)
@@ -182,7 +185,7 @@ class GlooCommunicator(TorchCommunicator):
         return backend
 
     def _network_devices(self) -> list[Any]:
-        """Return the devices to listen on. Gloo does not read GLOO_SOCKET_IFNAME itself when devices are given."""
+        """Return the network devices to listen on, honoring GLOO_SOCKET_IFNAME, which gloo would otherwise ignore."""
         gloo = dist.ProcessGroupGloo
         if self._one_host:
             return [gloo.create_device(hostname=LOOPBACK)]

@@ -1,4 +1,4 @@
-"""How a rank that serves receives from many peers at once over gloo."""
+"""Background threads with which a parameter server receives from many peers at once over gloo."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Listener:
         return peer, buffer, error
 
     def end(self) -> None:
-        """End the threads, once what they wait for has ended."""
+        """Stop the receiver threads, each of which exits once its pending receive has ended."""
         for tasks in self._tasks.values():
             tasks.put(None)
         for thread in self._threads:

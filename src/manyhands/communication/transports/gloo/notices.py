@@ -19,21 +19,21 @@ POLL_INTERVAL_S = 0.005
 
 
 class FailureNotices:
-    """The failure notices of the worker group whose rendezvous file is ``rendezvous``; ranks are world ranks."""
+    """Marker files beside a group's rendezvous file, by which the launcher reports dead workers by world rank."""
 
     def __init__(self, rendezvous: str | os.PathLike[str]) -> None:
         self._rendezvous = os.fspath(rendezvous)
 
     def post(self, what: Literal["gone", "failed"], rank: int) -> None:
-        """Write a notice, which is never removed."""
+        """Create a permanent marker file for a dead rank: ``gone`` if the job continues without it, else ``failed``."""
         self._file(what, rank).touch()
 
     def is_dead(self, rank: int) -> bool:
-        """Return whether a notice says that the others continue without ``rank``."""
+        """Return whether the launcher has reported that ``rank`` is dead and the job continues without it."""
         return self._file("gone", rank).exists()
 
     def wait_for(self, rank: int) -> bool:
-        """Wait for a notice about ``rank`` and return `is_dead`; False if none comes within `NOTICE_TIMEOUT_S`."""
+        """Await the launcher's report on ``rank``; return whether the job continues without it (False on timeout)."""
         end = time.monotonic() + NOTICE_TIMEOUT_S
         while not self.is_dead(rank):
             if self._file("failed", rank).exists() or time.monotonic() > end:

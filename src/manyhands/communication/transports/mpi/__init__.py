@@ -56,7 +56,7 @@ class Mpi(Transport):
 
 
 def _check_alone() -> None:
-    """Raise if MPI sees one rank although the launcher has started several: each would train by itself."""
+    """Raise `BadInput` if the launcher started several ranks although MPI sees only one, as each would train alone."""
     env = os.environ
     ranks = env.get("OMPI_COMM_WORLD_SIZE") or (env.get("PMI_SIZE") if "MPI_LOCALRANKID" in env else None)
     if ranks is None and (tasks := env.get("SLURM_STEP_NUM_TASKS", "1")) != "1":

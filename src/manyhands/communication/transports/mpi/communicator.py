@@ -59,7 +59,7 @@ class MpiCommunicator(PollingCommunicator):
 
     @classmethod
     def join(cls, *, timeout_s: float = 60.0) -> MpiCommunicator:
-        """Join the processes that mpiexec (or srun) started; without one, a group of one."""
+        """Create a communicator over all processes that mpiexec or srun started; without a launcher it has one rank."""
         comm = cls.wrap(_mpi().COMM_WORLD, timeout_s=timeout_s)
         comm._barrier()
         _unlink_segments()
@@ -67,7 +67,7 @@ class MpiCommunicator(PollingCommunicator):
 
     @classmethod
     def wrap(cls, mpi_comm: Any, *, timeout_s: float = 60.0) -> MpiCommunicator:
-        """Wrap duplicates of an mpi4py communicator. Collective."""
+        """Create a communicator from an mpi4py communicator, which is duplicated for data and control. Collective."""
         return cls(mpi_comm.Dup(), mpi_comm.Dup(), timeout_s=timeout_s)
 
     # -- memory ----------------------------------------------------------------------------------------------------
@@ -76,12 +76,12 @@ class MpiCommunicator(PollingCommunicator):
         return MpiWindow(self, self._open_window(size_B))
 
     def locks(self, count: int) -> list[Lock]:
-        """Create locks as words of a window; lock i is on rank i mod P."""
+        """Create locks that are 64-bit words in an MPI window, distributed round-robin over the ranks. Collective."""
         words = self._open_window(WORD_B * len(range(self.rank, count, self.size)))
         return [MpiLock(self, words, i) for i in range(count)]
 
     def board(self) -> Board:
-        """Create a board as words of a window on rank 0."""
+        """Create per-rank progress counters, stored in an MPI window on rank 0. Collective."""
         return MpiBoard(self, self._open_window(WORD_B * self.size if self.rank == 0 else 0))
 
     def _open_window(self, size_B: int) -> Any:
@@ -118,7 +118,7 @@ class MpiCommunicator(PollingCommunicator):
                     window.Free()
 
     def mark(self) -> int:
-        """Return the number of windows."""
+        """Return the number of open MPI windows, as a marker after which `release` frees newer ones."""
         return len(self._windows)
 
     def release(self, mark: int) -> None:
@@ -144,7 +144,9 @@ class MpiCommunicator(PollingCommunicator):
         x[lo:hi].copy_(result)
 
     def _summand(self, x: Tensor, weight: float | None, doing: str) -> Tensor:
-        """Return this rank's summand: ``x`` itself, scaled in place, or a copy in a wider dtype."""
+        """Return this rank's weighted input to a reduction: ``x`` scaled in place, or a float32 copy for half
+        precision.
+        """
         wide = x if x.dtype in self._sums else x.to(torch.float32)
         if weight is None:
             return wide
@@ -223,7 +225,7 @@ class MpiCommunicator(PollingCommunicator):
         return group
 
     def close(self) -> None:
-        """Free the windows, the groups split from this one, and this one if it was split off. Collective over each.
+        """Free this group's MPI windows and subgroups, and the group itself if it is a subgroup. Collective over each.
 
         MPI has a limited number of groups (MPICH: 2048) and frees none by itself. If an exception is being handled
         (this runs in a ``finally``), it stays the one that is raised, and a failure to free windows is added to it as a
@@ -252,7 +254,7 @@ class MpiCommunicator(PollingCommunicator):
         return self._engine
 
     def fail(self) -> None:
-        """Notify all ranks of the world, whose waits then end with `PeerLost`."""
+        """Notify all other ranks of the job that this rank has failed, so that their waits raise `PeerLost`."""
         self._world._failed = True
         for rank in range(self._control.size):
             if rank != self._control.rank:

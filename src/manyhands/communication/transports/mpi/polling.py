@@ -34,7 +34,7 @@ _give_way = getattr(os, "sched_yield", lambda: time.sleep(0))  # Windows has non
 
 
 class PollingCommunicator(ExternalCommunicator):
-    """The waits of `MpiCommunicator`, which its windows, locks and boards use too."""
+    """Base class of `MpiCommunicator` that waits by polling, with a timeout and detection of failed peers."""
 
     _mpi: Any  # mpi4py's module
     _control: Any  # the MPI communicator on which failures are reported
@@ -54,7 +54,7 @@ class PollingCommunicator(ExternalCommunicator):
 
     @contextlib.contextmanager
     def _translate_errors(self, doing: str, peer: int | None = None) -> Iterator[None]:
-        """Turn MPI's exceptions into this package's."""
+        """Re-raise MPI exceptions from the ``with`` block as `PeerLost` or `CommunicationError`."""
         try:
             yield
         except self._mpi.Exception as e:
@@ -63,7 +63,7 @@ class PollingCommunicator(ExternalCommunicator):
             raise CommunicationError(f"rank {self._names[self.rank]} failed in {doing}: {e.Get_error_string()}") from e
 
     def _poll(self, done: Callable[[], bool], doing: str, late: Callable[[float], DeadlineExceeded]) -> None:
-        """Return when ``done``; raise `PeerLost` when a rank reports its failure, and ``late`` at the deadline."""
+        """Poll until ``done()`` is true; raise `PeerLost` if a peer has failed, or ``late(seconds)`` on timeout."""
         t0 = time.perf_counter()
         for _ in range(MAX_YIELDS):
             if done():

@@ -1,4 +1,4 @@
-"""One-sided memory of MPI: windows that other ranks read and write, with locks and boards built from their words.
+"""MPI one-sided communication: windows that other ranks read and write, and locks and progress counters in windows.
 
     window   MPI_Win_allocate, opened to all ranks for its whole life by one MPI_Win_lock_all; each access ends with a
              flush
@@ -39,7 +39,7 @@ WORD_B = 8
 
 
 class _OneSided:
-    """The common part of windows, locks and boards; ``memory`` is an open MPI window."""
+    """Base class of the objects that access an open MPI window: `MpiWindow`, `MpiLock` and `MpiBoard`."""
 
     def __init__(self, comm: PollingCommunicator, memory: Any) -> None:
         self._comm = comm
@@ -60,7 +60,7 @@ class _OneSided:
 
 
 class MpiWindow(_OneSided):
-    """A `communicator.OneSidedWindow` on an MPI window."""
+    """Memory that other ranks read and write with MPI's one-sided Get and Put; a `communicator.OneSidedWindow`."""
 
     def get(self, frm: int, *parts: tuple[WindowOffset, Tensor]) -> None:
         self._access("get", self._window.Get, frm, parts)
@@ -92,7 +92,7 @@ class MpiWindow(_OneSided):
 
 
 class MpiLock(_OneSided):
-    """A `communicator.Lock` in one word of ``memory``. The same rank must not take it twice."""
+    """A non-reentrant lock among ranks, implemented by compare-and-swap on one 64-bit word of an MPI window."""
 
     def __init__(self, comm: PollingCommunicator, memory: Any, index: int) -> None:
         super().__init__(comm, memory)
@@ -130,7 +130,7 @@ class MpiLock(_OneSided):
 
 
 class MpiBoard(_OneSided):
-    """A `communicator.Board` whose counters are in a window on rank 0."""
+    """Per-rank progress counters (a `communicator.Board`) stored in an MPI window on rank 0."""
 
     def __init__(self, comm: PollingCommunicator, memory: Any) -> None:
         super().__init__(comm, memory)
@@ -157,7 +157,7 @@ class MpiBoard(_OneSided):
         self._until(lambda counters: [] if max(counters) >= least else self._others or [0], doing)
 
     def _until(self, behind: Callable[[list[int]], list[int]], doing: str) -> None:
-        """Return when ``behind``, called with the current counters, names no rank."""
+        """Poll the progress counters until ``behind(counters)``, the list of ranks still awaited, is empty."""
         comm = self._comm
         with comm._translate_errors(doing), comm._count_wait_time():
             comm._poll(

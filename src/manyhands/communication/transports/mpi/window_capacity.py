@@ -20,7 +20,7 @@ BUFFERS_B = 2 * 2**20
 
 
 class WindowRequest(NamedTuple):
-    """One rank's part of a window, and the ``/dev/shm`` of its host, whose ``total_B`` is 0 if it has no limit."""
+    """One rank's requested MPI window size, with the total (0: unlimited) and free space of its host's ``/dev/shm``."""
 
     host: int
     size_B: int
@@ -29,12 +29,14 @@ class WindowRequest(NamedTuple):
 
 
 def make_request(host: str, size_B: int) -> WindowRequest:
-    """Build this rank's request from integers that the ranks can gather."""
+    """Describe this rank's host, requested MPI window size and ``/dev/shm`` space as integers that can be gathered."""
     return WindowRequest(zlib.crc32(host.encode()), size_B, *(quota.get_shm_space() or (0, 0)))
 
 
 def check_capacity(requests: Sequence[WindowRequest]) -> None:
-    """Raise `BadInput` if any host lacks room. All ranks have the same requests, so all raise or none does."""
+    """Raise `BadInput` if an MPI window does not fit into some host's ``/dev/shm``. All ranks check the same requests,
+    so all raise or none does.
+    """
     by_host = defaultdict(list)
     for part in requests:
         by_host[part.host].append(part)

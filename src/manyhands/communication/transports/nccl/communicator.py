@@ -33,7 +33,7 @@ PAUSE_FRACTION = 0.01
 
 
 class NcclCommunicator(TorchCommunicator):
-    """One GPU per rank; NCCL opens its own listeners on the interface it picks (NCCL_SOCKET_IFNAME).
+    """A communicator over NCCL with one GPU per rank. NCCL listens on the interface it picks (NCCL_SOCKET_IFNAME).
 
     Waiting blocks the CPU thread, which is the cost of a deadline. It has run only against a mock of NCCL.
     """
@@ -80,7 +80,9 @@ class NcclCommunicator(TorchCommunicator):
 
     @property
     def _host(self) -> GlooCommunicator:
-        """The same ranks over gloo, with this group's present counters and deadline."""
+        """A gloo communicator over the same ranks, for messages and barriers, with this group's
+        counters and timeout.
+        """
         assert self._gloo is not None
         self._gloo.context = self.context
         self._gloo.timeout_s = self.timeout_s

@@ -52,7 +52,7 @@ class Shared(Transport):
 
 
 class _MemoryFile(Rendezvous):
-    """The launcher's side of the memory file, whose first region is the control region of all workers."""
+    """The launcher's handle on the shared-memory file that all workers map, which begins with their control data."""
 
     def __init__(self, size: int) -> None:
         from manyhands.communication.transports.shared.communicator import SharedCommunicator

@@ -3,7 +3,7 @@
 Every rank counts its arrivals in its own word, so no atomic read-modify-write is needed (Python has none):
 
     arrive:  what[me] ← this rank's call;  words[me] ← n;  fence
-    pass:    when words[p] ≥ n forevery p;  raise unless what[p] is the same forevery p
+    pass:    when words[p] ≥ n for every p;  raise unless what[p] is the same for every p
 
 A rank that finds all others arrived passes, and wakes any sleepers. Otherwise, if there are as many cores as ranks, it
 first spins, because a peer on its own core will arrive in a moment. Then it announces that it sleeps, fences, checks
@@ -45,12 +45,14 @@ POLL_INTERVAL_S = 0.05
 
 
 def count_barrier_words(size: int) -> int:
-    """Count the words of the control block: three lines per rank (arrivals, sleep flag, core), and a release line."""
+    """Count the 64-bit words of shared memory that a barrier needs: three cache lines per rank (arrival count, sleep
+    flag, CPU core), and one for wake-ups.
+    """
     return (3 * size + 1) * LINE_WORDS
 
 
 class SharedBarrier:
-    """A barrier on the control words at the start of ``region``; ``names`` are the members' ranks in the world."""
+    """A barrier among processes, at the start of a shared-memory region; ``names`` are the members' world ranks."""
 
     def __init__(self, region: Region, segment: Segment, rank: int, names: Sequence[int], *, timeout_s: float) -> None:
         self.rank, self.size, self.timeout_s = rank, (size := len(names)), timeout_s
@@ -85,7 +87,7 @@ class SharedBarrier:
             self._passes_without_the_gone = False
 
     def __call__(self, what: int, step: int | None, meanwhile: Callable[[], bool] | None = None) -> None:
-        """Return when all ranks have called it as often as this one, with the same word ``what`` (see `calls`).
+        """Block until all ranks reach the barrier; raise if their encoded collective calls (``what``) differ.
 
         ``meanwhile`` is called while waiting; it returns whether it still has something to do.
         """
@@ -117,7 +119,7 @@ class SharedBarrier:
         )
 
     def _leave_shared_core(self, missing: list[int]) -> None:
-        """Move this rank to another core if a missing peer was last seen on its core."""
+        """Move this process to another CPU core if a peer that it waits for was last seen on the same core."""
         core = futex.fence()
         if any(self._words[self._cores + p] == core for p in missing):
             futex.leave_core(core)

@@ -1,4 +1,4 @@
-"""A board in shared memory: one counter per rank, which all ranks can read and wait for.
+"""Progress counters in shared memory, one per rank, which all ranks can read and wait for (a `Board`).
 
 A barrier is a board on which every rank waits until all counters equal its own; waiting for a number that is ``s``
 lower gives stale-synchronous training, and not waiting gives asynchronous training. Counters only grow. Each has one
@@ -25,12 +25,14 @@ from manyhands.errors import DeadlineExceeded, PeerLost
 
 
 def board_B(size: int) -> int:
-    """Return a board's size in bytes: two cache lines per rank (counter, sleep flag), and one for the release word."""
+    """Return the bytes of shared memory that a `SharedBoard` needs: two cache lines per rank (counter, sleep flag), and
+    one for wake-ups.
+    """
     return (2 * size + 1) * LINE_WORDS * 8
 
 
 class SharedBoard:
-    """A `communicator.Board` in shared memory; ``names`` are the members' ranks in the world."""
+    """Per-rank progress counters (a `communicator.Board`) in shared memory; ``names`` are the members' world ranks."""
 
     def __init__(
         self,
@@ -88,7 +90,7 @@ class SharedBoard:
         return None if max(counters) >= least else (self._others or [self._rank])[0]
 
     def _wait_until(self, missing: Callable[[], int | None], doing: str) -> None:
-        """Return when ``missing`` returns None."""
+        """Spin, then sleep, until ``missing()`` names no rank to wait for; raise on a timeout or a failed peer."""
         if missing() is None:
             return
         t0 = time.perf_counter()

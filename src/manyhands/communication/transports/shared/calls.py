@@ -1,4 +1,4 @@
-"""Encode a collective call as one word, so that a barrier detects mismatched calls. Costs 0.1 to 0.3 µs.
+"""Encode a collective call as one 64-bit *call word*, so that a barrier detects mismatched calls in 0.1 to 0.3 µs.
 
 The bits: operation (0–3), dtype (4–10), a flag, weighted or common (11), the root (12–23), number of elements (from
 24).
@@ -19,22 +19,22 @@ NUMEL = 1 << 24
 
 
 def encode_tensor(x: Tensor) -> int:
-    """Encode the dtype and length of ``x`` as bits of a call word."""
+    """Encode a tensor's dtype and length as bit fields of the integer that identifies a collective call."""
     return DTYPE[x.dtype] + x.numel() * NUMEL
 
 
 def encode_allocation(numel: int, dtype: torch.dtype = torch.uint8, *, common: bool = False) -> int:
-    """Encode an allocation as a call word."""
+    """Encode an ``allocate`` call as an integer, which ranks compare to detect mismatched collectives."""
     return ALLOCATE + DTYPE[dtype] + (COMMON if common else 0) + numel * NUMEL
 
 
 def decode_operation(word: int) -> str:
-    """Decode the name of the operation from a call word."""
+    """Return the operation's name from the integer that encodes a collective call."""
     return (_PLAIN + _WITH_TENSOR)[word % 16]
 
 
 def describe(word: int) -> str:
-    """Format a call word for an error message, as ``all_reduce(3 float32, weighted)``."""
+    """Format an integer-encoded collective call for an error message, as ``all_reduce(3 float32, weighted)``."""
     name = decode_operation(word)
     dtype = DTYPES[word // 16 % 128]
     if name in _PLAIN:

@@ -69,7 +69,7 @@ class _ControlLayout(NamedTuple):
 
 
 class _PendingSend:
-    """The `Work` of a message that did not fit into the ring at once."""
+    """The `Work` of a send whose message did not fit into the shared-memory ring buffer at once."""
 
     def __init__(self, comm: SharedCommunicator, message: OutgoingMessage) -> None:
         self._comm = comm
@@ -82,7 +82,7 @@ class _PendingSend:
 
 
 class SharedCommunicator(Communicator):
-    """One process's communicator in a group on one host."""
+    """A communicator for processes on one host that exchange tensors through shared memory."""
 
     transport: ClassVar[str] = Shared.name
     shares_memory: ClassVar[bool] = Shared.shares_memory
@@ -120,7 +120,7 @@ class SharedCommunicator(Communicator):
 
     @staticmethod
     def control_B(size: int) -> int:
-        """Return the bytes to reserve for the control region of a group of ``size``."""
+        """Return the bytes of shared memory that ``size`` ranks need for their barrier and message buffers."""
         return _ControlLayout.for_size(size).end
 
     @staticmethod
@@ -175,7 +175,7 @@ class SharedCommunicator(Communicator):
         return int(offset)
 
     def locks(self, count: int) -> list[Lock]:
-        """Create robust mutexes in a separate region."""
+        """Create inter-process locks that survive their holder's death, in a new shared-memory region. Collective."""
         size_B = max(count, 1) * mutex.LINE_B
         region = self._reserve(size_B, calls.encode_allocation(size_B))
         if self.rank == 0:
@@ -188,13 +188,13 @@ class SharedCommunicator(Communicator):
         ]
 
     def board(self) -> Board:
-        """Create a board in a separate region."""
+        """Create per-rank progress counters in a new shared-memory region. Collective."""
         size_B = board_B(self.size)
         region = self._reserve(size_B, calls.encode_allocation(size_B))
         return SharedBoard(region, self._segment, self.rank, self._names, self.context, timeout_s=self.timeout_s)
 
     def mark(self) -> int:
-        """Return the current end of the memory file."""
+        """Return the end offset of the shared memory reserved so far, as a marker for `release`. Collective."""
         if self._within is not None:
             raise BadInput("mark and release work only on the communicator of all ranks, not on a group.")
         return int(self._exchange(float(self._segment.end), calls.MARK)[0] or 0)
@@ -224,7 +224,9 @@ class SharedCommunicator(Communicator):
         return symmetric is not None and symmetric.common
 
     def _stage(self, dtype: torch.dtype, numel: int, call: int) -> list[Tensor]:
-        """Switch to the other staging buffer, and return every rank's as ``numel`` elements."""
+        """Switch between the two shared staging buffers, and return each rank's buffer as a tensor of ``numel``
+        elements.
+        """
         if self._staging is None:
             self._staging = self._reserve(2 * self.size * (STAGING_B + SLOT_SHIFT_B), call)
         step_B = STAGING_B + SLOT_SHIFT_B
@@ -240,7 +242,9 @@ class SharedCommunicator(Communicator):
     # -- collectives -------------------------------------------------------------------------------------------
 
     def _locate(self, x: Tensor, operation: int, weight: float | None) -> tuple[SymmetricTensor | None, int]:
-        """Return the counterparts of ``x`` (None if it is not symmetric) and the call word of the reduction."""
+        """Return all ranks' views of ``x`` (None if it is not in shared memory) and the integer encoding this
+        reduction.
+        """
         symmetric = self._find(x)
         payload = calls.encode_tensor(x) if symmetric is None else symmetric.payload
         return symmetric, operation + payload + (0 if weight is None else calls.WEIGHTED)
@@ -274,7 +278,7 @@ class SharedCommunicator(Communicator):
         self.counters.moved_B += (self.size - 1) * own_slice.nbytes
 
     def _reduce_common(self, parts: list[Tensor], weight: float | None, call: int) -> None:
-        """Replace this rank's slice of common memory by the sum over ranks, all of which contribute that slice."""
+        """Reduce this rank's slice of a tensor that all ranks share as one copy, so each contributes equal values."""
         factors = normalize_weights(self._exchange(weight, call))
         scratch = torch.empty_like(parts[0])  # a running sum would read itself
         reduce_into(scratch, parts, factors)
@@ -423,7 +427,7 @@ class SharedCommunicator(Communicator):
 
     @contextlib.contextmanager
     def _count_message_time(self, mail: Mailbox) -> Iterator[None]:
-        """Count the time inside as waiting or communicating, as ``mail`` reports it; also after an error."""
+        """Split the block's duration into waiting and communication time, as the mailbox reports it, even on error."""
         t0 = time.perf_counter()
         waited = mail.wait_s
         try:
@@ -440,7 +444,9 @@ class SharedCommunicator(Communicator):
         return [p for p in range(self.size) if self._segment.is_dead(self._names[p])]
 
     def sync_failed_ranks(self) -> list[int]:
-        """Run two barriers that skip dead ranks; at the second, every rank contributes the dead ranks it knows."""
+        """Return the same list of failed ranks on all survivors, by merging their lists at barriers that skip dead
+        ranks.
+        """
         if self.size == 1:
             return []
         with self._enter.skip_dead_ranks():

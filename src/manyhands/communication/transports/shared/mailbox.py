@@ -34,18 +34,18 @@ RING_HEADER_B = 2 * LINE_WORDS * 8
 
 
 def ring_B(size: int) -> int:
-    """Return the capacity of one ring: 256 KiB for up to 16 ranks, else 64 KiB, because there are many pairs."""
+    """Return the capacity of one message ring buffer: 256 KiB for up to 16 ranks, else 64 KiB, as each pair has one."""
     return 256 * 1024 if size <= 16 else 64 * 1024
 
 
 def bytes_needed(size: int) -> int:
-    """Return the size of a group's mailbox: a futex word ("bell") per rank and a ring per ordered pair."""
+    """Return the bytes of shared memory for a group's messages: a futex per rank and a ring buffer per ordered pair."""
     return size * LINE_WORDS * 8 + size * size * (RING_HEADER_B + ring_B(size))
 
 
 @dataclass
 class OutgoingMessage:
-    """A message that is being written to a ring."""
+    """A point-to-point message that is being written to a shared-memory ring buffer."""
 
     to: int
     header: bytes
@@ -55,7 +55,7 @@ class OutgoingMessage:
 
 @dataclass
 class _IncomingMessage:
-    """A message that is being read from a ring."""
+    """A point-to-point message that is being read from a shared-memory ring buffer."""
 
     tag: int
     body: Tensor
@@ -72,7 +72,7 @@ class _Inbox:
 
 
 class Mailbox:
-    """One rank's end of all rings of its group; ``names`` are the members' ranks in the world."""
+    """One rank's endpoint for messages through shared-memory ring buffers; ``names`` are the members' world ranks."""
 
     def __init__(self, region: Region, segment: Segment, rank: int, names: Sequence[int], *, timeout_s: float) -> None:
         self.rank, self.size, self.timeout_s = rank, (size := len(names)), timeout_s
@@ -92,7 +92,7 @@ class Mailbox:
     # -- sending ---------------------------------------------------------------------------------------------------
 
     def send(self, x: Tensor, to: int, tag: int, step: int | None) -> OutgoingMessage | None:
-        """Start sending; return None if everything is in the ring already, else a message for `wait_until_sent`."""
+        """Start sending a tensor; return None if it fit into the ring buffer, else a message for `wait_until_sent`."""
         if self._segment.is_dead(self._names[to]):
             raise PeerLost(self._names[self.rank], self._names[to], step, "send")
         body = x.view(torch.uint8).numpy().data if x.numel() else memoryview(b"")
@@ -104,7 +104,7 @@ class Mailbox:
         return message if message.sent < HEADER_B + len(body) else None
 
     def progress(self) -> bool:
-        """Write what still waits to be sent; return whether some is left."""
+        """Copy as much pending outgoing data as fits into the ring buffers; return whether any remains unsent."""
         for to, queue in list(self._outgoing.items()):
             if queue:
                 self._push(to, queue)
@@ -241,7 +241,7 @@ class Mailbox:
             futex.wake(self._region.address + rank * LINE_WORDS * 8)
 
     def _wait(self, ready: Callable[[], bool], who: str, doing: str, step: int | None, ranks: Sequence[int]) -> None:
-        """Wait until ``ready``, which any living rank in ``ranks`` can bring about."""
+        """Block until ``ready()`` is true; raise if all ``ranks`` are dead, a peer has failed, or on timeout."""
         clock = time.perf_counter
         t0 = clock()
         nap = 0.001

@@ -56,7 +56,7 @@ def _check(code: int) -> None:
 
 
 class RobustMutex:
-    """One rank's view of a lock; a context manager. The same rank must not take it twice."""
+    """One rank's handle on a non-reentrant inter-process lock that survives its holder's death; a context manager."""
 
     def __init__(self, region: Region, index: int, rank: int, context: CommContext, *, timeout_s: float) -> None:
         self._region = region  # keeps the memory mapped

@@ -43,7 +43,7 @@ _THREADS = threading.Lock()
 
 
 class Segment:
-    """A process's view of the memory file behind ``fd``."""
+    """One process's handle on the anonymous shared-memory file from which all workers reserve and map regions."""
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
@@ -82,7 +82,7 @@ class Segment:
 
     @property
     def end(self) -> int:
-        """Where the next region will begin."""
+        """The offset in the shared-memory file at which the next reserved region will begin."""
         return self._words[_FREE]
 
     def find_mapped_end(self, offset: int) -> int:
@@ -91,7 +91,7 @@ class Segment:
         return max([offset, *(end for end, _ in self._mapped)])
 
     def truncate(self, offset: int) -> None:
-        """Return everything from ``offset`` on to the system. No process may still map any of it."""
+        """Free the shared memory from ``offset`` onwards. No process may still map any of it."""
         end, self._words[_FREE] = self._words[_FREE], offset
         # Not ftruncate: access to a forgotten mapping would then kill the process. If the call fails, the memory
         # stays in use.
@@ -115,7 +115,7 @@ class Segment:
             self._words[_GONE_COUNT] += 1
 
     def is_dead(self, rank: int) -> bool:
-        """Return whether `report_dead` was called for ``rank``."""
+        """Return whether the launcher has reported ``rank`` dead while the other ranks continue."""
         return bool(self._words[_GONE_COUNT]) and bool(self._words[_FIRST_RANK + rank])
 
     def close(self) -> None:
@@ -128,7 +128,7 @@ class Segment:
 
 
 class Region:
-    """Mapped bytes, accessible as tensors, as 64-bit words and by address."""
+    """A mapped range of the shared-memory file, accessible as tensors, as 64-bit words and by address."""
 
     def __init__(self, memory: mmap.mmap, offset: int, size_B: int) -> None:
         self.memory = memory

@@ -1,4 +1,4 @@
-"""Finds a rank's symmetric tensors, and their counterparts at the same place in the other ranks' memory."""
+"""Track *symmetric* tensors, which all ranks allocate together in shared memory, and find each peer's copy of them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_CACHED_TENSORS = 1024
 
 
 class SymmetricTensor(NamedTuple):
-    """A tensor in symmetric memory, with its counterparts on all ranks."""
+    """A tensor that all ranks allocated together in shared memory, with a view of every rank's copy."""
 
     common: bool
     payload: int  # its dtype and length, encoded for a call word
@@ -50,7 +50,9 @@ class _WeakAllocation(NamedTuple):
 
 
 class SymmetricMemory:
-    """One rank's symmetric allocations in a group of ``size``; ``within`` is the parent group and the members."""
+    """One rank's index of the shared memory that its group allocated collectively. For a subgroup, ``within`` holds the
+    parent group's index and the members' ranks.
+    """
 
     def __init__(self, size: int, within: tuple[SymmetricMemory, Sequence[int]] | None) -> None:
         self._size = size
@@ -64,7 +66,7 @@ class SymmetricMemory:
         bisect.insort(self._allocations, _Allocation(first, first + used_B, common, region, stride_B))
 
     def find(self, x: Tensor) -> SymmetricTensor | None:
-        """Return ``x`` with its counterparts on all ranks, or None if it is not in symmetric memory."""
+        """Return views of every rank's copy of ``x``, or None if it is not in collectively allocated shared memory."""
         key = (x.data_ptr(), x.numel(), x.dtype)
         try:
             return self._cache[key]
@@ -89,7 +91,7 @@ class SymmetricMemory:
         return symmetric
 
     def detach_allocations(self, mark: int) -> list[_WeakAllocation]:
-        """Weaken references to what is beyond ``mark`` in the memory file; return them for `restore_allocations`."""
+        """Unregister the allocations from offset ``mark`` onwards; return weak references for `restore_allocations`."""
         self._cache.clear()
         held = [
             _WeakAllocation(
@@ -108,7 +110,7 @@ class SymmetricMemory:
         return held
 
     def restore_allocations(self, held: Sequence[_WeakAllocation]) -> None:
-        """Register again those allocations that are still used elsewhere."""
+        """Re-register those allocations from `detach_allocations` whose memory is still referenced elsewhere."""
         for a in held:
             memory = a.memory()
             if memory is not None:

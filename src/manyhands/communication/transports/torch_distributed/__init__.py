@@ -18,7 +18,9 @@ RENDEZVOUS_FILE = "rendezvous"
 
 
 class TorchTransport(Transport):
-    """Locally started workers find each other through a file, and those of a launcher as it specifies."""
+    """Base class of the transports built on torch.distributed. Workers rendezvous through a file if manyhands starts
+    them, else as torchrun or srun specifies.
+    """
 
     start = StartMethod.FORKED
     overlaps = True

@@ -1,4 +1,4 @@
-"""The address at which other hosts reach this one.
+"""Find the IP address at which other hosts can reach this host.
 
 Gloo takes the address of the host's name, but Debian and Ubuntu map that name to 127.0.1.1. Then the routing table
 decides: the address is the one from which this host reaches the launcher's store or, if that is here, another rank.
@@ -18,7 +18,9 @@ _ANY_PORT = 9
 
 
 def find_own_address(store_host: str) -> str:
-    """Return the address of this host's name, else that on the route to ``store_host``; "" if neither is reachable."""
+    """Return an IP address that other hosts can reach: that of this host's name, else the local address on the route to
+    ``store_host``, else "".
+    """
     for family, (address, *_) in _resolve(socket.gethostname()):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))  # the name may stand for an address that this host does not have
@@ -46,7 +48,7 @@ def _resolve(host: str) -> Iterator[tuple[int, Any]]:
 
 
 def _is_reachable(address: str) -> bool:
-    """Return whether the address means the same on another host.
+    """Return whether other hosts can use an IP address: it is not loopback, unspecified or IPv6 link-local.
 
     >>> [_is_reachable(address) for address in ("127.0.1.1", "::1", "fe80::1", "0.0.0.0", "10.0.0.1", "fd00::1")]
     [False, False, False, False, True, True]

@@ -62,7 +62,7 @@ _HALF = (torch.float16, torch.bfloat16)
 
 
 class TorchCommunicator(ExternalCommunicator):
-    """The common part of gloo and NCCL: everything except making a backend and placing tensors."""
+    """Base class of the gloo and NCCL communicators; subclasses create the backend and select the tensors' device."""
 
     overlaps: ClassVar[bool] = TorchTransport.overlaps
     supports_out_of_band_gather: ClassVar[bool] = True
@@ -94,7 +94,7 @@ class TorchCommunicator(ExternalCommunicator):
 
     @classmethod
     def join_file(cls, path: str | os.PathLike[str], rank: int, size: int, *, timeout_s: float = 60.0) -> Self:
-        """Join through a new file in a folder that all ranks (of one host) see; this needs no port."""
+        """Create a communicator by rendezvous through a new file that all ranks of one host see; it needs no port."""
         folder = Path(path).absolute().parent
         # Without the folder the store would try to open its file for five minutes, hold the interpreter's lock all the
         # while, and accept no deadline in its constructor (torch 2.13).
@@ -114,7 +114,7 @@ class TorchCommunicator(ExternalCommunicator):
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float = 60.0) -> Self:
-        """Join as the variables of torchrun or srun specify, or through an initialized group's store."""
+        """Create a communicator from torchrun's or srun's environment, or from an initialized process group's store."""
         me = rendezvous.connect_to_launcher(cls.transport, timeout_s)
         device = cls._select_device(me.local_rank)
         store, address = rendezvous.wait_for_ranks(me, timeout_s)
@@ -217,7 +217,7 @@ class TorchCommunicator(ExternalCommunicator):
         PendingWork(self, "barrier", works).wait()
 
     def _start_slices(self, doing: str, x: Tensor, weight: float | None) -> tuple[list[Any], Callable[[], None]]:
-        """Start sending every rank its slice of ``x``; return the works and a function to call when they have ended.
+        """Start a reduce-scatter of ``x``; return the pending transfers and a function to call once they complete.
 
         The function reduces this rank's own slice of ``x``.
         """
@@ -280,7 +280,7 @@ class TorchCommunicator(ExternalCommunicator):
         return self._backend.recv_anysource([here], tag) if frm is None else self._backend.recv([here], frm, tag)
 
     def gather_out_of_band(self, value: int, within_s: float) -> list[int]:
-        """Gather every rank's ``value`` through the store."""
+        """Gather an integer from every rank through torch.distributed's key-value store, bypassing the collectives."""
         self._gathers_aside += 1
         names = [f"aside/{self._gathers_aside}/{rank}" for rank in range(self.size)]
         self._store.set(names[self.rank], str(value))
@@ -336,7 +336,7 @@ class TorchCommunicator(ExternalCommunicator):
         )
 
     def fail(self) -> None:
-        """Close the connections, which the peers notice at once."""
+        """Signal this rank's failure by aborting its connections, which the peers notice at once."""
         for group in self._open_groups:
             group.fail()
         self._errors.append("fail")
@@ -358,7 +358,7 @@ class TorchCommunicator(ExternalCommunicator):
 
     @contextmanager
     def _guard_backend_call(self, doing: str, peer: int | None = None) -> Iterator[None]:
-        """Count the time inside, and turn the backend's exceptions into this package's."""
+        """Time a call into gloo or NCCL, and re-raise its RuntimeError as a `CommunicationError`."""
         t0 = time.perf_counter()
         try:
             with self._count_time(doing):
@@ -371,7 +371,7 @@ class TorchCommunicator(ExternalCommunicator):
     def _translate_error(
         self, e: RuntimeError, doing: str, seconds: float, peer: int | None = None
     ) -> CommunicationError:
-        """Translate a backend's error by its text (see gloo/transport/tcp and c10d/ProcessGroup*.cpp)."""
+        """Map a backend error to `CommunicationError` by its text (see gloo/transport/tcp, c10d/ProcessGroup*.cpp)."""
         text = str(e).lower()
         me = f"rank {self._names[self.rank]}"
         if "pair closure" in text and len(self._errors) > 1:

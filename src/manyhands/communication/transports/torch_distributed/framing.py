@@ -1,4 +1,4 @@
-"""A weighted mean by a single sum: the weights are appended to the tensor, for libraries that can only add.
+"""Compute a weighted mean with one all-reduce, on backends that can only sum, by appending the weight to the tensor.
 
     frame_p = (w_p·x_p, w_p, n_p, n_p·p)    n_p = 1 if w_p ≠ 0 else 0
     Σ_p frame_p = (Σ w·x, Σ w, n, …)        mean = Σ w·x / Σ w
@@ -20,7 +20,9 @@ _TAIL = 3
 
 
 def frame(x: Tensor, weight: float, rank: int) -> Tensor:
-    """Build this rank's summand, in float32 or wider; zeros if its weight is 0, whatever ``x`` holds."""
+    """Build this rank's all-reduce input for a weighted mean: ``weight * x``, followed by the weight and two values
+    that identify contributing ranks. ``x`` is float32 or wider, and is ignored if the weight is 0.
+    """
     framed = torch.empty(x.numel() + _TAIL, dtype=x.dtype, device=x.device)
     if weight:
         torch.mul(x, weight, out=framed[:-_TAIL])
@@ -31,7 +33,9 @@ def frame(x: Tensor, weight: float, rank: int) -> Tensor:
 
 
 def unframe(framed: Tensor, x: Tensor) -> int | None:
-    """Write the mean of all frames into ``x``; or return the only rank with weight, and leave ``x`` unchanged."""
+    """Write the weighted mean from an all-reduced `frame` buffer into ``x``. If only one rank had a non-zero weight,
+    return that rank instead and leave ``x`` unchanged.
+    """
     total, count, only = framed[-_TAIL:].tolist()
     if not math.isfinite(total):
         raise Vetoed

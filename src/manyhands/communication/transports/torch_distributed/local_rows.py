@@ -1,4 +1,4 @@
-"""Gathers a short row from each rank of one host through Unix sockets, which all lead to rank 0.
+"""All-gather a few bytes among the ranks of one host through Unix sockets, with rank 0 as the hub.
 
 A backend is slow for a few bytes: gloo hands them to a thread that may wait 4 ms for a core, and NCCL copies them to
 the GPU and back, which makes the host wait for all kernels. Rank 0 listens in a private folder, until all have come.
@@ -22,7 +22,9 @@ ErrorTranslator = Callable[[OSError, int], Exception]
 def open_socket_gather(
     store: Any, rank: int, size: int, timeout_s: float, translate: ErrorTranslator
 ) -> Iterator[GatherRows | None]:
-    """Provide a gather function, or None on all ranks if one cannot reach rank 0 (another host). Collective."""
+    """Yield a function that all-gathers a few bytes over Unix sockets, or None on all ranks if any cannot reach rank 0,
+    e.g. from another host. Collective.
+    """
     if not hasattr(socket, "AF_UNIX"):  # Windows
         yield None
         return

@@ -29,7 +29,7 @@ SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.001, 0.1
 
 
 class LaunchedRank(NamedTuple):
-    """This process among those of a launcher, and the store that they all reach."""
+    """The rank and world size of a process started by torchrun or srun, and the ranks' shared key-value store."""
 
     store: Any
     rank: int
@@ -39,7 +39,7 @@ class LaunchedRank(NamedTuple):
 
 
 def connect_to_launcher(transport: str, timeout_s: float) -> LaunchedRank:
-    """Connect to the store of an initialized group, or to the one that the variables of torchrun or srun name."""
+    """Connect to the key-value store of an initialized process group, else of torchrun or srun, as a `LaunchedRank`."""
     missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
     task = slurm.read_current_task() if missing else None
     if dist.is_initialized():
@@ -67,7 +67,7 @@ def connect_to_launcher(transport: str, timeout_s: float) -> LaunchedRank:
 
 
 def wait_for_ranks(me: LaunchedRank, timeout_s: float) -> tuple[Any, str]:
-    """Wait for all ranks; return an unused part of the store, and the address at which they reach this host."""
+    """Wait for all ranks to join; return a fresh namespace in the key-value store and this host's reachable address."""
     address = addresses.LOOPBACK if me.one_host else addresses.find_own_address(_get_store_host(me.store))
     try:
         store, all_addresses = _RendezvousRound(me, timeout_s).attend(address)
@@ -101,7 +101,9 @@ class _RendezvousRound:
         self._timeout_s = timeout_s
 
     def attend(self, address: str) -> tuple[Any, list[str]]:
-        """Return this round's namespace in the store, and the ``address`` of every rank."""
+        """Publish this rank's address and wait for all ranks; return this rendezvous's store namespace and all
+        addresses.
+        """
         number = ticket = self._store.add(f"tickets/{self._rank}", 1)
         if self._rank != 0:
             answer = f"answers/{self._rank}/{ticket}"

@@ -71,7 +71,7 @@ def parse_first_host(nodes: str) -> str:
 
 
 def connect_to_store(task: SlurmTask, timeout_s: float) -> Any:
-    """Connect to the store of the task's job step; task 0 starts it first."""
+    """Connect to the ``TCPStore`` of the task's Slurm job step; task 0 starts the server first."""
     if task.rank == 0:
         _serve(task)
     try:
@@ -84,7 +84,7 @@ def connect_to_store(task: SlurmTask, timeout_s: float) -> Any:
 
 @functools.cache
 def _serve(task: SlurmTask) -> Any:
-    """Start the store. It lasts as long as the process, because other tasks may join again before this one does."""
+    """Start the ``TCPStore`` server, and keep it until the process exits, as other tasks may rejoin before this one."""
     try:
         # The store's own socket listens on all interfaces, whatever host it is given.
         fd = socket.create_server((LOOPBACK, task.port)).detach() if task.host == LOOPBACK else None

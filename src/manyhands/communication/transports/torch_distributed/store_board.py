@@ -15,7 +15,7 @@ PEER_CHECK_INTERVAL_S = 0.5
 
 
 class StoreCounters:
-    """A `communicator.ProgressCounters` in a store; ``check_peers`` raises if another rank has died."""
+    """Per-rank progress counters in a torch.distributed store; ``check_peers`` raises if another rank has died."""
 
     def __init__(self, store: Any, rank: int, size: int, check_peers: Callable[[], None]) -> None:
         self._check_peers = check_peers
@@ -47,7 +47,7 @@ class StoreCounters:
         return values
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the background thread that writes this rank's counter to the store."""
         self._closed.set()
         self._writer.join()
 
