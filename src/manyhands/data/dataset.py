@@ -29,7 +29,7 @@ class Dataset(Protocol):
     def __getitem__(self, index: int, /) -> tuple[Any, Any]: ...
 
     def rows(self, indices: Tensor) -> tuple[Any, Any]:
-        """Return samples ``indices`` (int64, one dim) as one batch, which may be empty."""
+        """Return the samples at a 1-D int64 tensor of indices as one ``(inputs, target)`` batch, which may be empty."""
 
 
 def has_rows(data: Any) -> bool:
@@ -74,7 +74,7 @@ def _to_host(x: Tensor) -> Tensor:
 
 
 class Arrays:
-    """Samples in memory: pytrees of tensors whose first dim is the sample.
+    """An in-memory data set whose inputs and targets are pytrees of tensors, indexed by sample along the first dim.
 
     `rows` runs in every step, so it is a single ``index_select`` for each tensor. Tensors on a GPU are copied to the
     host, where models are checked and from where workers fetch their shares.
@@ -110,11 +110,11 @@ class Arrays:
 
     @property
     def size_B(self) -> int:
-        """The memory that the samples take."""
+        """The total size in bytes of the stored input and target tensors."""
         return sum(x.nbytes for name in self._stored for x in list_tensors(getattr(self, name)))
 
     def to(self, device: str) -> Arrays:
-        """Return a copy whose `rows` takes and returns tensors on ``device``."""
+        """Return a copy of the data set on ``device``, where its `rows` takes indices and returns batches."""
         moved = copy.copy(self)
         for name in self._stored:
             setattr(moved, name, map_tensors(lambda x: x.to(device), getattr(self, name)))
@@ -122,8 +122,8 @@ class Arrays:
 
 
 def unpack_batch(batch: Any) -> tuple[Any, Any]:
-    """Return ``(inputs, target)`` of a collated batch. A mapping has inputs only, for a model that returns its own
-    loss.
+    """Split a collated batch into ``(inputs, target)``. A mapping is all inputs, with target None, for a model that
+    computes its own loss.
     """
     if isinstance(batch, Mapping):
         return dict(batch), None
@@ -141,7 +141,7 @@ def slice_rows(tree: Any, first: int, last: int) -> Any:
 
 
 def count_batch_rows(tree: Any) -> int:
-    """Return the number of rows of a pytree's tensors."""
+    """Return the batch size of a pytree: the length of its first tensor that has at least one dim."""
     first = next((x for x in tree_leaves(tree) if isinstance(x, Tensor) and x.dim()), None)
     if first is None:
         raise BadInput("data: the inputs of a batch have no tensor; they need one with a row for each sample.")
@@ -165,7 +165,7 @@ class CollatedDataset:
         return type(self), (self.items, self.collate)
 
     def copy_unopened(self) -> CollatedDataset:
-        """Return the same samples for another process, from a copy made before the first item was fetched."""
+        """Return this data set for use in another process, from a copy made before fetching could open any file."""
         return CollatedDataset(self._unopened, self.collate)
 
     def __len__(self) -> int:
@@ -175,7 +175,7 @@ class CollatedDataset:
         return unpack_batch(self.get_raw_item(index))
 
     def get_raw_item(self, index: int) -> Any:
-        """Return a sample as the data set returns it."""
+        """Return a sample exactly as the wrapped data set returns it, without unpacking or collating it."""
         with self._lock:
             return self.items[index]
 
@@ -193,7 +193,7 @@ class CollatedDataset:
 
 @dataclass(frozen=True, eq=False)
 class Splits:
-    """Training and test samples of a data set, with the facts that a model needs.
+    """The training and test sets of a data set, with the input shape and number of classes needed to build a model.
 
     - ``inputs``: the shape of one sample (of a sparse one, as if it were dense); None if that is not a single tensor
     - ``classes``: the number of classes; None if the target is not a class, or if the number is unknown
@@ -209,7 +209,7 @@ class Splits:
 
 
 def apply_sample_limit(name: str, limit: int | None, available: int) -> int:
-    """Return the number of training samples under the option ``limit=`` of data sets, which keeps the first ones."""
+    """Validate a data set's ``limit`` option, and return how many leading training samples to keep (all if None)."""
     if limit is None:
         return available
     if type(limit) is not int or not 1 <= limit <= available:

@@ -1,4 +1,4 @@
-"""Load data as `Splits` from text, a factory, or live data.
+"""Load training and test sets (`Splits`) from a data set's name, a factory function, or in-memory objects.
 
 A user's factory may return `Splits`, ``(train, test)`` data sets, a single data set without a test set, or tensors
 ``(x, y)``. A data set is anything with ``__len__`` and ``__getitem__`` whose items are ``(inputs, target)``, an
@@ -43,7 +43,7 @@ _ACCEPTED_FORMS = (
 
 
 class PreloadedSpec(str):
-    """The text of a data set together with its samples, which `load` returns without reading the files again.
+    """A data set specification string that carries its loaded samples, so that `load` need not read the files again.
 
     Workers get the samples as they get live data, and a run still stores the text.
     """
@@ -52,7 +52,7 @@ class PreloadedSpec(str):
 
 
 def preload(spec: str, *, folder: Path | None = None) -> str:
-    """Load a built-in data set that is read from image files, for several runs; return any other ``spec`` as it is."""
+    """Load MNIST, Fashion-MNIST or ``auto`` once for several training runs; return any other ``spec`` unchanged."""
     if spec.partition("(")[0] not in ("auto", "mnist", "fashion_mnist"):
         return spec
     preloaded = PreloadedSpec(spec)
@@ -61,7 +61,7 @@ def preload(spec: str, *, folder: Path | None = None) -> str:
 
 
 def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
-    """Load the data that ``spec`` describes.
+    """Load training and test sets from a specification string, a factory function, tensors or torch data sets.
 
         load("mnist(limit=6000)")
         load("auto")                      # MNIST if its files are available, else the embedded digits
@@ -83,7 +83,7 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
 
 
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
-    """Return the result of the factory (or ``spec`` itself if it is data) and its name."""
+    """Call the data factory that ``spec`` refers to, unless it is already data; return the data and a name for it."""
     if isinstance(spec, str):
         _reject_path(spec)
         parsed = parse_call(spec, kind="data")
@@ -101,7 +101,7 @@ def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
 
 
 def _reject_path(spec: str) -> None:
-    """Raise `BadInput` if ``spec`` is a path, which the grammar would report as a syntax error or an unknown name."""
+    """Raise `BadInput` if a data specification is a file path, which the parser would report misleadingly."""
     if "(" in spec or ":" in spec or spec in (*datasets, "auto") or not (os.sep in spec or os.path.exists(spec)):
         return
     raise BadInput(
@@ -111,7 +111,7 @@ def _reject_path(spec: str) -> None:
 
 
 def reopen_data(spec: DataSpec) -> DataSpec:
-    """Return ``spec`` for another reader in this process; live data sets are copied, so each opens its files."""
+    """Return a data specification for another reader in this process, copying data sets so each opens its files."""
     if isinstance(spec, Splits):
         return dataclasses.replace(spec, train=_reopen(spec.train), test=_reopen(spec.test))
     if isinstance(spec, tuple) and not _is_input_target_pair(spec):
@@ -166,7 +166,7 @@ def _as_splits(source: Any, name: str) -> Splits:
 
 
 def as_dataset(source: Any, name: str = "given") -> Dataset:
-    """Convert ``given`` to a `Dataset`. Its first item is read, so that a wrong format is reported at once."""
+    """Convert tensors, a torch data set, a loader or a stream to a `Dataset`, checking the format of its first item."""
     if isinstance(source, TensorDataset) and len(source.tensors) == 2:
         source = source.tensors
     if _is_input_target_pair(source):
@@ -201,7 +201,7 @@ def _from_loader(loader: DataLoader[Any], name: str) -> LoaderDataset:
 
 
 def as_test_dataset(source: Any, name: str = "given") -> Dataset:
-    """Like `as_dataset`, but for test data, which is read in order; a loader contributes the samples of one pass."""
+    """Convert test data to an indexed `Dataset`; a loader or a stream contributes the samples of one full iteration."""
     train = as_dataset(source, name)
     if isinstance(train, SampleStream):
         return train.read_test_set()
@@ -209,7 +209,7 @@ def as_test_dataset(source: Any, name: str = "given") -> Dataset:
 
 
 def _is_stream(source: Any) -> bool:
-    """Return whether ``given`` yields samples one after the other, or batches that it has collated itself."""
+    """Return whether a data source can only be iterated over, or is a `DataLoader` without automatic batching."""
     if isinstance(source, SampleStream | IterableDataset):
         return True
     if isinstance(source, DataLoader):
@@ -231,7 +231,7 @@ def _from_stream(source: Any, name: str) -> SampleStream:
 
 
 def _is_input_target_pair(source: Any) -> bool:
-    """Return whether ``given`` is ``(x, y)`` and not ``(train, test)``: one is a tensor or array, or x is a mapping."""
+    """Return whether ``source`` is ``(x, y)``, not ``(train, test)``: one is a tensor or array, or x is a mapping."""
     if not isinstance(source, tuple) or len(source) != 2:
         return False
     return isinstance(source[1], Tensor | np.ndarray) or isinstance(source[0], Tensor | np.ndarray | Mapping)

@@ -23,7 +23,7 @@ Normalization = tuple[float, float] | None
 
 
 class ByteImages(Arrays):
-    """Image samples: bytes / 255 as float32, normalized if ``scale`` has a mean and a deviation."""
+    """A data set of uint8 images, returned as float32 in [0, 1] and then normalized if ``scale`` is (mean, std)."""
 
     _stored = ("_pixels", "_white", "target")
 

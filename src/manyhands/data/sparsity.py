@@ -1,4 +1,4 @@
-"""Measure how rarely sparse samples conflict (Niu, Recht, Ré & Wright 2011, HOGWILD!, section 3).
+"""Measure how often sparse samples share coordinates (Niu, Recht, Ré & Wright 2011, HOGWILD!, section 3).
 
 E are the samples and V the coordinates. Sample e uses those in its support S(e), here a row of ``indices`` ``(samples,
 width)``. Rows with smaller support are padded by repeating an index, which then counts once.
@@ -17,17 +17,19 @@ from torch import Tensor
 
 
 def compute_omega(indices: Tensor) -> int:
-    """Compute the size of the largest support."""
+    """Compute HOGWILD!'s Ω: the largest number of distinct coordinates that any one sparse sample uses."""
     return int(_mask_first_occurrences(indices.sort(dim=1).values).sum(dim=1).max())
 
 
 def compute_delta(indices: Tensor) -> float:
-    """Compute the largest fraction of samples that use one coordinate."""
+    """Compute HOGWILD!'s Δ: the largest fraction of the sparse samples that use the same coordinate."""
     return int(_find_distinct_pairs(indices)[1].bincount().max()) / len(indices)
 
 
 def compute_rho(indices: Tensor) -> float:
-    """Compute the largest fraction of samples that conflict with one; about 20 µs a sample, more if less sparse."""
+    """Compute HOGWILD!'s ρ: the largest fraction of samples that share a coordinate with any one sample. This takes
+    about 20 µs per sample, and more on denser data.
+    """
     samples, coordinates = _find_distinct_pairs(indices)
     samples_by_coordinate = samples[coordinates.argsort(stable=True)].tensor_split(
         coordinates.bincount().cumsum(0)[:-1].cpu()

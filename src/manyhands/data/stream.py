@@ -37,7 +37,7 @@ ShardRangeFn = Callable[[int], tuple[int, int]]
 
 @dataclass(frozen=True, eq=False)
 class BatchShard:
-    """A worker's rows of a batch that has been read."""
+    """One worker's collated shard of a global batch from a stream, with the sizes of the shard and the whole batch."""
 
     inputs: Any
     target: Any
@@ -49,7 +49,7 @@ class BatchShard:
 
 
 class SampleStream:
-    """A stream as a `Dataset`, from which callers can get examples; training reads `iter_batches`.
+    """A `Dataset` adapter for an iterable of samples. Indexing returns only examples; training uses `iter_batches`.
 
     ``source`` is an iterable that begins again at every ``iter``, or a `DataLoader` without indexed samples.
     """
@@ -89,7 +89,7 @@ class SampleStream:
         return unpack_batch(self._get_example(0))
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
-        """Return the rows of a `BatchShard`; for sample indices, return as many example samples from the start."""
+        """Return a `BatchShard`'s inputs and target; given indices, return as many examples from the stream's start."""
         if isinstance(indices, BatchShard):
             return indices.inputs, indices.target
         numbers = indices.tolist()
@@ -181,12 +181,12 @@ def _get_sampler(loader: DataLoader[Any]) -> Any:
 
 
 def _take_first_row(tree: Any) -> Any:
-    """Return the single row of a pytree of tensors."""
+    """Remove the batch dim from a pytree of tensors by taking the first row of each tensor."""
     return tree_map(lambda x: x[0] if isinstance(x, Tensor) else x, tree)
 
 
 def _fetch_with_isolated_rng(apart: SeededScope, shards: Iterator[BatchShard]) -> Iterator[BatchShard]:
-    """Fetch each batch with the random state of ``apart``."""
+    """Yield the batch shards, fetching each inside a `SeededScope` so that the model's random state is unaffected."""
     while True:
         with apart:
             shard = next(shards, None)

@@ -53,7 +53,7 @@ def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, s
 
 
 def evaluate_tree(tokens: dict[int, int], place: int = 1) -> bool:
-    """Evaluate the subtree at position ``place``; ``tokens`` maps positions to tokens."""
+    """Evaluate a Boolean expression tree from the node ``place`` down; ``tokens`` maps heap positions to tokens."""
     token = tokens[place]
     if token < 2:
         return bool(token)

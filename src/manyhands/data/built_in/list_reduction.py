@@ -54,7 +54,7 @@ vars(list_reduction)["paper"] = Reference(
 
 
 def reduce_digits(operator: int, digits: list[int]) -> int:
-    """Compute the digit to which a list reduces."""
+    """Reduce a list of digits to one by operator 0 to 3: floored mean, range, alternating sum or length (modulo 10)."""
     if operator == 0:
         return sum(digits) // len(digits)
     if operator == 1:

@@ -59,7 +59,9 @@ vars(markov)["paper"] = Reference(
 
 
 def _generate_text(table: np.ndarray, uniform: np.ndarray) -> np.ndarray:
-    """Draw one character for each number of ``uniform``; int64. It uses lists, which access single elements faster."""
+    """Sample int64 characters from a second-order Markov transition table, one per random number in ``uniform``. The
+    loop uses lists, whose single elements are faster to access.
+    """
     cumulative = table.cumsum(axis=2)
     cumulative[:, :, -1] = 1.0  # a sum of rounded probabilities may be less
     rows = cumulative.tolist()

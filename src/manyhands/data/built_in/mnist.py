@@ -80,12 +80,12 @@ vars(mnist)["paper"] = Reference(
 
 
 def iter_search_folders(folder: Path | None = None) -> Iterator[Path]:
-    """Yield the folders that may hold the files, in search order."""
+    """Yield the folders that may hold the MNIST files, in search order."""
     return iter_data_folders("mnist", folder)
 
 
 def find_local_folder(folder: Path | None = None) -> Path | None:
-    """Return the first folder that has all four files, or None. Their content is not checked."""
+    """Return the first folder that has all four MNIST files, or None. Their content is not checked."""
     return find_folder("mnist", folder, lambda directory: find_files(directory, FILES) is not None)
 
 

@@ -145,7 +145,9 @@ vars(ratings)["paper"] = _HOGWILD_PAPER
 
 
 def _draw_supports(generator: np.random.Generator, n: int, features: int, support: int) -> np.ndarray:
-    """Draw ``(n, support)`` int64 indices, each row sorted, by repeatedly shuffling all features into rows."""
+    """Draw sorted int64 indices of ``support`` non-zero features for each of ``n`` samples, by repeatedly shuffling all
+    features into rows.
+    """
     rows_per_shuffle = features // support
     supports = np.empty((n, support), dtype=np.int64)
     for first in range(0, n, rows_per_shuffle):

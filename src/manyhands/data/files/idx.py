@@ -1,4 +1,4 @@
-"""Read idx files, plain or gzipped, whose length is known beforehand, usually with the SHA-256 of their content.
+"""Read and validate IDX files (MNIST's format), plain or gzipped, against a known length and optional SHA-256.
 
 The checksum is that of the *decompressed* content, so plain files and files compressed by another program are both
 accepted. No more is read or unpacked than a valid file can have: a gzip bomb ends one byte after the expected length.
@@ -37,7 +37,7 @@ class IdxFile:
 
     @property
     def header(self) -> bytes:
-        """The first bytes: magic number and sizes."""
+        """The expected header of the IDX file: its magic number and the size of each dim."""
         return struct.pack(f">4B{len(self.shape)}I", 0, 0, 8, len(self.shape), *self.shape)
 
     @property
@@ -57,7 +57,7 @@ class IdxFile:
         return self.decode(raw, str(path))
 
     def decode(self, raw: bytes, where: str) -> NDArray[np.uint8]:
-        """Like `read_elements`, but decode the bytes of a file; ``where`` names it in messages."""
+        """Validate a plain or gzipped IDX file's bytes and return its array; ``where`` names the file in errors."""
         content = raw
         problem = ""
         if raw.startswith(_GZIP_MAGIC):
@@ -78,7 +78,7 @@ class IdxFile:
         return np.frombuffer(content, np.uint8, offset=len(self.header)).reshape(self.shape)
 
     def _describe_mismatch(self, content: bytes) -> str:
-        """Describe how the format differs from the expected one; empty if it does not."""
+        """Describe how an IDX file's header or length differs from the expected one; return "" if both match."""
         magic = self.header[:4]
         if content[:4] != magic:
             return f"it begins with {content[:4].hex() or 'nothing'}; such an idx file begins with {magic.hex()}"

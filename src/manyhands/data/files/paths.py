@@ -16,7 +16,7 @@ from manyhands.errors import BadInput
 
 
 def iter_data_folders(name: str, folder: Path | None = None) -> Iterator[Path]:
-    """Yield the folders that may hold the files, in search order."""
+    """Yield the folders that may hold the files of the named data set, in search order."""
     from_environment = os.environ.get("MANYHANDS_DATA")
     for root in (folder, Path(from_environment) if from_environment else None, get_cache_root()):
         if root is not None:
@@ -51,7 +51,7 @@ def _find_subfolders(directory: Path, name: str) -> list[Path]:
 
 
 def find_folder(name: str, folder: Path | None, complete: Callable[[Path], bool]) -> Path | None:
-    """Return the first folder of `iter_data_folders` that is ``complete``, or None."""
+    """Return the first search folder of the named data set for which ``complete(folder)`` is true, or None."""
     if folder is not None and not folder.is_dir():
         raise BadInput(f"the data folder {folder} does not exist; name one that does (--data-dir FOLDER).")
     return next((directory for directory in iter_data_folders(name, folder) if complete(directory)), None)

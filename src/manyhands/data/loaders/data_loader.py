@@ -1,4 +1,4 @@
-"""Use a live `torch.utils.data.DataLoader` as a data set, keeping its order, batches and fetching options."""
+"""Use an existing `torch.utils.data.DataLoader` as a data set, keeping its order, batches and fetching options."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from manyhands.errors import BadInput
 
 
 class LoaderDataset(CollatedDataset):
-    """A data set that indexes a loader's samples and applies its ``collate_fn``. The loader's batches are global."""
+    """A data set that indexes a `DataLoader`'s samples and applies its ``collate_fn``. Each of the loader's batches is
+    a global batch, which the workers divide among themselves.
+    """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         super().__init__(loader.dataset, loader.collate_fn)
@@ -83,7 +85,7 @@ def index_single_pass(loader: DataLoader[Any]) -> CollatedDataset:
 
 
 def check_loader(loader: DataLoader[Any], name: str) -> None:
-    """Reject a loader that yields only one process's part, because batches are divided here."""
+    """Reject a `DataLoader` whose `DistributedSampler` has several replicas, since manyhands shards batches itself."""
     for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
             raise BadInput(

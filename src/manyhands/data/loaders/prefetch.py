@@ -31,7 +31,7 @@ class _BatchDataset(torch.utils.data.Dataset[Any]):
 
 
 def can_fetch(data: Any) -> bool:
-    """Return whether loader processes may fetch from ``data``.
+    """Return whether `DataLoader` subprocesses may prefetch batches from this data set.
 
     It must be a user's map-style data set that is not just tensors in memory and holds no open handle: processes that
     read from an already open file would share its position.
@@ -44,7 +44,8 @@ def can_fetch(data: Any) -> bool:
 def prefetch_batches(
     data: CollatedDataset, requests: Iterable[BatchRequest], processes: int, *, pinned: bool
 ) -> Generator[tuple[Any, Any]]:
-    """Yield ``data.rows`` for each request in order, fetched by ``processes`` processes up to two batches ahead.
+    """Yield a batch for each (indices, seed) request, in order, prefetched by `DataLoader` subprocesses. By default
+    each subprocess runs up to two batches ahead.
 
     Every process reads from a copy of the data set made before its first item was fetched.
     """

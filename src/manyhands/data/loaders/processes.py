@@ -26,7 +26,7 @@ _PR_SET_PDEATHSIG = 1  # of linux/prctl.h
 
 @contextlib.contextmanager
 def open_loader(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
-    """Iterate over the loader's batches; its processes end with the context."""
+    """Yield an iterator over a `DataLoader`'s batches, and stop the loader's subprocesses when the context exits."""
     if not loader.num_workers:
         yield iter(loader)
         return
@@ -52,7 +52,9 @@ class LoaderProcessInit:
         self._parent = os.getpid()
 
     def __call__(self, number: int) -> None:
-        """Prepare the process; ``number`` is torch's worker number."""
+        """Tie this `DataLoader` subprocess to its parent's lifetime, then call the user's ``worker_init_fn`` with its
+        id.
+        """
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
             if os.getppid() != self._parent:

@@ -1,9 +1,9 @@
-"""The shared random number generators: torch's, Python's ``random`` and NumPy's ``np.random``.
+"""Seed, save and isolate the global random number generators of torch, Python's ``random`` and NumPy.
 
 A user's sampler or stream must draw the same from them on every worker, or some samples would be used twice and others
 never. A model's own draws must not depend on that. So samplers and streams draw inside a `RandomScope`.
 
-Workers that are threads share Python's and NumPy's generators. For those (``has_own_process`` false) only torch's is
+Workers that are threads share Python's and NumPy's generators. For those (``own_process`` false) only torch's is
 seeded, captured and restored.
 """
 
@@ -28,7 +28,7 @@ _LOCK = threading.RLock()
 
 
 def seed_all(seed: int, *, own_process: bool = True) -> None:
-    """Seed all three generators, and those of the GPUs."""
+    """Seed torch's CPU and GPU random generators and, if ``own_process``, the global ones of Python and NumPy."""
     torch.manual_seed(seed)
     if own_process:
         seed_python_and_numpy(seed)
@@ -41,7 +41,9 @@ def seed_python_and_numpy(seed: int) -> None:
 
 
 class GeneratorStates(NamedTuple):
-    """States in the generators' own form. It is faster than that of `capture`, and some loaders need it per batch."""
+    """A snapshot of the torch, Python and NumPy random states in their native formats. It is faster to take than the
+    checkpoint format of `capture`, which matters for loaders that need one per batch.
+    """
 
     torch: Tensor
     python: Any  # None, like ``numpy``, if only torch's generators are concerned
@@ -50,7 +52,7 @@ class GeneratorStates(NamedTuple):
 
 
 def get_states(extra: Sequence[Generator] = (), *, is_torch_only: bool = False) -> GeneratorStates:
-    """Return the states of the shared generators and of ``extra``.
+    """Return the states of the global torch, Python and NumPy random generators, and of the ``extra`` generators.
 
     ``is_torch_only`` leaves out Python's and NumPy's generators, whose states are slow to copy.
     """
@@ -63,7 +65,7 @@ def get_states(extra: Sequence[Generator] = (), *, is_torch_only: bool = False) 
 
 
 def set_states(saved: GeneratorStates) -> None:
-    """Restore the result of `get_states`."""
+    """Restore the random generators to the states that `get_states` returned."""
     torch.set_rng_state(saved.torch)
     if saved.python is not None:
         random.setstate(saved.python)
@@ -74,7 +76,7 @@ def set_states(saved: GeneratorStates) -> None:
 
 @contextlib.contextmanager
 def preserve(extra: Sequence[Generator] = ()) -> Iterator[None]:
-    """Undo all draws from the shared generators and from ``extra`` at the end of the block."""
+    """Restore the global torch, Python and NumPy random generators, and the ``extra`` ones, when the block exits."""
     before = get_states(extra)
     try:
         yield
@@ -83,7 +85,9 @@ def preserve(extra: Sequence[Generator] = ()) -> Iterator[None]:
 
 
 def capture(device: str, *, own_process: bool) -> dict[str, Any]:
-    """Return the states of all generators, with that of the worker's GPU, in a form for checkpoints."""
+    """Return the worker's random states in a form for checkpoints: torch's on the CPU and its GPU and, if
+    ``own_process``, Python's and NumPy's.
+    """
     current = get_states()
     state: dict[str, Any] = {"torch": current.torch.view(torch.uint8)}
     if device != "cpu":
@@ -102,7 +106,7 @@ def capture(device: str, *, own_process: bool) -> dict[str, Any]:
 
 
 def restore(state: Mapping[str, Any], device: str, *, own_process: bool) -> None:
-    """Restore the result of `capture`; generators that were not captured do not change."""
+    """Restore the random states that `capture` saved; generators that were not captured do not change."""
     torch.set_rng_state(state["torch"])
     if device != "cpu" and "cuda" in state:
         torch.cuda.set_rng_state(state["cuda"], device)
@@ -116,7 +120,7 @@ def restore(state: Mapping[str, Any], device: str, *, own_process: bool) -> None
 
 
 class RandomScope(ABC):
-    """Inside ``with``, the generators have a separate state, which continues when the scope is entered again.
+    """A context manager that gives the random generators a private state, which resumes at each later entry.
 
     It covers the shared generators and ``extra``; see `get_states` for ``is_torch_only``. Nested blocks count as one.
     """
@@ -131,7 +135,7 @@ class RandomScope(ABC):
 
     @abstractmethod
     def _set_initial_states(self) -> None:
-        """Give the generators the states with which the first block begins."""
+        """Set the random generators to the states that they have when the scope is first entered."""
 
     def __enter__(self) -> None:
         self._depth += 1
@@ -152,11 +156,12 @@ class RandomScope(ABC):
         return get_states(self._extra, is_torch_only=self._is_torch_only)
 
     def _choose_states_after(self, inside: GeneratorStates) -> GeneratorStates:
-        """Return the states with which to continue after a block that has ended with ``inside``."""
+        """Return the random states to install on leaving the scope; by default those from before it was entered."""
         return self._outside
 
     def iterate(self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
-        """Iterate over ``items``, of which ``block`` at a time are made inside the scope; it may be a series of sizes.
+        """Iterate over ``items``, fetching them in chunks under this scope's random state. ``block`` is the chunk size,
+        or an iterable of successive sizes.
 
         ``iter(items)`` is called at once, inside the scope.
         """
@@ -175,7 +180,7 @@ class RandomScope(ABC):
 
 
 class SeededScope(RandomScope):
-    """A `RandomScope` of the shared generators that begins with ``seed``. Workers that are threads may use it."""
+    """A thread-safe `RandomScope` in which the global random generators start from ``seed``."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
