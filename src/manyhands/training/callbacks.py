@@ -80,7 +80,7 @@ class CallbackRunner:
         return bool(self._objects)
 
     def notify(self, method: str, **updates: Any) -> None:
-        """Update the `Moment` with ``updates``, and pass it to each callback that defines ``method``."""
+        """Update the run state shown to callbacks (`Moment`), and call their hooks named ``method``."""
         if not self._objects:
             return
         self._moment = replace(self._moment, **updates)

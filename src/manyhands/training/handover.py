@@ -28,7 +28,7 @@ from manyhands.training.run import RunState
 def hand_over(
     run: RunState, cost: StepTimer, member: WorkerContext, metrics: MetricsLog
 ) -> RunHandover | JoinRejected | None:
-    """Hand the run over, after a checkpoint. Collective.
+    """Collect the timing totals and callbacks that the next worker group needs, after a checkpoint. Collective.
 
     Return `JoinRejected` on all ranks if the workers have to continue; otherwise the `RunHandover` on rank 0.
     """
@@ -65,7 +65,7 @@ def take_over(run: RunState, member: WorkerContext, metrics: MetricsLog) -> None
 
 
 def merge_earlier_timing(run: RunState, cost: StepTimer) -> StepTimer:
-    """Return ``cost`` extended by the steps of the workers that this one has replaced."""
+    """Return the step timer ``cost`` merged with the measurements of this rank in earlier worker groups of the run."""
     earlier = _get_earlier_totals(run)
     if earlier is None:
         return cost
@@ -86,19 +86,19 @@ def merge_earlier_timing(run: RunState, cost: StepTimer) -> StepTimer:
 
 
 def compute_total_staleness(run: RunState) -> Counter[int]:
-    """Return `Worker.staleness` of this worker and its predecessors."""
+    """Return this rank's count of updates by staleness, including those from before a handover to this worker group."""
     earlier = _get_earlier_totals(run)
     return Counter(run.worker.staleness) + Counter({} if earlier is None else earlier.staleness)
 
 
 def compute_total_peak_B(run: RunState) -> int:
-    """Return the largest resident set of this worker and its predecessors."""
+    """Return this rank's peak resident memory in bytes, including its processes in earlier worker groups of the run."""
     earlier = _get_earlier_totals(run)
     return max(process_memory.get_peak_B(), 0 if earlier is None else earlier.peak_B)
 
 
 def _get_earlier_totals(run: RunState) -> WorkerTotals | None:
-    """Return the totals of this worker's predecessor, if it has one."""
+    """Return the timing and traffic totals of this rank in the previous worker group; None if it has none."""
     workers = [] if run.options.handover is None else run.options.handover.workers
     rank = run.membership.ranks[run.comm.rank]
     return workers[rank] if rank < len(workers) else None

@@ -34,7 +34,10 @@ TRAIN_JOB = f"{__name__}:run_job"
 
 @dataclass(frozen=True)
 class TrainRequest:
-    """What to train and how. It may hold live objects, so workers get it when they start, as `WorkerContext.live`."""
+    """The task, plan and callbacks of a run. They may be Python objects, so workers get them at start-up.
+
+    A job finds the request in `WorkerContext.live`.
+    """
 
     task: Task
     plan: ResolvedPlan
@@ -50,14 +53,17 @@ class RequestTables:
     plan: dict[str, Any]
 
     def parse(self) -> TrainRequest:
-        """Return the request that the tables describe."""
+        """Rebuild the `TrainRequest` from the plain task and plan dicts."""
         return TrainRequest(from_table(Task, self.task, "[task]"), from_table(ResolvedPlan, self.plan, "[plan]"))
 
 
 def run_job(
     member: WorkerContext, options: RunOptions, tables: RequestTables | None = None
 ) -> RunOutcome | RunHandover | None:
-    """Train as ``tables``, or else ``member.live``, requests; return the result of `TrainingLoop.train`. Collective."""
+    """Set up and train a run on this worker; return the result of `TrainingLoop.train`. Collective.
+
+    The task and plan come from ``tables`` if given, otherwise from ``member.live``.
+    """
     request: TrainRequest = member.live if tables is None else tables.parse()
     plan = request.plan
     quiet = contextlib.nullcontext() if options.short_s is None else suppress_warnings()

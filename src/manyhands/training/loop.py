@@ -1,4 +1,4 @@
-"""The training loop that every worker runs: fetch a batch, take a step, then do what is due.
+"""The training loop that every worker runs: fetch a batch, take a step, then evaluate or save a checkpoint if due.
 
 It depends on no particular strategy, transport or partitioning, only on `Worker.step` and `Worker.synchronize`.
 """
@@ -48,7 +48,10 @@ _UNTRACED = contextlib.nullcontext()
 
 
 class DueWork(NamedTuple):
-    """The work that is due after a step. Workers synchronize first, even if only the callbacks are to be checked."""
+    """The periodic actions, such as an evaluation or a checkpoint, that are due after a training step.
+
+    Workers synchronize first, even if only the callbacks are to be checked.
+    """
 
     evaluation: bool
     checkpoint: bool
@@ -57,7 +60,7 @@ class DueWork(NamedTuple):
 
 
 class TrainingLoop:
-    """The steps of a run on one rank, and what happens between them."""
+    """Runs the training steps on one rank, with the evaluations, checkpoints and logging between them."""
 
     def __init__(self, run: RunState, metrics: MetricsLog, member: WorkerContext, *, reads_late: bool = True) -> None:
         """Set up the loop; with ``reads_late``, losses on a GPU may be read later through a `LossBacklog`."""
@@ -117,7 +120,10 @@ class TrainingLoop:
     # -- one step ------------------------------------------------------------------------------------------------------
 
     def _train_on(self, batch: FetchedBatch, step: StepFunction, bar: Progress, *, synchronize: bool) -> None:
-        """Take a step, advance weight average and schedule, and count it. A synchronization is part of its time."""
+        """Train on one batch, advance the weight average and schedule, and record the loss and duration.
+
+        The duration includes the synchronization, if one is requested.
+        """
         run, comm = self._run, self._member.comm
         share, inputs, target, began = batch
         comm.step = share.before.step
@@ -135,7 +141,7 @@ class TrainingLoop:
             self._read_backlog(bar)
 
     def take(self, share: BatchShare, inputs: Any, target: Any, began: float, progress: Progress) -> None:
-        """Take one step and count it, for a caller that fetches the samples and profiles the step."""
+        """Run and record one training step on a batch that the caller has fetched, for profiling."""
         self._run.comm.step = share.before.step
         loss = self._step(share, inputs, target, began)
         if self._run.schedule is not None:
@@ -179,7 +185,7 @@ class TrainingLoop:
         return loss
 
     def _count_step(self, share: BatchShare, loss: torch.Tensor | None, bar: Progress, *, step_s: float) -> None:
-        """Add a finished step to the run's progress and timing; with a backlog, its loss follows when that is read."""
+        """Add a finished step to the run's progress and timing, and report its loss unless that is still on the GPU."""
         run, cost = self._run, self._cost
         run.timing.trained_s += step_s
         cost.add_step(run, step_s)
@@ -194,7 +200,7 @@ class TrainingLoop:
         self._report_step(share, bar, loss=value, counted=counted, step_s=step_s)
 
     def _read_backlog(self, bar: Progress) -> None:
-        """Read the backlog, if there is one. Collective; raises `NonFiniteLoss` as `LossBacklog.read` does."""
+        """Read and report the losses still held on the GPU, if any. Collective; may raise `NonFiniteLoss`."""
         if self._backlog is not None:
             with self._trace("compute"):
                 last = self._backlog.read()
@@ -213,7 +219,7 @@ class TrainingLoop:
     # -- what is due after a step --------------------------------------------------------------------------------------
 
     def _find_due_work(self, share: BatchShare) -> DueWork | None:
-        """Return what is due after the step of ``share``, the same on all ranks; None if nothing is."""
+        """Return the periodic actions that are due after this batch's step, the same on all ranks; None if none are."""
         run, step = self._run, share.after.step
         evaluate, save_at = run.options.evaluate, run.options.checkpoint
         ends_epoch = share.after.epoch != share.before.epoch
@@ -227,7 +233,7 @@ class TrainingLoop:
         return DueWork(evaluation=evaluation, checkpoint=checkpoint, time_limit=time_limit, stopwatch=stopwatch)
 
     def _do_due_work(self, share: BatchShare, due: DueWork) -> str | None:
-        """Evaluate, save and check the time, as far as it is due; return why the run ends here, if it does."""
+        """Run the evaluation, checkpoint and time checks that are due; return the reason to stop the run, or None."""
         run, step = self._run, share.after.step
         reason = None
         is_best = False
@@ -300,7 +306,9 @@ class TrainingLoop:
         return cost.summarize(run, time.perf_counter() - cost.began)
 
     def _finish(self, measured: dict[str, Any], *, mean_step_s: float) -> RunOutcome | None:
-        """Write the last record, the last checkpoint and the trace; return the outcome on rank 0. Collective."""
+        """Write the final evaluation, checkpoint and trace; return the outcome on rank 0.
+        Collective.
+        """
         run = self._run
         cursor = run.progress.cursor
         if self._recorded_step != cursor.step:  # the run ends within an epoch, or between two evaluations
@@ -327,7 +335,7 @@ class TrainingLoop:
         return True
 
     def _save_interrupted(self) -> None:
-        """Save the state that the workers have reached, because they are about to be ended. Collective."""
+        """Save a checkpoint of an interrupted run, unless this step has one or no step was taken. Collective."""
         self._member.report(HALTED)
         step = self._run.progress.cursor.step
         if step not in (0, self._saved_step):
@@ -336,7 +344,9 @@ class TrainingLoop:
         self._metrics.event("interrupted", step=step)
 
     def _stop_at_nonfinite(self, e: NonFiniteLoss) -> NonFiniteLoss:
-        """Save the last good state, and return the error to raise. Collective."""
+        """After a non-finite loss, checkpoint if parameters are finite; return the error to raise.
+        Collective.
+        """
         run = self._run
         self._drop_lost_workers()  # workers may also synchronize within a step
         self._buffers_before_step.restore()  # the forward pass has put the bad batch into running statistics
@@ -368,7 +378,7 @@ def _is_out_of_time(run: RunState) -> bool:
 
 
 def _has_nonfinite_parameters(run: RunState) -> bool:
-    """Return whether parameters of some worker's consensus are NaN or infinite. Collective."""
+    """Return whether the parameters to be saved (`Worker.consensus`) hold NaN or infinity on any rank. Collective."""
     bad = torch.tensor([float(not all(bool(p.isfinite().all()) for p in run.worker.consensus()))])
     with run.comm.count_as("consensus"):
         run.comm.all_reduce(bad).wait()

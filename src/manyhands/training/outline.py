@@ -54,7 +54,7 @@ class WorkerOutline:
 
 @dataclass(frozen=True)
 class Outline:
-    """A decided plan, and what each of its workers holds and sends."""
+    """A resolved plan, with the memory that each of its workers holds and the bytes that each sends."""
 
     plan: ResolvedPlan
     notes: tuple[str, ...]
@@ -64,7 +64,7 @@ class Outline:
 
     @property
     def bubble(self) -> float | None:
-        """The schedule's bubble, if all stages cost the same."""
+        """The idle fraction of the pipeline schedule if all stages cost the same; None without a pipeline."""
         return None if self.schedule is None else schedules.compute_bubble_fraction(self.schedule)
 
     def as_dict(self) -> dict[str, Any]:
@@ -145,7 +145,7 @@ def _compute_memory_and_payload(
 
 
 def _count_optimizer_slots(task: Task, model: nn.Module) -> int:
-    """Return how many tensors of a parameter's size the optimizer keeps for it."""
+    """Return how many parameter-sized state tensors the task's optimizer keeps per parameter, e.g. 2 for Adam."""
     trial = optimizers.build_probe(task.optimizer, lambda: copy.deepcopy(model))
     parameter = trial.param_groups[0]["params"][0]
     parameter.grad = torch.zeros_like(parameter)

@@ -1,4 +1,4 @@
-"""Split the model among the ranks as the plan says: checked before anything starts, and done in every worker."""
+"""Partition the model among the ranks: validate the plan before workers start, then apply it in every worker."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def partition_model(
 
 
 def _broadcast_model(model: torch.nn.Module, comm: Communicator) -> None:
-    """Copy rank 0's parameters and buffers to all ranks, so that the parts belong to one model. Collective."""
+    """Copy rank 0's parameters and buffers to all ranks, so that all partitions come from one model. Collective."""
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, torch.Tensor):
             shared = to_wire(tensor, name)
@@ -70,5 +70,5 @@ def _broadcast_model(model: torch.nn.Module, comm: Communicator) -> None:
 
 
 def get_engine_kwargs(plan: ResolvedPlan) -> dict[str, Any]:
-    """Return the argument ``engine`` for a replica of the whole model; an undecided ``auto`` means eager."""
+    """Return the ``engine`` keyword argument for an unpartitioned replica; empty for eager or ``auto``."""
     return {} if plan.engine in (AUTO, EAGER) else {"engine": plan.engine}

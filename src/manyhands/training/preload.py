@@ -1,4 +1,4 @@
-"""Imports of the fork server, which the workers forked from it need not repeat.
+"""Import torch and the training code in the fork server, so that workers forked from it need not import them.
 
 The server may be started before its launcher knows whether the request can work. If the launcher ends meanwhile, the
 server exits at once, because it holds its launcher's output open.

@@ -1,4 +1,4 @@
-"""What a run's workers send to its launcher: reports on the way, and a `RunOutcome` or `RunHandover` at the end."""
+"""The messages from a run's workers to its launcher: status reports, and a final `RunOutcome` or `RunHandover`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class WorkerTotals:
 @message_type
 @dataclass(frozen=True, kw_only=True)
 class RunHandover:
-    """What the next worker group needs beside the checkpoint; rank 0's result of a run that a worker joins."""
+    """The state beyond the checkpoint that rank 0 passes to the next worker group when a worker is added to a run."""
 
     step: int
     workers: list[WorkerTotals]

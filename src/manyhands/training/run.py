@@ -54,7 +54,7 @@ class RunOptions:
 
 @dataclass
 class RunningLoss:
-    """This worker's training loss since the last record."""
+    """This worker's training loss, accumulated since the last entry in the run's history."""
 
     sums: bool  # the loss is a sum over samples; it is reported per sample, as in evaluation
     total: float = 0.0
@@ -62,7 +62,7 @@ class RunningLoss:
     terms: LossTerms = field(default_factory=LossTerms)  # of a loss that names its terms
 
     def add(self, loss: float, count: float) -> None:
-        """Add a step: its loss, and the number of samples or of what else the loss is a mean over."""
+        """Accumulate one step's loss; ``count`` is the number of samples, or other items, that the loss covers."""
         self.total += loss if self.sums else loss * count
         self.samples += count
 
@@ -71,7 +71,7 @@ class RunningLoss:
         return self.total, float(self.samples)
 
     def begin(self, total: float = 0.0, samples: float = 0.0, terms: Mapping[str, Any] | None = None) -> None:
-        """Start from zero, or from saved values."""
+        """Reset the accumulated loss to zero, or to values saved in a checkpoint."""
         self.total, self.samples = total, samples
         self.terms.sums = {name: (total, counted) for name, (total, counted) in (terms or {}).items()}
 
@@ -130,7 +130,7 @@ class CheckpointStatus:
 
 
 class Membership(NamedTuple):
-    """The workers that were left at the last synchronization."""
+    """The workers that were still alive at the last synchronization, and their communicator."""
 
     ranks: list[int]  # by their numbers at the start
     comm: Communicator  # the strategy's group
@@ -138,7 +138,7 @@ class Membership(NamedTuple):
 
 @dataclass(kw_only=True)
 class RunState:
-    """A run on one rank: what was requested, the objects that take the steps, and records of its state by role."""
+    """The state of a run on one rank: its task, plan and options, the training objects, and its progress and timing."""
 
     task: Final[Task]
     plan: Final[ResolvedPlan]
@@ -185,7 +185,10 @@ class RunState:
 
     @property
     def finished(self) -> bool:
-        """Whether nothing is left to do. Between a resume and the first step it is the same on every rank."""
+        """Whether the run has reached its length, time limit, target accuracy or early-stopping patience.
+
+        Between a resume and the first step the value is the same on every rank.
+        """
         seconds = self.task.seconds
         out_of_time = seconds is not None and self.timing.trained_s >= seconds
         return self.at_full_length or out_of_time or self.reached_target or self.out_of_patience
@@ -232,7 +235,7 @@ def get_replica_group(comm: Communicator) -> Communicator:
 
 
 def get_device(plan: ResolvedPlan, comm: Communicator) -> str:
-    """Return this rank's device: the GPU that its transport has taken, or else one by its place on this host.
+    """Return this rank's device: ``cpu``, the GPU that its transport has selected, or one chosen by local rank.
 
     It keeps that GPU when ranks get new numbers because a worker is lost.
     """

@@ -46,7 +46,7 @@ OPTIONAL_SUMMARY_KEYS = {"metrics", "peak_gpu_memory_B"}
 
 
 def record_evaluation(run: RunState, epoch: int, metrics: MetricsLog, *, cut_short: bool = False) -> None:
-    """Record the mean training loss since the last record and, if requested, results on the test set. Collective.
+    """Append the mean training loss since the last entry, and any test results, to the run's history. Collective.
 
     ``train_s`` is measured by rank 0's clock, without evaluations and checkpoints. ``cut_short``: the run ends here,
     before a record was due; if it is resumed, the mean continues with the samples counted so far.
@@ -130,7 +130,7 @@ def _compute_term_means(run: RunState) -> dict[str, float]:
 def _evaluate_test_set(
     run: RunState, model: torch.nn.Module, test: Dataset, group: Communicator
 ) -> tuple[float | None, float | None, dict[str, float | None]]:
-    """Return accuracy, loss and the requested metrics."""
+    """Evaluate the model on the test set; return the accuracy, the loss and the requested metrics."""
     accumulator, device = (
         MetricAccumulator(run.setup.metrics) if run.setup.metrics else None,
         get_device(run.plan, run.comm),
@@ -143,7 +143,7 @@ def _evaluate_test_set(
 def finish_run(
     run: RunState, measured: dict[str, Any], metrics: MetricsLog, *, mean_step_s: float, trace_error: str
 ) -> RunOutcome | None:
-    """Adopt the consensus parameters; return the run's outcome on rank 0, and None elsewhere. Collective."""
+    """Combine the workers' parameters into the final model; return the outcome on rank 0 only. Collective."""
     comm = run.comm
     run.replica.rest()
     run.worker.finish()
@@ -212,7 +212,7 @@ def build_summary(run: RunState, measured: dict[str, Any], accuracy: float | Non
 
 
 def _load_previous_summary(run: RunState) -> dict[str, Any] | None:
-    """Return the old summary of a finished run that was resumed, because nothing has been measured since."""
+    """Return the saved ``summary.json`` if a resumed run has taken no new step; otherwise None."""
     if run.options.out is None or not run.is_at_resume_point:
         return None
     saved = read_summary(Path(run.options.out))

@@ -75,7 +75,7 @@ class CheckpointNotWritten(ManyhandsError):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A verified checkpoint, on the CPU. Names keep their order; tied ones hold the same tensor."""
+    """A verified checkpoint, loaded on the CPU. State dict keys keep their order, and tied weights share one tensor."""
 
     step: int
     model: dict[str, Tensor]
@@ -176,7 +176,7 @@ def get_checkpoint_path(folder: Path, step: int) -> Path:
 
 
 def hash_manifest(path: Path) -> str:
-    """Return the SHA-256 of a checkpoint's manifest, which identifies it since that lists all other hashes."""
+    """Return the SHA-256 of a checkpoint's manifest, which lists all file hashes and so identifies the checkpoint."""
     try:
         return compute_checksum(path / MANIFEST_FILE).sha256
     except OSError as e:
@@ -208,7 +208,7 @@ def load(path: Path) -> Checkpoint:
     try:
         _verify(path, step)
         document = json.loads((path / STRUCTURE_FILE).read_bytes())
-        # The library maps the file; a copy stays what was verified, even if the file changes later.
+        # safetensors maps the file; a copy stays what was verified, even if the file changes later.
         stored = {name: tensor.clone() for name, tensor in load_file(path / MODEL_FILE).items()}
         tensors = {name: tensor.clone() for name, tensor in load_file(path / STATE_FILE).items()}
         aliases = document["aliases"]
@@ -319,7 +319,7 @@ def _get_regular_file_size(path: Path, name: str) -> int:
 
 
 def _list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
-    """Return checkpoints by step, newest first; of one step, the one in place before the one being replaced."""
+    """Return ``(step, path)`` for each checkpoint, newest first; a ``.replaced`` folder follows its replacement."""
     entries = []
     for path in folder.iterdir() if folder.is_dir() else ():
         match = _FOLDER_PATTERN.fullmatch(path.name)
@@ -353,7 +353,7 @@ def _prune(folder: Path, step: int, keep: int, best: int | None) -> None:
 
 
 def _remove_leftovers(folder: Path) -> None:
-    """Remove what a crashed run was writing or removing."""
+    """Remove the temporary checkpoint folders that a crashed run left behind while writing or deleting them."""
     for path in folder.iterdir():
         if _LEFTOVER_PATTERN.fullmatch(path.name):
             if path.is_dir() and not path.is_symlink():

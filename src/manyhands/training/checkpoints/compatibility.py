@@ -29,7 +29,7 @@ _MAIN_MODULE = re.compile(r"__(?:mp_)?main__([.:])")
 
 
 def describe_run(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, data: str) -> dict[str, Any]:
-    """Return what must not change between a run and its continuation, as plain values."""
+    """Return, as plain values, the settings that must not change when a run is resumed from a checkpoint."""
     return {
         "optimizer": format_optimizer_name(optimizer),
         "schedule": None if task.schedule is None else format_spec(task.schedule),
@@ -44,7 +44,7 @@ def describe_run(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, dat
 
 
 def format_optimizer_name(optimizer: Optimizer) -> str:
-    """Return an optimizer's class, and the options that decide which state it keeps."""
+    """Return an optimizer's qualified class name, followed by the enabled options that determine its state tensors."""
     optimizer_class = type(optimizer)
     name = f"{get_module_name(optimizer_class)}.{optimizer_class.__qualname__}"
     options = [k for k in _STATE_OPTIONS if any(group.get(k) for group in optimizer.param_groups)]
@@ -65,7 +65,7 @@ def _is_same_name(saved: Any, now: Any) -> bool:
 
 
 def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cursor, *, source: Path) -> None:
-    """Raise `BadInput` unless a run with the settings ``now`` can exactly continue the one with ``saved``."""
+    """Raise `BadInput` unless the current settings allow an exact resume of the run that wrote the checkpoint."""
     alternative = f"or start a new run from its parameters, {source / 'model.safetensors'}, in another folder (--out)."
 
     def reject(name: str, key: str, why: str, advice: str) -> None:
@@ -150,7 +150,7 @@ def format_differences(expected: Mapping[str, TensorSignature], found: Mapping[s
 def check_same_model(
     expected: Mapping[str, TensorSignature], found: Mapping[str, TensorSignature], *, source: object
 ) -> None:
-    """Raise `BadInput` with the table, unless the checkpoint at ``source`` holds exactly the ``expected`` tensors."""
+    """Raise `BadInput`, listing the differences, unless a checkpoint's names, shapes and dtypes fit the model."""
     table = format_differences(expected, found)
     if table is not None:
         raise BadInput(

@@ -54,14 +54,14 @@ OLDER_DEFAULTS: dict[int, dict[OptionKey, Any]] = {
 
 
 class RestoredPlan(Plan):
-    """A plan to which the stored run's defaults are already applied.
+    """A plan for a resume, in which omitted options already have the defaults that the original run used.
 
     A `Plan` cannot tell an option that was left out from one that was set to the current default. The command line can.
     """
 
 
 def check_format(number: object, source: Path) -> None:
-    """Raise `BadInput` unless this version can read format ``number``."""
+    """Raise `BadInput` unless this version of manyhands can read run files with the format version ``number``."""
     if not isinstance(number, int) or not is_int_at_least(number, 1):
         raise BadInput(f"{source}: format is {number!r}, and must be an integer from 1 to {FORMAT}.")
     if number > FORMAT:
@@ -79,7 +79,7 @@ def _get_older_defaults(number: int) -> dict[OptionKey, Any]:
 
 
 def collect_defaults(tables: Mapping[str, Any], inherited: Defaults) -> dict[OptionKey, Any]:
-    """Return the value of everything that ``[task]``, ``[plan]`` and ``[asked]`` leave out.
+    """Return the default value of every option that the task and plan tables of ``plan.toml`` omit.
 
     Defaults ``inherited`` from before a resume stay while they are in use, so that the next resume finds them, too.
     """
@@ -131,13 +131,16 @@ def read_run(folder: Path) -> tuple[dict[str, Any], dict[OptionKey, Any]]:
 
 
 def restore_task(task: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
-    """Return the fields of a task with a run's ``defaults`` filled in."""
+    """Return the fields of a task, with omitted options set to the ``defaults`` recorded by the run being resumed."""
     # A checkpoint holds the schedule's options in its state, and rejects a schedule whose text has changed.
     return fill_defaults(task, {key: value for key, value in defaults.items() if key.role != "schedule"})
 
 
 def restore_plan(plan: Mapping[str, Any], defaults: Defaults, decided: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the given fields of a plan with a run's ``defaults`` filled in; ``decided`` is that run's ``[plan]``."""
+    """Return the fields of a plan, with omitted options set to the ``defaults`` recorded by the run being resumed.
+
+    ``decided`` is that run's resolved ``[plan]`` table.
+    """
     current = Plan().as_table()
     fields = current | {key.option: v for key, v in defaults.items() if key.role == "plan" and key.option in current}
     restored = fill_defaults(fields | dict(plan), defaults)

@@ -1,4 +1,4 @@
-"""Collect from all workers the `CommonState` that an exact resume needs, and restore it. Both loops use this.
+"""Gather the training state that an exact resume needs, and restore it, for both `mh.train` and a user's own loop.
 
 On the same number of workers a resume is exact bit for bit. On another number, parameters, optimizer and order of
 samples are exact; per-rank state (random streams, residuals, own buffers) restarts from the consensus values. When a
@@ -78,7 +78,10 @@ def collect(
     device: str,
     since: list[Any],
 ) -> CommonState | None:
-    """Return the state on rank 0, None elsewhere; ``since`` is this rank's loss since the last record. Collective."""
+    """Gather the optimizer, schedule and per-rank state for a checkpoint on rank 0; return None elsewhere. Collective.
+
+    ``since`` is this rank's accumulated training loss since the last history record.
+    """
     replica = worker.replica
     # If all workers hold the same state, rank 0's is enough.
     holds = get_replica_group(comm).rank == 0 or not (strategy.identical and strategy.parameters == "own")
@@ -115,7 +118,7 @@ def get_hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def set_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
-    """Restore the `get_hyperparameters` of each parameter group."""
+    """Restore the options of each parameter group, such as the learning rate, as saved by `get_hyperparameters`."""
     for group, saved in zip(optimizer.param_groups, groups, strict=True):
         for key, value in saved.items():
             if isinstance(group.get(key), Tensor):
@@ -141,7 +144,7 @@ def gather_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool 
 
 
 def shard_optimizer_state(whole: Sequence[Sequence[Any]], blocks: Mapping[str, Block]) -> list[StateSlice]:
-    """Return this rank's shard of the result of `gather_optimizer_state`."""
+    """Return this rank's shard of the full optimizer state, as gathered by `gather_optimizer_state`."""
     return [_take_local_slice(name, key, values, blocks) for name, key, values in whole]
 
 
@@ -194,7 +197,7 @@ def _restore_buffers(places: Sequence[BufferRef], saved: Mapping[str, Tensor] | 
 def restore(
     state: CommonState, worker: Worker, strategy: Strategy, comm: Communicator, schedule: Any, *, device: str
 ) -> list[Any]:
-    """Restore a collected state on this rank, except the parameters, which are loaded with the model.
+    """Restore the optimizer, schedule and per-rank state from a checkpoint; parameters are loaded with the model.
 
     Returns this rank's loss since the last record.
     """

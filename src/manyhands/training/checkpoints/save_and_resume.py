@@ -102,7 +102,10 @@ def resume(run: RunState) -> None:
 
 
 def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
-    """Write a checkpoint of the consensus on rank 0; collective. Return its folder, or None if it was not written."""
+    """Write a checkpoint with the parameters combined over all workers (`Worker.consensus`). Collective.
+
+    Return the checkpoint's folder on rank 0, which writes it; None on other ranks, or if it was not written.
+    """
     if run.options.out is None:
         return None
     strategy, best = run.plan.strategy, run.best_due if run.options.keep_best is not None else None

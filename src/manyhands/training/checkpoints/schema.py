@@ -1,4 +1,4 @@
-"""The training state in a checkpoint, for both loops. The field names are the keys in ``state.json``.
+"""The schema of a checkpoint's training state, for `mh.train` and a user's loop. Fields are keys of ``state.json``.
 
     mh.train         `TrainState`      = `CommonState` + `TrainEntries`
     worker.save()    `UserLoopState`   = `CommonState` + `OptimizerEntries` + ``loop``
@@ -63,7 +63,7 @@ class TrainState(CommonState, TrainEntries):
 
 
 class OptimizerEntries(TypedDict):
-    """The entries that a user's loop adds for each optimizer."""
+    """The extra checkpoint entries that are stored for each optimizer of a user's own training loop."""
 
     kind: str  # `compatibility.format_optimizer_name`
     options: list[dict[str, Any]]  # the hyperparameters of each parameter group

@@ -1,9 +1,9 @@
 """Stream tensors into a safetensors file, hashing and syncing it; every write failure is an OSError.
 
 The format (github.com/huggingface/safetensors, "Format"): 8 bytes little-endian header length, a JSON header
-``{name: {dtype, shape, data_offsets}}`` padded with spaces to 8 bytes, then the tensors without gaps. The library's own
+``{name: {dtype, shape, data_offsets}}`` padded with spaces to 8 bytes, then the tensors without gaps. The safetensors
 writer is not used because it returns no hash of what it *meant* to write (with which a read-back is compared), wraps a
-full disk in an error of its own, and rejects overlapping views. Files are read by the library.
+full disk in an error of its own, and rejects overlapping views. Files are read by safetensors.
 
 Cost: a contiguous copy of one tensor at a time, unless it is contiguous on the CPU already.
 """
@@ -66,7 +66,7 @@ def check_storable(tensors: Mapping[str, Tensor]) -> None:
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileChecksum:
     """Write and sync ``tensors``, which have passed `check_storable`; return the checksum of the intended bytes."""
-    # Widest dtype first keeps every tensor aligned, as the library's own writer does.
+    # Widest dtype first keeps every tensor aligned, as the safetensors writer does.
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
     header: dict[str, object] = {"__metadata__": {"format": "pt"}}  # some versions of transformers require it
     end = 0
@@ -81,7 +81,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileChecksum:
 
 
 def write_bytes(path: Path, parts: Iterable[memoryview]) -> FileChecksum:
-    """Write ``parts`` end to end into the new file ``path`` and force it to disk."""
+    """Write the byte buffers ``parts`` consecutively to a new file, fsync it, and return the checksum of the bytes."""
     digest, size_B = hashlib.sha256(), 0
     with open(path, "xb", buffering=CHUNK_B) as file:
         for part in parts:

@@ -66,14 +66,14 @@ def take_local_shard(whole: Tensor, name: str, blocks: Mapping[str, Block]) -> T
 
 
 def encode_block(block: Block) -> list[object]:
-    """Encode a block as nested lists that can be sent as JSON."""
+    """Encode a `Block`, which locates a shard within its full tensor, as nested lists that can be sent as JSON."""
     sides = (block.ranges, block.copies)
     plain_sides = ([[dim, [list(bounds) for bounds in ranges]] for dim, ranges in side] for side in sides)
     return [list(block.shape), list(block.order), *plain_sides]
 
 
 def decode_block(encoded: list[object]) -> Block:
-    """Decode a block that was encoded by `encode_block`."""
+    """Rebuild a `Block`, which locates a shard within its full tensor, from the lists that `encode_block` returns."""
     shape, order, *sides = encoded
     ranges = (tuple((dim, tuple((lo, hi) for lo, hi in bounds)) for dim, bounds in side) for side in sides)  # type: ignore[attr-defined]
     return Block(tuple(shape), *ranges, order=tuple(order))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Find the best evaluation of a run so far, in the history that every checkpoint holds.
+"""Find a run's best evaluation so far in its evaluation history, which every checkpoint stores.
 
 It is a function of the history and has no state, so a resume on other workers needs no extra synchronization.
 """

@@ -29,7 +29,7 @@ NO_CLASSES_REASON = "the targets are numbers to approximate, not classes"
 
 
 def choose_chunk_size(samples: int) -> int:
-    """Return the samples per forward pass of an evaluation: as many as a worker has in a step, within limits.
+    """Return the evaluation batch size: a worker's training batch size ``samples``, clamped to fixed limits.
 
     So an evaluation needs no more memory than a step. In passes of 500, the process of a small GPT grew from 390 to 570
     to 650 MB.
@@ -98,7 +98,7 @@ def evaluate(
 
 
 def extract_model_loss(outputs: Any) -> Any:
-    """Return the loss in a model's output, with its terms added up; output without a loss is returned as it is."""
+    """Return the loss in a model's output, summed if it is a dict of scalars; output without a loss is unchanged."""
     loss = extract_loss(outputs)
     terms = isinstance(loss, Mapping) and loss and all(isinstance(t, Tensor) and not t.dim() for t in loss.values())
     return LossTerms().sum_terms(loss, None) if terms else loss

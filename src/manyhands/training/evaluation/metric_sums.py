@@ -42,7 +42,7 @@ class MetricAccumulator:
         self._sums: dict[str, dict[str, list[Tensor]]] = {name: {} for name in metrics if name not in self._counting}
 
     def add(self, outputs: Any, target: Any, samples: int, ways: Mapping[TargetFormat, DecodedBatch]) -> None:
-        """Add a chunk of this worker's own samples."""
+        """Add the outputs and targets of one local forward pass to the running sums of the stateless metrics."""
         for name, sums in self._sums.items():
             metric = self._metrics[name]
             if getattr(metric, "of_answers", False):

@@ -34,7 +34,7 @@ class _BufferAverage:
     divided: bool  # each worker averages a slice; otherwise all of its own parameters
 
     def bounds(self, comm: Communicator) -> tuple[int, int]:
-        """Return the range that this worker averages; in common memory only this worker writes it."""
+        """Return the buffer's index range that this worker averages; in shared memory no other worker writes it."""
         holders, numel = comm.get_axis_group(self.piece.replicated_over), self.average.numel()
         return compute_slice_bounds(numel, holders.size)[holders.rank] if self.divided else (0, numel)
 
@@ -61,7 +61,7 @@ class WeightAverage:
 
     @torch.no_grad()
     def step(self, comm: Communicator, failed: Tensor | None = None) -> None:
-        """Add the parameters after a step to the average, unless ``failed``, a flag on their device, is 1."""
+        """Update the moving average with the current parameters, unless the device-side flag ``failed`` is 1."""
         if failed is not None and not self._begun and failed.item():
             return
         for part in self._parts:

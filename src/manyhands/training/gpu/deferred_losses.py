@@ -87,11 +87,11 @@ class LossBacklog:
 
     @property
     def due(self) -> bool:
-        """Whether it is time to `read`."""
+        """Whether enough steps have accumulated that their losses should be read from the GPU (`read`)."""
         return len(self._unread) >= self._length
 
     def add(self, share: BatchShare, inputs: Any, target: Any) -> None:
-        """Add the step that the worker has just taken."""
+        """Queue the step just taken, to read its loss later; roll back the model's buffers if the step failed."""
         self.buffers.put_back_if(self.failed)
         suspects = None if self._refetches else nonfinite.find_nonfinite_samples(share, inputs, target)
         place = self._run.sampler.get_position(share.before)
@@ -120,7 +120,7 @@ class LossBacklog:
         return StepOutcome(step.share, math.nan if failed else loss, 0.0 if failed else step.counted, step_s)
 
     def _average_step_times(self, waited_s: float, steps: int) -> float:
-        """Record the mean time for each of the steps and return it, since the host has only timed their launch."""
+        """Record and return the unread steps' mean time including the GPU wait; the host timed only their launch."""
         run, times = self._run, self._cost.times
         run.timing.trained_s += waited_s
         run.replica.compute_s += waited_s
@@ -130,7 +130,7 @@ class LossBacklog:
         return step_s
 
     def _choose_length(self, step_s: float) -> None:
-        """Choose by rank 0's clock when to read next."""
+        """Choose, from rank 0's step time, how many steps to queue before losses are next read from the GPU."""
         length = torch.tensor(
             [max(1, int(min(READ_INTERVAL_S / step_s, MAX_INTERVAL_GROWTH * self._length, MAX_UNREAD_STEPS)))]
         )
@@ -139,7 +139,11 @@ class LossBacklog:
         self._length = int(length)
 
     def _skip_or_stop(self, step: _UnreadStep, earlier: int, *, what: str) -> None:
-        """Handle a failed step, which ``earlier`` unread ones precede."""
+        """Record a non-finite step as skipped, or rewind data and schedule to it and raise
+        `NonFiniteLoss`.
+
+        ``earlier`` is the number of unread steps that precede it.
+        """
         run, share, suspects = self._run, step.share, step.suspects
         if self._refetches:
             suspects = nonfinite.find_nonfinite_samples(share, *run.splits.train.rows(share.indices))

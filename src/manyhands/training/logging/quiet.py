@@ -1,4 +1,4 @@
-"""Silence the library's warnings during work that the user did not ask for, such as a trial."""
+"""Silence manyhands' log warnings during work that the user did not ask for, such as a trial run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def suppress_warnings() -> Iterator[None]:
-    """Log only the library's errors within the block, so that trials do not repeat the warnings of the real run."""
+    """Log only manyhands' errors in the block, so that trial runs do not repeat the real run's warnings."""
     logger = logging.getLogger("manyhands")
     level = logger.level
     logger.setLevel(max(level, logging.ERROR))

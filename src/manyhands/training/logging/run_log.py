@@ -40,7 +40,10 @@ Scalar = float | int | str | bool | None
 
 
 class Sink(Protocol):
-    """A destination for records. A method may do nothing; a sink that raises is dropped, and the run goes on."""
+    """A destination for a run's metrics, events and summary, such as a file or an experiment tracker.
+
+    A method may do nothing; a sink that raises is dropped, and the run goes on.
+    """
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
         """Record the metrics of one step, such as epoch, loss, lr and samples_per_s."""
@@ -56,7 +59,7 @@ class Sink(Protocol):
 
 
 class MetricsLog:
-    """Hands a run's records to its sinks; on other ranks than 0 it has none and does nothing.
+    """Forwards a run's metrics, events and summary to its sinks (files, trackers); does nothing except on rank 0.
 
     ``resumed_step`` is the step of the checkpoint that the run continues from; later metrics are dropped, because those
     steps are done again. None starts ``metrics.jsonl`` anew. Events are kept in both cases, as history.
@@ -138,7 +141,7 @@ class JsonFileSink:
         self._flushed_at = time.monotonic()
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """Add a line; lines are written out every `FLUSH_EVERY_S`."""
+        """Buffer one step's metrics as a line of ``metrics.jsonl``, which is flushed every `FLUSH_EVERY_S`."""
         self._metrics.add(format_json({"step": step, **values}))
         now = time.monotonic()
         if now - self._flushed_at >= FLUSH_EVERY_S:
@@ -146,7 +149,7 @@ class JsonFileSink:
             self._metrics.flush()
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """Write a line at once, after the metrics that led up to it."""
+        """Flush the buffered metrics, then write the event to ``events.jsonl`` immediately."""
         self._metrics.flush()
         self._events.add(format_json({"time_s": round(time.time(), 3), "event": kind, **values}))
         self._events.flush()
@@ -157,7 +160,7 @@ class JsonFileSink:
         write_summary(self._folder, values)
 
     def close(self) -> None:
-        """Write out what is pending."""
+        """Flush buffered lines and close the metrics and events files."""
         self._metrics.close()
         self._events.close()
 
@@ -197,7 +200,7 @@ class TensorBoardSink:
         self._writer.add_text("summary", format_json(values), self._step)
 
     def close(self) -> None:
-        """Write out what is pending."""
+        """Flush buffered records and close the TensorBoard writer."""
         self._writer.close()
 
 
@@ -211,7 +214,7 @@ def _open_tensorboard(folder: Path, resumed_step: int | None) -> Iterator[Sink]:
 
 
 def get_event_metrics(kind: str, values: Mapping[str, Any]) -> dict[str, float]:
-    """Return the losses and accuracy of an evaluation's event, unless ``metrics.jsonl`` has a line of them."""
+    """Return the losses and accuracy in an evaluation event, omitting those already logged to ``metrics.jsonl``."""
     if kind not in ("epoch", "record", "evaluated"):
         return {}
     names = [
@@ -222,7 +225,7 @@ def get_event_metrics(kind: str, values: Mapping[str, Any]) -> dict[str, float]:
 
 
 class _LineWriter:
-    """Appends whole lines to a file: one write for many, and never half a line left behind."""
+    """Appends buffered lines to a file in batches; a failed write never leaves a partial line."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

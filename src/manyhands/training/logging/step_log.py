@@ -22,7 +22,7 @@ MAX_INTERVAL_GROWTH = 4
 
 
 class StepLog:
-    """Writes lines of ``metrics.jsonl``, and finds the loss that callbacks are given."""
+    """Periodically logs step metrics to ``metrics.jsonl``, and computes the batch loss that is passed to callbacks."""
 
     def __init__(self, run: RunState, metrics: MetricsLog, cost: StepTimer) -> None:
         strategy = run.plan.strategy
@@ -37,7 +37,7 @@ class StepLog:
         self._seen, self._trained_s = 0, run.timing.trained_s
 
     def add(self, loss: float, counted: float, share: BatchShare, *, step_s: float) -> float:
-        """Add a step, whose loss on this worker counts as ``counted``; return the loss that callbacks are given.
+        """Record a step, whose local loss has the weight ``counted``; return the loss to pass to callbacks.
 
         Collective if workers exchange in every step and a line or a callback is due.
         """
@@ -53,7 +53,7 @@ class StepLog:
         return loss
 
     def _reduce_batch_loss(self, loss: float, counted: float, batch: int, now: float) -> float:
-        """Return the loss of the whole batch, and learn from worker 0 when the next line is due."""
+        """All-reduce and return the global batch's loss; the same message carries rank 0's next step to log."""
         run, summed = self._run, self._run.progress.running_loss.sums
         steps = run.progress.cursor.step - self._logged_step
         wait = int(MIN_LOG_INTERVAL_S * steps / max(now - self._logged_at, 1e-9))

@@ -86,7 +86,7 @@ class StepTimer:
         self.parts_so_far = parts
 
     def end_warm_up(self, run: RunState) -> None:
-        """Count times and their parts from the next step on."""
+        """End the warm-up: step times and their breakdown enter the statistics from the next step on."""
         self.parts_before = _get_part_times_s(run)
         self.warm_up = self.parts_from = len(self.times)
         self.checked.clear()
@@ -155,7 +155,7 @@ def _compute_compression_metrics(meter: CompressionMeter, steps: int) -> dict[st
 
 
 def _get_busy_s(run: RunState) -> float:
-    """Return how long this rank has computed and updated so far."""
+    """Return the seconds that this rank has spent so far computing gradients and updating parameters."""
     return run.replica.compute_s + run.replica.update_s
 
 
@@ -165,7 +165,7 @@ def _get_sent_B(run: RunState) -> int:
 
 
 def _get_part_times_s(run: RunState) -> tuple[float, ...]:
-    """Return the times so far, in the order of `StepParts`."""
+    """Return this rank's total seconds of compute, communication, waiting, update and fetch, in `StepParts` order."""
     counters, replica = run.comm.counters, run.replica
     return replica.compute_s, counters.communicate_s, counters.wait_s, replica.update_s, run.timing.fetch_s
 

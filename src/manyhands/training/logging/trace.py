@@ -1,4 +1,4 @@
-"""Write what each worker did when, as a file for chrome://tracing and Perfetto with one row per worker.
+"""Write a timeline of the workers' activities as a file for chrome://tracing and Perfetto, one row per worker.
 
 The file is the JSON of the Trace Event Format (Google, 2016): complete events, ``ts`` and ``dur`` in µs. Its spans come
 from `trace_recorder` for a real run, and from `simulation.spans` for a simulated one.

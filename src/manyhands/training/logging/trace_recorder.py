@@ -1,4 +1,4 @@
-"""Record what each worker of a real run does when: `manyhands train --trace FILE.json`.
+"""Record a timeline of each worker's activities in a real run, for `manyhands train --trace FILE.json`.
 
 A run measures anyway how long its operations take and wait, and how long it computes and updates. A recorder turns each
 of these measurements into a span, on any transport. A run without a trace has no recorder and no cost. A span costs
@@ -47,7 +47,7 @@ _NO_STEP = -1
 @message_type
 @dataclass(frozen=True, kw_only=True)
 class WorkerSpans:
-    """One worker's spans, as it sends them to rank 0. Each tensor has one row for each span."""
+    """One worker's timed trace intervals (spans), packed for sending to rank 0. Each tensor has one row per span."""
 
     rank: int
     host: str
@@ -60,7 +60,7 @@ class WorkerSpans:
 
 
 class TraceRecorder:
-    """Records up to ``most`` spans of one worker; each takes about 150 bytes."""
+    """Records one worker's activities as timed intervals (spans) for a trace: up to ``most``, about 150 B each."""
 
     def __init__(self, context: CommContext, most: int) -> None:
         self.left_out = 0
@@ -85,7 +85,7 @@ class TraceRecorder:
         return self
 
     def add(self, kind: str, name: str, begun: float, ended: float) -> None:
-        """Add a span."""
+        """Record one timed interval of the current step; if the recorder is full, only count it as left out."""
         if len(self.spans) < self._most:
             self.spans.append((begun, ended, kind, name, self._context.step))
         else:
@@ -183,7 +183,7 @@ class _TracingCounters(CommCounters):
 
 
 class _TracingTallies(defaultdict[str, OperationCount]):
-    """Tallies by operation; looking one up marks that operation as the recorder's current one."""
+    """Traffic counts by communication operation; a lookup tells the trace recorder which operation is running."""
 
     def __init__(self, recorder: TraceRecorder) -> None:
         super().__init__(OperationCount)

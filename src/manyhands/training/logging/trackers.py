@@ -1,9 +1,9 @@
-"""Trackers that record a run beside its own files: `manyhands train --log tensorboard,wandb,mlflow`.
+"""Send a run's metrics to experiment trackers: `manyhands train --log tensorboard,wandb,mlflow`.
 
 TensorBoard's files lie in the run's folder. The clients of Weights & Biases and MLflow are set up as always, by their
 own commands and variables (``WANDB_PROJECT``, ``WANDB_MODE=offline``, ``MLFLOW_TRACKING_URI`` …). They talk to servers,
 so each works on a thread of its own: no step waits for them, and one that fails is dropped with a warning.
-``create_tracker_sinks.json`` in the run's folder has their ids of the run, so that a resume continues the same record.
+``trackers.json`` in the run's folder has their ids of the run, so that a resume continues the same record.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class BackgroundSink:
         self._put(lambda sink: sink.summary(values))
 
     def close(self) -> None:
-        """Wait until the remaining records are taken, for `CLOSE_TIMEOUT_S` at most."""
+        """Wait up to `CLOSE_TIMEOUT_S` for the background thread to deliver the queued records, or raise."""
         self._calls.put(None)
         self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
@@ -136,7 +136,7 @@ class WandbSink:
         self._run.log({"step": step, **values})
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """Remember a failure; log an evaluation's metrics as points of their curves."""
+        """Log an evaluation event's metrics; after a ``failed`` event, `close` marks the run as failed."""
         self._failed = self._failed or kind == "failed"
         if scalars := get_event_metrics(kind, values):
             self.metrics(values["step"], scalars)
@@ -171,7 +171,7 @@ class MLflowSink:
         self._client.log_batch(self._run, params=parameters[:100])
 
     def _get_experiment_id(self) -> str:
-        """Return the id of the experiment that MLflow's own variables name, or of its default."""
+        """Return the id of the experiment named by MLflow's environment variables, or of the default experiment."""
         name = os.environ.get("MLFLOW_EXPERIMENT_NAME")
         if name is None:
             return os.environ.get("MLFLOW_EXPERIMENT_ID", "0")
@@ -193,7 +193,7 @@ class MLflowSink:
             del self._waiting[:MAX_METRICS_PER_REQUEST]
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """Remember a failure; log an evaluation's metrics as points of their curves."""
+        """Log an evaluation event's metrics; after a ``failed`` event, `close` marks the run as failed."""
         self._failed = self._failed or kind == "failed"
         if scalars := get_event_metrics(kind, values):
             self.metrics(values["step"], scalars)

@@ -54,7 +54,7 @@ def collect_in_child(values: Iterator[Any], timeout_s: float) -> list[Any]:
 
 
 def _fork_writer(values: Iterator[Any], writer: int) -> int:
-    """Start a child that writes one line for each value; return its process id."""
+    """Fork a child that writes each value as a JSON line to the pipe ``writer``; return the child's process id."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads; the parent has a deadline
         pid = os.fork()

@@ -117,7 +117,7 @@ def _find_mismatches(ranks: Sequence[Checksums]) -> list[_Mismatch]:
 
 
 def _is_constant(dataset: Any, mismatch: _Mismatch, expected: Checksum, timeout_s: float) -> bool:
-    """Return whether further reads of the field all give the ``expected`` checksum."""
+    """Return whether rereading the mismatched field of a sample gives the ``expected`` checksum every time."""
     if mismatch.sample == _STORED:
         return True
     reads = collect_in_child(_read_samples(dataset, [int(mismatch.sample)] * NUM_REREADS, timeout_s), timeout_s)
@@ -142,7 +142,7 @@ def _choose_indices(length: int, count: int) -> np.ndarray:
 
 
 def _checksum_stored_tensors(dataset: Any) -> dict[str, Checksum]:
-    """Return a checksum for each tensor of a data set that is only rows of tensors; nothing for other data sets."""
+    """Return a checksum for each tensor of a data set backed by in-memory tensors; otherwise an empty dict."""
     inner = dataset.dataset if type(dataset) is Subset else dataset
     columns: Sequence[Any]
     if isinstance(inner, Arrays):

@@ -39,7 +39,10 @@ _NEUTRAL_OPTIONS = ("params", "param_names", "foreach", "fused", "capturable", "
 
 
 class SpecSetting(NamedTuple):
-    """A setting that matches another if either text does. Whether an argument is a path may depend on the host."""
+    """A setting as text, with and without its path arguments; two ranks agree on it if either form is equal.
+
+    Whether an argument is a path may depend on the host.
+    """
 
     text: str
     without_paths: str
@@ -94,12 +97,12 @@ def _reject(what: str, differences: Sequence[str], comm: Communicator, advice: s
 
 
 def describe_plan(plan: Plan, *, ignore: Collection[str] = ()) -> RankSettings:
-    """Return the fields of a plan on which ranks depend to communicate and to learn the same."""
+    """Return, as text, the plan fields that ranks must agree on to communicate and train consistently."""
     return {name: str(value) for name, value in plan.as_table().items() if name not in (*_HOST_FIELDS, *ignore)}
 
 
 def describe_spec(spec: Any) -> SpecSetting:
-    """Return a part of a task as a setting in which arguments that are paths may differ."""
+    """Format the spec of a task component (model, data, …) for comparison between ranks, where paths may differ."""
     text = format_spec(spec)
     if isinstance(spec, functools.partial):
         call = ParsedCall(format_spec(spec.func), spec.args, spec.keywords)
@@ -113,7 +116,7 @@ def describe_spec(spec: Any) -> SpecSetting:
 
 
 def describe_model(name: str, model: nn.Module) -> RankSettings:
-    """Return the names, shapes and dtypes of a model's tensors, and the options of the layers that are torch's."""
+    """Return the names, shapes and dtypes of a model's tensors, and the options of its built-in torch layers."""
     settings: RankSettings = {}
     for kind, tensors in (("parameter", model.named_parameters()), ("buffer", model.named_buffers())):
         for key, tensor in tensors:

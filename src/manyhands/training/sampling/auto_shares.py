@@ -46,7 +46,7 @@ StepFunction = Callable[[BatchShare, Any, Any, float], torch.Tensor | None]
 
 
 def rebalance_weights(weights: Weights, windows: Sequence[Sequence[float]], batch: int, least: int) -> Weights:
-    """Return new weights if they are better in all ``windows``, else ``weights``.
+    """Return new per-worker batch proportions if they shorten the step in every timing window, else ``weights``.
 
     A window lists each worker's seconds per sample.
 
@@ -92,7 +92,7 @@ def wrap_with_balancer(
 
 
 class ShareBalancer:
-    """Times one worker's steps, and changes its sampler's proportions together with the other workers."""
+    """Times one worker's steps, and rebalances the batch among the workers so that faster ones get more samples."""
 
     def __init__(self, step: StepFunction, run: RunState, metrics: MetricsLog, synchronize: Callable[[], None]) -> None:
         self._step = step
@@ -104,7 +104,7 @@ class ShareBalancer:
         self._begin_window(run.progress.cursor.step + WARM_UP_STEPS)
 
     def step(self, share: BatchShare, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
-        """Take a step. Collective at the end of a window."""
+        """Run and time one training step; at the end of a timing window, compare the workers' speeds (collective)."""
         counters = self._run.comm.counters
         exchanged_s = counters.wait_s + counters.communicate_s
         loss = self._step(share, inputs, target, began)

@@ -63,7 +63,7 @@ def _make_batch_source(run: RunState) -> Callable[[Iterator[BatchShare]], to_gpu
 
 
 def fetch_batches(run: RunState, shares: Iterator[BatchShare]) -> Generator[tuple[BatchShare, Any, Any]]:
-    """Yield each share with its samples; they are read ahead by the run's fetchers, or here if it has none."""
+    """Yield ``(share, inputs, target)`` for each batch share, prefetched by loader processes if the run has any."""
     data = run.splits.train
 
     def derive_seed(share: BatchShare) -> int:

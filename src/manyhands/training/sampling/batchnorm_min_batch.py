@@ -56,7 +56,7 @@ def check_batch_sizes(task: Task, model: nn.Module, splits: Splits) -> None:
 
 
 def _get_batch_sizes(task: Task, splits: Splits) -> set[int]:
-    """Return the sizes of the batches to come; none for a loader or a stream, which make their own."""
+    """Return the distinct global batch sizes of the run; empty for a loader or stream, which batches by itself."""
     if isinstance(splits.train, LoaderDataset | SampleStream):
         return set()
     return make_workload(task, splits.train).batch_sizes()

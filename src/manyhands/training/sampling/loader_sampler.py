@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class LoaderSampler(Sampler):
-    """`Sampler` with the order of a `LoaderDataset` data set."""
+    """A `Sampler` that takes its sample order and batches from the user's `DataLoader` (`LoaderDataset`)."""
 
     def __init__(self, data: LoaderDataset, *, workers: int, rank: int, seed: int, fewest: int = 1) -> None:
         super().__init__(

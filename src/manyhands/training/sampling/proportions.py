@@ -1,4 +1,4 @@
-"""Divide batches among workers in proportions, which may change from a step on."""
+"""Divide batches among workers in unequal proportions, which may change during a run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ class Proportions:
         self._earlier, self._since = weights, 0
 
     def change(self, weights: Weights, step: int) -> None:
-        """Divide by ``weights`` from ``step`` on, which no worker has divided yet. The last change must be in force."""
+        """Use new ``weights`` for the batches from ``step`` on.
+
+        No worker may have divided that step's batch yet, and the previous change must already be in force.
+        """
         assert self._since <= self.undivided <= step
         self._earlier, self.weights, self._since = self.weights, weights, step
 
@@ -53,7 +56,7 @@ class Proportions:
         return count >= self.least * len(self.weights)
 
     def bounds(self, count: int, rank: int, step: int) -> tuple[int, int] | None:
-        """Return a rank's part of the ``count`` samples of ``step``; None if they are too few."""
+        """Return a rank's index range in the step's batch of ``count`` samples; None if that is too few to split."""
         self.undivided = step + 1
         if not self.can_split(count):
             return None

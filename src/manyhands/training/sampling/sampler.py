@@ -78,7 +78,7 @@ def derive_epoch_seed(seed: int, epoch: int) -> int:
 
 
 def derive_fetch_seed(seed: int, rank: int, step: int) -> int:
-    """Return the seed for a worker's samples of one step, where its own generators are not used for them."""
+    """Return the seed for loading one worker's samples of one step independently of that worker's own generators."""
     return (_hash_seed("fetch", seed, step) + rank) % 2**63
 
 
@@ -108,7 +108,7 @@ def steps_per_epoch(n: int, batch_size: int) -> int:
 
 
 class Sampler:
-    """One worker's view of the order; it stores only the current epoch's permutation.
+    """Yields one worker's share of each shuffled global batch; it stores only the current epoch's permutation.
 
     >>> sampler = Sampler(10, batch_size=4, workers=2, rank=0, seed=7)
     >>> [(len(share.indices), share.global_count) for share in sampler.batches(epochs=1)]
@@ -136,7 +136,7 @@ class Sampler:
 
     @property
     def largest(self) -> int:
-        """Size of the largest of equal shares of a full batch; the same on all workers."""
+        """The most samples that any worker gets when a full batch is split evenly; the same on all workers."""
         return -(-self.full_batch // self.workers)
 
     @property
@@ -157,12 +157,12 @@ class Sampler:
         return None
 
     def restore_position(self, place: Any) -> None:
-        """Resume from a position returned by `place`."""
+        """Resume from a stream position returned by `get_position`; do nothing for indexed data."""
 
     def batches(
         self, cursor: Cursor = START, *, epochs: int | None = None, steps: int | None = None
     ) -> Iterator[BatchShare]:
-        """Yield this worker's shares from ``cursor`` on.
+        """Yield this worker's share of each global batch, starting at ``cursor``.
 
         ``epochs`` or ``steps`` is the length of the whole run, counted from its start and not from the cursor, so that
         a resumed run is given the same number as the one it continues.
@@ -209,7 +209,7 @@ class Sampler:
                 yield block[steps * size + lo : steps * size + hi], last
 
     def _get_share_bounds(self, count: int, step: int = 0) -> tuple[int, int]:
-        """Return this rank's part of ``count`` samples; if parts would be too small, only the first workers get one."""
+        """Return this rank's index range in a batch of ``count`` samples; a tiny batch goes to the first ranks."""
         if self.proportions is not None and (bounds := self.proportions.bounds(count, self.rank, step)):
             return bounds
         active_workers = self.workers if count >= self.fewest * self.workers else max(count // self.fewest, 1)

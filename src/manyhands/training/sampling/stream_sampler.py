@@ -1,4 +1,4 @@
-"""Divide the batches of a stream among the workers; its samples have no numbers, so shares hold the samples.
+"""Divide the batches of a data stream among the workers. A stream has no indices, so each share holds its samples.
 
 The stream is read one batch ahead, to know which batch ends the epoch. Its position is saved as it was before that, so
 a checkpoint continues with the very next sample; see `data.stream`.
@@ -63,7 +63,7 @@ class StreamSampler(Sampler):
             self._first = ended, at
 
     def _check(self, cursor: Cursor) -> None:
-        """Accept any position: a stream may be longer than it says."""
+        """Accept any cursor position, because a stream may be longer than its declared length."""
 
     def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[BatchShare]:
         while (epochs is None or before.epoch < epochs) and (steps is None or before.step < steps):
@@ -97,7 +97,7 @@ class StreamSampler(Sampler):
                 self._marks = {before: (ended, None)}
 
     def _iter_parts(self, cursor: Cursor) -> Iterator[BatchShard]:
-        """Yield parts from ``cursor`` on: from the saved position, or by reading again and skipping what is done."""
+        """Yield this worker's shard of each batch from ``cursor`` on, by seeking or by skipping used samples."""
         place = self._get_mark(cursor)[1]
         passed = cursor.position if place is None else 0
         if passed and self.rank == 0:

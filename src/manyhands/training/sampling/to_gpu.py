@@ -1,4 +1,4 @@
-"""Bring samples to a GPU without letting it run idle: all of them once if they fit, else batch by batch."""
+"""Copy training data to a GPU without stalling it: the whole data set once if it fits, otherwise batch by batch."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class GpuResidentData:
         self._data, self._device, self._host_targets = data.to(device), device, list_tensors(data.target)
 
     def batches(self, shares: Iterator[BatchShare]) -> Batches:
-        """Yield each share with its samples."""
+        """Yield ``(share, inputs, target)`` for each of this worker's batch shares, indexing the data on the GPU."""
         for share in shares:
             inputs, target = self._data.rows(_copy_async(share.indices, self._device))
             for x, whole in zip(list_tensors(target), self._host_targets, strict=True):
