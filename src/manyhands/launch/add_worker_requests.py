@@ -1,4 +1,4 @@
-"""Requests for one more worker, passed from `manyhands join` to a run's launcher through the run's folder.
+"""Pass requests for one more worker from `manyhands add-worker` to a run's launcher, through the run's folder.
 
 While the run is going, its folder holds ``.join/``. A request is an empty file there, which the command keeps open. The
 launcher opens it too, removes its name, and later writes the answer into it as a line of JSON. Only one side can remove
@@ -34,7 +34,7 @@ MAY_JOIN_MESSAGE = "so the worker may still join: see worker_joined in events.js
 
 
 class JoinRequestInbox:
-    """The launcher's queue of join requests, which it takes one at a time, oldest first."""
+    """The launcher's queue of requests to add a worker, which it handles one at a time, oldest first."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -61,7 +61,10 @@ class JoinRequestInbox:
 
 @contextlib.contextmanager
 def open_inbox(out: Path, refusal: str) -> Iterator[JoinRequestInbox]:
-    """Open the inbox of the run that has locked ``out``; a non-empty ``refusal`` is why it rejects all requests."""
+    """Create and yield the inbox for add-worker requests in the locked run folder ``out``.
+
+    A non-empty ``refusal`` is the reason for which the run rejects all requests.
+    """
     folder = out / INBOX_FOLDER
     inbox = JoinRequestInbox(folder)
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was killed

@@ -79,7 +79,7 @@ def count_host_cores(rank: LauncherEnvironment) -> int:
 
 
 def _find_launcher_pid(rank: LauncherEnvironment) -> int:
-    """Return the nearest ancestor that was not started as this rank, as a shell script in between was."""
+    """Return the launcher's pid: the nearest ancestor process that lacks this rank's environment variables."""
     names = [name for launcher, *names in _LAUNCHER_VARIABLES if launcher == rank.launcher for name in names]
     marks = {f"{name}={os.environ[name]}".encode() for name in names if name in os.environ}
     pid = os.getppid()

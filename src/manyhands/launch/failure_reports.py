@@ -61,7 +61,7 @@ def describe_failure(rank: int, step: int | None, error: BaseException) -> Failu
 
 
 def format_user_traceback(error: BaseException) -> str:
-    """Return the traceback of ``error`` without frames of our files that only pass the call on."""
+    """Format the traceback of ``error``, omitting the manyhands and importlib frames that only forward a call."""
     passing_files = {str(Path(__file__).parents[1] / name) for name in _FORWARDING_FILES}
     passing_files |= {"<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>"}
     frames = traceback.TracebackException.from_exception(error)
@@ -93,7 +93,7 @@ def raise_cause(failures: Sequence[FailureReport]) -> None:
 
 
 def get_error_class_name(error: BaseException) -> str | None:
-    """Return the name of the class in `errors` that ``error`` is or descends from; None if it is not ours.
+    """Return the name of the nearest class in manyhands' `errors` module of which ``error`` is an instance, or None.
 
     A user's class that only has the same name as one of ours does not count.
     """

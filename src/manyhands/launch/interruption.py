@@ -28,7 +28,7 @@ class Terminated(KeyboardInterrupt):
 
 @contextlib.contextmanager
 def interrupt_on_sigterm() -> Iterator[None]:
-    """Make SIGTERM raise `KeyboardInterrupt` inside; without effect off the main thread, which alone gets signals."""
+    """Make SIGTERM raise `KeyboardInterrupt` in the block; no effect outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -45,7 +45,7 @@ def interrupt_on_sigterm() -> Iterator[None]:
 
 @contextlib.contextmanager
 def halt_on_signal(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callable[[], None]]:
-    """Make the first SIGTERM or Ctrl-C inside call ``halt``, and the second raise `KeyboardInterrupt`.
+    """Within the block, call ``halt`` on the first SIGTERM or Ctrl-C, and raise `KeyboardInterrupt` on the second.
 
     The first raises it too if ``halt`` returns False, or if the run does not reach its last step within
     `HALT_TIMEOUT_S`; the run reports that step by calling what this yields. Signals within ``once_s`` of the first
@@ -128,19 +128,19 @@ class HaltState:
         return step >= self._step
 
     def ask(self) -> int:
-        """Return the last step that this worker has begun; it begins no other before `settle`."""
+        """Return the last step that this worker has begun, and block it from starting another until `settle`."""
         self._settled.clear()
         self._asked = True
         return self.begun
 
     def settle(self, step: int, *, pauses: bool = False) -> None:
-        """End the run before ``step``; after `UNREACHABLE_STEP`, this worker may be asked again."""
+        """Set the step before which this worker stops and unblock it; `UNREACHABLE_STEP` lets it go on."""
         self._step, self.pauses = step, pauses
         self._settled.set()
 
 
 def halt_together(workers: Sequence[HaltState]) -> bool:
-    """End the run of workers inside this process; False if none has begun a step."""
+    """Make all in-process workers stop before the same step; return False if none has begun a step."""
     step = find_halt_step([worker.ask() for worker in workers])
     for worker in workers:
         worker.settle(0 if step is None else step)

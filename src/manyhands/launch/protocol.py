@@ -27,7 +27,7 @@ PAUSE = b"pause"
 @message_type
 @dataclass(frozen=True)
 class StartJob:
-    """Starts a job. Its arguments are the next message, because the job's module defines their types."""
+    """Asks a worker to run a job function. The arguments follow separately, as the job's module defines their types."""
 
     function: str  # module:function
 
@@ -72,7 +72,7 @@ class JobResult:
 @message_type
 @dataclass(frozen=True)
 class JobFailed:
-    """A job, or the worker's start, has raised an exception."""
+    """Tells the launcher that a job, or the worker's start-up, has raised an exception."""
 
     report: FailureReport
     is_final: bool = True  # False: sent early by `WorkerContext.report_failure`, while the job still cleans up
@@ -81,6 +81,6 @@ class JobFailed:
 @message_type
 @dataclass(frozen=True)
 class StepBegun:
-    """The last step that the worker has begun (`HaltState.ask`)."""
+    """A worker's reply to a halt request: the last training step that it has begun (`HaltState.ask`)."""
 
     step: int

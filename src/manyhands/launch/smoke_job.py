@@ -9,7 +9,7 @@ SUM_RANKS = f"{__name__}:sum_ranks"
 
 
 def sum_ranks(member: WorkerContext) -> float:
-    """Sum rank + 1 over all ranks."""
+    """All-reduce ``rank + 1`` over the worker group and return the sum, as a test that communication works."""
     comm = member.comm
     device = "cpu" if "cpu" in get_transport(comm.transport).devices else f"cuda:{comm.rank}"
     x = torch.full((1000,), comm.rank + 1.0, device=device)

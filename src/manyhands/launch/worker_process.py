@@ -76,7 +76,7 @@ class WorkerSetup:
 
 
 class LauncherConnection:
-    """The connection to the launcher; ``team_folder`` is removed if the launcher is gone.
+    """A worker's connection to its launcher; it removes the group's temporary folder if the launcher dies.
 
     A thread reads, so that the launcher gets an answer whatever the worker is doing, and so that the worker notices
     when the launcher is gone: then nobody is left to work for, nor to remove the group's folder.

@@ -47,7 +47,10 @@ class WorkerGroup(ABC):
         return False
 
     def pause(self) -> None:
-        """Ask the workers to stop for a handover (`HaltState.pauses`). Call it from `poll`; ignored before step one."""
+        """Ask the workers to stop so that another worker group can take over the run (`HaltState.pauses`).
+
+        Call it from `poll`. It is ignored before the first step.
+        """
         return
 
     def end_pause(self) -> None:

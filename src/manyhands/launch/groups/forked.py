@@ -1,4 +1,4 @@
-"""Workers forked from a server that has already imported torch: 0.06 s each once it is warm."""
+"""Workers forked from a server that has already imported torch; each starts in 0.06 s once the server is running."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def _serve_forked(setup: WorkerSetup, connection: Connection, memory: Any, live:
 
 @contextlib.contextmanager
 def _hide_main_module() -> Iterator[None]:
-    """Start a child without running the user's script in it, as multiprocessing does to provide ``__main__``.
+    """Replace ``__main__`` with an empty module in the block, so that new children do not rerun the user's script.
 
     So a script needs no ``if __name__ == "__main__"``, unless it hands over something that it defines.
     """

@@ -17,7 +17,7 @@ from manyhands.launch.worker_process import WorkerContext
 
 
 class InProcessGroup(WorkerGroup):
-    """One worker that is this very process, or workers that are threads of it."""
+    """A worker group inside the calling process: either a single worker, or one thread per worker."""
 
     def __init__(
         self, transport: type[Transport], size: int, *, allocator: Allocator, threads: int, timeout_s: float, live: Any
@@ -38,7 +38,7 @@ class InProcessGroup(WorkerGroup):
         deadline_s: float | None = None,
         may_lose: Collection[int] = (),
     ) -> list[Any]:
-        """Run the job here, or on new threads that end before this returns or raises.
+        """Run the job in the calling thread, or on new threads that end before this method returns or raises.
 
         ``deadline_s`` is ignored: a thread cannot be ended from outside. The waits inside have their own deadlines.
         """

@@ -1,4 +1,4 @@
-"""Workers started by ``mpiexec`` on this host: MPI moves the data, a private Unix socket the jobs."""
+"""Workers started by ``mpiexec`` on this host. Tensors travel over MPI, and job messages over a private Unix socket."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ class SubprocessGroup(WorkerGroup):
 
     @abstractmethod
     def _describe_exit(self, rank: int) -> str | None:
-        """Return None while the worker runs, else how it ended."""
+        """Return a description of how a worker's process exited, or None if it is still running."""
 
     def _get_step(self, rank: int) -> int | None:
         return None
@@ -230,7 +230,7 @@ class SubprocessGroup(WorkerGroup):
             self._send_to_all(encode(EndWorker()))
 
     def close(self) -> None:
-        """Ask the workers to end, then make sure that they do."""
+        """Ask the workers to exit, and kill those that have not done so within `EXIT_TIMEOUT_S`."""
         if not self._closed:
             self.request_exit()
             self._shut_down(EXIT_TIMEOUT_S)

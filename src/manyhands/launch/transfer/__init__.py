@@ -1,1 +1,1 @@
-"""How values and live objects pass between the launcher and its workers."""
+"""Serialize the messages and Python objects, such as models and data sets, that pass between launcher and workers."""

@@ -1,4 +1,4 @@
-"""Encode values between the launcher and its workers as bytes: JSON with tensors behind it, and no pickle.
+"""Serialize messages between the launcher and its workers without pickle: a JSON header followed by tensor bytes.
 
     message = length of header (8 bytes) | header (JSON) | tensors, one after the other
 
@@ -33,7 +33,7 @@ def message_type(cls: T) -> T:
 
 
 def encode(value: Any) -> bytes:
-    """Return ``value`` as bytes; raises TypeError for what cannot be sent."""
+    """Serialize a message to bytes; raise TypeError if it contains an unsupported type."""
     try:
         structure, tensors = state_tree.encode(value, _MESSAGE_TYPES)
     except BadInput as e:  # the job is wrong, not the user's request

@@ -1,4 +1,4 @@
-"""Move live objects, with the state that they have reached, from a worker to the worker that replaces it.
+"""Move Python objects such as callbacks, with their current state, from a worker to the worker that replaces it.
 
 The bytes pass only through the pipes that both have inherited from their launcher, as live objects do when a worker
 starts (`object_transfer`). The launcher does not unpack them, and they are never written to a file.

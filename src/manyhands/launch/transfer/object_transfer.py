@@ -1,4 +1,4 @@
-"""Send live objects to a starting worker, such that its writes to their tensors stay private.
+"""Send Python objects, such as a model and a data set, to a starting worker; its writes to tensors stay private.
 
 PyTorch's own way shares one memory of a tensor among all processes, so what one worker counts or averages in a buffer
 appears in all others. It also needs a descriptor for each tensor, and a process has 250 of them. Here
@@ -45,14 +45,14 @@ _arriving = threading.local()
 
 
 class PackedObjects:
-    """Live objects, serialized once for any number of processes that are being started."""
+    """Python objects, such as a model and a data set, serialized once for any number of starting worker processes."""
 
     def __init__(self, live: Any) -> None:
         self._live = live
         self._packed: _PickledPayload | None = None
 
     def forget(self) -> None:
-        """Drop the packed objects; a worker that has them keeps them."""
+        """Release the serialized data in this process; workers that have received the objects are unaffected."""
         if self._packed is not None:
             self._packed.close()
             self._packed = None
@@ -120,7 +120,7 @@ class _StoragePickler(ForkingPickler):
         self._seen: dict[int, tuple[Any, ...]] = {}
 
     def reducer_override(self, obj: Any) -> Any:
-        """Handle the bytes of tensors; torch does the rest."""
+        """Customize the pickling of CPU storages, parametrized modules and parameters with gradient hooks."""
         if isinstance(obj, nn.Module):
             tensors = [*vars(obj).get(PARAMETER_TABLE, {}).values(), *vars(obj).get(BUFFER_TABLE, {}).values()]
             self._owned |= {address for t in tensors if (address := _get_storage_address(t))}
@@ -186,7 +186,7 @@ def _get_storage_address(tensor: Tensor | None) -> int:
 
 
 class _ArrivingFiles:
-    """The files of packed objects, from which each storage is made once."""
+    """The in-memory files of tensor data that a worker receives; each storage is rebuilt from them only once."""
 
     def __init__(self, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> None:
         self._own = -1 if own is None else own.detach()
@@ -219,7 +219,7 @@ class _ArrivingFiles:
 
 
 def _map_file(fd: int) -> mmap.mmap:
-    """Map a whole file; what is written to it stays with this process."""
+    """Memory-map a whole file copy-on-write, so that writes stay private to this process, and close the descriptor."""
     try:
         return mmap.mmap(fd, 0, flags=mmap.MAP_PRIVATE)
     finally:
@@ -243,7 +243,7 @@ def _rebuild_storage(kind: str, place: int, size_B: int) -> torch.UntypedStorage
 
 
 def _rebuild_parametrized(plain: type[nn.Module], names: Sequence[str]) -> nn.Module:
-    """Return a module of the class that torch makes for each one with parametrized tensors; its state comes later.
+    """Return an empty instance of the subclass that torch generates for a parametrized module, for unpickling to fill.
 
     Torch cannot pickle such a module, because its class has no name to be imported by.
     """
