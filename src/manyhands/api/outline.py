@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @run_with_modules_on_cpu
 def outline_plan(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLike[str] | None = None) -> Outline:
-    """Return the plan with everything decided, and what each worker would hold and send.
+    """Resolve every ``auto`` option of a plan, and return the plan with each worker's memory use and traffic.
 
     Nothing is started, except that ``compress=auto`` tries the transport for a moment with real workers.
 

@@ -1,4 +1,4 @@
-"""Predict what a plan will cost: from short real runs where it can run here, else from a model."""
+"""Predict a plan's step time, memory and traffic: from short runs if it can run here, else from a performance model."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def predict(
     fresh: bool = False,
     data_dir: str | os.PathLike[str] | None = None,
 ) -> Prediction:
-    """Predict what ``plan`` costs on ``cluster``: step time in parts, memory and bytes, with an error bar.
+    """Predict a plan's step time with its breakdown and an error bar, its memory use, and its traffic on ``cluster``.
 
         prediction = mh.predict(mh.Task(model="cnn", data="mnist"), mh.Plan(workers=2))
         prediction.summary.step_s.median, prediction.error

@@ -1,4 +1,4 @@
-"""Simulate the time and money that a result takes as the number of workers grows."""
+"""Simulate how the time and money needed to train a model change as the number of workers grows."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ def scale(
     data_dir: str | os.PathLike[str] | None = None,
     progress: Callable[[str], None] | None = None,
 ) -> Scaling:
-    """Simulate, with sizes only, how long many workers take to reach what one worker reaches with ``task``.
+    """Estimate how long each number of workers takes to train as far as one worker does with ``task``.
+
+    The runs are simulated with tensor sizes only, without values.
 
         result = mh.scale(mh.Task(data="digits", steps=10_000), grow_batch=True, critical_batch=4096)
         result.curves[0].knee.workers
@@ -151,7 +153,7 @@ def _check_plans(
 def _build_baseline_run(
     alone: PlanResolver, cluster: Cluster, options: SimulationOptions, data_dir: str | os.PathLike[str] | None
 ) -> SizedRun:
-    """Build the single-worker run that defines the result to reach."""
+    """Build the simulated single-worker run whose training progress the runs with more workers have to match."""
     from manyhands.simulation.costs.compute import ComputeCost
     from manyhands.simulation.replica import describe_flat_buffers
     from manyhands.simulation.simulator import build_sized_run
@@ -181,7 +183,7 @@ def _build_baseline_run(
 
 @dataclass(frozen=True)
 class _ScalingRuns:
-    """Derives the runs of many workers from the ``first``, which has one."""
+    """Simulates the runs of a sweep over worker counts, deriving each from the single-worker baseline run ``first``."""
 
     alone: PlanResolver
     first: SizedRun
@@ -192,13 +194,13 @@ class _ScalingRuns:
     price: float | None
 
     def list_worker_counts(self) -> tuple[int, ...]:
-        """List powers of two, up to one sample per worker, or up to the whole run in one batch."""
+        """List the default worker counts: powers of two, up to one sample per worker or the whole run in one batch."""
         useful = self.first.count_steps_and_samples()[0] if self.grow_batch else self.first.batch_size
         max_workers = min(useful, self.cluster.devices or DEFAULT_MAX_WORKERS, DEFAULT_MAX_WORKERS)
         return tuple(count for count in list_doublings(1, max_workers) if count.bit_count() == 1)
 
     def simulate_plan(self, plan: Plan) -> ScalingPoint:
-        """Simulate one plan."""
+        """Simulate one plan, and return the time and money it needs to match the single-worker baseline."""
         from manyhands.simulation.faults.failures import compute_expected_timeline
         from manyhands.simulation.faults.stragglers import Delays
         from manyhands.simulation.sized import large

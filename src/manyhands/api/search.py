@@ -1,4 +1,4 @@
-"""Rank many plans and find how many workers pay off. A search has an answer early and keeps improving it."""
+"""Rank many training plans and find how many workers pay off. The search gives a ranking early and then refines it."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def search(
 def _run_and_report(
     work: Iterable[None], answer: Callable[[], Ranking], report: Callable[[Ranking], None] | None
 ) -> None:
-    """Run ``work``, and ``report`` the ranking whenever its best plan or its criterion changes."""
+    """Drive the search generator ``work``; call ``report`` with the ranking when its best plan or criterion changes."""
     reported, checked_at = None, -math.inf
     for _ in work:
         if report is None or time.monotonic() < checked_at + ANSWER_EVERY_S:

@@ -1,4 +1,4 @@
-"""Run a strategy's own code in virtual time, on a cluster that you need not own."""
+"""Simulate training by running a strategy's real code in virtual time, on a modeled cluster."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def simulate(
     data_dir: str | os.PathLike[str] | None = None,
     exact: bool = False,
 ) -> Simulation:
-    """Train ``task`` by ``plan`` in virtual time, in this process, on a cluster that you need not own.
+    """Simulate training on a modeled cluster: run all workers in this process, and measure time on a virtual clock.
 
         result = mh.simulate(mh.Task(data="digits"), mh.Plan(strategy="ssp", workers=64), "ethernet_1g",
                              stragglers="lognormal(sigma=0.3)")

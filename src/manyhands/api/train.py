@@ -1,4 +1,4 @@
-"""Train on real workers, started here or joined under a launcher, and return the result."""
+"""Train on real workers, either started here or by an external launcher such as torchrun, and return the result."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def train(
 
     A live model that was passed in holds the final parameters afterwards, on the device where it was.
 
-    out         folder for the plan, metrics, summary and checkpoints; `manyhands join` adds workers through it
+    out         folder for the plan, metrics, summary and checkpoints; `manyhands add-worker` adds workers through it
     resume      continue exactly from the newest good checkpoint in ``out``, also in the middle of an epoch and on
                 another number of workers
     evaluate    when to evaluate: every ``epoch``, at the ``end``, ``never``, or a number of steps between evaluations
@@ -250,7 +250,7 @@ def _format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], in
 
 
 def describe_machine() -> dict[str, Any]:
-    """Return ``[machine]`` of ``plan.toml``: where the run took place."""
+    """Return this machine's cores, platform and software versions, for ``[machine]`` in ``plan.toml``."""
     import platform
 
     return {

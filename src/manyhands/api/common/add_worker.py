@@ -1,4 +1,4 @@
-"""Add workers to a running job: the launcher's side of `manyhands join`.
+"""Add workers to a running job: the launcher's side of `manyhands add-worker`.
 
 The workers pause at a common step and write a checkpoint. A group with one more worker resumes from it, at the very
 next sample. So no transport has to admit a new process to an existing group, and no state of a lost worker remains. If
@@ -36,7 +36,10 @@ RESUME_ADVICE = "End the run with Ctrl-C, and continue it with --resume --worker
 def run_with_joins(
     decision: PlanResolver, options: RunOptions, *, callbacks: Sequence[Any], plan_file: Callable[[], str]
 ) -> RunOutcome:
-    """Launch the run, and again on a new worker group whenever a worker joins; ``decision`` then has the last plan."""
+    """Launch the run and return its outcome, restarting it on a larger worker group whenever a worker is added.
+
+    Afterwards ``decision`` holds the plan of the last group.
+    """
     with contextlib.ExitStack() as stack:
         growth = None
         if options.out is not None:
@@ -60,7 +63,7 @@ def run_with_joins(
 
 
 def find_join_problem(plan: ResolvedPlan, *, traced: bool) -> str:
-    """Return why no worker can ever join a run by this plan; empty if one can."""
+    """Return why workers cannot be added to a run with this plan; an empty string if they can."""
     if plan.device != "cpu":
         return f"the run trains on GPUs, and workers join only on the CPU. {RESUME_ADVICE}"
     if plan.mesh["data"] != plan.workers or build_cut(plan).is_partitioned:
@@ -80,7 +83,7 @@ def find_join_problem(plan: ResolvedPlan, *, traced: bool) -> str:
 
 
 class JoinSupervisor:
-    """Handles join requests: pauses the worker group and resolves the plan of the next one."""
+    """Handles requests to add a worker: pauses the running worker group and resolves the plan for the larger one."""
 
     def __init__(self, decision: PlanResolver, inbox: JoinRequestInbox) -> None:
         self._decision, self._inbox = decision, inbox
@@ -99,7 +102,7 @@ class JoinSupervisor:
             workers.pause()
 
     def handle_report(self, workers: WorkerGroup, value: object) -> None:
-        """Handle a report from worker 0."""
+        """Handle worker 0's report that the handover to a larger group was rejected, has begun, or has completed."""
         if isinstance(value, JoinRejected):
             self._inbox.answer(refused=value.reason)
             workers.end_pause()
@@ -111,7 +114,7 @@ class JoinSupervisor:
             self._inbox.answer(workers=size, step=step, pause_s=time.monotonic() - self._paused_at)
 
     def grow(self, handover: RunHandover) -> None:
-        """Resolve the plan for one more worker than took part in ``handover``."""
+        """Resolve the plan for the next worker group, with one worker more than the group that has paused."""
         self._starting_at = handover.step
         self._replan(len(handover.workers) + 1)
 

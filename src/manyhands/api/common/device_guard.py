@@ -1,4 +1,4 @@
-"""Move the user's live model and loss to the CPU during an API call, and back to their devices afterwards."""
+"""Move a task's model and loss modules to the CPU during an API call, and back to their devices afterwards."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ApiResult = TypeVar("ApiResult")
 
 
 def run_with_modules_on_cpu(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:
-    """Wrap an API function so that it sees its task's live modules on the CPU; restore their devices, also on error."""
+    """Decorate an API function to move its task's model and loss to the CPU, and back afterwards, even on error."""
 
     @functools.wraps(function)
     def with_modules_on_cpu(*args: ApiParams.args, **kwargs: ApiParams.kwargs) -> ApiResult:

@@ -39,7 +39,7 @@ def resolve_fetchers(
     kept: int | None = None,
     machine: PlanEnvironment | None = None,
 ) -> PlanResolution:
-    """Decide ``fetchers=auto`` by how long it takes to fetch samples.
+    """Resolve ``fetchers=auto``, the number of data loading processes per worker, by timing how fast samples load.
 
     ``kept`` is the number that a resumed run began with, and is kept: the random numbers drawn for its samples depend
     on whether processes fetch them. ``machine`` says how many workers share this host; by default all do.
@@ -83,7 +83,7 @@ def _is_in_memory(data: CollatedDataset) -> bool:
 
 
 def _time_sample_fetch(data: CollatedDataset, count: int) -> tuple[float, float]:
-    """Fetch a few batches of ``count``; return the shortest time of a sample, and how much of it was computing."""
+    """Load up to three batches of ``count`` samples; return the wall and CPU seconds per sample in the fastest one."""
     timings = []
     for first in range(0, min(len(data), 3 * count) - count + 1, count):
         start, computed = time.perf_counter(), time.thread_time()

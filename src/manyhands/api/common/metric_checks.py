@@ -28,7 +28,7 @@ from manyhands.training.evaluation.metric_sums import MetricAccumulator
 
 @dataclasses.dataclass(frozen=True)
 class MetricProbe:
-    """The metrics that evaluations will produce, as far as a few samples show."""
+    """The result of a trial evaluation on a few test samples: which metrics will be available, or why none will."""
 
     no_evaluation_reason: str = ""  # why evaluations will produce no metrics
     no_accuracy_reason: str = ""  # why there is no accuracy
@@ -36,7 +36,7 @@ class MetricProbe:
 
 
 def probe_metrics(task: Task, model: torch.nn.Module, splits: Splits) -> MetricProbe:
-    """Try the task's metrics on a copy of ``model``, and check whether it has an accuracy.
+    """Evaluate a copy of the model on a few test samples, to check that its metrics and accuracy can be computed.
 
     Raises `BadInput` for metrics that no evaluation can compute, and `FactoryFailed` if a metric of the user's raises.
     """

@@ -69,7 +69,10 @@ def check_same_request(
 
 
 def _describe_task(task: Task, model: nn.Module) -> RankSettings:
-    """Describe a task except for its data. Live objects are inspected, since their names hide their options."""
+    """Return a task's settings, except its data, as text to compare between ranks.
+
+    Python objects such as optimizers are inspected, since their names do not show their options.
+    """
     values = {field.name: getattr(task, field.name) for field in dataclasses.fields(task)} | task.length
     values["metrics"] = format_metric_specs(task.metrics)
     del values["data"]
@@ -88,14 +91,20 @@ def _describe_task(task: Task, model: nn.Module) -> RankSettings:
 
 
 def _describe_fetchers(plan: ResolvedPlan) -> RankSettings:
-    """Return whether processes fetch, if several ranks read the same samples: random augmentation depends on it."""
+    """Return the ``fetchers`` setting to compare between ranks; empty unless several ranks read the same samples.
+
+    Random augmentation depends on whether separate processes load the samples.
+    """
     if plan.mesh["data"] == plan.workers and not plan.strategy.uses_whole_batch:
         return {}
     return {"fetchers": str(plan.fetchers) if plan.fetchers in ("auto", 0) else "1 or more"}
 
 
 def _describe_data(task: Task, splits: Splits) -> RankSettings:
-    """Return the sizes of the data. Its spec counts only for a stream, whose samples cannot be compared."""
+    """Return the data's name, sizes and shape as text to compare between ranks.
+
+    The data spec is included only for a stream, whose samples cannot be compared.
+    """
     settings: RankSettings = {
         "data": describe_spec(task.data) if isinstance(splits.train, SampleStream) else splits.name,
         "training samples": str(len(splits.train)),

@@ -1,6 +1,6 @@
-"""Decide every ``auto`` of a plan: for this machine, for the ranks of a launcher, or for a simulated cluster.
+"""Resolve every ``auto`` option of a plan: for this machine, for the ranks of a launcher, or for a simulated cluster.
 
-`train`, `simulate`, `predict` and `outline` begin with a `PlanResolver`; `search` decides many plans for one model.
+`train`, `simulate`, `predict` and `outline_plan` use a `PlanResolver`; `search` decides many plans for one model.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ log = logging.getLogger("manyhands.api")
 
 @dataclass
 class PlanResolver:
-    """Turns the requested plan, ``asked``, into a decided one in three steps:
+    """Resolves the ``auto`` options of the requested plan, ``asked``, in three steps:
 
-        decision = Decision(task, Plan(workers=2))   # what depends on task and machine; raises `InvalidPlan`
-        decision.build(data_dir)                     # the user's model and data
-        decision.complete()                          # what depends on those
+        decision = PlanResolver(task, Plan(workers=2))   # what depends on task and machine; raises `InvalidPlan`
+        decision.build(data_dir)                         # the user's model and data
+        decision.complete()                              # what depends on those
         decision.plan, decision.notes
 
     ``cluster``: decide for this cluster instead of this machine. ``resumed``: folder of a run that continues, with the
@@ -76,12 +76,12 @@ class PlanResolver:
 
     @property
     def plan(self) -> ResolvedPlan:
-        """The plan, as far as it is decided."""
+        """The plan with the ``auto`` options that have been resolved so far."""
         return self.resolved.plan
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What the user should know about the plan."""
+        """Messages for the user about how the plan and the batch size were chosen."""
         return (*self._data_notes, *self.resolved.notes)
 
     def note(self, text: str) -> None:
@@ -100,7 +100,7 @@ class PlanResolver:
             self._data_notes = (f"the global batch is the DataLoader's: {task.batch_size} samples",)
 
     def complete(self, comm: Communicator | None = None, *, launched: bool = False, simulated: bool = False) -> None:
-        """Decide what depends on model and data.
+        """Resolve the plan options that depend on the model and data: compressor, partitioning, fetchers and engine.
 
         The ranks of a launcher call it twice: with ``launched`` before they are connected, to reject what each can
         alone, and then with their ``comm`` (collective), where rank 0's timings decide for all. ``simulated``: workers
@@ -122,7 +122,7 @@ class PlanResolver:
             )
 
     def _fit(self) -> None:
-        """Fit the partition to the model and the fetchers to the data. Both may be timed, so results can vary."""
+        """Choose the model's partitioning and the number of loader processes; both may be timed, so they can vary."""
         before = self.resolved
         fitted = fit_partitioning(before, self.model, self.task, self.splits.train)
         self.partition_notes = fitted.notes[len(before.notes) :]
@@ -135,7 +135,7 @@ class PlanResolver:
         }
 
     def _adopt_fit(self, comm: Communicator) -> None:
-        """Replace this rank's results of `_fit` by rank 0's, which are also those that a resume finds. Collective."""
+        """Replace this rank's choice of partitioning and fetchers by rank 0's, which a resume also uses. Collective."""
         fields, notes = broadcast_value(comm, [self._fitted_fields, list(self.partition_notes)])
         if self.asked.fetchers != AUTO:
             fields = fields | {"fetchers": self.plan.fetchers}
@@ -150,7 +150,7 @@ class PlanResolver:
         return resolve_for_cluster(self.cluster, self.task, plan)
 
     def _choose_compressor(self, comm: Communicator | None) -> None:
-        """Decide ``compress=auto`` by how long exchanges take.
+        """Resolve ``compress=auto`` to a compressor, or none, based on how long the plan's communication takes.
 
         That is computed from the links of the cluster, tried on the ranks of ``comm``, or tried here for a moment by
         workers on the plan's transport.
@@ -234,7 +234,7 @@ def collect_plan_environment(task: Task, *, nodes: int | None = None) -> PlanEnv
 
 
 def collect_machine_environment(*, nodes: int | None = None) -> PlanEnvironment:
-    """Collect the part of `collect_plan_environment` that does not depend on a task."""
+    """Collect the machine properties that plans are checked against: cores, GPUs, memory and any external launcher."""
     started = environment.detect_launcher() if nodes is None else None
     return PlanEnvironment(
         cores=cpus.count_usable_cores(),
@@ -270,7 +270,7 @@ def resolve_engine(
     resumed: Path | None = None,
     comm: Communicator | None = None,
 ) -> PlanResolution:
-    """Decide ``engine=auto`` by the rule of `prediction.auto.engine_choice`.
+    """Resolve ``engine=auto`` to the execution engine that `prediction.auto.engine_choice` selects for the model.
 
     An engine that was requested is only checked. With ``comm``, the first rank decides for all (collective). A run that
     is resumed keeps its engine.
@@ -348,7 +348,7 @@ def load_prediction_cluster(cluster: Cluster | str | os.PathLike[str] | None) ->
 
 
 def build_uncalibrated_cluster() -> Cluster:
-    """Return this machine without a calibration: its own cores and memory, at a laptop's speeds."""
+    """Return a `Cluster` for this machine without a calibration: its real cores and memory, with a laptop's speeds."""
     from manyhands.cluster import load
     from manyhands.cluster.quantity import Quantity
 

@@ -126,7 +126,7 @@ def run_under_launcher(
     compare: Callable[[Communicator], RunOptions],
     settle: Callable[[Communicator, RunOptions], tuple[ResolvedPlan, RunOptions]],
 ) -> RunOutcome | None:
-    """Run this rank's part of a launched run; return the outcome on rank 0.
+    """Train as one rank of a run started by torchrun, mpirun or srun; return the outcome on rank 0, None elsewhere.
 
     ``compare`` comes before any exchange that depends on the request. It rejects ranks whose requests differ, and
     completes the options. ``settle`` then decides the final plan and options together with the other ranks.
@@ -167,7 +167,10 @@ def run_under_launcher(
 
 
 def halt_launched(comm: Communicator, halt: HaltState) -> bool:
-    """Stop the run together with the other ranks, which get their own signal; return False if that is impossible."""
+    """Start agreeing on a stop step with the other ranks of an externally launched run; return False if impossible.
+
+    Each rank calls this when it receives its own signal.
+    """
     if halt.begun == NO_STEP_BEGUN or not comm.supports_out_of_band_gather:
         return False
 
@@ -238,7 +241,7 @@ def _make_unwritable_error(out: Path, e: OSError) -> BadInput:
 
 
 class ReleasableModel:
-    """The model that will hold the result; its memory is free while another copy is trained in this process.
+    """Wraps the model that will receive the trained weights, to free its memory while this process trains another copy.
 
     Nobody reads its values between `release` and `restore`.
     """
@@ -248,7 +251,7 @@ class ReleasableModel:
         self._released: list[tuple[torch.UntypedStorage, int]] = []
 
     def release(self, trained: nn.Module) -> None:
-        """Free the memory that only this model uses.
+        """Free the model's parameter and buffer storages, except those shared with ``trained`` or other tensors.
 
         A factory may return the same module or tensors at every call, or make parameters of tensors that its user
         keeps.
@@ -260,7 +263,7 @@ class ReleasableModel:
                 storage.resize_(0)
 
     def restore(self) -> None:
-        """Allocate the memory again; the caller sets the values."""
+        """Reallocate the storages that `release` freed, uninitialized; the caller must load values into them."""
         for storage, size_B in self._released:
             storage.resize_(size_B)
         self._released = []

@@ -1,4 +1,4 @@
-"""The stages of a search, each of which improves its answer and gets a share of the time that is left.
+"""The stages of a search for the fastest plan; each refines the ranking and gets a share of the remaining time.
 
     plain        run the first plan of each number of workers and threads, with each engine; race the fastest
     variations   run the other plans once, with the engine that won; model those that cannot run or find no time
@@ -53,7 +53,7 @@ SearchWork = Iterator[None]
 
 
 class SearchStages:
-    """The stages of a search, which fill ``findings`` until ``deadline`` (a `time.monotonic` time).
+    """Runs the stages of a search for the fastest plan, filling ``findings`` until a `time.monotonic` deadline.
 
     ``any_engine``: the user has not named an engine, so the search chooses one.
     """
@@ -79,7 +79,7 @@ class SearchStages:
         self.running_s, self.ran_out_of_time = 0.0, False
 
     def search_by_runs(self, target: MetricTarget | None) -> SearchWork:
-        """Search by timing short runs on this machine."""
+        """Rank the candidate plans by timing short training runs on this machine; yield after each unit of work."""
         yield from self._run_within_budget(0.5, plain_plans := self._run_base_plans())
         if not any(entry.plan.workers == 1 for entry in self._findings.entries):  # all advice is relative to that
             yield from self._run_within_budget(1.0, itertools.islice(plain_plans, 1))
@@ -96,13 +96,13 @@ class SearchStages:
         self.ran_out_of_time = hurried
 
     def search_by_model(self, target: MetricTarget | None) -> SearchWork:
-        """Search by modeling every plan, which works for any cluster."""
+        """Rank the candidate plans with the performance model, for any cluster; yield after each work unit."""
         yield from self._run_within_budget(1.0 if target is None else 0.5, self._model_plans())
         if target is not None:
             yield from self._simulate_learning(target, 1.0)
 
     def run_best(self, count: int) -> SearchWork:
-        """Run the best ``count`` plans in rounds until each has `race.MIN_RUNS` runs."""
+        """Time the ``count`` best-ranked plans in turn, until each has had `race.MIN_RUNS` short training runs."""
         best = [entry.plan for entry in self._findings.ranked[:count]]
 
         def rounds() -> SearchWork:
@@ -118,7 +118,7 @@ class SearchStages:
         return now + share * (self._deadline - now)
 
     def _run_within_budget(self, share: float, work: SearchWork) -> SearchWork:
-        """Do ``work`` for ``share`` of the time that is left, and in any case until there is an answer."""
+        """Advance the generator ``work`` for a fraction of the remaining time, and at least until a first result."""
         end = self._compute_stage_deadline(share)
         while time.monotonic() + self._last_run_s < end or not self._findings.entries:
             try:
@@ -191,7 +191,7 @@ class SearchStages:
         return fit_partitioning(resolved, self._given.model, self._given.task, self._given.splits.train)
 
     def _find_fastest(self, like: ResolvedPlan) -> Ranked | None:
-        """Find the fastest plan that has run with the workers and threads of ``like``."""
+        """Return the fastest timed plan with the same worker and thread counts as the plan ``like``, or None."""
         matching = (
             entry
             for entry in self._findings.entries
@@ -236,7 +236,7 @@ class SearchStages:
     # -- models --------------------------------------------------------------------------------------------------------
 
     def _has_time_to_model(self, share: float) -> bool:
-        """Return whether plans are still queued and there is time to model them."""
+        """Return whether plans are still queued and there is time to estimate them with the performance model."""
         layouts = set(map(_get_workers_and_threads, self._findings.waiting))
         step_s = max((runs[-1].mean_s for runs in self._runs.values()), default=0.0)
         needed_s = len(layouts) * (MODELING_S + MODELING_STEPS * step_s)
@@ -250,7 +250,10 @@ class SearchStages:
     # -- learning ------------------------------------------------------------------------------------------------------
 
     def _simulate_learning(self, target: MetricTarget, share: float) -> SearchWork:
-        """Simulate one exact plan for all of them, then each other algorithm, the fastest epochs first."""
+        """Simulate training to find how many samples each plan needs to reach the target metric.
+
+        One simulation covers all plans that equal single-worker training; the others follow, fastest epoch first.
+        """
         end, findings = self._compute_stage_deadline(share), self._findings
         missed = None
         if (exact := next(iter(findings.ranked), None)) is not None:
@@ -311,7 +314,10 @@ class SearchStages:
         return whole and needed_B <= (environment.get_memory_B() or math.inf) / 2
 
     def _simulate_curve(self, curve: LearningRun, entry: Ranked) -> float | None:
-        """Simulate learning, then restore the random generators. The model needs no restoring: workers get copies."""
+        """Simulate training with one plan; return the samples needed to reach the target, or None if it is not reached.
+
+        The random generators are restored afterwards. The model needs no restoring: workers get copies.
+        """
         generators = random_state.get_states()
         try:
             return curve.simulate(self._given, entry)

@@ -46,7 +46,7 @@ def can_run_locally(context: PredictionContext, plan: ResolvedPlan) -> bool:
 
 
 def run_trials(context: PredictionContext, plan: ResolvedPlan) -> list[ShortRun]:
-    """Run the plan `TRIAL_RUNS` times, each with new workers; fewer times if its steps are long."""
+    """Time the plan in up to `TRIAL_RUNS` short training runs, each with new workers; fewer if its steps are slow."""
     deadline = time.monotonic() + MAX_TRIALS_S
     runs = [run_trial(context, plan, RUN_S)]
     while len(runs) < TRIAL_RUNS and time.monotonic() < deadline:

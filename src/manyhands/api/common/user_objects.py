@@ -75,13 +75,13 @@ def build_model_and_data(task: Task, data_dir: Path | None) -> tuple[torch.nn.Mo
 
 
 class _LargeModel(Exception):
-    """Stops building a built-in model at `DRY_RUN_FROM_B`."""
+    """Raised to stop building a built-in model once its parameters reach `DRY_RUN_FROM_B` bytes."""
 
 
 def build_within_limits(
     spec: str | ModelFactory | nn.Module, *, inputs: tuple[int, ...] | None, classes: int | None = None
 ) -> nn.Module:
-    """Build a model as `models.build` does; raise `BadInput` as soon as it exceeds the limits.
+    """Build a model as `models.build` does; raise `BadInput` as soon as it exceeds the memory or tensor count limit.
 
     torch's layers register a parameter before they initialize it, and untouched memory is not resident. So a hook on
     the registration sees the size in time. A built-in model that turns out large is first counted on the meta device;
@@ -115,7 +115,7 @@ def build_within_limits(
 
 @contextlib.contextmanager
 def _count_parameters(name: str, on_growth: Callable[[int], None], device: str) -> Iterator[None]:
-    """Report the bytes of the living parameters that this thread registers on ``device``."""
+    """In the block, pass ``on_growth`` the total bytes of live parameters that this thread puts on ``device``."""
     thread = threading.get_ident()
     finalizers: dict[int, weakref.finalize[[int, int], nn.Parameter]] = {}
     total_B = reported_B = 0
