@@ -65,7 +65,7 @@ class LossUsageRecorder(TorchFunctionMode):
         self.ignored = {IGNORED_LABEL}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Record the call, then do it."""
+        """Record what the called torch function implies about the outputs and ignored labels, then run it."""
         kwargs = kwargs or {}
         kind = _USE_OF_INPUT.get(getattr(func, "__name__", ""))
         if kind is not None:
@@ -90,7 +90,7 @@ class AccuracyCounter:
         return torch.tensor([*self._counts, *self._evidence, *self._uses.taken_for], dtype=torch.float64)
 
     def add(self, outputs: Any, target: Any) -> dict[TargetFormat, DecodedBatch]:
-        """Count one more chunk, and return it decoded in every format that fits."""
+        """Count one batch's correct predictions, and return the batch decoded in every target format that fits."""
         formats = self._decode(outputs, target)
         for target_format, decoded in formats.items():
             self._counts[2 * target_format] += int((decoded.predicted == decoded.expected).sum())
@@ -125,7 +125,7 @@ class AccuracyCounter:
         return {TargetFormat.LABELS: DecodedBatch(outputs, guess, target.where(labeled, -1))}
 
     def _decode_elementwise(self, outputs: Tensor, target: Tensor) -> dict[TargetFormat, DecodedBatch]:
-        """Decode targets of the outputs' shape, with columns in dim 1."""
+        """Decode a batch whose targets have the outputs' shape as one-hot or binary labels, which lie along dim 1."""
         if self._evidence[1] and not self._uses.taken_for[_CLASSES]:
             return {}  # it is a regression
         target = target if target.is_floating_point() else target.float()
@@ -149,7 +149,7 @@ class AccuracyCounter:
 
 
 def infer_target_format(sums: Sequence[float]) -> TargetFormat | None:
-    """Infer the target format from the summed counts; None if accuracy is undefined."""
+    """Infer the target format from `AccuracyCounter.sums` added over all workers; None if accuracy is undefined."""
     counts = sums[: 2 * len(TargetFormat)]
     unmatched, fractions, mixed, outside = sums[2 * len(TargetFormat) :][:4]
     classes, logits, probabilities, numbers = sums[2 * len(TargetFormat) + 4 :]
@@ -165,7 +165,7 @@ def infer_target_format(sums: Sequence[float]) -> TargetFormat | None:
 
 
 def compute_accuracy(sums: Sequence[float]) -> float | None:
-    """Compute the accuracy over the counted samples; None if there is none."""
+    """Compute the accuracy from `AccuracyCounter.sums` added over all workers; None if it is undefined."""
     target_format = infer_target_format(sums)
     if target_format is None:
         return None

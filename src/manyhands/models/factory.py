@@ -63,7 +63,10 @@ def build(
 
 
 def adapt_to_data(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
-    """Prepare ``model`` for the samples of ``splits``; see `unpack_inputs` and `materialize_and_check`."""
+    """Adapt the model to the training data: pass multiple inputs as separate arguments, and materialize lazy modules.
+
+    See `unpack_inputs` and `materialize_and_check`.
+    """
     if splits.inputs is None:
         unpack_inputs(model, *splits.train.rows(torch.tensor([0])), loss=loss)
     materialize_and_check(model, lambda: splits.train.rows(torch.tensor([0])), name=name)

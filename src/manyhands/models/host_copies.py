@@ -1,4 +1,4 @@
-"""The host's copies of tensors on a GPU, so that labels are counted without waiting for it.
+"""Track CPU copies of GPU tensors, so that labels can be counted without synchronizing with the GPU.
 
 A copy is found by the tensor itself, which passes through micro-batches, engines and the user's loss. It also serves
 the tensor's views, and is dropped when the tensor is written to or freed.
@@ -24,7 +24,7 @@ def register_host_copy(x: Tensor, copy: Callable[[], Tensor]) -> None:
 
 
 def find_host_copy(x: Tensor) -> Tensor | None:
-    """Return the values of ``x`` on the host, if they are known there."""
+    """Return the registered CPU copy of a GPU tensor; None if there is none or the tensor has changed since."""
     base = view_base(x)
     owner = x if base is None or x in _copies else base
     version, copy = _copies.get(owner, (None, None))

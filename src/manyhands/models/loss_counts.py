@@ -1,4 +1,4 @@
-"""The weight of one worker's mean loss in the mean over all workers.
+"""Compute the weight with which one worker's mean loss enters the mean over all workers.
 
 The weight of a mean over samples is the number of samples. Where labels are left out (torch's −100) or classes have
 weights, the loss is a mean over the labels that were kept. Two workers then equal one only if each is weighted by
@@ -43,7 +43,7 @@ def make_loss_weight_fn(loss: Any, model: nn.Module) -> LossWeightFn | None:
 
 
 def is_user_loss(loss: Any) -> bool:
-    """Return whether a loss is the user's own, not torch's or ours."""
+    """Return whether a loss is defined outside torch and manyhands."""
     kind = loss if inspect.isroutine(loss) else type(loss)
     return str(getattr(kind, "__module__", "")).partition(".")[0] not in ("torch", "manyhands")
 
@@ -59,7 +59,10 @@ def extract_loss(outputs: Any) -> Any:
 
 
 def compute_loss_weight(counts: LossWeightFn | None, inputs: Any, target: Any, samples: int) -> float:
-    """Return the weight of a mean over ``samples`` samples. If there is no target, the inputs have the labels."""
+    """Return the weight of a batch's mean loss: the label count from ``counts`` if available, else the sample count.
+
+    If there is no target, the labels are looked for in the inputs.
+    """
     count = -1.0 if counts is None else counts(inputs if target is None else target)
     return float(samples) if count < 0 else count
 
@@ -77,7 +80,7 @@ def compute_target_weight(target: Any, ignored: int, weights: Tensor | None) -> 
 
 
 def compute_label_weight(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:
-    """Like `compute_target_weight`, but for integer labels only, and return a tensor."""
+    """Return, as a tensor, the number of integer labels that are not ``ignored``, or the sum of their class weights."""
     is_kept = target != ignored
     return is_kept.sum() if weights is None else (weights[torch.where(is_kept, target, 0)] * is_kept).sum()
 

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class LossTerms:
-    """Sums of the named terms of a worker's training loss, collected while ``keeps`` is true.
+    """Running totals of each named component of a loss that returns a dict; recorded while ``keeps`` is true.
 
     ``sums`` has for each name the total, and the number of samples (or what else the loss counted). Calls without
     gradients are ignored: they are evaluations, or will be repeated.
@@ -44,7 +44,7 @@ class LossTerms:
         self._counted = counted
 
     def sum_terms(self, result: Any, target: Any) -> Any:
-        """Return the result of a loss with its named terms replaced by their sum."""
+        """Replace a dict of named components in a loss's result by their sum; return any other result unchanged."""
         terms, *count = result if isinstance(result, tuple) and result else (result,)
         if not isinstance(terms, Mapping):
             return result
@@ -75,12 +75,12 @@ class LossTerms:
                 self.sums[str(name)] = total + number * factor, counted + weight
 
     def compute_means(self) -> dict[str, float]:
-        """Return the mean of each term."""
+        """Return the mean of each named loss component over the recorded samples."""
         return {name: total / counted for name, (total, counted) in self.sums.items() if counted}
 
 
 def merge_term_sums(sums: list[Mapping[str, Any]]) -> dict[str, tuple[float, float]]:
-    """Add up the ``sums`` of several workers."""
+    """Add up several workers' ``(total, count)`` pairs for each named loss component."""
     names = dict.fromkeys(name for terms in sums for name in terms)
     pairs = {name: [terms[name] for terms in sums if name in terms] for name in names}
     return {name: (sum(t for t, _ in values), sum(n for _, n in values)) for name, values in pairs.items()}
@@ -91,13 +91,13 @@ def _is_number(value: Any) -> bool:
 
 
 def _count_samples(target: Any) -> int:
-    """Return the size of the first tensor's first dim."""
+    """Return the batch size of a target: the length of its first non-scalar tensor, or 1 if it has none."""
     first = next((leaf for leaf in tree_leaves(target) if isinstance(leaf, Tensor) and leaf.dim()), None)
     return 1 if first is None else len(first)
 
 
 class UserLoss:
-    """Wraps a user's loss, which may return named terms.
+    """Wraps a user's loss function, to sum its named components and to count the labels it averages over.
 
     If the loss returns torch's mean over labels, this returns it with the number of labels counted. So ``lambda
     outputs, y: F.cross_entropy(outputs.transpose(1, 2), y)`` is as exact as `torch.nn.CrossEntropyLoss`. A loss that
@@ -120,7 +120,7 @@ class UserLoss:
         return result if isinstance(result, Tensor) else self.terms.sum_terms(result, target)
 
     def stop_reading_labels(self) -> None:
-        """Skip the check for labels that are left out: it only warns, and makes the host wait for a GPU."""
+        """Disable the check for ignored or weighted labels, which only warns and forces a GPU synchronization."""
         self._warned = True
 
     def _call_with_count(self, outputs: Any, target: Any) -> Any:
@@ -145,5 +145,8 @@ class UserLoss:
 
 
 def get_model_loss(outputs: Any, target: Any = None, terms: LossTerms | None = None) -> Any:
-    """Return the loss of a model that returns its own; see `loss_counts.extract_loss`."""
+    """Extract the loss from the outputs of a model that computes its own, summing any named components.
+
+    See `loss_counts.extract_loss`.
+    """
     return (terms or LossTerms()).sum_terms(extract_loss(outputs), target)

@@ -67,7 +67,7 @@ class CrossEntropy:
             )
 
     def __call__(self, outputs: Tensor, target: Tensor) -> LossOutput:
-        """Return the mean, or ``(total, kept)`` with ``ignore_index``."""
+        """Return the mean cross entropy; with ``ignore_index``, its sum and the number of labels not ignored."""
         if self.ignore_index is None:
             return F.cross_entropy(outputs, target, label_smoothing=self.label_smoothing)
         total = F.cross_entropy(
@@ -76,7 +76,7 @@ class CrossEntropy:
         return total, (target != self.ignore_index).sum()
 
     def counted(self, target: Tensor) -> float:
-        """Return the weight of this target's mean."""
+        """Return how many labels the mean loss over ``target`` covers, which is its weight among workers."""
         return compute_target_weight(target, IGNORED_LABEL, None)
 
 
@@ -108,7 +108,7 @@ class SquaredError:
             raise BadInput(f"loss squared_error: l2={self.l2!r}; it must be a finite number that is not negative.")
 
     def __call__(self, outputs: Tensor, target: Tensor) -> tuple[Tensor, None]:
-        """Return ``(total, None)``."""
+        """Return half the summed squared error as ``(total, None)``, where None marks the loss as a sum."""
         if not target.is_floating_point():
             target = F.one_hot(target.long(), outputs.shape[-1]).to(outputs.dtype)
         elif target.shape != outputs.shape and target.numel() == outputs.numel():
@@ -130,7 +130,7 @@ class TorchSumLoss:
     l2: ClassVar[float] = 0.0
 
     def __call__(self, outputs: Any, target: Any) -> tuple[Tensor, None]:
-        """Return ``(total, None)``."""
+        """Return the wrapped loss's value as ``(total, None)``, where None marks the loss as a sum."""
         return self.loss(outputs, target), None
 
 

@@ -37,7 +37,7 @@ TOP_K = 5
 
 
 def finalize_with(figure: Callable[..., float | None], *, higher_is_better: bool = True) -> Callable[[_F], _F]:
-    """Return a decorator that attaches to a metric the function that computes its value from its sums."""
+    """Return a decorator that gives a metric the function that turns its test set sums into the final value."""
 
     def decorate(metric: _F) -> _F:
         vars(metric).update(figure=figure, higher_is_better=higher_is_better)
@@ -215,7 +215,7 @@ def higher_is_better(metric: Metric) -> bool:
 
 
 def to_metric_sums(name: str, metric: Metric, result: Any, samples: int) -> list[Tensor]:
-    """Convert a metric's ``result`` for ``samples`` samples to sums that can be added up."""
+    """Convert a metric's result on one batch to a list of tensors that can be summed over batches and workers."""
     if isinstance(result, Tensor) and result.dim():
         result = result.unbind()
     if isinstance(result, Sequence) and not isinstance(result, str):
@@ -234,7 +234,7 @@ def to_metric_sums(name: str, metric: Metric, result: Any, samples: int) -> list
 
 
 def compute_metric_value(metric: Metric, sums: Sequence[Tensor]) -> float | None:
-    """Compute a metric's value for a whole test set from its sums."""
+    """Compute a metric's final value from the sums, such as total and count, accumulated over the whole test set."""
     arguments = [float(x) if not x.dim() else x for x in sums]
     finalize: Callable[..., Any] = getattr(metric, "figure", _divide_or_none)
     value = finalize(*arguments)
@@ -242,7 +242,7 @@ def compute_metric_value(metric: Metric, sums: Sequence[Tensor]) -> float | None
 
 
 def flatten_metric_result(name: str, computed: Any) -> dict[str, float | None]:
-    """Flatten the result of ``compute()`` into named values."""
+    """Flatten a stateful metric's ``compute()`` result (number, tensor or dict) into a dict of named floats."""
     if isinstance(computed, Mapping):
         return {k: v for key, value in computed.items() for k, v in flatten_metric_result(str(key), value).items()}
     if isinstance(computed, Tensor) and computed.dim():

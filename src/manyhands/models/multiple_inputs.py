@@ -33,7 +33,10 @@ def _unpack_inputs_hook(model: nn.Module, args: tuple[Any, ...], kwargs: dict[st
 
 
 def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -> None:
-    """Make ``model`` take each of ``inputs`` as an argument if it can, and the target if the task has no ``loss``."""
+    """Register a hook that passes a tuple or mapping of inputs to ``forward`` as separate arguments, if possible.
+
+    The target is passed too if the task has no ``loss``.
+    """
     if isinstance(inputs, Tensor) or _unpack_inputs_hook in forward_pre_hooks(model).values():
         return
     extra = 0 if loss is not None or target is None else 1
@@ -61,9 +64,7 @@ def _accepts_by_name(model: nn.Module, names: set[str]) -> bool:
 
 
 def _accepts_by_position(model: nn.Module, inputs: Sequence[Any], target: list[Any]) -> bool:
-    """Return whether the model takes inputs as separate arguments. If their number is not conclusive, it tries both
-    calls.
-    """
+    """Return whether the model takes the inputs as separate arguments; run it if its signature is ambiguous."""
     parameters = inspect.signature(model.forward).parameters.values()
     positional = [p for p in parameters if p.kind in _BY_POSITION]
     needed = sum(p.default is p.empty for p in positional)

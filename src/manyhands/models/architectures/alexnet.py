@@ -108,7 +108,7 @@ def _init_weights_(model: nn.Module) -> None:
 
 
 def _compute_output_size(side: int, stride: int) -> int:
-    """Return the side length after ``features`` (a convolution and three pools); below 1 for too small an image."""
+    """Return the side length after AlexNet's convolutions and pools; below 1 if the image is too small."""
     side = (side + 4 - 11) // stride + 1
     for _ in range(3):
         side = (side - 3) // 2 + 1
@@ -116,5 +116,5 @@ def _compute_output_size(side: int, stride: int) -> int:
 
 
 def _compute_min_input_size(stride: int) -> int:
-    """Return the smallest side length for which ``features`` outputs at least one pixel."""
+    """Return the smallest image side length for which AlexNet's convolutions and pools output at least one pixel."""
     return 14 * stride + 7

@@ -18,7 +18,7 @@ from manyhands.models.architectures.input_shape import check_sample_shape
 
 
 class MatrixFactorization(nn.Module):
-    """Maps ``(n, 2)`` row numbers of the table, a user's and an item's, to ``(n, 1)`` entries.
+    """Predicts ``(n, 1)`` matrix entries as dot products of user and item embeddings, given ``(n, 2)`` indices.
 
     Initial outputs are about a quarter, because at 0 all gradients would be 0.
     """

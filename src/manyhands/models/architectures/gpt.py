@@ -34,7 +34,7 @@ class Embedding(nn.Module):
         self.dropout = nn.Dropout(dropout)
 
     def forward(self, characters: Tensor) -> Tensor:
-        """Embed sequences of any length up to that of the windows."""
+        """Return the sum of token and position embeddings, for sequences up to the model's context length."""
         embedded: Tensor = self.dropout(self.token(characters) + self.position.weight[: characters.shape[1]])
         return embedded
 
@@ -150,7 +150,7 @@ vars(gpt)["paper"] = Reference(
 
 @torch.no_grad()
 def _init_weights_(model: nn.Module, layers: int) -> None:
-    """Set biases to 0 and draw normal weights, smaller in the 2·``layers`` ones that add to the residual."""
+    """Initialize as GPT-2 does: zero biases and normal weights, smaller in layers that add to the residual stream."""
     for name, module in model.named_modules():
         if isinstance(module, nn.Linear | nn.Embedding):
             adds_to_residual = name.endswith(("attention.out", "mlp.down"))
