@@ -96,7 +96,7 @@ class LocalPartition:
 
 
 class RankOutline(NamedTuple):
-    """One rank's part of a copy of the model, and the bytes that the rank would send in a step."""
+    """A dry-run preview of one rank: its part of a copy of the model, and the bytes it would send in a step."""
 
     rank: int
     model: nn.Module  # has only this rank's parameters
@@ -145,7 +145,7 @@ class Cut(ABC):
 
     @property
     def supports_engine(self) -> bool:
-        """Whether the engine that the plan names, if it is not eager, can compute a worker's part of the model."""
+        """Whether the plan's non-eager compute engine, such as the native one, can run a worker's part of the model."""
         return not self.is_partitioned
 
     @property
@@ -165,17 +165,19 @@ class Cut(ABC):
         return max(split_evenly(batch, self.asked.mesh["data"])[0][1], 1)
 
     def count_stashed_versions(self, stage: int) -> int:
-        """Return how many older versions of its parameters ``stage`` keeps."""
+        """Return how many older versions of its parameters a pipeline stage keeps (weight stashing)."""
         return 0
 
     def estimate_gathered_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
-        """Return the bytes of gathered parameters: those of the largest unit, and those kept for the whole step."""
+        """Estimate the bytes of sharded parameters that a rank all-gathers: for the largest group of modules gathered
+        at once, and for the parameters that stay gathered for the whole step.
+        """
         return 0, 0
 
     # -- before anything starts ----------------------------------------------------------------------------------------
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
-        """Return the problems with the options that can be found without the model."""
+        """Return the problems with the plan's partitioning options that can be found without the model."""
         strategy = self.asked.strategy
         mesh = self.asked.mesh
         problems = []
@@ -210,13 +212,13 @@ class Cut(ABC):
     # -- memory and traffic --------------------------------------------------------------------------------------------
 
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
-        """Return the modules that a batch passes through, as partitioned for ``comm``; ``model`` is not changed."""
+        """Return the modules that a batch passes through, partitioned for this rank; the model is not changed."""
         part = copy.deepcopy(model)
         self.divide(part, workload, comm)
         return [part]
 
     def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
-        """Yield what each of ``ranks`` will hold and send; ``model`` is not changed."""
+        """Yield the model part that each given rank would hold and the bytes it would send; the model is not changed."""
         sent_B: dict[int, list[int]] = {}  # for each position along `axis`, the payload of each stage
         for rank in ranks:
             comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)
@@ -230,8 +232,8 @@ class Cut(ABC):
     def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
         """Estimate the bytes that each stage sends in a step, by extrapolating from two small batches.
 
-        It grows linearly with the samples. Both passes have a multiple of the number of ranks, so that no share is
-        rounded.
+        Traffic grows linearly with the samples. Both batch sizes are multiples of the number of ranks, so that no share
+        is rounded.
         """
         probe_rows = self.asked.mesh[self.axis]
         rows = self.replica_batch_size(workload)

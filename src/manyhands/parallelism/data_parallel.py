@@ -26,7 +26,7 @@ class DataParallelCut(Cut):
 
     @property
     def is_partitioned(self) -> bool:
-        """Whether the mesh has an axis other than data."""
+        """Whether the model is split among workers, that is, a mesh axis other than data has several ranks."""
         return any(self.asked.mesh[axis] > 1 for axis in self.asked.mesh if axis != "data")
 
     @property
@@ -34,7 +34,7 @@ class DataParallelCut(Cut):
         return self.asked.strategy.averages_gradients
 
     def partition_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
-        """Partition layers in place and return this rank's shards; this class partitions none. Collective."""
+        """Partition layers in place and return this rank's shards; a collective hook for subclasses, a no-op here."""
         return {}
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:

@@ -12,12 +12,12 @@ from manyhands.interfaces import Batch, Replica, Strategy, Traffic, Worker
 
 
 class SelfUpdatingStrategy(Strategy):
-    """A strategy that leaves the parameter updates to its partition (`cut`)."""
+    """A strategy whose parameter updates are applied by the partitioned model itself, during the backward pass."""
 
     supports_model_parallel: ClassVar[bool] = True
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Return no traffic, because the partition counts what it sends."""
+        """Return zero traffic, because the model partition, not the strategy, accounts for the bytes sent."""
         return Traffic()
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -31,10 +31,10 @@ class SelfUpdatingReplica(Replica, Protocol):
     staleness: Mapping[int, int]
 
     def get_update_state(self) -> dict[str, Any]:
-        """Return the state that updates keep between steps, apart from the optimizer's."""
+        """Return the update state to checkpoint, such as update counts, excluding the optimizer's own state."""
 
     def load_update_state(self, state: Mapping[str, Any]) -> None:
-        """Restore an `get_update_state` of the same rank."""
+        """Restore the update state that `get_update_state` returned on the same rank."""
 
 
 class SelfUpdatingWorker(Worker):

@@ -11,7 +11,7 @@ from manyhands.communication.topology import Mesh
 
 
 class DryRunCommunicator(Communicator):
-    """A rank without peers: every operation returns at once, without the others' contributions."""
+    """A mock communicator without peers: every operation returns at once, with no data from other ranks."""
 
     @classmethod
     def from_mesh(cls, mesh: Mesh, rank: int) -> DryRunCommunicator:

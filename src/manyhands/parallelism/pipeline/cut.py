@@ -39,7 +39,7 @@ _TRACING_LOCK = threading.Lock()  # tracing changes how the whole process calls 
 @keep_old_names(makes_replica="replica_factory", pipelining="pipeline_options")
 @dataclass(frozen=True)
 class PipelineCut(TensorParallelCut):
-    """Stages that follow a schedule; their layers may also be partitioned along the tensor axis."""
+    """Splits a model into pipeline stages that follow a schedule; their layers may also be tensor-parallel."""
 
     user_loop_unsupported_reason: ClassVar[str] = (
         "a pipeline interleaves the forward and backward passes of several micro-batches."
@@ -57,7 +57,7 @@ class PipelineCut(TensorParallelCut):
 
     @property
     def supports_engine(self) -> bool:
-        """Whether the engine is native and no layer is partitioned along the tensor axis."""
+        """Whether the plan's engine can run the stages: only the native one can, and only without tensor parallelism."""
         return self._is_native and self.asked.mesh["tensor"] == 1
 
     @property
@@ -66,7 +66,7 @@ class PipelineCut(TensorParallelCut):
 
     @property
     def micro_batches(self) -> int:
-        """The number that the plan gives, else enough to fill the pipeline."""
+        """The number of micro-batches: as the plan or a custom schedule sets it, else enough to fill the pipeline."""
         ranks = self.asked.mesh["pipeline"]
         if self.asked.micro_batches is not None or ranks == 1:
             return super().micro_batches
@@ -77,7 +77,7 @@ class PipelineCut(TensorParallelCut):
         return self.pipeline_options.build_schedule(self.asked.mesh["pipeline"], self.micro_batches)
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
-        """Return the problems with the options; raise `BadInput` for a schedule that cannot run."""
+        """Return the problems with the plan's pipeline options; raise `BadInput` for a schedule that cannot run."""
         self.schedule.validate()
         return super().find_problems(setting)
 
@@ -136,7 +136,7 @@ class PipelineCut(TensorParallelCut):
 
     @property
     def replica_factory(self) -> ReplicaFactory:
-        """The class whose instance runs a rank's stages."""
+        """The callable that creates the replica which runs a rank's pipeline stages."""
         return PipelineReplica
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
@@ -191,5 +191,5 @@ class PipelineCut(TensorParallelCut):
 
 
 def _get_sample_inputs(workload: Workload) -> Any:
-    """Return the inputs of the few samples on which stages are tried."""
+    """Return the inputs of up to four training samples, for dry runs of the pipeline stages."""
     return workload.inputs(min(len(workload.train), workload.batch_size, 4))

@@ -61,7 +61,7 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
 
 @dataclass(frozen=True)
 class _PassResults:
-    """The results of some passes through a model."""
+    """The outputs, gradients, buffers and RNG states after trial forward and backward passes through a model."""
 
     outputs: list[Tensor]
     gradients: dict[str, Tensor | None]  # some of them, see `_sample_gradient`
@@ -87,7 +87,7 @@ def _record_passes(
 
 
 def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
-    """Run forward and backward through ``modules`` and return the last outputs. Gradients accumulate."""
+    """Run forward and backward through a chain of modules, accumulating gradients; return the last one's outputs."""
     records: list[tuple[str, list[Tensor], list[Tensor]]] = []
     inputs = tree_map_only(Tensor, Tensor.clone, sample)
     leaves: list[Tensor] = []
@@ -153,7 +153,7 @@ def _describe_differences(whole: _PassResults, staged: _PassResults) -> list[str
 
 
 def _reject_shared_buffers(model: nn.Module, split: PipelineStages, results: _PassResults) -> None:
-    """Raise `BadInput` if several stages use a buffer that the forward changes: each would have its own copy."""
+    """Raise `BadInput` if several stages use a buffer that the forward changes, since their copies would diverge."""
     for name in results.changed:
         buffer = model.get_buffer(name)
         users = [k for k, stage in enumerate(split.stages) if any(b is buffer for b in stage.buffers())]

@@ -23,7 +23,7 @@ _TAG = 7101
 
 
 class PipelineEvalModule(nn.Module):
-    """Replaces a pipelined ``model`` in evaluation; all ranks call it with the same inputs.
+    """A module that evaluates a pipelined model across all stages; all ranks call it with the same inputs.
 
     ``run_stages`` computes the outputs with this rank's ``stages``, which hold the model's modules.
     """
@@ -47,7 +47,7 @@ class PipelineEvalModule(nn.Module):
 def forward_through_stages(
     stages: Mapping[int, nn.Module], schedule: PipelineSchedule, group: Communicator, value: Any
 ) -> Any:
-    """Return the output of the last stage for the inputs ``value``, on every rank. Collective."""
+    """Run a forward pass through all pipeline stages and return the final output on every rank. Collective."""
     last = schedule.stages - 1
     device = get_stages_device(stages)
     previous_rank, next_rank, root = (schedule.stage_rank(s) for s in (group.rank - 1, group.rank + 1, last))
@@ -63,7 +63,9 @@ def forward_through_stages(
 
 
 def _send_outputs(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], object]) -> Any:
-    """Send the tensor count (−1 for a bare tensor), then each tensor's shape and bytes; return what was sent."""
+    """Send a stage's outputs and return them detached: first the tensor count (−1 for a bare tensor), then each
+    tensor's dtype, shape and bytes.
+    """
     tensors = [x.detach().contiguous() for x in validate_stage_outputs(outputs, stage, module)]
     is_single_tensor = isinstance(outputs, Tensor)
     send(torch.tensor([-1 if is_single_tensor else len(tensors)]))
@@ -78,7 +80,7 @@ def _send_outputs(outputs: Any, stage: int, module: nn.Module, send: Callable[[T
 
 
 def _receive_outputs(fill: Callable[[Tensor], object], device: torch.device | None) -> Any:
-    """Receive what `_send_outputs` sent; ``fill`` receives the next message into a tensor."""
+    """Receive a stage's outputs from `_send_outputs`; the callback ``fill`` receives one message into a tensor."""
     count = torch.zeros(1, dtype=torch.int64)
     description = torch.zeros(_MAX_DIMS + 2, dtype=torch.int64)
     fill(count)

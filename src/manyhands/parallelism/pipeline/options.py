@@ -32,7 +32,9 @@ DEFAULT_MICRO_BATCHES_PER_RANK = 4
 
 @dataclass(frozen=True)
 class PipelineOptions:
-    """A schedule's name and options, and the modules with which stages after the first begin (None: undecided)."""
+    """A parsed ``pipeline`` option: the schedule's name and options, and the modules at which the stages after the
+    first begin (None if not yet chosen).
+    """
 
     schedule: str = DEFAULT_SCHEDULE
     options: tuple[tuple[str, Any], ...] = ()

@@ -1,4 +1,4 @@
-"""The replica of a worker in a pipeline: a strategy's view of the worker's stages (survey §V-C).
+"""The replica of a pipeline worker, through which a training strategy accesses that worker's stages (survey §V-C).
 
 A batch passes through the stages of all ranks along the pipeline axis, in micro-batches; the last stage broadcasts loss
 and count. Every parameter belongs to one stage, so each rank of the axis has its own flat buffers, which it
@@ -61,7 +61,7 @@ def _collect_tensor_ids(modules: Iterable[nn.Module]) -> set[int]:
 
 
 class PipelineReplica(DataReplica):
-    """`DataReplica` of the parameters of this rank's ``stages``; its batches pass through all ranks of the axis."""
+    """A `DataReplica` that holds only this rank's pipeline stages; batches pass through all pipeline ranks."""
 
     pipeline: Pipeline
 
@@ -103,7 +103,7 @@ class PipelineReplica(DataReplica):
         return torch.tensor(loss), count
 
     def _run_pipeline(self, batch: Batch, others: Collection[int] = ()) -> tuple[float, float, float]:
-        """Pass a batch through all stages; returns loss, count and divisor on every rank. Collective."""
+        """Run a batch through all stages; return its loss, loss weight and gradient divisor on all ranks. Collective."""
         t0 = time.perf_counter()
         with self._group.count_as("cut"):
             outcome = self.pipeline.run(batch.inputs, batch.target, batch.count, others)

@@ -1,4 +1,4 @@
-"""Runs any schedule: each rank works through its list of actions, and receives before and sends after each.
+"""Runs a pipeline schedule: each rank executes its actions in order, receiving inputs and sending results for each.
 
 *Guarantee*: gradients, loss and count are those of one worker that takes the same micro-batches one after the other,
 and so those of the whole batch up to summation order, whatever the schedule. Micro-batches may differ in size and are
@@ -46,7 +46,7 @@ _NULL_CONTEXT = contextlib.nullcontext()
 
 @dataclass(frozen=True)
 class PipelineBatchResult:
-    """The result of a batch, which the last stage knows.
+    """The loss of one batch and its weighting, available only on the last pipeline stage.
 
     - ``loss``: the batch's mean (or sum), 0-dim.
     - ``count``: the weight with which the loss enters a mean over replicas.
@@ -61,7 +61,7 @@ class PipelineBatchResult:
 
 @dataclass
 class PipelineTimes:
-    """Where the time of this rank's last batch went. The rest of ``batch_s`` is sending and receiving."""
+    """This rank's total, compute and wait time for the last batch; the remainder is sending and receiving."""
 
     batch_s: float = 0.0
     compute_s: float = 0.0  # in forwards and backwards
@@ -69,17 +69,17 @@ class PipelineTimes:
 
 
 class MicroBatchHooks(Protocol):
-    """Hooks for treating each micro-batch as a batch with its own mean and update, as PipeDream does."""
+    """Hooks for treating each micro-batch as a batch with its own mean loss and update, as PipeDream does."""
 
     def begin(self, order: PipelineSchedule) -> None:
-        """Start a batch that follows the schedule ``order``."""
+        """Prepare for a new batch whose micro-batches run in the given pipeline schedule."""
 
     def wrap_action(self, action: PipelineAction) -> AbstractContextManager[None]:
         """Return a context that is entered before an action of this rank and left after its results are sent."""
 
     def scale_loss(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
-        """Return the value to differentiate, given a micro-batch's mean loss and its weight (samples, or the loss's
-        count).
+        """Return the scaled loss to call backward on, given a micro-batch's mean loss and its weight (its number of
+        samples, or the count that the loss function returned).
         """
 
 
@@ -192,7 +192,7 @@ class Pipeline:
         return self._batch.to_result() if self._last in self.stages else None
 
     def _drop_empty_micro_batches(self, counts: set[int]) -> PipelineSchedule:
-        """Return the schedule without the micro-batches that are empty for each of these ``counts`` of samples."""
+        """Return the schedule without the micro-batches that are empty on every replica, given their batch sizes."""
         m = self.schedule.micro_batches
         if max(counts) >= m:
             return self.schedule
@@ -236,7 +236,7 @@ class Pipeline:
             self.on_action(action, t0, now)
 
     def _run_stage(self, stage: int, i: int, saved: _SavedForward) -> tuple[list[Tensor], bool]:
-        """Run a stage; return its outputs (for the last stage, the objective) and whether they are a single tensor."""
+        """Run a stage's forward; return its outputs (on the last stage, the loss) and whether they are one tensor."""
         argument = saved.argument
         copies = []
         if self._overwrites_inputs.get(stage, True):
@@ -251,14 +251,14 @@ class Pipeline:
         return validate_stage_outputs(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
 
     def _needs_gradient(self, stage: int, saved: _SavedForward, x: Tensor) -> bool:
-        """Return whether an output that was computed without a graph will need a gradient."""
+        """Return whether a stage output that was computed under ``no_grad`` will need a gradient once recomputed."""
         is_trainable = any(p.requires_grad for p in self.stages[stage].parameters())
         return (x.is_floating_point() or x.is_complex()) and (
             is_trainable or any(t.requires_grad for t in saved.inputs)
         )
 
     def _compute_objective(self, i: int, outputs: Any) -> Tensor:
-        """Return this micro-batch's share of the objective. Its first forward also accumulates loss and count."""
+        """Return a micro-batch's weighted loss for backward; the first call also adds it to the batch's totals."""
         batch = self._batch
         lo, hi = batch.bounds[i]
         assert self.loss is not None
@@ -348,7 +348,7 @@ class Pipeline:
             self.channel.send_gradients(stage, i, hi - lo, gradients, saved.form)
 
     def _recompute_forward(self, stage: int, i: int, saved: _SavedForward) -> list[Tensor]:
-        """Repeat the forward to get its graph; random numbers and buffers are left as if it had not run."""
+        """Repeat a stage's forward to build its autograd graph, leaving the RNG state and buffers unchanged."""
         present_state = get_generator_state(saved.argument)
         buffers = [(b, b.clone()) for b in self.stages[stage].buffers()]
         assert saved.rng is not None
@@ -365,7 +365,7 @@ class Pipeline:
 
 @dataclass
 class _PipelineBatch:
-    """The batch that is being processed."""
+    """The batch in the pipeline: its inputs, targets, micro-batch bounds, and the loss accumulated so far."""
 
     inputs: Any
     target: Any

@@ -1,4 +1,4 @@
-"""Backward in two parts: the gradient of the inputs now, those of the weights when there is time.
+"""Splits a backward pass in two: input gradients are computed at once, and weight gradients are deferred.
 
 P. Qi, X. Wan, G. Huang, M. Lin (2023), Zero bubble pipeline parallelism, arXiv 2401.10241: for y = x·W the two products
 dx = dy·Wᵀ and dW = xᵀ·dy need only dy, so the second can wait.
@@ -23,13 +23,13 @@ from torch.autograd.graph import GradientEdge, Node, get_gradient_edge
 
 
 class DeferredWeightGrads:
-    """Weight gradients still to be computed; holds what they need until `accumulate`, which may be called once."""
+    """The postponed weight-gradient half of a backward pass, which a single call of `accumulate` runs."""
 
     def __init__(self, forks: Sequence[_WeightFork]) -> None:
         self._forks = list(forks)
 
     def accumulate(self) -> None:
-        """Add the gradients to the weights' ``.grad``, as ``backward`` does."""
+        """Compute the deferred weight gradients and add them to the weights' ``.grad``, as ``backward`` does."""
         forks, self._forks = self._forks, []
         for fork in forks:
             edges = [GradientEdge(fork.node, i) for i, g in enumerate(fork.gradients) if g is not None]
@@ -55,7 +55,7 @@ class _WeightFork:
 def backward_inputs_first(
     outputs: Sequence[Tensor], gradients: Sequence[Tensor | None], inputs: Sequence[Tensor]
 ) -> tuple[list[Tensor | None], DeferredWeightGrads]:
-    """Compute the gradients of ``inputs`` (leaves), and return them with the deferred work for all other leaves.
+    """Compute the gradients of a stage's input leaves; return them with the deferred weight-gradient computation.
 
     ``gradients``: those of the outputs; None for a 0-dim loss. Without inputs, and where weights are tied, everything
     is computed now and added to ``.grad``.
@@ -82,7 +82,9 @@ def backward_inputs_first(
 def _find_forks(
     outputs: Sequence[Tensor], gradients: Sequence[Tensor | None], inputs: Sequence[Tensor]
 ) -> list[_WeightFork] | None:
-    """Return all forks below ``outputs``; None if two of them lead to one weight."""
+    """Return the autograd nodes at which paths to weights branch off the paths to the inputs; None if two such nodes
+    lead to the same weight.
+    """
     input_nodes = [get_gradient_edge(x).node for x in inputs]  # kept alive, because nodes are identified by id
     targets = {id(node) for node in input_nodes}
     roots = [o.grad_fn for o in outputs if o.grad_fn is not None]

@@ -44,7 +44,7 @@ _CACHE_LINE_B = 64  # tensors in a slot begin on cache lines of their own
 
 
 def get_stages_device(stages: Mapping[int, nn.Module]) -> torch.device | None:
-    """Return the device on which a rank's stages need what they receive; None if they have no parameters."""
+    """Return the device of a rank's pipeline stages, on which tensors are received; None without parameters."""
     return next((p.device for stage in stages.values() for p in stage.parameters()), None)
 
 
@@ -75,7 +75,7 @@ class StageTensorSpec:
 
     @property
     def size_B(self) -> int:
-        """Its bytes, rounded up to a cache line."""
+        """The tensor's size in bytes, rounded up to a multiple of the cache line size."""
         return -(-math.prod(self.shape) * self.dtype.itemsize // _CACHE_LINE_B) * _CACHE_LINE_B
 
 
@@ -95,7 +95,7 @@ class StageOutputSpec:
 
     @property
     def size_B(self) -> int:
-        """The size in bytes of a slot that holds these tensors."""
+        """The size in bytes of a shared-memory slot that holds all of the stage's output tensors."""
         return sum(t.size_B for t in self.tensors)
 
     @property
@@ -104,7 +104,7 @@ class StageOutputSpec:
         return any(t.needs_gradient for t in self.tensors)
 
     def encode(self) -> list[int]:
-        """Encode the description as integers, for a message."""
+        """Encode the outputs' dtypes, shapes and gradient flags as a list of integers that can be sent."""
         numbers = [int(self.is_single_tensor)]
         for t in self.tensors:
             numbers += [DTYPES.index(t.dtype), int(t.needs_gradient), len(t.shape), *t.shape]
@@ -112,7 +112,7 @@ class StageOutputSpec:
 
     @classmethod
     def decode(cls, numbers: Sequence[int]) -> StageOutputSpec:
-        """Decode the result of `numbers`."""
+        """Rebuild an output specification from the list of integers that `encode` returned."""
         tensors = []
         at = 1
         while at < len(numbers):
@@ -130,7 +130,7 @@ class StageOutputSpec:
 
 
 class _BoundarySlots:
-    """The shared memory of one stage boundary, divided into slots."""
+    """The shared memory between two adjacent stages, divided into one slot per micro-batch in flight."""
 
     def __init__(self, memory: Tensor, count: int) -> None:
         self.size_B = memory.numel() // count
@@ -138,7 +138,7 @@ class _BoundarySlots:
         self._views: dict[tuple[int, int], list[Tensor]] = {}
 
     def get_views(self, slot: int, samples: int, form: StageOutputSpec) -> list[Tensor]:
-        """Return the tensors of ``form`` in a slot.
+        """Return tensor views into one shared-memory slot, with the dtypes and shapes of a stage's outputs.
 
         They are made from ``.data``, because ranks that are threads must not share version counters.
         """
@@ -155,7 +155,7 @@ class _BoundarySlots:
 
 
 class _SlotPlan:
-    """Each action's position in its rank's list, and each micro-batch's slot, derived from a schedule."""
+    """Each pipeline action's position on its rank, and the shared-memory slot assigned to each micro-batch."""
 
     def __init__(self, schedule: PipelineSchedule) -> None:
         self.schedule = schedule  # kept alive, because orders are looked up by its id
@@ -172,7 +172,7 @@ class _SlotPlan:
                 free[stage].append(self.slots[stage, i])
 
     def get_backward_position(self, stage: int, i: int) -> int:
-        """Return the position of the action that computes the gradient of the inputs of ``stage``."""
+        """Return the position, in its rank's list, of the action that computes a micro-batch's input gradient."""
         action = self.position.get(PipelineAction("B", stage, i))
         return self.position[PipelineAction("I", stage, i)] if action is None else action
 
@@ -203,13 +203,13 @@ class StageChannel:
     # -- a batch -------------------------------------------------------------------------------------------------------
 
     def begin(self, schedule: PipelineSchedule) -> None:
-        """Begin a batch in this order: the schedule, without micro-batches that have no samples."""
+        """Begin a batch that follows the given schedule, from which empty micro-batches have been removed."""
         if id(schedule) not in self._orders:
             self._orders[id(schedule)] = _SlotPlan(schedule)
         self._order = self._orders[id(schedule)]
 
     def post_progress(self, actions: int) -> None:
-        """Post to the other ranks how many actions of this batch are done here, with their outputs sent."""
+        """Publish to the other ranks how many actions of this batch this rank has finished, including their sends."""
         if self._board is not None:
             self._board.post(self._done[self._comm.rank] + actions)
 
@@ -283,7 +283,7 @@ class StageChannel:
     def send_gradients(
         self, stage: int, i: int, samples: int, gradients: Sequence[Tensor | None], form: StageOutputSpec
     ) -> None:
-        """Send back the gradients of the inputs of ``stage``, where they are needed; None is zero."""
+        """Send a stage's input gradients to the previous stage, for inputs that need one; None is sent as zeros."""
         if not form.has_gradient:
             return
         boundary = stage - 1
@@ -326,7 +326,7 @@ class StageChannel:
     # -- memory and messages -------------------------------------------------------------------------------------------
 
     def _make_slots(self) -> None:
-        """Allocate slots for every boundary, large enough for all transfers so far. Collective."""
+        """Allocate shared-memory slots for every stage boundary, large enough for all transfers so far. Collective."""
         sizes = torch.zeros(self._schedule.stages - 1, dtype=torch.int64)
         for (boundary, _), form in self._specs.items():
             if self._schedule.stage_rank(boundary) == self._comm.rank and form.has_gradient:
@@ -339,7 +339,9 @@ class StageChannel:
         self._board = self._comm.board()
 
     def _find_slots(self, boundary: int, form: StageOutputSpec) -> _BoundarySlots | None:
-        """Return the slots of a boundary if the outputs fit, else None. Sender and receiver reach the same decision."""
+        """Return a stage boundary's shared-memory slots if the outputs fit and need a gradient, else None. Sender and
+        receiver reach the same decision.
+        """
         slots = self._slots.get(boundary)
         return slots if slots is not None and form.has_gradient and form.size_B <= slots.size_B else None
 
@@ -360,7 +362,7 @@ class StageChannel:
         return self._comm.recv(like, peer, tag).tensor
 
     def _get_data_tag(self, boundary: int, i: int) -> int:
-        """Return the tag of activations over a boundary; the next number is the tag of their gradients."""
+        """Return the message tag for a micro-batch's activations at a stage boundary; its gradients use tag + 1."""
         return 2 * (boundary * self._schedule.micro_batches + i)
 
     def _get_spec_tag(self, boundary: int, samples: int) -> int:

@@ -16,9 +16,9 @@ from manyhands.parallelism.common.inspection import collect_tensors
 
 @contextlib.contextmanager
 def undo_changes(model: nn.Module) -> Iterator[None]:
-    """Undo, at the end, what forwards and backwards have changed.
+    """Restore the model's state and the random generators on exit, undoing trial forward and backward passes.
 
-    That is buffers, gradients, modes and other attributes of modules, and the random numbers of torch and Python.
+    This covers buffers, gradients, modes and other attributes of modules, and the random numbers of torch and Python.
     """
     buffers = [(b, b.clone()) for b in model.buffers()]
     gradients = [(p, p.grad) for p in model.parameters()]
@@ -43,7 +43,7 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
 
 
 def find_cuda_devices(tree: Any) -> list[int]:
-    """Return the CUDA devices on which tensors of ``tree`` lie."""
+    """Return the sorted indices of the CUDA devices that hold the tensors of a pytree."""
     return sorted({x.get_device() for x in collect_tensors(tree) if x.device.type == "cuda"})
 
 
@@ -54,7 +54,7 @@ def get_generator_state(inputs: Any) -> Tensor:
 
 
 def set_generator_state(state: Tensor, inputs: Any) -> None:
-    """Restore a `get_generator_state`."""
+    """Restore the random generator of the inputs' device to a state that `get_generator_state` returned."""
     devices = find_cuda_devices(inputs)
     if devices:
         torch.cuda.set_rng_state(state, devices[0])

@@ -29,7 +29,7 @@ _GATHERED_B_CACHE: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, 
 
 @dataclass(frozen=True)
 class ShardCut(Cut):
-    """The partition that a plan selects with ``shard=2`` or ``shard=3``."""
+    """ZeRO-style sharding of gradients (``shard=2``), or of gradients and parameters (``shard=3``)."""
 
     user_loop_unsupported_reason: ClassVar[str] = ""
 

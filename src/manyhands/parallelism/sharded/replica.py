@@ -1,4 +1,5 @@
-"""A replica whose gradients, or also parameters, are sharded unit by unit; see the package docstring.
+"""A replica with sharded gradients (ZeRO stage 2) or also sharded parameters (stage 3), exchanged one unit at a time. A
+unit is a few consecutive modules; see the package docstring.
 
 Units are gathered and scattered in the same order on all ranks: in forward, the order of a recorded forward pass of one
 sample; in backward, the reverse. A rank that skips units still exchanges them, so a branch that a batch does not take,
@@ -35,7 +36,7 @@ from manyhands.replica.updates.slice_update import ParameterSpan
 
 @dataclass(frozen=True)
 class _SavedParameterView:
-    """What autograd saves in place of a tensor: its position in a unit's parameters."""
+    """A placeholder that autograd saves instead of a gathered parameter: its location in the flat buffer."""
 
     vector: FlatParameter
     shape: torch.Size
@@ -133,14 +134,14 @@ class ShardedReplica(DataReplica):
             self.spans.append(spans)
 
     def _get_initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
-        """Return the state that the optimizer has for a parameter's elements before the first step (Adagrad does)."""
+        """Return the elementwise optimizer state that a parameter has before the first step, as with Adagrad."""
         state = self.optimizer.state.get(p, {})
         return {k: v for k, v in state.items() if isinstance(v, Tensor) and v.shape == p.shape and v.dim()}
 
     def _allocate_gradient_memory(
         self, units: list[list[FlatParameter]]
     ) -> dict[tuple[torch.dtype, torch.device], Tensor]:
-        """Allocate memory for collectives that is large enough for the gradients of any one of ``units``."""
+        """Allocate reduce-scatter buffers, by dtype and device, that fit the gradients of any one given shard unit."""
         largest: dict[tuple[torch.dtype, torch.device], int] = {}
         for vectors in units:
             needed: dict[tuple[torch.dtype, torch.device], int] = {}
@@ -200,7 +201,9 @@ class ShardedReplica(DataReplica):
     # -- passes that a user's loop runs; all are collective ----------------------------------------------------------
 
     def forward_pass(self, forward: Callable[[], Any]) -> Any:
-        """Call the model through ``forward``; parameters are unavailable until `backward_pass` or `end_passes`."""
+        """Run a forward callback from the user's loop, gathering parameters as needed, and return its outputs. The
+        parameters are then unavailable until `backward_pass` or `end_passes`.
+        """
         self._begin_passes()
         with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
             outputs = forward()
@@ -209,7 +212,7 @@ class ShardedReplica(DataReplica):
         return outputs
 
     def backward_pass(self, run: Callable[[], None]) -> None:
-        """Call ``run`` for the backward pass, and add the sum of all workers' gradients to this worker's shards."""
+        """Run a backward callback, and add the sum of all workers' gradients to this worker's gradient shards."""
         if self._phase != "backward":
             raise BadInput(
                 f"shard={self._stage} with a backward pass that follows no call of the model: parameters are gathered "
@@ -238,7 +241,9 @@ class ShardedReplica(DataReplica):
             v.reduce_scatter_gradients(memory)
 
     def reached(self) -> dict[int, Tensor]:
-        """Return `Replica.reached` summed over workers, since several update each parameter. Collective."""
+        """Return the counts of which parameters received a gradient (`Replica.reached`), summed over workers, since
+        several workers update each parameter. Collective.
+        """
         counts = super().reached()
         with self._group.count_as("control"):
             for workers in counts.values():
@@ -248,7 +253,7 @@ class ShardedReplica(DataReplica):
     # -- gathering and freeing units -------------------------------------------------------------------------------
 
     def _begin_passes(self) -> None:
-        """Discard what was gathered before, and gather what is needed throughout. Collective."""
+        """Discard stale gathered parameters, and gather those needed throughout forward and backward. Collective."""
         for vectors in self._vectors:
             for v in vectors:
                 v.begin()
@@ -258,7 +263,7 @@ class ShardedReplica(DataReplica):
         self._current = -1
 
     def _begin_evaluation(self) -> None:
-        """Start an evaluation: the model is called outside of a step. Collective."""
+        """Prepare the sharded parameters for a model call outside a training step. Collective."""
         self._begin_passes()
         self._phase = "evaluation"
 
@@ -272,7 +277,7 @@ class ShardedReplica(DataReplica):
                 v.end()
 
     def _enter_unit(self, k: int) -> None:
-        """Gather unit ``k`` when a forward pass enters it, including a recomputation during backward."""
+        """Gather the parameters of the k-th shard unit when a forward pass, or a recomputation, enters its modules."""
         if self._phase == "backward":
             self._rewind_to(k)
         elif self._phase:
@@ -294,11 +299,13 @@ class ShardedReplica(DataReplica):
                 self._gather(self._current)
 
     def _finish_forward(self) -> None:
-        """Gather and release the units that the forward pass has not reached, so that none stays gathered."""
+        """Gather and release the shard units that the forward pass has not reached, so that none stays gathered."""
         self._advance_to(len(self.units.units))
 
     def _rewind_to(self, k: int) -> None:
-        """Finish the units after k, and gather k with memory for its gradients; -1: finish all."""
+        """Move the backward pass to the k-th shard unit: reduce-scatter the gradients of later units and release them,
+        then gather unit k and assign its gradient buffers. With k = -1, finish all units.
+        """
         while self._current > k:
             if self._current < len(self.units.units):
                 for v, memory in self._assign_gradient_memory(
@@ -316,7 +323,7 @@ class ShardedReplica(DataReplica):
                     v.accumulate_gradients_in(memory)
 
     def _on_gradient(self, k: int, _: Tensor) -> None:
-        """Move the backward pass to unit ``k`` before a gradient is added to one of its parameters."""
+        """Move the backward pass to the k-th shard unit before a gradient is added to one of its parameters."""
         if self._phase == "backward":
             if k > self._current:
                 self._raise_out_of_order(k)

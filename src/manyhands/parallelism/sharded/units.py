@@ -38,7 +38,7 @@ _RECORDING_LOCK = threading.Lock()  # workers may be threads, and recording rest
 
 @dataclass(frozen=True)
 class ShardUnit:
-    """Modules, by path, and the parameters, by name, that are needed as soon as one of them is entered."""
+    """Consecutive modules (by path) whose sharded parameters (by name) are gathered together when one is entered."""
 
     modules: tuple[str, ...]
     parameters: tuple[str, ...]
@@ -46,7 +46,9 @@ class ShardUnit:
 
 @dataclass(frozen=True)
 class ShardUnits:
-    """All units in the order of the forward pass, and the parameters that are kept throughout."""
+    """A model's groups of modules that are gathered together, in forward order, and the parameters that stay gathered
+    for the whole step.
+    """
 
     units: tuple[ShardUnit, ...]
     kept: tuple[str, ...]
@@ -60,8 +62,8 @@ class ShardUnits:
 def compute_step_traffic_B(
     stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1
 ) -> int:
-    """Return the bytes that a rank sends in a step of ``passes`` micro-batches, given the sizes of what is gathered at
-    once.
+    """Return the bytes that a rank sends per step in ZeRO stage 2 or 3, given the sizes of the parameter groups that
+    are gathered together and the number of micro-batches (``passes``).
 
     >>> compute_step_traffic_B(3, [300, 600], [], 3) == 3 * 2 * 900 // 3
     True
@@ -79,7 +81,8 @@ def compute_step_traffic_B(
 def find_shard_units(
     model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B
 ) -> ShardUnits:
-    """Find the units of ``model`` by calling it with ``args``, a batch of one sample; the model is not changed.
+    """Group a model's modules into units whose parameters are gathered together, by recording a forward pass on a batch
+    of one sample; the model is not changed.
 
     - ``evaluated``: evaluation makes the same call, in which modules may run in another order
     - ``unit_B``: a size that a unit may always have
@@ -125,8 +128,7 @@ def _find_largest_modules(
     size: dict[str, int],
     limit: int,
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield the largest modules at or below ``path`` that are within the limit, with the ``names`` used only inside
-    them.
+    """Yield the largest submodules whose parameters fit the size limit, each with the parameters used only in it.
 
     A module that cannot be divided further is returned whatever its size.
     """
@@ -142,7 +144,9 @@ def _find_largest_modules(
 
 
 def _iter_called_children(model: nn.Module, path: str, called_once: set[str]) -> Iterator[str]:
-    """Yield the nearest modules below ``path`` that are called; a list of modules is not, but its items are."""
+    """Yield the paths of a module's nearest descendants that are called exactly once, looking inside the others (such
+    as an `nn.ModuleList`).
+    """
     for name, _ in model.get_submodule(path).named_children():
         below = f"{path}.{name}".lstrip(".")
         if below in called_once:
@@ -170,7 +174,9 @@ class _ForwardRecord:
 
 
 class _ParameterUseMode(TorchFunctionMode):
-    """Calls ``used`` with each argument of functions that return a tensor; others, such as ``size``, need no values."""
+    """Detects parameter use by passing each argument of every torch function that returns a tensor to a callback. Other
+    functions, such as ``size``, do not read values.
+    """
 
     def __init__(self, record_use: Callable[[Any], None]) -> None:
         super().__init__()

@@ -1,4 +1,5 @@
-"""The parameters of one unit and parameter group as a flat buffer, of which each rank keeps one contiguous shard.
+"""Flat buffers of parameters that are gathered together, of which each rank keeps one contiguous shard. There is one
+buffer per unit (a few consecutive modules) and optimizer parameter group.
 
 A parameter is in one of three states:
 
@@ -39,7 +40,7 @@ class ShardedParameter:
         return vector.as_strided(self.shape, self.strides, vector.storage_offset() + self.start)
 
     def free(self) -> None:
-        """Free its memory; reading it without a gather gives NaN."""
+        """Free the parameter's memory and gradient; reading it before the next gather gives NaN."""
         p = self.parameter
         p.grad = None
         p.data = torch.full((), torch.nan, dtype=p.dtype, device=p.device).expand(self.shape)
@@ -52,7 +53,7 @@ class ShardedParameter:
 
 
 class FlatParameter:
-    """The parameters of one unit and parameter group as one sharded flat buffer; see the module docstring.
+    """A sharded flat buffer of the parameters that are gathered together and share an optimizer parameter group.
 
     - ``unit``: position in the order of the forward pass; parameters that are always kept come after all units
     - ``home``: memory of all elements, including this rank's, if it stays between gathers
@@ -96,11 +97,11 @@ class FlatParameter:
 
     @property
     def nbytes(self) -> int:
-        """The size of all elements in bytes."""
+        """The size in bytes of the whole, unsharded buffer."""
         return self.numel * self.dtype.itemsize
 
     def gather(self) -> None:
-        """All-gather the parameters. Collective; sends nothing if they are held and already gathered."""
+        """All-gather the parameters from their shards. Collective; sends nothing if they are already gathered."""
         if self.gathered is None:
             whole = self.home
             if whole is None:
@@ -113,7 +114,7 @@ class FlatParameter:
             m.parameter.data = m.view(self.gathered)
 
     def release(self) -> None:
-        """Free the parameters, unless they are held or lie in memory that stays (``home``)."""
+        """Free the gathered parameters, unless they are kept for the whole step or are in persistent memory."""
         if self.held:
             return
         self.gathered = None
@@ -122,13 +123,13 @@ class FlatParameter:
                 m.free()
 
     def accumulate_gradients_in(self, memory: Tensor) -> None:
-        """Let backward accumulate the gradients of all elements in ``memory``."""
+        """Zero a full-size buffer and point the parameters' ``.grad`` into it, so that backward accumulates there."""
         memory.zero_()
         for m in self.members:
             m.parameter.grad = m.view(memory)
 
     def reduce_scatter_gradients(self, memory: Tensor) -> None:
-        """Add the sum of all ranks' gradients of this rank's elements to its own gradient. Collective."""
+        """Reduce-scatter the full gradient buffer and add the result to this rank's gradient shard. Collective."""
         with self.group.count_as("cut"):
             lo, hi = self.group.reduce_scatter(memory)
         self.grad.add_(memory[lo:hi])
@@ -136,13 +137,13 @@ class FlatParameter:
             m.parameter.grad = None
 
     def begin(self) -> None:
-        """Start a step or an evaluation; what was gathered before is out of date."""
+        """Discard the gathered parameters, which are out of date, at the start of a step or an evaluation."""
         self.gathered = None
         for m in self.members:
             m.free()
 
     def end(self) -> None:
-        """Keep nothing but this rank's elements between steps."""
+        """Drop the gathered buffer and point each parameter back to this rank's shard, as it is kept between steps."""
         self.gathered = None
         for m in self.members:
             m.use_shard()

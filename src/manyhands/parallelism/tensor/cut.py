@@ -20,7 +20,7 @@ from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
 
 @dataclass(frozen=True)
 class TensorParallelCut(DataParallelCut):
-    """Partitions layers by rules, which a plan's ``tensor`` gives or ``auto`` finds, or by a whole-network scheme."""
+    """Tensor parallelism: shards layers by given or auto-detected rules, or by a scheme for the whole network."""
 
     paper: ClassVar[Reference | None] = Reference(
         "M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper, B. Catanzaro",

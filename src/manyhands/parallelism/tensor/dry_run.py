@@ -56,7 +56,7 @@ class TensorPartition:
 
     @property
     def text(self) -> str:
-        """A value for a plan's ``tensor`` that makes every rank partition identically, without checking again."""
+        """The value of a plan's ``tensor`` option that reproduces this partition on every rank without a new check."""
         return ", ".join(["auto", *(f"{path}=whole" for path in self.left_whole)])
 
     def apply(self, model: nn.Module, group: Communicator) -> PartitionedModules:
@@ -67,7 +67,7 @@ class TensorPartition:
         return result
 
     def __str__(self) -> str:
-        """List the changes, with one entry for modules whose paths differ only in numbers."""
+        """Describe how each module is partitioned, with one entry for modules whose paths differ only in numbers."""
         paths_by_change: dict[tuple[str, str], list[str]] = {}
         for path, change in self.changes.items():
             paths_by_change.setdefault((re.sub(r"\d+", "*", path), change), []).append(path or "the model")
@@ -160,7 +160,7 @@ def _find_mismatching_modules(model: nn.Module, rules: Mapping[str, TensorRule],
 
 
 def _matches_whole_model(model: nn.Module, rules: Mapping[str, TensorRule], size: int, inputs: Any) -> bool:
-    """Return whether all ranks' parts together give the whole model's output, without dropout."""
+    """Return whether the tensor-parallel model, run on simulated ranks, matches the whole model in eval mode."""
     whole = copy.deepcopy(model).eval()
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
@@ -213,7 +213,8 @@ def _partition_by_scheme(scheme: ParsedCall, inputs: Any, model: nn.Module, grou
 def dry_run_scheme(
     model: nn.Module, partition_fn: PartitionFunction, size: int, inputs: Any, *, text: str, same_rng: bool = True
 ) -> TensorPartition:
-    """Dry-run ``partition_fn``, which partitions a whole network; a plan's ``tensor`` names it as ``text``.
+    """Check a function that partitions a whole network by a dry run, and return the resulting `TensorPartition`.
+    ``text`` is the plan's ``tensor`` option, for error messages.
 
     ``partition_fn`` itself rejects what it cannot partition. If the result fails, `BadInput` names the module.
     ``same_rng``: all ranks draw the same random numbers.
@@ -262,7 +263,8 @@ def _try_partition(
     *,
     same_rng: bool = True,
 ) -> tuple[list[str], dict[str, str]]:
-    """Return the dropouts that work on a shard and each module's change; raise `_DryRunError` if the model fails.
+    """Dry-run a partition as the first and last rank; return the dropouts that work on a shard and a description of
+    each module's change. Raise `_DryRunError` if the model fails.
 
     Unless ``same_rng`` requires the same random numbers on all ranks, no dropout needs a stream of its own.
     """
@@ -320,7 +322,7 @@ def _draws_random_numbers(model: nn.Module, path: str, sharded_dropouts: Sequenc
 
 
 def _run_forward(model: nn.Module, inputs: Any) -> tuple[dict[str, tuple[int, ...]], Tensor, Any]:
-    """Run a forward pass: the shapes of the dropouts' inputs, the random state afterwards, and the output's shape."""
+    """Run a forward pass; return the dropouts' input shapes, the RNG state afterwards, and the output's shape."""
     model.train()
     find_batch_norms(model).eval()
     shapes: dict[str, tuple[int, ...]] = {}

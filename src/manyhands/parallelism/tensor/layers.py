@@ -1,4 +1,4 @@
-"""Layers of which each rank holds a part of the neurons (survey §V-B, network parallelism).
+"""Tensor-parallel layers, in which each rank holds a shard of the weights (survey §V-B, network parallelism).
 
     column   some outputs:  y_p = x W_pᵀ + b_p       x is the same on all ranks; ∂x = Σ_p ∂y_p W_p
     row      some inputs:   y = Σ_p x_p W_pᵀ + b     x_p is the output of a column layer; y is the same on all ranks
@@ -43,8 +43,8 @@ BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 def shard_weights(
     weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]]
 ) -> tuple[Tensor, Tensor | None, Blocks]:
-    """Return the weight and bias for these ``ranges`` of outputs (``dim`` 0) or inputs (1, whole bias), and their
-    blocks.
+    """Return a layer's weight and bias shards, and the `Block` that locates each in its full tensor. The ranges select
+    outputs (``dim=0``) or inputs (``dim=1``, where the bias stays whole).
     """
     blocks = {"weight": Block.from_ranges(weight, dim, ranges)}
     part = blocks["weight"].take(weight.detach())
@@ -55,7 +55,7 @@ def shard_weights(
 
 
 class _ColumnLinearFunction(torch.autograd.Function):
-    """``x Wᵀ + b``; ∂x is summed over the group while ∂W is computed."""
+    """A column-parallel linear op whose backward all-reduces the input gradient while computing the weight's."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
@@ -84,7 +84,7 @@ class _ColumnLinearFunction(torch.autograd.Function):
 
 
 def cast_for_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
-    """Cast tensors to autocast's dtype for products, since autocast does not cast inside custom autograd functions."""
+    """Cast floating-point tensors to the active autocast dtype, which custom autograd functions do not get."""
     kind = next(t.device.type for t in tensors if t is not None)
     if not torch.is_autocast_enabled(kind):
         return list(tensors)
@@ -112,7 +112,7 @@ class ParallelLayer(nn.Module):
 
 
 class ParallelLinear(ParallelLayer):
-    """A `ParallelLayer` with the attributes of `nn.Linear`, from which a model's own code may read the sizes here."""
+    """A sharded linear layer that exposes its local ``in_features`` and ``out_features``, as `nn.Linear` does."""
 
     def __init__(
         self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
@@ -125,25 +125,25 @@ class ParallelLinear(ParallelLayer):
 
 
 class ColumnLinear(ParallelLinear):
-    """A linear layer of which this rank computes some outputs."""
+    """A column-parallel linear layer: each rank computes a shard of the output features."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``(…, in) → (…, own outputs)``, or ``(…, out)``."""
+        """Compute this rank's output features from the full input; return all features if the layer gathers them."""
         cast = cast_for_autocast(x, self.weight, self.bias)
         return self._gather_outputs(_ColumnLinearFunction.apply(*cast, self._group))  # type: ignore[no-untyped-call]
 
 
 class RowLinear(ParallelLinear):
-    """A linear layer of which this rank has some inputs."""
+    """A row-parallel linear layer: each rank takes a shard of the input features, and the results are summed."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``(…, own inputs) → (…, out)``, the same on all ranks."""
+        """Multiply this rank's input features by its weight shard, and all-reduce the result into the full output."""
         y = sum_over_ranks(F.linear(x, self.weight), self._group)
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
 
 class ParallelConv(ParallelLayer):
-    """A convolution like ``conv`` of which this rank has some output channels (``column``), or some input channels."""
+    """A convolution sharded across ranks by output channels (``column=True``) or by input channels."""
 
     def __init__(self, *arguments: Any, conv: nn.Module, column: bool) -> None:
         super().__init__(*arguments)
@@ -153,7 +153,7 @@ class ParallelConv(ParallelLayer):
         self.out_channels, self.in_channels = self.weight.shape[:2]
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``(n, in, …) → (n, out, …)``, with only this rank's shard of the partitioned channels."""
+        """Convolve with this rank's shard of the channels; sum over ranks if the input channels are sharded."""
         if not self._column:
             y = sum_over_ranks(self._conv_fn(x, self.weight, None, **self._options), self._group)
             return y if self.bias is None else y + self.bias.to(y.dtype).view(-1, *[1] * (y.dim() - 2))
@@ -162,7 +162,7 @@ class ParallelConv(ParallelLayer):
 
 
 class ParallelEmbedding(ParallelLayer):
-    """An embedding of which this rank has some columns (gathered after the lookup) or some rows (summed)."""
+    """An embedding sharded across ranks by width (lookups are gathered) or by vocabulary (lookups are summed)."""
 
     def __init__(
         self, weight: Tensor, padding: int | None, group: Communicator, *, first: int, lengths: Sequence[int] | None
@@ -172,7 +172,7 @@ class ParallelEmbedding(ParallelLayer):
         self._padding = padding
 
     def forward(self, indices: Tensor) -> Tensor:
-        """Map ``(…) → (…, width)``, the same on all ranks."""
+        """Look up the indices in this rank's shard, and return the full embedding vectors on every rank."""
         if self._lengths is not None:
             return self._gather_outputs(F.embedding(indices, self.weight, self._padding))
         local_indices = indices - self._first

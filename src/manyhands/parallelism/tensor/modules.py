@@ -77,7 +77,7 @@ def find_tied_names(model: nn.Module) -> dict[str, str]:
 def replace_module(
     model: nn.Module, path: str, new: nn.Module, blocks: Mapping[str, Block], change: str, result: PartitionedModules
 ) -> None:
-    """Replace the module at ``path`` with ``new``, and add ``change`` and ``blocks`` to ``result``.
+    """Replace a submodule with its sharded version, and record its shards and a description in ``result``.
 
     ``blocks`` has the names of the module's own tensors. Frozen parameters stay frozen, and evaluation mode is kept.
     """
@@ -110,7 +110,7 @@ def _partition_module(module: nn.Module, rule: TensorRule, group: Communicator) 
 
 
 def _get_local_ranges(count: int, rule: TensorRule, group: Communicator) -> tuple[list[tuple[int, int]], list[int]]:
-    """Return this rank's ranges of ``count`` outputs or inputs, one per group, and every rank's total."""
+    """Return this rank's index ranges of a layer's features, one per stacked matrix, and each rank's feature count."""
     units, rest = divmod(count, rule.groups * rule.unit)
     features = f"its {count} {'outputs' if rule.kind == 'column' else 'inputs'}"
     if rest:

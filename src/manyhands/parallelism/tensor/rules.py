@@ -38,7 +38,7 @@ RULE_KINDS = ("column", "row", "channels", "heads", "whole")
 
 @dataclass(frozen=True)
 class TensorRule:
-    """How one module is partitioned; see the module docstring."""
+    """The rule by which one module is sharded for tensor parallelism, such as column or row, with its options."""
 
     kind: str
     gathered: bool = False
@@ -53,7 +53,7 @@ class TensorRule:
 
 
 def parse_rules(text: str) -> dict[str, TensorRule]:
-    """Parse ``pattern=rule, …`` in the order given; raises `BadInput`."""
+    """Parse ``pattern=rule, …`` into sharding rules by module pattern, in order; raise `BadInput` if malformed."""
     rules = {}
     for part in split_specs(text):
         pattern, equals, rule_text = part.partition("=")
@@ -81,7 +81,7 @@ def match_patterns(model: nn.Module, rules: Mapping[str, TensorRule]) -> dict[st
 
 
 def _find_matching_paths(model: nn.Module, pattern: str, rule: TensorRule) -> list[str]:
-    """Return the modules that ``pattern`` names; raises `BadInput` if there is none."""
+    """Return the paths of the modules that match a wildcard pattern; raise `BadInput` if there is none."""
     paths = [path for path, _ in model.named_modules() if path]
     result = [
         p for p in paths if any(fnmatch.fnmatchcase(f".{p}", x) for x in (f".{pattern}", f"*.{pattern}", pattern))
@@ -141,7 +141,7 @@ CHANNELWISE_MODULES = (
 
 
 def detect_rules(model: nn.Module, size: int) -> dict[str, TensorRule]:
-    """Detect rules, by path, that partition ``model`` among ``size`` ranks; empty if nothing is recognized."""
+    """Detect tensor-parallel sharding rules for a model, by module path; empty if no layer is recognized."""
     rules: dict[str, TensorRule] = {}
     for path, module in model.named_modules():
         if isinstance(module, nn.MultiheadAttention):
@@ -155,7 +155,9 @@ def detect_rules(model: nn.Module, size: int) -> dict[str, TensorRule]:
 
 
 def resolve_auto_rules(model: nn.Module, size: int, text: str) -> dict[str, TensorRule]:
-    """Return the rules of `detect_rules`, overridden by ``text``; ``whole`` removes a module and everything in it."""
+    """Return the auto-detected sharding rules with the user's overrides applied; the rule ``whole`` leaves a module and
+    its submodules unsharded.
+    """
     rules = detect_rules(model, size)
     for pattern, rule in parse_rules(text).items():
         for path in _find_matching_paths(model, pattern, rule):
@@ -189,7 +191,7 @@ def _detect_attention_rules(module: nn.Module, size: int) -> dict[str, TensorRul
 
 
 def _find_head_dim(module: nn.Module) -> int | None:
-    """Return the width of one of a module's heads, or None if its attributes do not tell."""
+    """Return an attention module's head dimension, or None if it cannot be inferred from its attributes."""
     widths = [n for name in HEAD_DIM_ATTRIBUTES if isinstance(n := getattr(module, name, None), int)]
     if widths:
         return widths[0]
@@ -212,7 +214,7 @@ def _detect_feed_forward_rules(module: nn.Module, size: int) -> dict[str, Tensor
 
 
 def _detect_sequential_rules(chain: nn.Sequential, size: int) -> dict[str, TensorRule]:
-    """Return column and row rules for pairs of layers, if everything between them works on shards."""
+    """Return column and row rules for the layer pairs of a sequence between which all modules work on shards."""
     rules: dict[str, TensorRule] = {}
     column: tuple[str, int] | None = None  # the last layer that may become a column layer, and its number of outputs
     between: list[str] = []  # norms since then
@@ -242,5 +244,5 @@ def _get_layer_sizes(module: nn.Module) -> tuple[int | None, int | None]:
 
 
 def drop_module_rules(rules: Mapping[str, TensorRule], path: str) -> dict[str, TensorRule]:
-    """Return the rules without those of the module ``path`` and of modules in it."""
+    """Return the sharding rules without those for the given module and its submodules."""
     return {p: rule for p, rule in rules.items() if p != path and not p.startswith(f"{path}.")}

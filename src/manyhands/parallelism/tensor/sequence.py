@@ -21,7 +21,7 @@ def is_elementwise(module: nn.Module) -> bool:
 
 
 def flatten_sequential(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
-    """Return paths and modules in the order of the forward pass, including those of inner sequences."""
+    """Return the (path, module) pairs of an `nn.Sequential` in forward order, flattening nested sequences."""
     if type(model) is not nn.Sequential:
         raise BadInput(
             f"tensor={scheme}: {type(model).__name__} is not an nn.Sequential, so the order of its modules is "
@@ -39,7 +39,7 @@ def flatten_sequential(model: nn.Module, scheme: str) -> list[tuple[str, nn.Modu
 def get_perceptron_layers(
     model: nn.Module, scheme: str, min_outputs: int, *, allow_dropout: bool = True
 ) -> list[tuple[str, nn.Linear]]:
-    """Return the Linear layers of a perceptron: a sequence of Flatten, Linear and functions of single elements.
+    """Return the Linear layers, with their paths, of an `nn.Sequential` of Flatten, Linear and elementwise modules.
 
     Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``min_outputs`` outputs (one
     of ``min_outputs`` parts would be empty) and, unless ``allow_dropout``, for a dropout between two layers.

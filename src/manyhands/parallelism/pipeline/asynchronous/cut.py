@@ -33,7 +33,7 @@ class PipeDreamCut(PipelineCut):
 
     @property
     def supports_engine(self) -> bool:
-        """False: a native chain reads its weights from fixed addresses, so it cannot use stashed versions."""
+        """Always False: the native engine reads weights from fixed addresses, so it cannot use stashed versions."""
         return False
 
     @property
@@ -55,7 +55,7 @@ class PipeDreamCut(PipelineCut):
         )
 
     def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
-        """Yield the base outline plus the bytes that replicas send to average each micro-batch's gradients."""
+        """Yield each rank's model part and traffic, including the all-reduce of every micro-batch's gradients."""
         updates = min(self.micro_batches, self.replica_batch_size(workload))
         for outline in super().outline_ranks(model, workload, ranks):
             trainable_B = sum(p.nbytes for p in outline.model.parameters() if p.requires_grad)

@@ -41,7 +41,7 @@ class VersionRecord(NamedTuple):
 
     @property
     def staleness(self) -> int:
-        """How many updates its gradient lacks."""
+        """The number of updates between the weights that the gradient was computed with and those it updates."""
         return self.newest - self.backward
 
 
@@ -65,14 +65,14 @@ class WeightStash:
         self._own = self._current = [s.parameter.data for _, s in self.spans]
 
     def stash_newest(self) -> None:
-        """Copy the newest version, unless there is a copy already."""
+        """Save a copy of the stage's current weights, unless that version is already stashed."""
         if self.newest not in self.copies:
             copy = self.copies[self.newest] = self._spare.pop() if self._spare else self._allocate()
             for flat, piece in zip(copy.flats, self._pieces, strict=True):
                 flat.copy_(piece.flat)
 
     def use(self, version: int) -> None:
-        """Point the model's parameters to ``version``: to its copy if there is one, else to the flat buffers."""
+        """Point the model's parameters to a weight version: its stashed copy, if any, else the flat buffers."""
         assert version in self.copies or version == self.newest, f"version {version} is gone"
         values = self.copies[version].views if version in self.copies else self._own
         if values is not self._current:
@@ -82,7 +82,7 @@ class WeightStash:
         self._current = values
 
     def drop(self, version: int) -> None:
-        """Release the copy of ``version``, which is no longer needed."""
+        """Release the stashed copy of a weight version that is no longer needed, keeping its memory for reuse."""
         self._spare.append(self.copies.pop(version))
 
     def _allocate(self) -> _WeightCopy:
@@ -91,7 +91,7 @@ class WeightStash:
 
 
 class StashingReplica(PipelineReplica):
-    """A `PipelineReplica` whose stage updates within `gradients`, once for every micro-batch."""
+    """A PipeDream replica: its stage updates its weights after every micro-batch, during the `gradients` call."""
 
     def __init__(self, *arguments: Any, strategy: PipeDream, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -111,7 +111,7 @@ class StashingReplica(PipelineReplica):
         self._finite = True
 
     def get_update_state(self) -> dict[str, Any]:
-        """Return the number of updates; between steps nothing is in flight and nothing is stashed."""
+        """Return the update count for a checkpoint; between steps no micro-batch or stashed weights remain."""
         return {"updates": self._stash.newest}
 
     def load_update_state(self, state: Mapping[str, Any]) -> None:
@@ -160,7 +160,7 @@ class StashingReplica(PipelineReplica):
 
     @contextlib.contextmanager
     def wrap_action(self, action: PipelineAction) -> Iterator[None]:
-        """Select the micro-batch's weights for ``action``, and update after its backward."""
+        """Switch to the micro-batch's weight version for a forward or backward; after a backward, update the stage."""
         i = action.micro_batch
         stash = self._stash
         version = self._versions.by_micro_batch[i]
@@ -191,7 +191,7 @@ class StashingReplica(PipelineReplica):
             stash.drop(self._version_at_start + version)
 
     def scale_loss(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
-        """Scale ``mean`` so that the replicas' gradients add up to the gradient of their joint mean."""
+        """Scale a micro-batch's mean loss so that the replicas' gradients sum to that of their joint mean loss."""
         if not math.isfinite(mean.item()):
             self._finite = False
             return mean * math.nan  # so that no stage applies its gradient

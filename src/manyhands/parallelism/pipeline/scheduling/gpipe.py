@@ -37,7 +37,7 @@ def gpipe(ranks: int, micro_batches: int) -> PipelineSchedule:
 
 
 def bubble_fraction(ranks: int, micro_batches: int) -> float:
-    """Return GPipe's idle fraction in closed form, for equal stages."""
+    """Return the fraction of time that ranks are idle under GPipe, in closed form, for equally fast stages."""
     return (ranks - 1) / (micro_batches + ranks - 1)
 
 

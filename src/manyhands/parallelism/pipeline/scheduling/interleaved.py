@@ -51,7 +51,9 @@ def _build_rank_actions(r: int, ranks: int, micro_batches: int, chunks: int) -> 
 
 
 def bubble_fraction(ranks: int, micro_batches: int, chunks: int = 2) -> float:
-    """Return the idle fraction in closed form, for equal stages and ``micro_batches`` a multiple of ``ranks``."""
+    """Return the fraction of time that ranks are idle under interleaved 1F1B, in closed form. Assumes equally fast
+    stages, and a number of micro-batches that is a multiple of the number of ranks.
+    """
     return (ranks - 1) / (chunks * micro_batches + ranks - 1)
 
 

@@ -29,7 +29,7 @@ def one_f_one_b(ranks: int, micro_batches: int) -> PipelineSchedule:
 
 
 def build_1f1b_actions(stage: int, warmup: int, micro_batches: int) -> list[PipelineAction]:
-    """Return the actions of ``stage``: ``warmup`` forwards, then alternating forwards and backwards."""
+    """Return one stage's 1F1B actions: the warm-up forwards, then alternating forwards and backwards."""
     row = [PipelineAction("F", stage, i) for i in range(warmup)]
     for i in range(micro_batches):
         if warmup + i < micro_batches:

@@ -44,7 +44,7 @@ def pipedream(ranks: int, micro_batches: int, *, in_flight: int | None = None) -
 
 
 def compute_weight_versions(schedule: PipelineSchedule, *, vertical_sync: bool = False) -> dict[tuple[int, int], int]:
-    """Map (stage, mini-batch) to the weight version that it uses, counted in updates of that stage."""
+    """Map each (stage, mini-batch) pair to its weight version: the number of the stage's updates in those weights."""
     result = {}
     for row in schedule.rows:
         updates = 0
@@ -59,7 +59,7 @@ def compute_weight_versions(schedule: PipelineSchedule, *, vertical_sync: bool =
 
 
 class StageVersions(NamedTuple):
-    """The versions of its weights that one stage uses in a batch."""
+    """The weight versions that one PipeDream stage uses in a batch, and how long it must keep the old ones."""
 
     #: Mini-batch → the version it uses.
     by_micro_batch: dict[int, int]
@@ -68,7 +68,7 @@ class StageVersions(NamedTuple):
 
 
 def compute_stage_versions(schedule: PipelineSchedule, stage: int, *, vertical_sync: bool = False) -> StageVersions:
-    """Return the versions that ``stage`` uses and has to keep. Backwards come in the order of forwards."""
+    """Return the weight versions that a stage uses and must stash, given backwards in the order of the forwards."""
     all_versions = compute_weight_versions(schedule, vertical_sync=vertical_sync)
     order = [a.micro_batch for a in schedule.rows[schedule.stage_rank(stage)] if a.kind == "B" and a.stage == stage]
     version_of = {i: all_versions[stage, i] for i in order}
@@ -76,7 +76,7 @@ def compute_stage_versions(schedule: PipelineSchedule, stage: int, *, vertical_s
 
 
 def steady_state_staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
-    """Return how many updates a forward at ``stage`` lacks once the pipeline is full, in closed form."""
+    """Return how many updates behind the weights of a stage's forward are once the pipeline is full (closed form)."""
     ahead = (ranks if in_flight is None else in_flight) - 1
     return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)
 

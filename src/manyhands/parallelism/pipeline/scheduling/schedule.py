@@ -55,7 +55,7 @@ ActionCosts = Mapping[ActionKind, float] | Callable[[PipelineAction], float]
 
 
 class TimedAction(NamedTuple):
-    """An action and when it runs."""
+    """A forward or backward action of a pipeline schedule, with its simulated start and end time."""
 
     action: PipelineAction
     start: float
@@ -63,7 +63,7 @@ class TimedAction(NamedTuple):
 
 
 class _ScheduleFault(NamedTuple):
-    """Where and why a schedule is invalid. `action_index` indexes the rank's actions (their length: one is missing)."""
+    """Where and why a pipeline schedule is invalid; an index past the rank's last action means one is missing."""
 
     rank: int
     action_index: int
@@ -73,7 +73,9 @@ class _ScheduleFault(NamedTuple):
 @keep_old_names(of="select_micro_batches", stages_of="get_rank_stages", without="drop_micro_batches")
 @dataclass(frozen=True)
 class PipelineSchedule:
-    """A schedule: ``rows[r]`` lists rank r's actions in order. Prints as a grid that `parse_schedule_text` reads."""
+    """The forward and backward actions of each pipeline rank, in order; ``rows[r]`` holds those of rank r. Prints as a
+    grid that `parse_schedule_text` reads.
+    """
 
     rows: tuple[tuple[PipelineAction, ...], ...]
 
@@ -94,7 +96,7 @@ class PipelineSchedule:
 
     @functools.cached_property
     def splits_backward(self) -> bool:
-        """Whether input and weight gradients are separate actions somewhere."""
+        """Whether any backward pass is split into separate actions for input gradients and weight gradients."""
         return any(a.kind == "I" for row in self.rows for a in row)
 
     def stage_rank(self, stage: int) -> int:
@@ -114,7 +116,7 @@ class PipelineSchedule:
         return PipelineSchedule(tuple(tuple(a for a in row if a.micro_batch not in micro_batches) for row in self.rows))
 
     def select_micro_batches(self, micro_batches: Sequence[int]) -> PipelineSchedule:
-        """Return the schedule for only these micro-batches: the n-th of them takes the place of micro-batch n."""
+        """Return a schedule for only the given micro-batches; the n-th one given takes the place of micro-batch n."""
         left = self.drop_micro_batches(range(len(micro_batches), self.micro_batches))
         return PipelineSchedule(
             tuple(tuple(a._replace(micro_batch=micro_batches[a.micro_batch]) for a in row) for row in left.rows)
@@ -258,7 +260,7 @@ def simulate_schedule(
     costs: ActionCosts,
     hop_s: Callable[[PipelineAction, PipelineAction], float] | None = None,
 ) -> tuple[list[list[TimedAction]], dict[int, int]]:
-    """Compute when each action runs, given its cost, if every action starts as early as it can.
+    """Compute the start and end time of each action of a pipeline schedule, if each starts as early as it can.
 
     ``hop_s``: the delay between the end of an action and the start of one on another rank that needs it; nothing else
     costs anything. Also returns, for each rank that is deadlocked, its position in its list (empty: all finish).
@@ -291,12 +293,12 @@ def compute_makespan(
     costs: ActionCosts = UNIT_COSTS,
     hop_s: Callable[[PipelineAction, PipelineAction], float] | None = None,
 ) -> float:
-    """Return the duration of a batch, in the unit of ``costs``; see `simulate_schedule`."""
+    """Return the simulated time that a pipeline schedule takes for one batch, in the unit of the action costs."""
     return max((t.end for row in simulate_schedule(schedule, costs, hop_s)[0] for t in row), default=0.0)
 
 
 def compute_bubble_fraction(schedule: PipelineSchedule, costs: Mapping[ActionKind, float] = UNIT_COSTS) -> float:
-    """Return the fraction of all ranks' time in which they are idle."""
+    """Return the fraction of time that ranks are idle under a pipeline schedule, averaged over all ranks."""
     times, _ = simulate_schedule(schedule, costs)
     whole_time = schedule.ranks * compute_makespan(schedule, costs)
     busy = sum(t.end - t.start for row in times for t in row)
@@ -316,7 +318,9 @@ def count_stage_peak_in_flight(schedule: PipelineSchedule, stage: int) -> int:
 
 
 def _count_in_flight(row: Sequence[PipelineAction], until: str = "BW") -> list[int]:
-    """Count the micro-batches in flight after each action: after their F, before an action of a kind in ``until``."""
+    """Count a rank's micro-batches in flight after each of its actions. A micro-batch is in flight from its forward
+    until an action whose kind is listed in ``until``.
+    """
     return list(itertools.accumulate(1 if a.kind == "F" else -1 if a.kind in until else 0 for a in row))
 
 
@@ -340,7 +344,7 @@ def _get_split_backward(action: PipelineAction) -> set[PipelineAction]:
 
 
 def _format_actions(schedule: PipelineSchedule, fault: _ScheduleFault | None = None) -> str:
-    """Format each rank's actions in order, without idle slots, with an arrow at ``fault``."""
+    """Format each rank's actions in order, without idle slots, with an arrow at the invalid action if there is one."""
     table = [[schedule._format_action(a) for a in row] for row in schedule.rows]
     if fault is not None:
         row = table[fault.rank]

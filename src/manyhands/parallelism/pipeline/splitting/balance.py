@@ -1,8 +1,8 @@
-"""Splits a sequence into contiguous runs so that the cost of the most expensive run is minimal (survey §V-C).
+"""Balances pipeline stages: splits a sequence into contiguous segments with minimal maximum cost (survey §V-C).
 
-Dynamic programming over the last run finds
+Dynamic programming over the last segment finds
 
-    min over starts of max_k cost(run k)
+    min over starts of max_k cost(segment k)
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ def balance_stages(
     forbidden: Collection[int] = (),
     trains: Sequence[bool] | None = None,
 ) -> list[int]:
-    """Return the starts of ``stages`` contiguous runs that minimize the largest sum of ``costs``.
+    """Split a sequence of items into contiguous stages that minimize the largest total cost; return their starts.
 
-    Ties go to the smallest maximum of ``parameters``. No run begins at a ``forbidden`` index, and each contains
+    Ties go to the smallest maximum of ``parameters``. No stage begins at a ``forbidden`` index, and each contains
     an item that ``trains`` marks (None: all are marked).
     """
     seconds, sizes = _prefix_sums(costs), _prefix_sums(parameters)
@@ -47,11 +47,11 @@ def _prefix_sums(values: Sequence[float]) -> list[float]:
 
 
 def minimize_max_run_cost(n: int, count: int, cost: Callable[[int, int], float]) -> tuple[float, list[int]]:
-    """Split ``n`` items into ``count`` contiguous runs; return the smallest possible maximum cost and the starts.
+    """Split items into contiguous segments of minimal maximum cost; return that cost and the segments' starts.
 
-    ``cost(lo, hi)`` is infinite for a run that is not allowed; some division must be allowed. Takes count · n² steps.
+    ``cost(lo, hi)`` is infinite for a forbidden segment; some division must be allowed. Takes count · n² steps.
     """
-    best: dict[int, tuple[float, list[int]]] = {0: (0.0, [])}  # by the number of items that are in runs already
+    best: dict[int, tuple[float, list[int]]] = {0: (0.0, [])}  # by the number of items already in segments
     for _ in range(count):
         longer: dict[int, tuple[float, list[int]]] = {}
         for lo in sorted(best):

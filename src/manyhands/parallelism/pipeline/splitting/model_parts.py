@@ -21,7 +21,7 @@ from manyhands.parallelism.common.inspection import get_parameter_names, get_pat
 
 @dataclass(frozen=True)
 class TiedParameter:
-    """A parameter that several parts use, from the first of them to the last."""
+    """A parameter shared by several parts of a model: its names, and the indices of the first and last such part."""
 
     names: tuple[str, ...]
     first: int
@@ -41,7 +41,7 @@ class ModelParts(ABC):
 
     @abstractmethod
     def build_module(self, lo: int, hi: int) -> nn.Module:
-        """Return parts ``[lo, hi)`` as one module, whose input and output are a tensor or a tuple."""
+        """Build one module that runs the model's parts ``[lo, hi)``; its input and output are a tensor or a tuple."""
 
     @functools.cached_property
     def parameters(self) -> list[list[nn.Parameter]]:
@@ -59,7 +59,7 @@ class ModelParts(ABC):
         )
 
     def reject_split_inside(self, name: str) -> None:
-        """Raise `BadInput` if ``name`` is a module that lies within a part."""
+        """Raise `BadInput` if the named module cannot begin a stage because it is inside an indivisible module."""
         outer = [p for p in get_path_prefixes(name)[:-1] if p in self.names]
         if outer and any(name == existing for existing, _ in self.model.named_modules()):
             raise BadInput(
@@ -71,18 +71,18 @@ class ModelParts(ABC):
         return [any(p.requires_grad for p in parameters) for parameters in self.parameters]
 
     def find_forbidden_starts(self) -> set[int]:
-        """Return the parts with which no stage may begin, because two stages would share parameters."""
+        """Return the indices of the model parts that cannot begin a stage, as two stages would share parameters."""
         return {b for t in self.find_tied_parameters() for b in range(t.first + 1, t.last + 1)}
 
     def count_max_stages(self) -> int:
-        """Return the largest number of stages that all have something to train."""
+        """Return the most pipeline stages that the model can be split into with trainable parameters in each."""
         forbidden = self.find_forbidden_starts()
         trains = self.get_trainable_flags()
         bounds = [*(b for b in range(len(self)) if b not in forbidden), len(self)]
         return sum(any(trains[lo:hi]) for lo, hi in itertools.pairwise(bounds))
 
     def find_tied_parameters(self) -> list[TiedParameter]:
-        """Return the parameters that more than one part uses."""
+        """Return the parameters that are shared by more than one part of the model."""
         users: dict[int, list[int]] = {}
         for k in range(len(self)):
             for p in self.parameters[k]:
@@ -116,7 +116,9 @@ def is_plain_sequential(module: nn.Module) -> bool:
 
 
 class SequentialParts(ModelParts):
-    """The children of an `nn.Sequential`, with nested ones in place of their parents, or the layers of an encoder."""
+    """A model divided for pipelining without tracing: into the children of an `nn.Sequential` (nested ones are
+    flattened) or the layers of an `nn.TransformerEncoder`.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model

@@ -84,7 +84,7 @@ def split_into_stages(model: nn.Module, at: str | Sequence[str]) -> PipelineStag
 
 
 def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
-    """Return the modules before which to split ``model`` into ``stages`` so that the slowest stage is fastest.
+    """Return the names of the modules at which pipeline stages should begin to minimize the slowest stage's time.
 
     Each part's forward and backward are timed on ``sample``, the inputs of one micro-batch; parameters, gradients,
     buffers and random numbers stay as they were. Parameter counts break ties. Every stage has something to
@@ -113,7 +113,7 @@ def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool
 
 
 def _find_parts(model: nn.Module, enough: Callable[[ModelParts], bool]) -> ModelParts:
-    """Return the children of a sequential model if they are ``enough``, otherwise the parts that tracing finds."""
+    """Divide a model into parts for pipelining: a sequential model's children if they suffice, else by tracing."""
     if not (is_plain_sequential(model) or type(model) is nn.TransformerEncoder):
         return TracedParts(model)
     chain = SequentialParts(model)
@@ -124,7 +124,7 @@ def _find_parts(model: nn.Module, enough: Callable[[ModelParts], bool]) -> Model
 
 
 def _find_parts_starting_at(model: nn.Module, names: Sequence[str]) -> ModelParts:
-    """Return parts that begin at the modules ``names``, if possible, tracing as little as possible."""
+    """Divide a model into parts that begin at the named modules, if possible, tracing as little as possible."""
 
     def has_all_starts(parts: ModelParts) -> bool:
         return all(name in parts.starts for name in names)
@@ -144,7 +144,7 @@ def _is_user_container(module: nn.Module) -> bool:
 
 
 def _time_parts(parts: ModelParts, sample: Any) -> list[float]:
-    """Time forward and backward of each part, in seconds, on the outputs of the previous part."""
+    """Time forward and backward of each part of a model, in seconds, on the outputs of the previous part."""
     result = []
     inputs = sample
     with undo_changes(parts.model):

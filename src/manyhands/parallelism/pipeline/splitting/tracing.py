@@ -1,4 +1,5 @@
-"""Traces a forward with `torch.fx` and groups its operations, which must not depend on the mode, into parts.
+"""Traces a model's forward with `torch.fx` and groups the operations into parts, the smallest units of a pipeline
+stage. The operations must be the same in training and evaluation.
 
 Only operations are traced, and the rest of a forward is lost: ``torch.no_grad()``, a buffer that counts, Python's own
 state. Modules that cannot be traced, or do something else in training, are left whole. Torch's own transformers are
@@ -36,7 +37,7 @@ TRACING_HINT = (
 
 
 def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[str, str]]:
-    """Trace ``model``; return its graph and, by name, the modules that stay leaves, each with the reason.
+    """Trace a model with `torch.fx`; return its graph and a map from each untraceable module's name to the reason.
 
     What the forward does to buffers and attributes while it is traced is undone.
     """
@@ -84,7 +85,9 @@ class _StageTracer(fx.Tracer):
         self.failed = ""
 
     def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
-        """Return whether ``m`` is not traced: library layers, given leaves, and modules without a split point."""
+        """Return whether a module is kept whole rather than traced into: torch's and manyhands' own layers, modules
+        known to be untraceable, and modules that contain no split point.
+        """
         if self._split_points is not None and not any(
             name.startswith(f"{module_qualified_name}.") for name in self._split_points
         ):
@@ -148,7 +151,7 @@ def _get_target_name(target: Any) -> str:
 
 
 def _remove_fixed_arguments(graph: fx.Graph) -> fx.Graph:
-    """Remove arguments that have fixed values, and the checks that these are their defaults."""
+    """Remove from a traced graph all arguments but the first, with the checks that they equal their defaults."""
 
     def erase(node: fx.Node) -> None:
         for user in list(node.users):
@@ -161,7 +164,9 @@ def _remove_fixed_arguments(graph: fx.Graph) -> fx.Graph:
 
 
 class TracedParts(ModelParts):
-    """The operations of a traced forward, in parts that each begin with a module's first operation."""
+    """A model traced by `torch.fx`, as consecutive groups of operations (parts) between which stages may begin. Each
+    part begins with a module's first operation.
+    """
 
     def __init__(self, model: nn.Module, into: Sequence[str] | None = None) -> None:
         """Trace ``model``.
@@ -187,7 +192,7 @@ class TracedParts(ModelParts):
         }
 
     def _maybe_start_part(self, at: int, node: fx.Node) -> None:
-        """Begin a part if ``node`` is the first operation of a module."""
+        """Start a new part of the traced model if this graph node is the first operation of a module."""
         if node.op not in ("call_module", "get_attr"):
             return
         paths = get_path_prefixes(str(node.target))
@@ -199,7 +204,7 @@ class TracedParts(ModelParts):
             self._first_nodes.append(at)
 
     def build_module(self, lo: int, hi: int) -> nn.Module:
-        """Build a graph module of parts ``[lo, hi)``, which uses the model's own submodules."""
+        """Build an `fx.GraphModule` that runs the model's parts ``[lo, hi)`` with the model's own submodules."""
         start = self._first_nodes[lo]
         stop = self._first_nodes[hi] if hi < len(self) else len(self._nodes)
         graph = fx.Graph()
@@ -226,7 +231,7 @@ class TracedParts(ModelParts):
         return match_training_mode(fx.GraphModule(self.model, graph, type(self.model).__name__), self.model)
 
     def _find_live_nodes(self, at: int) -> list[fx.Node]:
-        """Return the nodes computed before index ``at`` and used from there on, in order."""
+        """Return, in order, the graph nodes whose values cross a stage boundary placed before node index ``at``."""
         if at == 0:
             return [self._input]
         needed: set[fx.Node] = set()
@@ -244,7 +249,9 @@ class TracedParts(ModelParts):
 
 
 def _is_derived(node: fx.Node) -> bool:
-    """Return whether each stage computes ``node`` itself: a parameter, a buffer, or a function of shapes alone."""
+    """Return whether a stage obtains a graph node's value itself instead of receiving it from the previous stage: a
+    parameter, a buffer, or a function of shapes alone.
+    """
     if node.op == "get_attr" or (node.op == "call_method" and node.target in ("size", "dim")):
         return True
     if node.op != "call_function":
