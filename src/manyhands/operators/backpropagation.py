@@ -40,7 +40,7 @@ TensorSequence = Sequence[Tensor]
 
 
 class ActivationRule(NamedTuple):
-    """A function f, which works in place, and its slope f′ in terms of its output."""
+    """An in-place activation function, and its derivative as a function of its output."""
 
     apply_: Callable[[Tensor], Tensor]
     slope: Callable[[Tensor], Tensor]
@@ -60,7 +60,7 @@ def reference_forward(rows: Tensor, weights: TensorSequence, biases: TensorSeque
 
 
 def forward_pass(a: Tensor, weights: TensorSequence, biases: TensorSequence, f: ActivationRule) -> list[Tensor]:
-    """Return the inputs of every layer, then the outputs; for one sample or for a batch."""
+    """Run the perceptron on one sample or a batch; return every layer's input, followed by the final output."""
     layers = [a]
     for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
         layers.append(f.apply_(F.linear(layers[-1], weight, bias)))
@@ -70,7 +70,10 @@ def forward_pass(a: Tensor, weights: TensorSequence, biases: TensorSequence, f: 
 def backward_by_samples(
     deltas: Tensor, inputs: TensorSequence, weights: TensorSequence, f: ActivationRule
 ) -> list[Tensor]:
-    """Compute the first layer's Δ' and every dW and db, from the last layer's Δ' and all layers' ``inputs``."""
+    """Backpropagate the output gradient ``deltas`` one sample at a time, given every layer's ``inputs``.
+
+    Returns the gradient of the first layer's pre-activation, then all weight gradients, then all bias gradients.
+    """
     dw, db = [torch.zeros_like(w) for w in weights], [w.new_zeros(len(w)) for w in weights]
     first = deltas.new_empty(len(deltas), len(weights[0]))
     for sample in range(len(deltas)):

@@ -38,7 +38,8 @@ _SPLITMIX_ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 
 
 
 def generate_row_noise(rows: Tensor, draw: Tensor, count: int) -> Tensor:
-    """Generate ``count`` uniform numbers in [0, 1) for each row, from only that row's contents and ``draw``.
+    """Generate ``count`` uniform numbers in [0, 1) per row, determined only by the row's contents and the seed
+    ``draw``.
 
     So it does not matter which worker has a sample, or where in its batch. A row is hashed to a key of 32 bits, and its
     number j is the top of a_j · key + b_j mod 2⁶⁴, with new random a and b for each draw (Dietzfelbinger 1996). A row's
@@ -106,7 +107,8 @@ class RBM(nn.Module):
         self.register_buffer("draw", torch.randint(2**30, ()))
 
     def forward(self, input: Tensor, target: object = None) -> Tensor:
-        """Return the mean of ‖v₁ − v₀‖² over samples, with CD-k's gradients in place of its own; ignore ``target``.
+        """Return the mean squared reconstruction error per sample; ``target`` is ignored. Backpropagating the result
+        gives the gradients of contrastive divergence, not those of the error.
 
         In evaluation mode without gradients the noise is always the same, so evaluations repeat and can be compared.
         """
@@ -139,7 +141,9 @@ class RBM(nn.Module):
         return -(rows @ self.visible_bias) - F.softplus(F.linear(rows, self.weight, self.hidden_bias)).sum(1)
 
     def next_noise(self, input: Tensor) -> Tensor:
-        """Return the next call's noise, ``(n, k, units)``: for the hidden units, then any visible ones."""
+        """Return the uniform noise for the next forward pass, ``(n, k, units)``: hidden units, then sampled visible
+        ones.
+        """
         units = self.hidden + (self.features if self.visible == SAMPLED else 0)
         draw = self.draw if self.training or torch.is_grad_enabled() else torch.zeros_like(self.draw)
         return generate_row_noise(self._flatten(input), draw, self.k * units).view(len(input), self.k, units)
@@ -155,7 +159,9 @@ class RBM(nn.Module):
 class _ContrastiveDivergence(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, machine: RBM, v0: Tensor, uniform: Tensor, *parameters: Tensor) -> Tensor:
-        """Run the chain. The machine's ``parameters`` are passed so that autograd gives them gradients."""
+        """Run Gibbs sampling and return the reconstruction error. ``parameters`` are passed only to receive
+        gradients.
+        """
         p = p0 = machine.hidden_given(v0)
         for step, u in enumerate(uniform.unbind(1)):
             v = machine.visible_given(_sample_bernoulli(p, u[:, : machine.hidden]))
@@ -171,7 +177,7 @@ class _ContrastiveDivergence(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, factor: Tensor) -> tuple[Tensor | None, ...]:
-        """Return dW, db and dc."""
+        """Return the contrastive-divergence gradients of the weight, the visible bias and the hidden bias."""
         v0, p0, v, p = ctx.saved_tensors
         ctx.draw.add_(1)
         factor = factor / max(len(v0), 1)

@@ -94,7 +94,10 @@ def workspace_B(samples: int, weight: Tensor) -> int:
 
 
 class QuantizedWeights:
-    """A weight in 8 bits, and its bias. It never changes, so threads may share it. `Linear` has checked both."""
+    """A linear layer's weight quantized to 8 bits, with its bias.
+
+    It is immutable, so threads may share it. `Linear` has validated both tensors.
+    """
 
     def __init__(self, weight: Tensor, bias: Tensor | None, threads: int) -> None:
         self._weight = weight
@@ -109,7 +112,9 @@ class QuantizedWeights:
         self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), get_address(bias) or 0, memory)
 
     def is_valid_for(self, input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
-        """Return whether this supports ``input`` and was built from these tensors, with no change known to torch."""
+        """Return whether the 8-bit kernel supports ``input``, and the weight and bias appear unchanged since
+        quantization.
+        """
         return (
             input is not None
             and can_compute(input)
@@ -121,7 +126,7 @@ class QuantizedWeights:
         )
 
     def forward(self, input: Tensor, threads: int) -> tuple[Tensor, int]:
-        """Return the outputs for a call that `is_valid_for`, and a flag set if the 8-bit weights prove stale.
+        """Return the layer's output and a flag that is set if the 8-bit weights are stale. Check `is_valid_for` first.
 
         Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
         as long as multiplying by them. So the kernel compares a sample with a copy: some numbers of every column, in

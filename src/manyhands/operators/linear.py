@@ -41,7 +41,7 @@ _MIN_WEIGHTS_WITH_BACKWARD = 2**21
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """Compute the formula in plain torch."""
+    """Compute a linear layer's output in plain torch."""
     output = input @ weight.T
     return output if bias is None else output + bias
 
@@ -187,7 +187,7 @@ class Linear(Operator, nn.Linear):
 class _BlockedLinearFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        """Compute the outputs. As in torch, a factor is kept only if the other one needs a gradient."""
+        """Compute the output. As in torch, the input is saved only if the weight needs a gradient, and vice versa."""
         needs_input_grad, needs_weight_grad, _ = ctx.needs_input_grad
         ctx.save_for_backward(input if needs_weight_grad else None, weight if needs_input_grad else None)
         ctx.shapes = (input.shape, weight.shape)

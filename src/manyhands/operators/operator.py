@@ -50,12 +50,13 @@ class Operator(nn.Module, ABC):
 
     @abstractmethod
     def supports(self, algorithm: str, *inputs: Any) -> bool:
-        """Return whether one of its algorithms can compute this call. False for wrong inputs: torch reports them."""
+        """Return whether ``algorithm`` can compute the layer on ``inputs``. False for invalid inputs: torch reports
+        them.
+        """
 
     @abstractmethod
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
-        """Return the most memory that an algorithm needs for a call that it takes, beside operands, results and
-        gradients.
+        """Return an algorithm's peak temporary memory for supported inputs, excluding operands, results and gradients.
 
         It includes backward if gradients are enabled.
         """
@@ -72,22 +73,24 @@ class Operator(nn.Module, ABC):
 
     @classmethod
     def check_name(cls, algorithm: str) -> None:
-        """Raise `UnknownName` unless it has this algorithm."""
+        """Raise `UnknownName` unless ``algorithm`` names an algorithm of this operator."""
         if algorithm not in (names := (AUTO, TORCH, *cls.algorithms)):
             raise UnknownName(f"algorithm of {cls.__name__}", str(algorithm), names)
 
     def set_algorithm(self, algorithm: str) -> None:
-        """Compute by this algorithm from now on."""
+        """Select the algorithm for all later calls of this layer."""
         self.check_name(algorithm)
         self.algorithm = algorithm
 
     def choose_algorithm(self, *inputs: Any) -> str:
-        """Return the algorithm that computes this call. ``forward`` begins with it."""
+        """Return the algorithm to run on ``inputs``: the selected or suggested one if it supports them, else
+        torch's.
+        """
         algorithm = self.suggest_algorithm(*inputs) if self.algorithm == AUTO else self.algorithm
         return algorithm if algorithm == TORCH or self.supports(algorithm, *inputs) else TORCH
 
     def get_workspaces(self, *inputs: Any) -> Mapping[str, int]:
-        """Return the workspace of each of its own algorithms that supports this call."""
+        """Return the temporary memory in bytes of each algorithm, other than torch's, that supports ``inputs``."""
         return {name: self.workspace_B(name, *inputs) for name in self.algorithms if self.supports(name, *inputs)}
 
     def __prepare_scriptable__(self) -> None:

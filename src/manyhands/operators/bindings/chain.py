@@ -21,7 +21,7 @@ from manyhands.operators.bindings.chain_layers import (
     PoolingLayer,
 )
 
-#: Kinds of layers, in the order of the library's own list in `native/chain.cpp`.
+#: Kinds of layers, in the order of the native library's own list in `native/chain.cpp`.
 LAYER_KINDS = (
     "convolution",
     "pooling",
@@ -34,9 +34,9 @@ LAYER_KINDS = (
     "linear",
     "batch_normalisation",
 )
-#: The library's numbers for losses; see `native/loss.h`.
+#: The native library's numbers for losses; see `native/loss.h`.
 CROSS_ENTROPY, SQUARED_ERROR = 0, 1
-#: What the library takes as the index of a tensor that a layer lacks.
+#: What the native library takes as the index of a tensor that a layer lacks.
 _NO_TENSOR = -1
 
 
@@ -45,7 +45,7 @@ DropoutMaskPointers = ctypes.Array[ctypes.c_void_p] | None
 
 
 def make_pointer_array(tensors: Sequence[Tensor]) -> DropoutMaskPointers:
-    """Return the addresses of ``tensors`` as a C array; None if there are none."""
+    """Return the data pointers of ``tensors`` as a C array, or None if there are no tensors."""
     return (ctypes.c_void_p * len(tensors))(*(x.data_ptr() for x in tensors)) if tensors else None
 
 
@@ -62,7 +62,7 @@ class _LayerOptions(ctypes.Union):
 
 
 class _LayerSpec(ctypes.Structure):
-    """A layer as the library reads it. ``weight`` and ``bias`` are indices into the table of `_TensorSpec`."""
+    """The C struct that describes a layer. ``weight`` and ``bias`` are indices into the table of `_TensorSpec`."""
 
     _fields_ = (
         ("kind", ctypes.c_int32),
@@ -73,7 +73,7 @@ class _LayerSpec(ctypes.Structure):
 
 
 class _TensorSpec(ctypes.Structure):
-    """A parameter or buffer as the library reads it."""
+    """The C struct that describes a parameter or buffer to the native library."""
 
     _fields_ = (
         ("address", ctypes.c_int64),
@@ -84,10 +84,12 @@ class _TensorSpec(ctypes.Structure):
 
 
 class NativeChain:
-    """Layers with float32 parameters that keep their memory, for samples of ``shape`` (channels, height, width).
+    """A sequence of layers whose forward and backward passes run in the native library.
+
+    Parameters are float32 and must stay at their addresses. Samples have ``shape`` (channels, height, width).
 
     Gradients are written to the parameters' ``grad``, or to the tensors that ``gradients`` has for them by `id`; a
-    parameter without one is frozen. Raises `ValueError` if a convolution is larger than the library's kernels are
+    parameter without one is frozen. Raises `ValueError` if a convolution is larger than the native kernels are
     compiled for. Memory beside the parameters: the layers' outputs for a group of 16 samples (128 for vectors or where
     weights are large, the whole batch where batches are normalized).
     """
@@ -114,7 +116,9 @@ class NativeChain:
         add: bool = False,
         drawn: DropoutMaskPointers = None,
     ) -> float | None:
-        """Write the gradient of ``scale`` times the samples' summed losses, or add it (``add``); returns the sum.
+        """Run forward, loss and backward on one batch, and return the sum of the samples' losses.
+
+        The gradient of ``scale`` times that sum overwrites the parameters' gradients, or is added to them if ``add``.
 
         - ``inputs``, ``target``: addresses of contiguous numbers: float32, and int64 where a target is a class.
         - ``drawn``: for each dropout layer the factors of its inputs, sample by sample.
@@ -125,12 +129,12 @@ class NativeChain:
         return None if total < 0 else total
 
     def forward(self, inputs: Tensor, outputs: Tensor, drawn: DropoutMaskPointers = None) -> None:
-        """Write the outputs of a batch, and keep what `backward` needs; all tensors are contiguous."""
+        """Run a batch forward into ``outputs``, and save what `backward` needs. All tensors must be contiguous."""
         self._call.forward(self._chain, inputs.data_ptr(), len(inputs), outputs.data_ptr(), drawn)
 
     def backward(self, inputs: Tensor, gradient: Tensor, input_grad: Tensor | None) -> None:
-        """Write the gradients of the parameters, and of the inputs to ``input_grad``, from that of the last `forward`'s
-        outputs.
+        """Backpropagate the output gradient of the last `forward` call into the parameters' gradients and
+        ``input_grad``.
         """
         input_gradient = None if input_grad is None else input_grad.data_ptr()
         self._call.backward(self._chain, inputs.data_ptr(), len(inputs), gradient.data_ptr(), input_gradient)
@@ -146,7 +150,7 @@ class _ChainFunctions(NamedTuple):
 
 @functools.cache
 def _load_functions() -> _ChainFunctions:
-    """Return the library's functions with their argument types, so that a wrong argument raises before the call."""
+    """Load the native chain functions with their argument types, so that a wrong argument raises before the call."""
     native = library.load()
     assert native is not None, library.explain_missing()
     address, number = ctypes.c_void_p, ctypes.c_int
@@ -165,7 +169,7 @@ def _load_functions() -> _ChainFunctions:
 
 
 class _TensorTable:
-    """The tensors of a chain, which it keeps alive. ``gradients``: see `NativeChain`."""
+    """The parameters and buffers of a native chain, indexed and kept alive. For ``gradients``, see `NativeChain`."""
 
     def __init__(self, gradients: Mapping[int, Tensor] | None) -> None:
         self._gradients = gradients
@@ -198,12 +202,12 @@ class _TensorTable:
         return len(self._specs) - 1
 
     def encode(self) -> ctypes.Array[_TensorSpec]:
-        """Return the table as the library reads it."""
+        """Return the tensor table as a C array for the native library."""
         return (_TensorSpec * max(1, len(self._specs)))(*self._specs)
 
 
 def _encode_layers(layers: Sequence[ChainLayer], table: _TensorTable) -> ctypes.Array[_LayerSpec]:
-    """Return the layers as the library reads them, and add their tensors to ``table``."""
+    """Encode the layers as a C array for the native library, and add their tensors to ``table``."""
     specs = [
         _LayerSpec(
             kind=LAYER_KINDS.index(layer.kind),
@@ -234,7 +238,7 @@ def _encode_options(layer: ChainLayer, table: _TensorTable) -> _LayerOptions:
 
 
 def draw_dropout(layers: Sequence[DropoutLayer], samples: int) -> list[Tensor]:
-    """Draw for each dropout layer the factors of its inputs: zero or 1 / (1 − p).
+    """Draw a scaled mask for each dropout layer; every element is zero or 1 / (1 − p).
 
     Torch's generator draws them as it does for torch's own layers.
     """

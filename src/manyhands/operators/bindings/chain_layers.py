@@ -1,6 +1,6 @@
 """The layers of a native chain: one record for each kind that has options or parameters.
 
-`chain` encodes them for the library.
+`chain` encodes them for the native library.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Size2d = tuple[int, int]
 
 @dataclass(frozen=True, eq=False)
 class ChainLayer:
-    """One layer. Activations and ``flatten`` have no options, and need no subclass."""
+    """A layer that the native library can run. Activations and ``flatten`` have no options, and need no subclass."""
 
     kind: str
     weight: Tensor | None = None
@@ -48,7 +48,7 @@ class LinearLayer(ChainLayer):
 
 
 class PoolingMode(IntEnum):
-    """How a window is reduced. The values are the library's."""
+    """How a pooling window is reduced. The values match those in the native library."""
 
     MAX = 0
     MEAN_WITH_PADDING = 1
@@ -68,7 +68,7 @@ class PoolingLayer(ChainLayer):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class DropoutLayer(ChainLayer):
-    """Dropout with probability ``p``. The library gets its mask from `chain.draw_dropout`."""
+    """Dropout with probability ``p``. The native library gets its mask from `chain.draw_dropout`."""
 
     kind: str = field(default="dropout", init=False)
     p: float
@@ -95,5 +95,5 @@ class BatchNormLayer(ChainLayer):
 
     @property
     def buffers(self) -> list[Tensor]:
-        """The tensors that a step updates in place."""
+        """The running statistics, which a training step updates in place."""
         return [tensor for tensor in self.statistics or () if tensor is not None]

@@ -51,8 +51,8 @@ def get_address(tensor: Tensor | None) -> int | None:
 
 
 def can_compute(*tensors: Tensor | None) -> bool:
-    """Return whether native kernels can run: the library exists, torch neither traces nor autocasts, and ``tensors``
-    are dense float32 CPU tensors.
+    """Return whether native kernels can run: the native library is available, torch neither traces nor autocasts, and
+    ``tensors`` are dense float32 CPU tensors.
     """
     if is_torch_tracing() or torch.is_autocast_enabled("cpu") or _load_library() is None:
         return False
@@ -85,7 +85,7 @@ def is_torch_tracing() -> bool:
 
 
 def find_openmp() -> list[ctypes.c_void_p]:
-    """Return the functions of the OpenMP runtime that torch calls, or none.
+    """Return pointers to the functions of torch's OpenMP runtime, or an empty list if it is not found.
 
     The order is the dynamic linker's: global symbols, which include those of ``LD_PRELOAD``, then torch's dependencies.
     """

@@ -26,7 +26,7 @@ REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-r
 
 @dataclass(frozen=True)
 class LibrarySearchResult:
-    """The library and its instruction set, or why there is none and what would help."""
+    """The loaded native library and its instruction set, or why loading failed and how to fix that."""
 
     library: ctypes.CDLL | None = None
     name: str = ""
@@ -40,7 +40,7 @@ def load() -> ctypes.CDLL | None:
 
 
 def get_instruction_set() -> str:
-    """Return the instruction set of the loaded build: avx512, avx2 or neon; empty if there is none."""
+    """Return the native library's instruction set: avx512, avx2 or neon; empty if no library is loaded."""
     return search().name
 
 
@@ -51,7 +51,7 @@ def explain_missing() -> str:
 
 
 def search() -> LibrarySearchResult:
-    """Find the library; the search is done once in a process."""
+    """Find and load the native library, once per process."""
     with _lock:
         return _search()
 
@@ -85,7 +85,7 @@ def _search() -> LibrarySearchResult:
 
 
 def _list_runnable_builds() -> list[str]:
-    """Return the builds that this processor can run, best first."""
+    """Return the instruction sets of the native library builds that this processor can run, best first."""
     if sys.platform != "linux":
         return []
     if platform.machine() == "aarch64":

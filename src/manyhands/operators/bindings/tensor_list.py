@@ -1,4 +1,4 @@
-"""Passes many dense float32 tensors to one native call, and checks cheaply that the next call may do the same."""
+"""Passes many dense float32 tensors to one native call, with a cheap check that their layout has not changed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from manyhands.operators.bindings.updates import TORCH_GRAIN_SIZE
 
 
 def is_intercepted() -> bool:
-    """Return whether a mode of torch expects to see the operators that a native call would replace."""
+    """Return whether a torch function mode or tracer is active, which native calls would bypass."""
     return function_mode_count() > 0 or is_torch_tracing()
 
 
@@ -36,7 +36,7 @@ def is_dense(tensor: Any) -> bool:
 
 
 def count_threads(elements: int) -> int:
-    """Return the number of threads for one pass over so many elements."""
+    """Return the number of threads to use for an element-wise operation of the given size."""
     return 1 if elements < 2 * TORCH_GRAIN_SIZE else min(torch.get_num_threads(), elements // TORCH_GRAIN_SIZE)
 
 
@@ -53,7 +53,9 @@ class TensorList:
         self._has_same_layout = make_layout_check(tensors)
 
     def bind(self, tensors: Sequence[Any]) -> bool:
-        """Take the addresses of ``tensors``. Return False if they differ from the first in layout, or share memory."""
+        """Record the tensors' addresses. Return False if they overlap, or their layout differs from that at
+        construction.
+        """
         if len(tensors) != self.count or not self._has_same_layout(*tensors):
             return False
         addresses = self._pack(*map(Tensor.data_ptr, tensors))

@@ -1,4 +1,4 @@
-"""Native update rules: one pass over parameters, gradient and state instead of one for each operation.
+"""Native optimizer updates, each fused into one pass over the parameters, the gradient and the optimizer state.
 
 Results equal those of the rules in `optim.update_rules`, bit for bit. That requires that torch's kernels round as the
 library does, which depends on the processor and on torch's build. So each rule is compared with its native form once in
@@ -30,7 +30,10 @@ COMPARED_ELEMENTS = 8191
 
 
 def choose_fastest_update(apply: UpdateFunction, vectors: Sequence[Tensor]) -> UpdateFunction:
-    """Return ``apply`` or its native equivalent, whichever is faster for these vectors: θ, g and all state vectors."""
+    """Return the optimizer update ``apply`` or its native equivalent, whichever is expected to be faster.
+
+    ``vectors`` are the parameters, the gradient and all optimizer state vectors.
+    """
     n = vectors[0].numel()
     if apply not in NATIVE_UPDATES or (n > TORCH_GRAIN_SIZE and torch.get_num_threads() >= BREAK_EVEN_THREADS):
         return apply
@@ -127,7 +130,9 @@ NATIVE_UPDATES: Mapping[UpdateFunction, tuple[UpdateFunction, int, Mapping[str, 
 
 @functools.cache
 def is_exact(apply: UpdateFunction) -> bool:
-    """Return whether there is a library, and its results equal those of ``apply`` in three updates."""
+    """Return whether the native form of an optimizer update is available and matches it bit for bit over
+    three steps.
+    """
     native_library = library.load()
     if native_library is None or not hasattr(native_library, "mh_update"):
         return False

@@ -1,4 +1,4 @@
-"""Turns torch's modules into operators and back, in place.
+"""Converts torch modules to manyhands' drop-in operators and back, in place.
 
 Only a module's class changes, so its parameters, hooks and names stay, and so does an optimizer that was made before.
 """
@@ -59,21 +59,21 @@ def check_model(model: object) -> None:
 
 
 def make_operator(module: nn.Module) -> Operator:
-    """Turn a `find_replaceable_layers` module into an operator."""
+    """Convert a replaceable torch layer to its drop-in operator, in place, by changing its class."""
     module.__class__ = _get_operator_classes()[type(module)]
     assert isinstance(module, Operator)
     return module
 
 
 def view_as_operator(module: nn.Module) -> Operator:
-    """Return an operator that shares all attributes with a `find_replaceable_layers` module, which keeps its class."""
+    """Return a drop-in operator that shares all attributes with a replaceable torch layer, which keeps its class."""
     operator = object.__new__(_get_operator_classes()[type(module)])
     object.__setattr__(operator, "__dict__", vars(module))
     return operator
 
 
 def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
-    """Give layers their algorithms, by name. Nothing is changed if a name is unknown."""
+    """Set the algorithm of each named layer. Nothing is changed if a layer or algorithm name is unknown."""
     layers = find_replaceable_layers(model)
     if not hasattr(algorithms, "items"):
         raise BadInput(f"algorithms={algorithms!r}: it must map layers to algorithms, e.g. {{'conv1': 'direct'}}.")

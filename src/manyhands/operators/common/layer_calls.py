@@ -21,7 +21,10 @@ ROUNDING_TOLERANCE = 0.01
 
 
 class LayerCall:
-    """One call of a layer, on a copy: the layer's hooks must not see it, and other workers may write its weights."""
+    """A recorded call of a layer that can be replayed with any algorithm.
+
+    It uses a copy of the layer: hooks must not see the replay, and other workers may write the original's weights.
+    """
 
     def __init__(self, module: nn.Module, inputs: Sequence[Any]) -> None:
         self.key = make_call_key(module, inputs)

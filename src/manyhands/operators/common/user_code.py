@@ -32,7 +32,10 @@ _LIBRARY_MODULES = ("torch.nn.modules.", "torch.nn.functional", BOOLEAN_DISPATCH
 
 
 def is_library_function(function: object) -> bool:
-    """Return whether torch or manyhands has defined ``function``. Its ``__module__`` may be copied from another."""
+    """Return whether ``function`` is a built-in or was defined by torch or manyhands, rather than by the user.
+
+    Its ``__module__`` is not consulted, since that may be copied from another function.
+    """
     if isinstance(function, FunctionType):
         return str(function.__globals__.get("__name__")).startswith(_LIBRARY_MODULES)
     return isinstance(function, BuiltinFunctionType)

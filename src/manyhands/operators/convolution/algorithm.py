@@ -14,7 +14,7 @@ from manyhands.operators.convolution.problem import ConvPass, ConvProblem
 
 
 class ConvOperands(NamedTuple):
-    """The operands of a pass, dense in the layouts that the problem names.
+    """The tensors of a forward or backward convolution, contiguous in the memory formats of its `ConvProblem`.
 
     The pass overwrites one of the first three: the outputs, or the gradient that stands in place of the inputs or of
     the weights. In backward, ``output`` is the gradient of the outputs.
@@ -38,7 +38,7 @@ class ConvAlgorithm(ABC):
 
     @abstractmethod
     def compute_(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> None:
-        """Write the result of one pass."""
+        """Compute the output, the input gradient or the weight gradient, overwriting that tensor in ``tensors``."""
 
     @abstractmethod
     def workspace_B(self, problem: ConvProblem, which: ConvPass) -> int:
@@ -46,7 +46,7 @@ class ConvAlgorithm(ABC):
 
     @abstractmethod
     def estimate_traffic(self, problem: ConvProblem, cache: int) -> float:
-        """Estimate the floats that miss a cache of ``cache`` floats in the forward pass, on one thread."""
+        """Estimate the floats moved to and from memory in a single-threaded forward pass; ``cache`` is in floats."""
 
 
 @functools.cache

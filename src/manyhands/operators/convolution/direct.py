@@ -24,7 +24,7 @@ MAX_BOX_PIXELS, MAX_SOURCE_CHANNELS = 256, 64
 
 
 def reference(problem: ConvProblem, input: Tensor, weight: Tensor) -> Tensor:
-    """Compute the formula in plain torch."""
+    """Compute the convolution in plain torch, as a sum over the kernel positions."""
     y, x = problem.y, problem.x
     groups = (problem.groups, -1)
     padded = torch.unflatten(functional.pad(input, (x.padding, x.padding, y.padding, y.padding)), 1, groups)

@@ -1,4 +1,4 @@
-"""The autograd function that runs the three passes of a convolution algorithm."""
+"""The autograd function that computes a convolution's output, input gradient and weight gradient by an algorithm."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution.algorithm import ConvAlgorithm, ConvOperands
 from manyhands.operators.convolution.problem import ConvPass, ConvProblem
 
-#: Indexed by the flag ``get_channels_last_order``.
+#: Indexed by the flag ``channels_last``.
 MEMORY_FORMATS = (torch.contiguous_format, torch.channels_last)
 
 

@@ -21,11 +21,11 @@ from manyhands.operators.convolution.traffic import count_cache_misses, count_ge
 
 
 class UnrolledConv(ConvAlgorithm):
-    """Base of the algorithms that build the column matrix for one box of outputs at a time."""
+    """Base of the convolution algorithms that build the im2col matrix for one block of output pixels at a time."""
 
     @abstractmethod
     def choose_box(self, problem: ConvProblem) -> PixelBox:
-        """Return the box of outputs whose columns exist at the same time."""
+        """Return the size of the block of output pixels whose im2col matrix is built at once."""
 
     def workspace_B(self, problem: ConvProblem, which: ConvPass) -> int:
         return FLOAT_B * sum(_count_box_floats(problem, self.choose_box(problem)))
@@ -74,13 +74,16 @@ class Im2col(UnrolledConv):
 
 
 def _count_box_floats(problem: ConvProblem, box: PixelBox) -> tuple[int, ...]:
-    """Count the floats in the padded inputs, the columns and the products of one box."""
+    """Count the floats in the padded input, the im2col matrix and the matrix product for one block of output pixels."""
     group_floats = problem.input_window(box).size * problem.inputs, box.size * problem.patch, box.size * problem.outputs
     return tuple(problem.groups * size for size in group_floats)
 
 
 def _find_overlap(axis: ConvAxis, first: int, outputs: int) -> tuple[slice, slice]:
-    """Return the overlap of the images and the window of some outputs, as a slice of each."""
+    """Intersect the receptive field of a range of outputs with the unpadded image, along one axis.
+
+    Returns the intersection as a slice of the image and as a slice of the receptive field.
+    """
     corner = first * axis.stride - axis.padding
     start = max(corner, 0)
     stop = max(start, min(corner + axis.input_extent(outputs), axis.input))
@@ -90,7 +93,7 @@ def _find_overlap(axis: ConvAxis, first: int, outputs: int) -> tuple[slice, slic
 def _compute_box_(
     problem: ConvProblem, which: ConvPass, tensors: ConvOperands, top: int, left: int, workspace: Tensor
 ) -> None:
-    """Compute one box; ``tensors`` holds its images and its outputs, which begin at (top, left)."""
+    """Run a convolution pass on the block of output pixels at (top, left); ``tensors`` holds its images and outputs."""
     input, weight, output, bias = tensors
     y = problem.y
     x = problem.x

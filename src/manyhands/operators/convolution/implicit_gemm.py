@@ -28,7 +28,7 @@ L1_PANEL_FLOATS = 2560
 
 
 def reference(problem: ConvProblem, input: Tensor, weight: Tensor) -> Tensor:
-    """Compute the formula in plain torch, with the patches as a view."""
+    """Compute the convolution in plain torch, as a product of the weights with an unfolded view of the input."""
     y, x = problem.y, problem.x
     groups = (problem.groups, -1)
     padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding))

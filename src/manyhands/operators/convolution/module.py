@@ -64,7 +64,7 @@ class Conv2d(Operator, nn.Conv2d):
         return output if input.dim() == 4 else output.squeeze(0)
 
     def get_problem(self, *inputs: Any) -> ConvProblem | None:
-        """Return the sizes of this call; None if only torch can compute it."""
+        """Return the sizes and memory formats of the convolution of ``inputs``; None if only torch can compute it."""
         call = self._analyze_call(inputs[0], self.weight, self.bias) if len(inputs) == 1 else None
         return None if call is None else call.problem
 
@@ -77,7 +77,7 @@ class Conv2d(Operator, nn.Conv2d):
         return TORCH if problem is None else choose_conv_algorithm(problem, inputs[0].requires_grad)
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
-        """See `Operator.workspace_B`. The outputs' gradient is assumed to have the outputs' layout."""
+        """Return an algorithm's peak temporary memory, assuming that the output gradient has the output's layout."""
         if not self.supports(algorithm, *inputs):
             supported = ", ".join(name for name in self.algorithms if self.supports(name, *inputs)) or "none"
             raise BadInput(
@@ -159,7 +159,7 @@ def _build_conv_call(
         return None
     (top, bottom), (left, right) = sides
     edges = left, right, top, bottom
-    # The upper limit keeps the size of a padded window far from overflowing in the library.
+    # The upper limit keeps the size of a padded window far from overflowing in the native library.
     if any(type(n) is not int or not 0 <= n < 2**16 for n in (*edges, *stride, *dilation, groups)):
         return None
     if min(*stride, *dilation, groups) < 1 or shape[1] != groups * inputs or outputs % groups:

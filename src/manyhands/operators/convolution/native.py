@@ -1,4 +1,4 @@
-"""The base of the convolution algorithms in the native library: how a pass is split into blocks and jobs, and called.
+"""Base of the native convolution algorithms: splits a convolution into blocks and thread jobs, and calls the kernel.
 
 A pass reads *sources* and writes *targets*: the inputs and the outputs, or the reverse for the gradient of the inputs.
 The targets' pixels are split into boxes, their channels into panels of `get_panel_width` channels. See
@@ -22,7 +22,7 @@ MIN_PRODUCTS_PER_THREAD = 400_000
 
 
 class PassShape(NamedTuple):
-    """A pass's source and target channels in one group, and the targets' pixels."""
+    """The channels per group that a convolution pass reads (sources) and writes (targets), and the pixels it writes."""
 
     sources: int
     targets: int
@@ -30,21 +30,25 @@ class PassShape(NamedTuple):
 
     @classmethod
     def from_problem(cls, problem: ConvProblem, which: ConvPass) -> PassShape:
-        """Return the sources, targets and pixels of one pass."""
+        """Return the channels and pixels of a convolution pass; inputs and outputs swap roles for the input
+        gradient.
+        """
         if which is ConvPass.INPUT_GRADIENT:
             return cls(problem.outputs, problem.inputs, problem.input_pixels)
         return cls(problem.inputs, problem.outputs, problem.output_pixels)
 
 
 class ConvBlocking(NamedTuple):
-    """The pixels that are computed together, and how many terms of a sum are added in registers."""
+    """Block sizes of a convolution kernel: the pixels computed together, and the products accumulated in registers."""
 
     box: PixelBox
     depth: int
 
 
 class ConvSchedule(NamedTuple):
-    """How a pass is divided, as the end of ``Plan`` in ``native/conv2d_job.h``."""
+    """How a convolution is split into blocks and thread jobs; the last fields of ``Plan`` in
+    ``native/conv2d_job.h``.
+    """
 
     blocks: ConvBlocking
     panel_width: int
@@ -56,21 +60,23 @@ class ConvSchedule(NamedTuple):
 
 
 class NativeConv(ConvAlgorithm):
-    """An algorithm whose passes are one function of the native library."""
+    """A convolution algorithm whose forward and backward passes are computed by one function of the native library."""
 
     #: Whether threads may divide the pixels for the weights' gradient, which takes a copy of it for each.
     sums_in_parts: ClassVar[bool] = True
 
     @abstractmethod
     def choose_blocking(self, problem: ConvProblem, which: ConvPass, pixels: PixelBox) -> ConvBlocking:
-        """Return the blocks in which one thread computes these pixels."""
+        """Return the block sizes with which one thread computes its share of the pixels."""
 
     def get_kernel_name(self, problem: ConvProblem) -> str:
-        """Return the name of the kernel that the library exports."""
+        """Return the name under which the native library exports this algorithm's kernel."""
         return f"mh_conv2d_{self.name}"
 
     def count_panels(self, problem: ConvProblem, which: ConvPass) -> int:
-        """Count the panels into which the target channels can be divided."""
+        """Count the panels (blocks of `get_panel_width` channels) that cover the channels written by a convolution
+        pass.
+        """
         return problem.groups * ceil_div(PassShape.from_problem(problem, which).targets, get_panel_width())
 
     def workspace_B(self, problem: ConvProblem, which: ConvPass) -> int:
@@ -88,12 +94,15 @@ class NativeConv(ConvAlgorithm):
 
 
 def get_panel_width() -> int:
-    """Return the number of channels in a panel: two SIMD vectors of this processor."""
+    """Return the number of channels that a convolution kernel computes together (a panel): two SIMD vectors."""
     return int(kernels.load_kernel("mh_conv2d_lanes", "", "i")())
 
 
 def encode_plan(problem: ConvProblem, which: ConvPass, schedule: ConvSchedule, strides: Sequence[int]) -> list[int]:
-    """Return the fields of ``Plan``. ``strides`` are the four of the inputs, then those of the outputs."""
+    """Encode a convolution pass as the integer fields of the native ``Plan`` struct.
+
+    ``strides`` are the input's four strides, then the output's.
+    """
     sizes = problem.batch, problem.groups, problem.inputs, problem.outputs
     layouts = problem.channels_last, problem.weight_channels_last
     (box, depth), *division = schedule
@@ -132,7 +141,10 @@ def _build_kernel_plan(algorithm: NativeConv, problem: ConvProblem, which: ConvP
 
 
 def _choose_job_split(algorithm: NativeConv, problem: ConvProblem, which: ConvPass) -> tuple[int, int]:
-    """Choose the number of parts of the pixels and of slices of the panels; each pair of them is one job."""
+    """Split a convolution among threads; return the number of pixel partitions and of channel partitions.
+
+    Each pair of a pixel partition (part) and a channel partition (slice) is one job.
+    """
     sources, _, pixels = PassShape.from_problem(problem, which)
     products = problem.output_size * max(problem.patch, 32)  # storing an output takes as long as 32 products
     threads = max(1, min(problem.threads, products // MIN_PRODUCTS_PER_THREAD))

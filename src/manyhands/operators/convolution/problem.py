@@ -23,7 +23,7 @@ class ConvPass(IntEnum):
 
 
 class ConvAxis(NamedTuple):
-    """Sizes along the height or the width."""
+    """The sizes and settings of a convolution along one spatial dimension."""
 
     input: int
     output: int
@@ -33,7 +33,7 @@ class ConvAxis(NamedTuple):
     dilation: int
 
     def input_extent(self, outputs: int) -> int:
-        """Return the number of padded inputs that this many adjacent outputs read."""
+        """Return the length of the padded input range that the given number of adjacent outputs read."""
         return (outputs - 1) * self.stride + (self.kernel - 1) * self.dilation + 1
 
 
@@ -109,7 +109,7 @@ class ConvProblem(NamedTuple):
         return self.groups * self.outputs * self.patch
 
     def input_window(self, outputs: PixelBox) -> PixelBox:
-        """Return the padded inputs under a box of outputs."""
+        """Return the size of the block of padded input pixels that a block of output pixels reads."""
         return PixelBox(outputs.images, self.y.input_extent(outputs.height), self.x.input_extent(outputs.width))
 
 

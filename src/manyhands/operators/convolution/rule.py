@@ -85,7 +85,7 @@ def _estimate_unpadded_fraction(problem: ConvProblem) -> float:
 
 
 def _estimate_winograd_cost(problem: ConvProblem, tile: int) -> float:
-    """Estimate Winograd's cost in products; transforming an element of a tile or filter costs about 16."""
+    """Estimate the cost of Winograd's convolution in multiply-adds; transforming one element costs about 16."""
     tiles = problem.batch * ceil_div(problem.y.output, tile) * ceil_div(problem.x.output, tile)
     inputs, outputs = (ceil_div(n, get_panel_width()) * get_panel_width() for n in (problem.inputs, problem.outputs))
     point_cost = inputs * outputs * (tiles + 16 * ceil_div(tiles, TILES_PER_BOX)) + 16 * tiles * (inputs + outputs)

@@ -1,4 +1,5 @@
-"""Choose the kernel and the blocks of one pass in a recorded program, where channels are last and calls cost nothing.
+"""Choose the native kernel and block sizes for a convolution pass in a recorded training step, where tensors are
+channels-last and calls have no overhead.
 
 Every candidate gets an estimate in cycles of a core with two vector multiply-adds a cycle, and the lowest is taken. The
 choice depends on sizes alone, so that results repeat. The constants were fitted on Zen 5 with AVX-512.
@@ -42,7 +43,7 @@ CHANNELWISE_KERNELS = frozenset({(3, 1), (3, 2), (5, 1), (5, 2), (7, 1)})
 
 
 class KernelChoice(NamedTuple):
-    """An instruction of the native library, and how it divides its work."""
+    """A native convolution kernel, with its estimated CPU cycles and its division into blocks and thread jobs."""
 
     cycles: float
     name: str
@@ -50,7 +51,7 @@ class KernelChoice(NamedTuple):
 
 
 class _JobShape(NamedTuple):
-    """What one of ``parts × slices`` jobs computes."""
+    """One thread's share of a convolution whose pixels are split into ``parts`` and whose channels into ``slices``."""
 
     which: ConvPass
     all_pixels: PixelBox
@@ -69,34 +70,34 @@ class _JobShape(NamedTuple):
         return self.panels * self.panel_width // _vector_width()
 
     def estimate_products(self, terms: float) -> float:
-        """Return the cycles for so many multiply-adds for each pair of channels."""
+        """Estimate the CPU cycles for ``terms`` multiply-adds per pair of input and output channels."""
         return terms * self.sources * self.vectors / 2 / PANEL_EFFICIENCY[self.panel_width // _vector_width()]
 
     def estimate_reduction(self, problem: ConvProblem) -> float:
-        """Return the cycles for adding up the parts of the weights' gradient, which come from other cores."""
+        """Estimate the CPU cycles for summing the partial weight gradients of all threads."""
         copies = self.parts - 1 if self.which is ConvPass.WEIGHT_GRADIENT else 0
         return 2 * MOVE_CYCLES * copies * problem.weight_size / _vector_width()
 
     def count_boxes(self, box: PixelBox) -> int:
-        """Return the boxes of the longest job."""
+        """Count the pixel blocks of size ``box`` that the busiest thread computes."""
         return ceil_div(self.all_pixels.count_tiles(box), self.parts)
 
     def make_schedule(self, blocks: ConvBlocking, keeps_filters: bool) -> ConvSchedule:
-        """Return the schedule with these blocks."""
+        """Combine this split among threads with the given block sizes into a `ConvSchedule`."""
         parts = min(self.parts, self.all_pixels.count_tiles(blocks.box))
         return ConvSchedule(blocks, self.panel_width, keeps_filters, parts, self.slices)
 
 
 @functools.lru_cache(maxsize=4096)
 def choose_kernel(problem: ConvProblem, which: ConvPass) -> KernelChoice:
-    """Return the fastest way to compute a pass, by estimate."""
+    """Return the native kernel and schedule with the lowest estimated cost for a convolution pass."""
     if problem.groups > 1 and problem.inputs == problem.outputs == 1:
         return _choose_depthwise(problem, which)
     return min(list_choices(problem, which), key=lambda choice: choice.cycles)
 
 
 def list_choices(problem: ConvProblem, which: ConvPass) -> Iterator[KernelChoice]:
-    """Yield all ways to compute a pass that is not depthwise."""
+    """Yield every candidate kernel and schedule for a pass of a convolution that is not depthwise."""
     pixels = PassShape.from_problem(problem, which).pixels
     is_strided = problem.x.stride > 1
     for job in _list_shares(problem, which, pixels):
@@ -142,7 +143,7 @@ def _tiles_cover_inputs(problem: ConvProblem) -> bool:
 
 
 def _count_products(axis: ConvAxis) -> int:
-    """Return the pairs of an output and a tap that is not in the padding."""
+    """Count the pairs of an output position and a kernel position that read the image rather than its padding."""
     count = 0
     for tap in range(axis.kernel):
         shift = tap * axis.dilation - axis.padding

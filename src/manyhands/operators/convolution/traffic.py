@@ -1,4 +1,4 @@
-"""How many numbers a convolution must move between memory and a cache of M numbers, and how algorithms count theirs.
+"""A lower bound on a convolution's memory traffic with a cache of M numbers, and helpers to estimate actual traffic.
 
     moved ≥ max(|x| + |w| + |y|,  9·G / (4·M) − M,  2·G / √(q·M) − 2·M)
 
@@ -28,7 +28,10 @@ from manyhands.operators.convolution.problem import ConvAxis, ConvProblem, ceil_
 
 
 def compute_traffic_bound(problem: ConvProblem, cache: int) -> float:
-    """Compute the lower bound in the module docstring, ignoring products with padding and otherwise unused elements."""
+    """Return a lower bound on the floats that a convolution moves between memory and a cache of ``cache`` floats.
+
+    The formula is in the module docstring. Products with padding, and elements that are never used, are ignored.
+    """
     rows, columns = _list_input_tap_pairs(problem.y), _list_input_tap_pairs(problem.x)
     filters = problem.groups * problem.inputs * problem.outputs
     weights = filters * len({tap for _, tap in rows}) * len({tap for _, tap in columns})
@@ -42,7 +45,7 @@ def compute_traffic_bound(problem: ConvProblem, cache: int) -> float:
 
 
 def count_used_inputs(problem: ConvProblem) -> int:
-    """Return the inputs that some output depends on; a stride may skip others."""
+    """Count the input elements that some output depends on; a stride may skip others."""
     height, width = (len({place for place, _ in _list_input_tap_pairs(axis)}) for axis in (problem.y, problem.x))
     return problem.batch * problem.groups * problem.inputs * height * width
 
@@ -61,8 +64,9 @@ def count_cache_misses(cache: int, size: float, *loops: tuple[float, float]) -> 
 
 
 def count_gemm_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
-    """Estimate what a matrix product moves beyond its operands. BLAS hides its blocking; three square blocks are
-    assumed.
+    """Estimate the floats that a matrix product reloads from memory because its operands do not fit in the cache.
+
+    BLAS hides its blocking, so three square blocks are assumed.
     """
     side = max(1, math.isqrt(cache // 3))
     if min(rows * depth, columns * depth, rows * columns) <= side * side:
@@ -71,7 +75,7 @@ def count_gemm_rereads(cache: int, rows: int, columns: int, depth: int) -> float
 
 
 def _list_input_tap_pairs(axis: ConvAxis) -> list[tuple[int, int]]:
-    """Return the input and the tap of every product along an axis."""
+    """Return the (input position, kernel position) of every multiplication along one axis, excluding padding."""
     starts = range(-axis.padding, axis.output * axis.stride - axis.padding, axis.stride)
     pairs = ((start + tap * axis.dilation, tap) for start in starts for tap in range(axis.kernel))
     return [(place, tap) for place, tap in pairs if 0 <= place < axis.input]

@@ -34,7 +34,7 @@ CHANNELS_PER_CHUNK = 64
 
 
 def reference(problem: ConvProblem, input: Tensor, weight: Tensor, *, tile: int) -> Tensor:
-    """Compute the formula in plain torch."""
+    """Compute Winograd's convolution in plain torch, with output tiles of side ``tile``."""
     y, x = problem.y, problem.x
     groups = (problem.groups, -1)
     n = tile + y.kernel - 1

@@ -55,7 +55,9 @@ _INTERPRETER_LOCK = threading.Lock()
 
 @dataclass(frozen=True)
 class LaunchConfig:
-    """How a layer is computed: the form, and the kernels' constants and options."""
+    """How the Triton kernels of a recurrent layer are launched: kernel variant, grid, constants and compiler
+    options.
+    """
 
     form: Literal["resident", "streamed", "stepwise"]
     grid: tuple[int, int]
@@ -63,7 +65,7 @@ class LaunchConfig:
 
 
 def choose_launch(mode: str, batch: int, hidden: int) -> LaunchConfig:
-    """Choose the kernel form and launch options for these sizes."""
+    """Choose the Triton kernel variant and launch options for a recurrent layer's cell type, batch and hidden size."""
     gates = GATES[mode]
     block = max(16, 1 << (hidden - 1).bit_length())
     weights_B = 4 * gates * hidden**2
@@ -216,7 +218,10 @@ def _run_forward(
     cs: Tensor | None,
     kept: Tensor | None,
 ) -> None:
-    """Fill ``hs`` and ``cs`` after their first entries, and ``kept``."""
+    """Run the forward kernels over all time steps, writing hidden states, cell states and the gates saved for backward.
+
+    They go to ``hs`` and ``cs``, after the initial states, and to ``kept``.
+    """
     steps, batch, hidden = hs[1:].shape
     bias = hs.new_zeros(len(w_hh)) if b_hh is None else _make_aligned(b_hh)
     if launch.form == "stepwise":
@@ -234,7 +239,10 @@ def _run_forward(
 def _run_backward(
     mode: str, launch: LaunchConfig, dy: Tensor, dh: Tensor, dc: Tensor | None, w_hh: Tensor, *saved: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
-    """Compute the gradients of a and b as [T·B, G·H], and of h0 and c0. ``saved`` is hs, cs and kept."""
+    """Run the backward kernels; return the gradients of the input and hidden projections, and of the initial states.
+
+    The first two have shape [T·B, G·H]. ``saved`` is hs, cs and kept.
+    """
     steps, batch, _ = dy.shape
     d_from_x = dy.new_empty(steps, batch, len(w_hh))
     d_from_h = torch.empty_like(d_from_x) if mode == "GRU" else d_from_x
@@ -296,7 +304,9 @@ def _can_run_on(device: torch.device) -> bool:
 
 @functools.cache
 def _is_supported(device: torch.device) -> bool:
-    """Triton supports NVIDIA's devices from Ampere on. Torch calls AMD's "cuda", too; their warps are wider."""
+    """Return whether the device is an NVIDIA GPU of Ampere or later. Torch calls AMD's "cuda" too; their warps are
+    wider.
+    """
     return torch.version.hip is None and torch.cuda.get_device_capability(device) >= (8, 0)
 
 

@@ -60,7 +60,9 @@ def _store_gates(array, row, units, gates, G: tl.constexpr, H: tl.constexpr):
 
 @triton.jit
 def _cell(a, b, h, c, hs, cs, kept, row, batch, units, MODE: tl.constexpr, H: tl.constexpr):
-    """Store and return the next h and c. ``a`` and ``b`` are each gate's terms from x and from h."""
+    """Compute, store and return the next hidden and cell state from the input and hidden projections ``a``
+    and ``b``.
+    """
     if MODE == "LSTM":
         i = tl.sigmoid(a[0] + b[0])
         f = tl.sigmoid(a[1] + b[1])
@@ -89,7 +91,10 @@ def _cell(a, b, h, c, hs, cs, kept, row, batch, units, MODE: tl.constexpr, H: tl
 
 @triton.jit
 def _cell_backward(dh, dc, hs, cs, kept, d_from_x, d_from_h, row, batch, units, MODE: tl.constexpr, H: tl.constexpr):
-    """Store the gates' gradients. Return those of d_from_h, the part of dh that bypasses W_hh, and the earlier dc."""
+    """Backpropagate through one recurrent cell and store the gates' gradients.
+
+    Returns the gradients stored in d_from_h, the part of dh that bypasses W_hh, and the previous step's dc.
+    """
     bypass = tl.zeros_like(dh)
     if MODE == "LSTM":
         i, f, g, o = _load_gates(kept, row, units, 4, H)
@@ -135,7 +140,7 @@ def _load_weights(weights, units, G: tl.constexpr, H: tl.constexpr):
 
 @triton.jit
 def _column(vector, units, H: tl.constexpr):
-    """Return a column with zero padding: an infinite state makes it NaN, which zero weights would not cancel."""
+    """Reshape a vector to a column and zero its padding, where an infinite state leaves NaN that zero weights keep."""
     return tl.where(units < H, vector, 0.0)[:, None]
 
 
@@ -155,7 +160,10 @@ def forward_all(
     from_x, weights, bias, hs, cs, kept, steps, batch,
     MODE: tl.constexpr, G: tl.constexpr, H: tl.constexpr, BLOCK: tl.constexpr, CHUNK: tl.constexpr,
 ):  # fmt: skip
-    """Fill hs, cs and kept. ``weights`` is W_hh with each gate transposed; it stays in registers if CHUNK is 0."""
+    """Run all time steps of one sample forward, storing its states and the gates that backward needs.
+
+    ``weights`` is W_hh with each gate transposed; it stays in registers if CHUNK is 0.
+    """
     row = tl.program_id(0).to(tl.int64)
     units = tl.arange(0, BLOCK)
     h = _load(hs, row, units, H)
@@ -183,7 +191,10 @@ def backward_all(
     dy, dh_after, dc_after, dh_before, dc_before, weights, hs, cs, kept, d_from_x, d_from_h, steps, batch,
     MODE: tl.constexpr, G: tl.constexpr, H: tl.constexpr, BLOCK: tl.constexpr, CHUNK: tl.constexpr,
 ):  # fmt: skip
-    """Fill d_from_x, d_from_h and the gradients of the states before the first step. ``weights`` is W_hh."""
+    """Backpropagate one sample through all time steps, storing the gradients of its gates and initial states.
+
+    ``weights`` is W_hh.
+    """
     sample = tl.program_id(0).to(tl.int64)
     row = steps.to(tl.int64) * batch + sample
     units = tl.arange(0, BLOCK)
@@ -214,7 +225,7 @@ def forward_step(
     from_x, from_h, hs, cs, kept, step, batch,
     MODE: tl.constexpr, G: tl.constexpr, H: tl.constexpr, BLOCK: tl.constexpr,
 ):  # fmt: skip
-    """Fill one step of hs, cs and kept, given ``from_h`` = W_hh h + b_hh as [B, G·H]."""
+    """Compute and store one time step's states and gates, given the hidden projection ``from_h`` as [B, G·H]."""
     sample = tl.program_id(0).to(tl.int64)
     row = step.to(tl.int64) * batch + sample
     units = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
@@ -230,7 +241,7 @@ def backward_step(
     dy, dh_after, dc_after, dh_before, dc_before, hs, cs, kept, d_from_x, d_from_h, step, batch,
     MODE: tl.constexpr, G: tl.constexpr, H: tl.constexpr, BLOCK: tl.constexpr,
 ):  # fmt: skip
-    """Fill one step of d_from_x and d_from_h. The caller adds d_from_h · W_hh to ``dh_before``."""
+    """Backpropagate through one time step's gates. The caller adds d_from_h · W_hh to ``dh_before``."""
     sample = tl.program_id(0).to(tl.int64)
     row = step.to(tl.int64) * batch + sample
     units = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)

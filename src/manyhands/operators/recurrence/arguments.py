@@ -16,7 +16,9 @@ from manyhands.operators.recurrence.stack import StackShape
 
 
 def infer_stack_shape(module: nn.RNNBase, sequence: Any) -> StackShape | None:
-    """Return the sizes of a call; None if the sequence is empty or wrong, or the module has projections."""
+    """Return the layer and sequence sizes of an RNN call; None for an empty or invalid sequence, or with
+    ``proj_size``.
+    """
     is_packed = isinstance(sequence, PackedSequence)
     offsets = None
     x = sequence.data if is_packed else sequence
@@ -76,7 +78,7 @@ class RecurrentArguments:
 
     @property
     def tensors(self) -> list[Tensor]:
-        """All operands as they were given."""
+        """The input sequence, the initial states and the weights, in the caller's layout."""
         x = self.sequence.data if isinstance(self.sequence, PackedSequence) else self.sequence
         return [x, *self.states, *self.weights]
 

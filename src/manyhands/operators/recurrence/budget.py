@@ -1,4 +1,4 @@
-"""What a call of recurrent layers allocates, and the plan that fits it into a budget.
+"""Estimates the memory of a call of recurrent layers, and plans recomputation so that it fits a memory budget.
 
 A budget counts the tensors that one call allocates from the start of its forward to the end of its backward:
 
@@ -36,13 +36,15 @@ def parse_memory_budget(memory: str | float) -> int:
 
 @dataclass(frozen=True)
 class SweepMethod:
-    """The backend of a sweep: a native algorithm on ``threads`` threads, or torch step by step."""
+    """The backend that computes an RNN's time steps: a native algorithm on ``threads`` threads, or torch step
+    by step.
+    """
 
     algorithm: str
     threads: int
 
     def make_sweep(self, group: StackShape) -> RecurrentSweep:
-        """Create a sweep for a group of layers; it holds no memory yet."""
+        """Create the `RecurrentSweep` that computes the time steps of a group of layers; it holds no memory yet."""
         return StepwiseSweep(group) if self.algorithm == TORCH else FusedSweep(group, self.algorithm, self.threads)
 
     def list_thread_fallbacks(self) -> list[SweepMethod]:
@@ -52,7 +54,10 @@ class SweepMethod:
 
 @dataclass(frozen=True)
 class RecomputationPlan:
-    """The memory and recomputation of a call with backward. A *cell* is one step of one layer in one direction."""
+    """The peak memory and recomputation of an RNN's forward and backward pass.
+
+    A *cell* is one time step of one layer in one direction.
+    """
 
     method: SweepMethod
     schedule: RecomputationSchedule
@@ -65,7 +70,7 @@ class RecomputationPlan:
 
     @property
     def recomputation(self) -> float:
-        """Additional forward passes. One of them adds about a third to the time."""
+        """The recomputed work, in full forward passes. One such pass adds about a third to the time."""
         return self.schedule.forward_steps / self.schedule.steps - 1
 
     def __str__(self) -> str:
@@ -78,7 +83,7 @@ class RecomputationPlan:
 
 @dataclass
 class BudgetUsage:
-    """What a call has taken so far. After one backward, cells and peak equal the `RecomputationPlan`'s."""
+    """The memory and recomputation that an RNN call has used so far; after one backward they equal its plan's."""
 
     reserved_B: int = 0
     kept_B: int = 0
@@ -87,12 +92,12 @@ class BudgetUsage:
 
     @property
     def peak_B(self) -> int:
-        """All that was kept for backward, the largest working memory, and the plan's reserve."""
+        """The peak bytes: tensors saved for backward, the largest working memory, and the plan's reserve."""
         return self.reserved_B + self.kept_B + self.working_B
 
 
 class RecurrentFootprint:
-    """The bytes of a call as a function of its schedule."""
+    """A model of the memory that an RNN call needs, as a function of its recomputation schedule."""
 
     def __init__(self, stack: StackShape, method: SweepMethod, itemsize: int) -> None:
         self.stack = stack
@@ -102,7 +107,10 @@ class RecurrentFootprint:
         self.state_B = stack.states * stack.layers * stack.directions * stack.batch * self._sweeps[0].width * itemsize
 
     def peak_B(self, tape_steps: int, *, recomputes: bool) -> int:
-        """Return the peak memory without the slots for states; it is linear in ``tape_steps``."""
+        """Return the peak bytes when ``tape_steps`` steps are saved for backward, excluding checkpointed hidden states.
+
+        The result is linear in ``tape_steps``.
+        """
         rows = tape_steps * self.stack.batch
         directions = self.stack.directions
         tapes = directions * sum(sweep.tape_size(rows) for sweep in self._sweeps)
@@ -111,7 +119,7 @@ class RecurrentFootprint:
         return (tapes + scratch + self._count_mask_elements(rows)) * self._itemsize + self._reserved_B(rows)
 
     def inference_B(self) -> int:
-        """Return the peak of a native call without gradients."""
+        """Return the peak memory in bytes of a native RNN call without gradients."""
         rows = self.stack.offsets[-1]
         scratch = max(sweep.scratch_size(rows, forward=True, backward=False) for sweep in self._sweeps)
         return (scratch + self._count_mask_elements(rows)) * self._itemsize + self._reserved_B(rows)
@@ -148,7 +156,7 @@ class RecurrentFootprint:
 def fit_to_budget(
     stack: StackShape, methods: Sequence[SweepMethod], itemsize: int, memory_B: int | None, share: Fraction
 ) -> RecomputationPlan:
-    """Find the fastest plan that fits into the fraction ``share`` of ``memory_B``.
+    """Find the fastest recomputation plan for an RNN call that fits into the fraction ``share`` of ``memory_B``.
 
     ``methods`` begin with the fastest. The others need less working memory, and are tried if the budget is tight.
     """

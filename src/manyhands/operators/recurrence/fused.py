@@ -37,7 +37,7 @@ BREAK_EVEN_UNITS_PER_ROW = 64
 
 
 class ThreadSplit(NamedTuple):
-    """How threads share a call. With one part and no wavefront, they share the units."""
+    """How an RNN call is split among threads. With one batch partition and no wavefront, hidden units are split."""
 
     threads: int
     parts: int  # of the batch
@@ -47,7 +47,7 @@ class ThreadSplit(NamedTuple):
 
 @functools.lru_cache(maxsize=64)
 def split_among_threads(stack: StackShape, algorithm: str, threads: int) -> ThreadSplit:
-    """Choose how at most ``threads`` threads share a call, from sizes alone."""
+    """Choose how to split an RNN call among at most ``threads`` threads, from its sizes alone."""
     sums = GATES[stack.mode] * stack.hidden
     work = stack.offsets[-1] * stack.layers * sums * (stack.inputs + stack.hidden)
     threads = max(1, min(threads, work // MIN_CALL_WORK))
@@ -76,7 +76,7 @@ class _SequenceStruct(ctypes.Structure):
 
 
 class _CallStruct(ctypes.Structure):
-    """``Call`` of ``native/recurrent_stack.h``."""
+    """The ctypes mirror of the ``Call`` struct in ``native/recurrent_stack.h``: the arguments of the RNN kernels."""
 
     _fields_ = [
         *((name, ctypes.c_int64) for name in ("mode", "layers", "inputs", "hidden", "batch", *ThreadSplit._fields)),
@@ -89,7 +89,7 @@ class _CallStruct(ctypes.Structure):
 
 
 class FusedSweep(RecurrentSweep):
-    """A sweep that runs on the native kernels."""
+    """Computes blocks of an RNN's time steps with the native kernels."""
 
     def __init__(self, stack: StackShape, algorithm: str, threads: int) -> None:
         lanes = load_kernel("mh_recurrent_lanes", "", "i")()

@@ -74,7 +74,7 @@ class Recurrent(Operator, nn.RNNBase):
         return super().forward(input, hx) if torch.compiler.is_compiling() else self._forward_unbudgeted(input, hx)
 
     def plan(self, *inputs: Any) -> RecomputationPlan:
-        """Return the recomputation and peak memory that this call and its backward will have. Nothing is computed.
+        """Predict the recomputation and peak memory of a forward and backward pass on ``inputs``, without running it.
 
         Without a budget, the values are for keeping everything; torch's own kernels may then take more.
         """
@@ -178,7 +178,10 @@ class Recurrent(Operator, nn.RNNBase):
         )
 
     def _get_sweep_arguments(self, *inputs: Any) -> RecurrentArguments | None:
-        """Return the arguments if a sweep can take them. Under autocast, it computes in the dtype of the parameters."""
+        """Return the call's arguments if a `RecurrentSweep` supports them, else None.
+
+        Under autocast, a sweep computes in the dtype of the parameters.
+        """
         arguments = RecurrentArguments.from_call(self, *inputs)
         if arguments is None:
             return None

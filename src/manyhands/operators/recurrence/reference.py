@@ -35,7 +35,7 @@ def step_cell(mode: str, a: Tensor, u: Tensor, state: Sequence[Tensor]) -> list[
 def reference(
     stack: StackShape, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor], masks: Tensor | None = None
 ) -> list[Tensor]:
-    """Compute the output and the final states. ``masks`` multiply the rows between layers."""
+    """Compute an RNN's output and final states in plain torch. ``masks`` are the dropout masks between layers."""
     sizes = [stop - start for start, stop in pairwise(stack.offsets)]
     initial = initial or stack.make_zero_states(x)
     rows = x.flatten(0, -2)

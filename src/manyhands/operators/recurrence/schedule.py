@@ -29,7 +29,7 @@ from itertools import accumulate, dropwhile, islice, takewhile
 
 
 class TapeAction(Enum):
-    """What a schedule does with a slot or a block of steps."""
+    """An action of a recomputation schedule: load or store a hidden state, or run time steps forward or backward."""
 
     LOAD = auto()  # the state from a slot; slot −1 is the initial state
     STORE = auto()  # the state into a slot
@@ -40,7 +40,11 @@ class TapeAction(Enum):
 
 @dataclass(frozen=True)
 class RecomputationSchedule:
-    """A sequence of ``steps``, split into blocks that fit the tape. ``forward_steps`` includes the first pass."""
+    """A checkpointing schedule for backpropagation through time.
+
+    The ``steps`` are split into blocks of ``tape_steps``, the number whose activations are saved at once. ``slots`` is
+    the number of checkpointed hidden states. ``forward_steps`` includes the first pass.
+    """
 
     steps: int
     tape_steps: int
@@ -55,7 +59,7 @@ class RecomputationSchedule:
 
     @functools.cached_property
     def blocks(self) -> int:
-        """The number of blocks."""
+        """The number of blocks of time steps into which the sequence is split."""
         return -(-self.steps // self.tape_steps)
 
     def get_block_steps(self, number: int) -> range:
@@ -70,13 +74,15 @@ class RecomputationSchedule:
         return takewhile(lambda pair: pair[0] is not TapeAction.REVERSE, self.actions())
 
     def backward_actions(self) -> Iterable[tuple[TapeAction, int]]:
-        """Return the actions of backward."""
+        """Return the actions of the backward pass, including those that recompute time steps."""
         if self.blocks == 1:
             return ((TapeAction.REVERSE, 0),)
         return dropwhile(lambda pair: pair[0] is not TapeAction.REVERSE, self.actions())
 
     def actions(self) -> Iterator[tuple[TapeAction, int]]:
-        """Yield each action with its slot or block number."""
+        """Yield every action of the forward and backward pass, with the number of its state slot or block of time
+        steps.
+        """
         reach = list(islice(_iter_reach_rows(self.blocks), self.slots + 1))
         stored = [0]  # the blocks whose starting states are at hand
         for end in range(self.blocks, 0, -1):
@@ -97,7 +103,10 @@ class RecomputationSchedule:
 
 @functools.lru_cache(maxsize=1024)
 def find_best_schedule(steps: int, memory: int, *, step_size: int, state_size: int) -> RecomputationSchedule:
-    """Return the schedule with the fewest forward steps whose tape and slots fit. One step has to fit."""
+    """Return the schedule with the least recomputation whose saved activations and states fit into ``memory``.
+
+    At least one time step has to fit.
+    """
     assert memory >= step_size
     if steps * step_size <= memory:
         return RecomputationSchedule.without_recomputation(steps)
@@ -120,7 +129,10 @@ def compute_two_pass_memory(steps: int, *, step_size: int, state_size: int) -> i
 
 
 def _iter_reach_rows(blocks: int) -> Iterator[list[int]]:
-    """Return the rows N(0, ·), N(1, ·), …, each up to its first entry that covers ``blocks``."""
+    """Yield, for 0, 1, … stored states, how many blocks can be backpropagated with each limit on recomputation.
+
+    These are the rows N(m, ·) of the module docstring, each up to its first entry that covers ``blocks``.
+    """
     row = list(range(blocks + 1))
     while True:
         yield row
@@ -129,7 +141,7 @@ def _iter_reach_rows(blocks: int) -> Iterator[list[int]]:
 
 
 def _find_split(blocks: int, slots: int, reach: list[list[int]]) -> int:
-    """Return the number of blocks to advance before storing a state: the largest y that minimizes C."""
+    """Return how many blocks to advance before checkpointing a state: the most that minimize total forward steps."""
     if slots == 0:
         return blocks - 1
     repeats = bisect_left(reach[slots], blocks)

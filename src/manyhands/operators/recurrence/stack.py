@@ -1,4 +1,4 @@
-"""The sizes of a call, and the interface between the schedule and the code that computes blocks of steps.
+"""The sizes of an RNN call, and the interface through which a recomputation schedule runs blocks of time steps.
 
 A sequence is a tensor [steps, batch, features], or [rows, features] if it is packed. A *row* is one sample in one step.
 """
@@ -31,7 +31,7 @@ class StackShape(NamedTuple):
 
     @property
     def offsets(self) -> Sequence[int]:
-        """The first row of each step, and then the number of rows."""
+        """The index of each time step's first row in the flattened sequence, followed by the total number of rows."""
         return self.packed or range(0, (self.steps + 1) * self.batch, self.batch)
 
     @property
@@ -59,8 +59,9 @@ class StackShape(NamedTuple):
         return [like.new_zeros(self.layers * self.directions, self.batch, self.hidden)] * self.states
 
     def split_into_groups(self) -> list[StackShape]:
-        """Return the layers that can pass through time together. A bidirectional layer needs all steps of the one
-        below.
+        """Split the layers into groups that can advance through time together.
+
+        A bidirectional layer needs all steps of the one below, so it is a group of its own.
         """
         if self.directions == 1:
             return [self]
@@ -68,7 +69,7 @@ class StackShape(NamedTuple):
 
 
 class SweepOperands(NamedTuple):
-    """The tensors of one direction of one of `StackShape.split_into_groups`."""
+    """The tensors needed to run one group of recurrent layers in one direction."""
 
     reverse: bool
     rows: int  # the most in a block
@@ -81,7 +82,7 @@ class SweepOperands(NamedTuple):
 
 
 class RecurrentSweep(ABC):
-    """Computes blocks of steps in one direction, in memory that it is given. Sizes count elements, not bytes.
+    """Computes blocks of an RNN's time steps in one direction, in preallocated memory. Sizes are in elements.
 
     A state, and its gradient, is a tensor [h and c, layers, batch, `width`] that is updated in place.
     """
@@ -93,7 +94,7 @@ class RecurrentSweep(ABC):
     needs_tape = False
 
     def load(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
-        """Fill a state from h and c without padding. A missing one is zero."""
+        """Copy the hidden and cell states ``parts`` into the padded ``state`` buffer; a missing one becomes zero."""
         state.zero_()
         for index, part in enumerate(parts):
             if part is not None:
@@ -107,23 +108,25 @@ class RecurrentSweep(ABC):
 
     @abstractmethod
     def tape_size(self, rows: int) -> int:
-        """Return the number of elements that backward needs to be saved for a block of ``rows``."""
+        """Return the number of elements saved for backward for a block of ``rows`` (time steps × samples)."""
 
     @abstractmethod
     def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
-        """Return the working memory for these passes."""
+        """Return the number of elements of working memory needed to run forward, backward or both."""
 
     @abstractmethod
     def begin(self, operands: SweepOperands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
-        """Prepare for these passes."""
+        """Bind the operands and the working memory before running forward, backward or both."""
 
     @abstractmethod
     def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
-        """Advance the state, and write these steps of ``y``."""
+        """Advance the hidden state through the given time steps, and write their outputs to ``y``."""
 
     @abstractmethod
     def backward(self, steps: range, dstate: Tensor, dy: Tensor | None, dx: Tensor | None) -> None:
-        """Go back through the steps on the tape. The first direction writes ``dx``, the reverse one adds to it."""
+        """Backpropagate through the recorded time steps. The first direction writes ``dx``; the reverse one
+        adds to it.
+        """
 
     @abstractmethod
     def finish(self) -> None:

@@ -1,4 +1,4 @@
-"""Blocks of steps by torch's elementary operators, so that a budget holds on any device and in any precision.
+"""Runs an RNN with elementary torch operators, so that a memory budget holds on any device and in any precision.
 
 Torch's own recurrent kernels (oneDNN, cuDNN) do not report beforehand what they will allocate. Here every operator
 writes into the tape or the scratch. The cost is some ten calls from Python for each step and layer, forward and
@@ -16,7 +16,7 @@ from manyhands.operators.recurrence.stack import RecurrentSweep, StackShape, Swe
 
 
 class StepwiseSweep(RecurrentSweep):
-    """A sweep on torch's elementary operators.
+    """Computes blocks of an RNN's time steps with elementary torch operators.
 
     A row of the tape holds a layer's gates (a GRU's are r, z, n and u_n), its output, and the previous state.
     """
@@ -158,7 +158,7 @@ def _split_into_matrices(memory: Tensor, rows: int, widths: Sequence[int]) -> li
 
 
 def _forward_cell(mode: str, sums: Tensor, state: Sequence[Tensor]) -> None:
-    """Turn sums into gates, and the state into the next one."""
+    """Run one recurrent cell in place: activate the gate pre-activations ``sums``, and advance ``state``."""
     h = state[0]
     if mode == "LSTM":
         i, f, g, o = sums.chunk(4, 1)
@@ -171,7 +171,12 @@ def _forward_cell(mode: str, sums: Tensor, state: Sequence[Tensor]) -> None:
 
 
 def _backward_cell(mode: str, gates: Tensor, before: Tensor, dsums: Tensor, dstate: Sequence[Tensor]) -> None:
-    """Write ``dsums``, and take ``dstate`` a step back but for the part through U. ``before`` is c if there is one."""
+    """Backpropagate through one recurrent cell in place, writing the gradients of its gate pre-activations to
+    ``dsums``.
+
+    ``dstate`` moves one step back, except for the term through the recurrent weights. ``before`` is the previous cell
+    state of an LSTM, else the previous hidden state.
+    """
     sigmoid = torch.ops.aten.sigmoid_backward.grad_input
     tanh = torch.ops.aten.tanh_backward.grad_input
     dh = dstate[0]

@@ -56,7 +56,7 @@ def run_through_time(
 
 
 def needs_gradients(tensors: Iterable[Tensor]) -> bool:
-    """Return whether autograd would record an operator on these."""
+    """Return whether grad mode is enabled and any of the tensors requires a gradient."""
     return torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
 
 
@@ -72,7 +72,7 @@ def hide_from_compiler(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _SavedTensors(NamedTuple):
-    """What forward leaves for backward."""
+    """The activations, checkpointed hidden states and dropout masks that an RNN's forward pass saves for backward."""
 
     tapes: Tensor | None  # by direction
     slots: Tensor | None  # by direction
@@ -80,7 +80,7 @@ class _SavedTensors(NamedTuple):
 
 
 class _LayerGroupCall:
-    """One group of layers in one call. It holds no tensors.
+    """Runs the forward and backward pass of one group of recurrent layers for one call. It holds no tensors.
 
     ``inputs`` are x, the initial states if given, and the weights; ``outputs`` are y and the final states.
     """
@@ -101,7 +101,7 @@ class _LayerGroupCall:
         self.lock = threading.Lock()
 
     def forward(self, inputs: Sequence[Tensor], *, keep: bool) -> tuple[list[Tensor], _SavedTensors]:
-        """Compute the outputs, and with ``keep`` what backward needs."""
+        """Return the outputs, and the tensors saved for backward, which are complete only with ``keep``."""
         stack = self.stack
         new = inputs[-1].new_empty
         sweep = self.method.make_sweep(stack)
@@ -133,7 +133,7 @@ class _LayerGroupCall:
 
 
 class _DirectionPass:
-    """The working memory of one direction in forward, or in backward if there are ``gradients`` to fill."""
+    """Runs one time direction of recurrent layers and owns its working memory; backward if given ``gradients``."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Measure the algorithms of one call of a layer. They alternate, so that a change of the host's speed hits all."""
+"""Benchmark the algorithms of one layer call, interleaved so that changes in machine speed affect all alike."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ MAX_WORKSPACE_B = 2e9
 
 
 def measure(call: LayerCall) -> dict[str, AlgorithmCost]:
-    """Measure torch's algorithm, and each of ours that supports the call and reproduces torch's results."""
+    """Measure time and workspace of torch's algorithm and of each manyhands algorithm that supports the layer call.
+
+    An exact algorithm that does not reproduce torch's results is left out.
+    """
     with torch.random.fork_rng(devices=[]):
         workspaces = {
             TORCH: max(measure_temporary_B(functools.partial(call.run, TORCH, backward=b)) for b in (False, True))

@@ -38,12 +38,12 @@ def format_versions() -> str:
 
 
 def load(key: str) -> CostHistory:
-    """Return the costs of a call under all versions that have measured it here, the newest last."""
+    """Return a layer call's cached algorithm costs on this machine, by software version, the newest last."""
     return _CACHE.load(_add_machine(key)) or {}
 
 
 def store(key: str, costs: Mapping[str, AlgorithmCost]) -> None:
-    """Store the costs of a call under the current versions."""
+    """Cache a layer call's algorithm costs under the current versions of torch and manyhands."""
     others = {version: earlier for version, earlier in load(key).items() if version != format_versions()}
     _CACHE.store(_add_machine(key), {**others, format_versions(): dict(costs)})
 

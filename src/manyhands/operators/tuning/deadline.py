@@ -51,7 +51,7 @@ MAX_CONFIRMATION_S = 5.0
 
 @dataclass(frozen=True)
 class InferenceSetting(JsonRecord):
-    """A batch size with its algorithms, and what was measured with them."""
+    """An inference batch size and choice of layer algorithms, with the measured latency and accuracy."""
 
     batch_size: int
     tuning: TuningResult
@@ -72,7 +72,10 @@ class InferenceSetting(JsonRecord):
 
 @dataclass(frozen=True)
 class DeadlineResult(JsonRecord):
-    """The best setting within a deadline. If none is, ``best`` is the nearest, and ``missing`` says what it lacks."""
+    """The inference setting with the highest throughput within a latency deadline.
+
+    If none meets the deadline, ``best`` is the nearest, and ``missing`` explains the shortfall.
+    """
 
     deadline_s: float
     best: InferenceSetting
@@ -83,7 +86,7 @@ class DeadlineResult(JsonRecord):
 
     @property
     def algorithms(self) -> dict[str, str]:
-        """The algorithm of each layer, as `replace` takes them."""
+        """The chosen algorithm by layer name, in the form that `replace` accepts."""
         return self.best.tuning.algorithms
 
     def as_dict(self) -> dict[str, Any]:
@@ -168,7 +171,7 @@ def check_request(deadline: str | float, accuracy_loss: float | None) -> float:
 
 
 def search_sizes(is_in_time: Callable[[int], bool], max_size: int) -> None:
-    """Try batch sizes from 1 to ``max_size``, until the largest that is in time is known to within a quarter."""
+    """Search batch sizes up to ``max_size`` until the largest that meets the deadline is known to within 25 %."""
     good, size = 0, 1
     while is_in_time(size):
         if size == max_size:
@@ -188,7 +191,7 @@ def _count_samples(inputs: Sequence[Any]) -> int:
 
 
 class _SettingEvaluator:
-    """Tries settings on copies of the model."""
+    """Measures the latency and accuracy of batch sizes and layer algorithms on copies of a model."""
 
     def __init__(
         self,

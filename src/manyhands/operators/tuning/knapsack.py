@@ -23,7 +23,7 @@ class AlgorithmCost(NamedTuple):
 
 
 def compute_min_workspace_B(layers: Sequence[Mapping[str, AlgorithmCost]]) -> int:
-    """Return the smallest limit that some choice fits."""
+    """Return the smallest total workspace that any choice of one algorithm per layer needs."""
     return sum(min(cost.workspace_B for cost in layer.values()) for layer in layers)
 
 

@@ -68,7 +68,7 @@ class TuningResult(JsonRecord):
 
     @property
     def algorithms(self) -> dict[str, str]:
-        """The chosen algorithm of each layer, as `replace` takes them."""
+        """The chosen algorithm by layer name, in the form that `replace` accepts."""
         return {layer.name: layer.algorithm for layer in self.layers}
 
     @property
@@ -91,7 +91,7 @@ class TuningResult(JsonRecord):
 
 
 class TooLittleWorkspace(BadInput):
-    """No choice of algorithms fits the limit."""
+    """No choice of layer algorithms fits the workspace limit."""
 
 
 def tune(
@@ -124,7 +124,7 @@ def parse_workspace_limit(workspace: str | int | None) -> int | None:
 
 
 class LayerMeasurements:
-    """The costs of all algorithms in one pass of ``model`` over ``inputs``."""
+    """The measured time and workspace of every algorithm for each layer that ``model`` calls on ``inputs``."""
 
     def __init__(
         self, model: nn.Module, inputs: Sequence[Any], *, fresh: bool, progress: Callable[[str], None] | None = None
@@ -152,7 +152,7 @@ class LayerMeasurements:
                 del self._history[key]
 
     def choose(self, limit_B: int | None, approximate: Collection[str] = ()) -> TuningResult:
-        """Return the fastest choice within the limit; only the layers in ``approximate`` may lose precision."""
+        """Choose the fastest algorithms within a workspace limit; only layers in ``approximate`` may lose precision."""
         costs = self._collect_costs(cache.format_versions(), approximate)
         layers = [
             _make_tuned_layer(name, self.calls[name], layer_costs, algorithm)
@@ -179,7 +179,7 @@ class LayerMeasurements:
     def _find_regression(
         self, layers: Sequence[TunedLayer], limit_B: int | None, approximate: Collection[str]
     ) -> list[str]:
-        """Return a note if the choice is slower than that of the last other version that measured all these layers."""
+        """Return a warning if the chosen algorithms are slower than under the last other software version measured."""
         histories = list(self._history.values())
         others = [v for first in histories[:1] for v in first if all(v in history for history in histories)]
         others = [version for version in others if version != cache.format_versions()]
