@@ -1,4 +1,4 @@
-"""Export of a study's rows as CSV or Parquet, with one column per nested field.
+"""Export of a study's run results as CSV or Parquet, with one column per nested field.
 
     plan.strategy, task.model, measured.step_s.median, measured.versions.torch …
 

@@ -1,4 +1,4 @@
-"""A study as data: what all cells share, and the factors that vary.
+"""The definition of a study, as read from TOML: shared task and plan settings, and grids of settings to vary.
 
     [study]
     name = "scaling"
@@ -84,7 +84,7 @@ EXCLUSIVE_KEYS = ({"batch_size", BATCH_PER_WORKER}, {"epochs", "steps"})
 
 @dataclass(frozen=True)
 class FactorGrid:
-    """Factors with their values; every combination is a cell."""
+    """The task and plan settings that a study varies, with their values; every combination is one cell of the study."""
 
     factors: Mapping[str, tuple[Value, ...]] = field(default_factory=dict)
     name: str = ""  # by which an analysis finds its cells; several grids may share one
@@ -111,7 +111,10 @@ class Cell:
 
     @functools.cached_property
     def id(self) -> str:
-        """A folder name: a few words, then a digest of task and plan. Equal cells of two studies have equal ids."""
+        """The cell's identifier and folder name: strategy, workers and transport, then a hash of task and plan.
+
+        Equal cells of two studies have equal ids.
+        """
         kind = [] if self.measure == "train" else [self.measure]
         text = json.dumps([dict(self.task), dict(self.plan), *kind], sort_keys=True)
         parts = [*kind, *(str(self.plan[k]) for k in ("strategy", "workers", "transport") if k in self.plan)]
@@ -129,12 +132,12 @@ class Cell:
         return str(self.plan.get("strategy", "synchronous"))
 
     def value(self, factor: str) -> Value | None:
-        """Return the value of a factor such as ``plan.workers``, or None if the cell does not set it."""
+        """Return the cell's value for a setting such as ``plan.workers``, or None if the cell does not set it."""
         kind, _, key = factor.partition(".")
         return (self.task if kind == "task" else self.plan).get(key)
 
     def factors_text(self) -> str:
-        """Format the factors that the cell's grid varies, e.g. ``strategy=local, workers=2``."""
+        """Format the settings that the cell's grid varies, e.g. ``strategy=local, workers=2``."""
         return ", ".join(f"{factor.partition('.')[2]}={self.value(factor)}" for factor in self.factors)
 
     def make(self) -> tuple[Task, Plan]:
@@ -225,7 +228,7 @@ class Study:
             )
 
     def cells(self) -> list[Cell]:
-        """Return every distinct cell, in the order of the file."""
+        """Return every distinct combination of task and plan in the study's grids, in the order of definition."""
         cells: dict[str, Cell] = {}
         for grid in self.grids or (FactorGrid(),):
             names = (grid.name,) if grid.name else ()

@@ -125,7 +125,7 @@ def _build_default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str
 
 
 def _build_single_process_factors(threads: tuple[int, ...]) -> Factors:
-    """Return the factors of a single-process baseline. One strategy suffices, as all reduce to plain SGD."""
+    """Return the grid settings of a single-process baseline. One strategy suffices, as all reduce to plain SGD."""
     return {"plan.strategy": ("synchronous",), "plan.workers": (1,), "plan.threads": threads}
 
 
@@ -185,7 +185,7 @@ def build_compare_study(
 
 
 def _subsample_counts(counts: tuple[int, ...], most: int = 4) -> tuple[int, ...]:
-    """Return at most ``most`` evenly spaced counts, including the first and the last.
+    """Pick at most ``most`` evenly spaced worker or thread counts, including the first and the last.
 
     >>> _subsample_counts((1, 2, 4, 8, 16, 32, 64))
     (1, 4, 16, 64)

@@ -1,4 +1,4 @@
-"""The result of a study: its rows, one summary per cell, the findings, and the page ``rebuild_report.html``.
+"""The result of a study: its rows, one summary per cell, the findings, and the page ``report.html``.
 
 report.html    sentences, verdicts, charts, table, failures, circumstances; one file, for any browser
 figures/       each chart as NAME.svg and NAME.csv
@@ -57,12 +57,12 @@ class StudyResult:
 
     @property
     def findings(self) -> tuple[str, ...]:
-        """The sentences of the summary, then the detailed ones."""
+        """The study's findings as sentences: those of the summary, then the detailed notes."""
         return (*self.analysis.sentences, *self.analysis.notes)
 
     @property
     def verdicts(self) -> tuple[str, ...]:
-        """Each claim with its outcome and the reason."""
+        """Each claim that the study tests, as text with its outcome and the reason."""
         return tuple(format_blocks([verdict]) for verdict in self.analysis.verdicts)
 
     @property
@@ -82,18 +82,18 @@ class StudyResult:
 
     @property
     def report(self) -> Path:
-        """The path of ``rebuild_report.html``."""
+        """The path of ``report.html``."""
         return self.folder / REPORT_FILE
 
     @property
     def exit_code(self) -> int:
-        """1 if a run failed, else 0 if any cell was measured, else 2: no plan is valid."""
+        """The process exit code: 1 if a run failed, else 0 if anything was measured, else 2 (no plan is valid)."""
         if any(line.failures for line in self.summary):
             return 1
         return 0 if any(line.status == "done" for line in self.summary) else 2
 
     def show(self, console: Console) -> None:
-        """Print tables, findings and the page's path: drawn on a terminal, else as plain text."""
+        """Print the tables, the findings and the HTML report's path: styled on a terminal, else as plain text."""
         print_styled(build_document(self), console)
 
     def lines(self) -> list[str]:
@@ -119,7 +119,7 @@ class StudyResult:
 
 
 def build_document(result: StudyResult) -> Document:
-    """Build what the commands ``study`` and ``report`` print: tables, findings and the page's path."""
+    """Build what the commands ``study`` and ``report`` print: tables, findings and the HTML report's path."""
     blocks: list[Element] = []
     for shown in result.tables:
         if len(shown.body) > MAX_TERMINAL_ROWS:
@@ -149,7 +149,7 @@ def _build_findings(result: StudyResult) -> list[Element]:
 
 
 def build_result(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
-    """Build the result from the ``rows`` that belong to ``study``; a folder may hold others."""
+    """Summarize and analyze the run results that belong to ``study``; others in ``rows`` are ignored."""
     cells = {cell.id: cell for cell in study.cells()}
     own = tuple(row for row in rows if row.cell in cells and row.repeat <= cells[row.cell].repeats)
     summary = summarize(list(cells.values()), own)
@@ -165,7 +165,7 @@ def build_result(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult
 
 
 def rebuild_report(folder: str | os.PathLike[str]) -> StudyResult:
-    """Write ``rebuild_report.html`` and its charts again from the rows in a study's folder."""
+    """Write ``report.html`` and its charts again from the rows in a study's folder."""
     study_folder = Path(folder)
     rows = read_rows(study_folder)
     try:
@@ -178,7 +178,7 @@ def rebuild_report(folder: str | os.PathLike[str]) -> StudyResult:
 
 
 def write_page(result: StudyResult) -> None:
-    """Write ``rebuild_report.html`` and the charts, each file atomically."""
+    """Write ``report.html`` and the charts, each file atomically."""
     from manyhands.studies.report.page import render_report  # imports matplotlib, which is slow
 
     page = render_report(result, format_resume_command(result.folder))

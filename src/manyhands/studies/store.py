@@ -1,4 +1,4 @@
-"""A study's rows, one for each cell and repeat, and how they are stored in the study's folder.
+"""The results of a study's runs, one `Row` per cell and repeat, and their storage in the study's folder.
 
     study.toml     the description
     rows.sqlite    the rows, a column for each field; the authoritative copy
@@ -107,7 +107,7 @@ def _has_default(field: dataclasses.Field[Any]) -> bool:
 
 
 def _build(kind: type[T], values: Mapping[str, Any]) -> T:
-    """Build a ``kind`` from ``values``; a missing value takes the field's default."""
+    """Construct a dataclass from field values; None is replaced by the field's default, if it has one."""
     defaults = {f.name for f in dataclasses.fields(kind) if _has_default(f)}  # type: ignore[arg-type]
     return kind(**{name: value for name, value in values.items() if value is not None or name not in defaults})
 
@@ -161,7 +161,7 @@ _CREATE_VALUES_SQL = "CREATE TABLE IF NOT EXISTS known (name TEXT PRIMARY KEY, v
 
 
 class RowStore:
-    """The database of a study's rows, locked and open for writing; a context manager."""
+    """The SQLite database of a study's run results, locked and open for writing; a context manager."""
 
     def __init__(self, folder: Path, study: Study) -> None:
         self.folder = folder
@@ -183,7 +183,7 @@ class RowStore:
             opened.pop_all()
 
     def _check_study(self, study: Study) -> None:
-        """Reject a folder with rows of a study of another name. An edited study of the same name keeps its rows."""
+        """Raise if the folder holds results of a study with another name; edits under the same name are accepted."""
         others = {row.study for row in self.all()} - {study.name}
         if others:
             raise BadInput(
@@ -192,7 +192,7 @@ class RowStore:
             )
 
     def _prepare_tables(self) -> None:
-        """Create both tables or neither, or add what those of another version lack."""
+        """Create the database's tables atomically, or add what a database of another version lacks."""
         existing = _read_columns(self._db, self.folder / DATABASE_FILE)
         with self._db:
             if existing:
@@ -210,7 +210,7 @@ class RowStore:
             self._db.execute(_CREATE_VALUES_SQL)
 
     def all(self) -> list[Row]:
-        """Return every row, in the order of writing."""
+        """Return the results of all stored runs, in the order in which they were written."""
         return _select_rows(self._db, self.folder / DATABASE_FILE)
 
     def add(self, *rows: Row) -> None:
@@ -309,7 +309,7 @@ def find_finished_runs(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[
 
 
 def _has_enough_evaluations(row: Row, evaluate: str | int) -> bool:
-    """Return whether the row was evaluated as often as ``evaluate`` requires.
+    """Return whether a stored run was evaluated as often as the study's ``evaluate`` setting requires.
 
     Always true without any accuracy or test loss: there may be no test set, and another run would not change that.
     """
@@ -324,7 +324,7 @@ def _has_enough_evaluations(row: Row, evaluate: str | int) -> bool:
 
 
 class _DatabaseBusy(BadInput):
-    """The file cannot be read now, but perhaps after its writer has finished or its last change was undone."""
+    """The study's database cannot be read now, but may be after its writer finishes or is rolled back."""
 
 
 def _make_read_error(path: Path, e: Exception) -> BadInput:

@@ -1,1 +1,1 @@
-"""Turning a study's rows into findings, tables and charts."""
+"""Turns the results of a study's runs into findings, tables and charts."""

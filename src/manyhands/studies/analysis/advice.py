@@ -77,7 +77,7 @@ class LearningTarget:
 
 @dataclass(frozen=True)
 class PlanAssessment:
-    """One plan's results relative to the target and to the best single process."""
+    """One plan's time to the target metric and final metric, compared with the best single-process plan."""
 
     plan: PlanStats
     samples: Mapping[RunKey, float] = field(default_factory=dict)  # until the target, for the runs that reached it
@@ -89,12 +89,12 @@ class PlanAssessment:
 
     @property
     def mean_final(self) -> float | None:
-        """The mean final accuracy or loss of its runs."""
+        """The plan's final accuracy or loss, averaged over its training runs."""
         return statistics.fmean(self.final.values()) if self.final else None
 
     @property
     def undisturbed_seconds(self) -> Mapping[RunKey, float]:
-        """``seconds`` without disturbed runs, for means: one such run may take many times as long as the others."""
+        """The time to the target per run, without runs slowed by background load, which would distort a mean."""
         return self.plan.filter_undisturbed(self.seconds)
 
 
@@ -113,7 +113,10 @@ class PlanRecommendation:
 
 
 def recommend_plan(plans: Sequence[PlanStats]) -> PlanRecommendation:
-    """Choose a plan by the rules in the module docstring."""
+    """Recommend the plan that reaches the target metric soonest, or one process if none is significantly faster.
+
+    The module docstring has the rules.
+    """
     scale = select_final_metric(row for plan in plans for row in plan.rows.values())
     target = _choose_target(plans, scale)
     finals = (plan.get_final_values(scale) for plan in plans if plan.alone)

@@ -1,4 +1,4 @@
-"""One summary per cell of a study: medians over repeats, and a comparison with one worker.
+"""Summarizes each cell (task and plan) of a study: medians over its repeats, and its speed-up over one worker.
 
     step time     median over repeats of each run's median, tenth and ninetieth percentile
     samples/s     global batch / step time
@@ -92,12 +92,12 @@ class CellSummary:
 
     @property
     def cores_used(self) -> int:
-        """Workers × threads."""
+        """The number of cores that the plan uses: workers × threads."""
         return (self.workers or 1) * (self.threads or 1)
 
     @property
     def oversubscribed(self) -> bool:
-        """Whether it uses more cores than there are; simulated workers have their own."""
+        """Whether the plan uses more cores than the machine has; never true for simulated workers."""
         return self.cores_used > self.cores and self.cell.measure != "simulate"
 
     @property
@@ -114,7 +114,7 @@ class CellSummary:
 
     @property
     def efficiency(self) -> float | None:
-        """Speed-up / (cores used / cores used by the base)."""
+        """The parallel efficiency: the speed-up divided by the ratio of cores used to the baseline's."""
         if self.speed_up is None or self.base is None:
             return None
         return self.speed_up * self.base.cores_used / self.cores_used
@@ -145,7 +145,7 @@ def format_cell_name(cell: Cell, workers: int | None, threads: int | None, trans
 
 
 def summarize(cells: Sequence[Cell], rows: Iterable[Row]) -> tuple[CellSummary, ...]:
-    """Return one summary per cell that has a row, in the order of ``cells``."""
+    """Aggregate run results into one summary per study cell that has any, in the order of ``cells``."""
     by_cell = group_by(rows, lambda row: row.cell)
     lines = [_summarize_cell(cell, by_cell[cell.id]) for cell in cells if cell.id in by_cell]
     trained = [line for line in lines if line.measured is not None and line.cell.measure == "train"]
@@ -259,14 +259,14 @@ def _compute_throughput(line: CellSummary, step_s: float) -> float:
 
 
 def pair_step_times(line: CellSummary, base: CellSummary) -> list[tuple[float, float]]:
-    """Return the median step times of ``line`` and ``base``, paired by repeat."""
+    """Return the median step times of a study cell and of its baseline cell, paired by repeat."""
     line_s, base_s = dict(line.medians_s), dict(base.medians_s)
     both = [n for n, step_s in line_s.items() if n in base_s and min(step_s, base_s[n]) > 0]
     return [(line_s[n], base_s[n]) for n in prefer_undisturbed(both, line.noisy_repeats | base.noisy_repeats)]
 
 
 def prefer_undisturbed(runs: Sequence[_K], noisy: Collection[_K]) -> list[_K]:
-    """Return the undisturbed runs if there are at least two, else all runs."""
+    """Drop the runs that background load slowed (``noisy``), unless fewer than two would remain."""
     undisturbed = [run for run in runs if run not in noisy]
     return undisturbed if len(undisturbed) >= 2 else list(runs)
 
@@ -280,7 +280,7 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 def compute_field_medians(records: Sequence[_Times]) -> _Times:
-    """Return a record that holds the median of each field."""
+    """Combine timing dataclasses into one that holds the median of each field."""
     columns = zip(*map(dataclasses.astuple, records), strict=True)
     return type(records[0])(*map(statistics.median, columns))
 

@@ -341,7 +341,7 @@ def _plot_curves(plans: Sequence[PlanStats], cost: CostAxis, target: float | Non
 
 
 def _make_point(x: float | str, values: Sequence[float], runs: int) -> Point:
-    """Return a point with a min-max range for several runs, or without a range for one run."""
+    """Build a chart point from (mean, min, max); the range is omitted if there was only one run."""
     return Point(x, *values) if runs > 1 else Point(x, values[0])
 
 
@@ -423,7 +423,7 @@ def plot_metric_by_batch(contenders: Sequence[PlanStats]) -> tuple[Chart, ...]:
 
 
 def _describe_run_length(plans: Sequence[PlanStats]) -> str:
-    """Describe the runs' stopping criterion and its effect on larger batches."""
+    """Return a chart note on what ended the training runs, and what that implies for larger batch sizes."""
     tasks = [plan.task for plan in plans]
     if any(key in task for task in tasks for key in ("seconds", "target_accuracy")):
         return "Runs may differ in length, as a time or a target ends them too."

@@ -123,7 +123,7 @@ def _format_gain(assessment: PlanAssessment) -> str:
 
 
 def _describe_uncertainty(assessment: PlanAssessment) -> str:
-    """Return a caveat for a speed-up that has no useful interval, else an empty string."""
+    """Return a caveat if a plan's speed-up has no useful confidence interval, else an empty string."""
     gain = assessment.gain
     if gain is None or gain.low is None or gain.pairs == 1:
         return "; measured only once, so that its uncertainty is not known"

@@ -1,4 +1,4 @@
-"""Learning curves from the records of evaluations: the cost of reaching a target, and the mean of several runs.
+"""Learning curves from evaluation records: the samples or time needed to reach a target, and averages over runs.
 
 The cost is samples, or seconds of training without evaluation. `simulation.scaling.target` interpolates it.
 """
@@ -39,13 +39,16 @@ RELATIVE_LOSS_MARGIN = 0.02
 
 
 def compute_default_target(finals: Sequence[float], scale: MetricName) -> float:
-    """Return a target all these runs reach: the worst final value, relaxed by one point or `RELATIVE_LOSS_MARGIN`."""
+    """Derive a target that every run reaches: the worst final metric value, relaxed by a small margin.
+
+    The margin is one percentage point or `RELATIVE_LOSS_MARGIN`, depending on the metric.
+    """
     worst = min(finals, key=lambda value: to_score(scale, value))
     return worst - to_score(scale, MIN_ACCURACY_MARGIN if scale in POINT_METRICS else RELATIVE_LOSS_MARGIN * abs(worst))
 
 
 def extract_curve(history: History, scale: MetricName, cost: CostAxis) -> list[tuple[float, float]]:
-    """Return the (cost, value) pairs of all evaluation records that have both."""
+    """Return the learning curve of a run as (samples or seconds, metric value) pairs, skipping incomplete records."""
     pairs = ((record.get(cost), get_record_value(record, scale)) for record in history)
     return [(float(x), float(y)) for x, y in pairs if x is not None and y is not None]
 
@@ -56,7 +59,7 @@ def find_cost_to_target(history: History, target: float, scale: MetricName, cost
 
 
 def find_crossing(curve: Iterable[tuple[float, float]], target: float, scale: MetricName) -> float | None:
-    """Return the cost at which a curve of (cost, value) points first reaches the target, or None."""
+    """Return the samples or seconds at which a learning curve first reaches the target metric value, or None."""
     return MetricTarget(scale, target, higher=to_score(scale, 1.0) > 0).find_crossing(curve)
 
 

@@ -17,7 +17,7 @@ MEASURE_AGAIN_TEXT = "Measure again on a quiet machine (--again)."
 
 
 def find_objection(speed: PairedRatio | None, cores: int, explained: float = 1.0) -> str:
-    """Return why a speed ratio is unreliable, or an empty string.
+    """Return why a measured speed-up is unreliable, or an empty string if it can be trusted.
 
     ``explained`` is the factor of the ratio that does not come from additional cores, such as a larger batch.
     """
@@ -42,15 +42,14 @@ def format_speed_ratio(gain: PairedRatio, cores: int, *, interval: bool = True, 
 
 
 def describe_unranked(plans: int) -> str:
-    """Return a sentence stating how many disturbed plans were not ranked, or an empty string."""
+    """Return a sentence counting the plans left unranked because of background load, or an empty string."""
     return f" Not ranked, as other work disturbed the runs: {format_count(plans, 'plan')}." if plans else ""
 
 
 def choose_title(
     finding: str, subject: str, named: Sequence[PlanStats], speed_up: float = 1.0, ratios: Sequence[PairedRatio] = ()
 ) -> str:
-    """Return ``finding`` as a chart title, or the neutral ``subject`` if the times of the ``named`` plans are
-    unreliable.
+    """Choose a chart title: the ``finding`` if the timings of the plans it names are reliable, else a neutral one.
 
     ``ratios``: those in the finding that pair runs. Most pairs can be disturbed where most runs of each plan are not.
     """

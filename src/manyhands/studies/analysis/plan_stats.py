@@ -71,12 +71,12 @@ class PlanStats:
 
     @property
     def transport(self) -> str | None:
-        """The transport, as decided."""
+        """The name of the transport that the plan used, with ``auto`` resolved."""
         return self.lines[0].transport
 
     @property
     def task(self) -> dict[str, Any]:
-        """The task's table without the seed."""
+        """The task's settings, without the seed."""
         return {k: v for k, v in self.lines[0].cell.task.items() if k != "seed"}
 
     @property
@@ -96,7 +96,7 @@ class PlanStats:
 
     @property
     def step_s(self) -> float:
-        """The median over seeds of each line's median step."""
+        """The step time in seconds: the median over seeds of each seed's median."""
         return statistics.median(line.step_s.median for line in self.lines if line.step_s is not None)
 
     @property
@@ -106,12 +106,12 @@ class PlanStats:
 
     @property
     def parts_s(self) -> StepParts:
-        """The parts of a step, medians over seeds."""
+        """The seconds spent in each phase of a training step, as medians over seeds."""
         return compute_field_medians([line.parts_s for line in self.lines if line.parts_s is not None])
 
     @property
     def sent_B_per_step(self) -> float:
-        """Payload that one worker sends in a step."""
+        """The payload bytes that one worker sends per training step."""
         return statistics.median(line.sent_B_per_step for line in self.lines if line.sent_B_per_step is not None)
 
     @property
@@ -132,7 +132,7 @@ class PlanStats:
 
     @property
     def cores(self) -> int:
-        """The cores of the machine."""
+        """The number of cores of the machine on which the plan ran."""
         return self.lines[0].cores
 
     @property
@@ -148,7 +148,10 @@ class PlanStats:
     def compute_ratio_to(
         self, base: PlanStats, of: Mapping[RunKey, float], to: Mapping[RunKey, float], *, plans: int
     ) -> PairedRatio | None:
-        """Estimate a speed-up over ``base`` as ``of`` / ``to``, allowing for disturbances in both plans' runs."""
+        """Estimate the speed-up over another plan as the ratio of two per-run measurements, ``of`` / ``to``.
+
+        Background load during the runs of either plan is taken into account.
+        """
         slowed = None if self is base else (self.slowdowns, base.slowdowns)
         return estimate_paired_ratio(of, to, noisy=self.noisy | base.noisy, plans=plans, slowed=slowed)
 
@@ -163,16 +166,16 @@ class PlanStats:
 
     @property
     def noisy(self) -> frozenset[RunKey]:
-        """Runs that other work disturbed."""
+        """The keys of the training runs that background load on the machine slowed."""
         return frozenset(run for run, row in self.rows.items() if row.noisy)
 
     def filter_undisturbed(self, values: Mapping[RunKey, _V]) -> dict[RunKey, _V]:
-        """Return the values of undisturbed runs, or all values if fewer than two would remain."""
+        """Drop the values of runs slowed by background load, unless fewer than two would remain."""
         return {run: values[run] for run in prefer_undisturbed(list(values), self.noisy)}
 
     @property
     def disturbed(self) -> bool:
-        """Whether other work disturbed half of its runs or more, so that even their median is doubtful."""
+        """Whether background load slowed at least half of the plan's runs, so that even the median is unreliable."""
         return 2 * len(self.noisy) >= len(self.rows)
 
     @property
@@ -182,7 +185,7 @@ class PlanStats:
 
 
 def collect_plan_stats(lines: Sequence[CellSummary], rows: Iterable[Row]) -> tuple[PlanStats, ...]:
-    """Merge the cell summaries that differ only in the seed, in order; skip those without a finished run."""
+    """Merge study cells that differ only in the seed into one `PlanStats` each, in order; skip unfinished cells."""
     trained = [row for row in rows if row.status == "done" and row.measurement is not None and row.measure == "train"]
     by_cell = group_by(sorted(trained, key=lambda row: row.repeat), lambda row: row.cell)
     measured = [line for line in lines if line.measured is not None and line.cell.id in by_cell]
@@ -259,7 +262,7 @@ class PairedRatio(Estimate):
 
     @property
     def over(self) -> str:
-        """What the interval is taken over: seeds, or pairs of runs."""
+        """The sample behind the confidence interval, as text: "3 seeds" or "2 pairs of runs"."""
         return (
             format_count(len(self.seeds), "seed")
             if len(self.seeds) >= MIN_SEEDS
@@ -268,7 +271,9 @@ class PairedRatio(Estimate):
 
     @property
     def is_significantly_above_one(self) -> bool:
-        """Whether the interval lies above 1; with fewer than `MIN_SEEDS` seeds each seed's mean must too."""
+        """Whether the confidence interval lies above 1 and, with fewer than `MIN_SEEDS` seeds, so does every seed's
+        mean.
+        """
         seeds_agree = len(self.seeds) >= MIN_SEEDS or all(mean > 1 for mean in self.seeds.values())
         return self.low is not None and self.low > 1 and seeds_agree
 
@@ -286,7 +291,9 @@ def estimate_paired_ratio(
     plans: int = 1,
     slowed: tuple[Mapping[RunKey, float], Mapping[RunKey, float]] | None = None,
 ) -> PairedRatio | None:
-    """Estimate the geometric mean of ``of`` / ``to`` over common runs, with Student's 95 % interval; None without any.
+    """Estimate the geometric mean ratio of two per-run measurements, ``of`` / ``to``, with a 95 % Student's t interval.
+
+    Runs are paired by seed and repeat; the result is None if there is no pair.
 
     The interval is computed on logarithms (see `estimate_mean`), so that a ratio and its inverse agree. ``noisy`` runs
     are left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
@@ -333,6 +340,6 @@ def estimate_geometric_mean(values: Mapping[RunKey, float]) -> Estimate | None:
 
 
 def average_by_seed(values: Mapping[RunKey, float]) -> dict[int, float]:
-    """Return the mean of each seed's runs."""
+    """Average a per-run measurement over the repeats of each seed."""
     seeds = group_pairs((seed, value) for (seed, _), value in values.items())
     return {seed: statistics.fmean(runs) for seed, runs in seeds.items()}

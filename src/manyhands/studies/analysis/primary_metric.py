@@ -31,20 +31,20 @@ class LowerIsBetterMetric(str):
 
 
 def to_score(scale: MetricName | None, value: float) -> float:
-    """Return the value with its sign chosen so that higher is better; NaN becomes -inf."""
+    """Convert a metric value to a score for which higher is better, by negating it if needed; NaN becomes -inf."""
     if math.isnan(value):
         return -math.inf
     return -value if scale in (None, LOSS) or isinstance(scale, LowerIsBetterMetric) else value
 
 
 def get_metric_directions(spec: Any, names: Iterable[str]) -> dict[str, bool]:
-    """Return whether higher is better for each of ``names``, as computed by the metrics of ``spec``."""
+    """Map each metric name to whether higher is better, according to the task's metrics setting ``spec``."""
     functions = metrics.build(spec)
     return {name: is_higher_better(name, functions) for name in names if not name.endswith(EMA_SUFFIX)}
 
 
 def find_task_metric(row: Row) -> MetricName | None:
-    """Return the first metric of the row's task that has a value and a known direction."""
+    """Return the first of a run's task metrics that has a value and is known to be maximized or minimized."""
     if row.measurement is None or "target_accuracy" in row.task:
         return None
     values = row.measurement.metrics

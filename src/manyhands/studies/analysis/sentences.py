@@ -93,7 +93,7 @@ def describe_bottleneck(plan: PlanStats | None) -> list[str]:
 
 
 def describe_reliability(lines: Sequence[CellSummary]) -> list[str]:
-    """Describe how often the plans were measured and what disturbed the measurements."""
+    """Describe how many times the plans were run, and what makes their timings uncertain."""
     done = [line for line in lines if line.repeats]
     if not done:
         return []
@@ -200,7 +200,7 @@ def _explain_no_ranking(objection: str) -> str:
 def _describe_ranking(
     best: PlanStats, single: PlanStats, gain: PairedRatio, others: Sequence[PlanStats], unbeaten: str
 ) -> str:
-    """Compare the best plan with the single process; ``unbeaten`` opens the sentence if the latter wins."""
+    """Compare the fastest parallel plan with one process in a sentence, which ``unbeaten`` opens if the latter wins."""
     times = headlines.format_speed_ratio(gain, best.cores, interval=not is_too_wide(gain))
     if is_too_wide(gain) or (_is_tie(gain) and max(*gain.drift, gain.value, 1 / gain.value) > MAX_NOISE_RATIO):
         why = "the machine's speed varied" if max(gain.drift) > 1 else f"its {gain.over} differ"
@@ -225,7 +225,7 @@ def _describe_ranking(
 
 
 def _is_tie(gain: PairedRatio) -> bool:
-    """Return whether a ratio shows no clear difference: its interval contains 1 or, without one, it is near 1."""
+    """Return whether a speed-up is insignificant: its confidence interval contains 1 or, lacking one, it is near 1."""
     within = gain.contains(1.0)
     return abs(gain.value - 1) <= SPEED_TOLERANCE if within is None else within
 

@@ -48,7 +48,7 @@ class PlanResult:
 
     @property
     def plan(self) -> PlanStats:
-        """The plan, with its rows."""
+        """The plan's statistics and the results of its training runs."""
         return self.runs.plan
 
 
@@ -98,7 +98,10 @@ def _rename(plan: PlanStats, labels: dict[str, str]) -> PlanStats:
 
 
 def _mean_time_s(runs: PlanAssessment) -> Estimate | None:
-    """Average the time to the target only if every run reached it: the others would be the slowest."""
+    """Return a plan's geometric mean time to the target; None if it is oversubscribed or any run missed the target.
+
+    Averaging only the runs that reached the target would leave out the slowest.
+    """
     return estimate_geometric_mean(runs.undisturbed_seconds) if runs.reached and not runs.plan.oversubscribed else None
 
 
@@ -110,7 +113,7 @@ def _add_speedup(result: PlanResult, baseline: PlanResult) -> PlanResult:
 
 
 def _find_best(results: Sequence[PlanResult]) -> PlanResult | None:
-    """Return the plan with the largest speed-up among those with the most runs, unless it rests on disturbed runs."""
+    """Return the plan with the largest speed-up among the most often run; ignore those slowed by background load."""
     candidates = [((len(r.plan.rows), r.speedup.value), r) for r in results if r.speedup and not r.speedup.disturbed]
     return max(candidates, key=lambda pair: pair[0])[1] if candidates else None
 

@@ -1,4 +1,5 @@
-"""Samples until a target, from the rows of a finished study, so that `search` can rank plans by time to accuracy.
+"""Reads from a finished study how many samples each plan needs to reach a target metric, so that `search` can rank
+plans by time to accuracy.
 
     samples(strategy, workers) = mean over runs of the samples until the target was reached (`curves`)
 

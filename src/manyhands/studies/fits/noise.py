@@ -31,7 +31,7 @@ _REWEIGHTING_ITERATIONS = 20
 
 @dataclass(frozen=True)
 class NoiseScale:
-    """Signal and noise of a gradient. ``scale`` is in samples; the others are squares of the gradient's unit."""
+    """A fitted gradient noise scale (in samples), with the true gradient's squared norm and the per-sample variance."""
 
     signal: Estimate  # |G|²
     noise: Estimate  # tr(Σ), for one sample
@@ -79,7 +79,7 @@ def noise_scale(points: Iterable[tuple[float, float]], *, draws: int = NUM_BOOTS
 
 
 def _fit_lines(groups: GroupedPoints, means: Array) -> Array:
-    """Fit (a, b) of a + b/B to each row of ``means``, by least squares on relative residuals.
+    """Fit squared gradient norm = a + b / batch size to each row of ``means``, by least squares on relative residuals.
 
     The weights are 1/fitted²; 1/measured² would favor values that happened to be measured low.
     """
@@ -96,7 +96,7 @@ def _fit_lines(groups: GroupedPoints, means: Array) -> Array:
 
 
 def _bootstrap_intervals(groups: GroupedPoints, a: float, b: float, draws: int) -> tuple[Estimate, Estimate, Estimate]:
-    """Bootstrap the intervals of a, b and b/a. The ratio is infinite for a draw with a ≤ 0."""
+    """Bootstrap confidence intervals for the gradient's signal a, noise b and noise scale b/a (infinite if a ≤ 0)."""
     means = groups.bootstrap_means(draws)
     if means is None:
         return Estimate(a), Estimate(b), Estimate(b / a)

@@ -57,7 +57,7 @@ class GroupedPoints:
         return np.array([values.size for values in self.y], dtype=np.float64)
 
     def bootstrap_means(self, draws: int) -> Array | None:
-        """Return bootstrapped means for each draw and x, or None if any x has only one measurement."""
+        """Return ``draws`` bootstrap resamples of every group's mean, or None if any group has only one measurement."""
         if any(values.size < 2 for values in self.y):
             return None
         rng = np.random.default_rng(0)
@@ -83,7 +83,7 @@ def group_points(
     beyond: float = 0.0,
     measure: Callable[[float], float] = float,
 ) -> GroupedPoints | CannotFit:
-    """Group the points by ascending x, or report why they do not suffice.
+    """Validate the (x, y) data for a fit and group it by ascending x; return `CannotFit` if it is insufficient.
 
     ``x`` and ``y`` are the names of one value each; ``least`` is the smallest possible x; only points with x above
     ``beyond`` are kept; ``measure`` transforms y before the fit.
@@ -111,7 +111,7 @@ def group_points(
 def check_fit(
     law: str, groups: GroupedPoints, fitted: Array, *, x: str, far: float = MAX_ERROR_FACTOR
 ) -> float | CannotFit:
-    """Return the typical relative error of ``fitted``, or a `CannotFit` if it is too large to accept the law.
+    """Return the typical relative error of fitted values against the measurements, or `CannotFit` if it is too large.
 
     It is the root mean square of log(fitted/measured), which is the same for a quantity and its inverse. If it exceeds
     ``NEGLIGIBLE_ERROR_FACTOR``, the law must also have R² ≥ 0 on this scale: describe the data better than one number

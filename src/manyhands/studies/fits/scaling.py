@@ -55,8 +55,7 @@ def amdahl(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
     """Fit Amdahl's serial fraction to (workers, speed-up) points; a worker count may occur several times.
 
     Least squares on 1/S, which is linear in s:  1/S = 1/p + s (1 − 1/p). One worker is uninformative and is left out.
-    At
-    least two other counts are needed, one of them to test the law. The interval is a bootstrap within each count.
+    At least two other counts are needed, one of them to test the law. The interval is a bootstrap within each count.
 
         amdahl([(2, 1.6), (4, 2.3)]).serial.value    # 0.25
     """
@@ -68,8 +67,7 @@ def gustafson(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotF
 
     Least squares on the efficiency S/p, which is linear in s:  S/p = 1 + s (1/p − 1); on S itself the largest count
     would decide alone. One worker is uninformative and is left out. At least two other counts are needed, one of them
-    to
-    test the law. The interval is a bootstrap within each count.
+    to test the law. The interval is a bootstrap within each count.
 
         gustafson([(2, 1.9), (4, 3.7)]).serial.value    # 0.1
     """
@@ -79,7 +77,10 @@ def gustafson(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotF
 def _fit_serial_fraction(
     law: str, points: Iterable[tuple[float, float]], form: Callable[[Any], Any], weight: Callable[[Array], Array]
 ) -> SerialFraction | CannotFit:
-    """Fit f(S) = f(p) + s (1 − f(p)): Amdahl's law has f(v) = 1/v, Gustafson's f(v) = v."""
+    """Fit the serial fraction s of Amdahl's or Gustafson's law to (workers p, speed-up S) points.
+
+    The model is f(S) = f(p) + s (1 − f(p)): Amdahl's law has f(v) = 1/v, Gustafson's f(v) = v.
+    """
     points = list(points)
     groups = group_points(law, points, x="worker count", y="speed-up", unknowns=1, least=1, beyond=1, measure=form)
     if isinstance(groups, CannotFit):

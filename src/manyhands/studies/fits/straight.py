@@ -1,4 +1,4 @@
-"""Straight lines through the data or their logarithms, with Student's interval of the slope.
+"""Least-squares fits of straight lines and power laws, with a Student's t confidence interval for the slope.
 
     slope       y = a + b x            b in the unit of y over that of x
     power law   y = a x^b              a straight line of log y on log x; b has no unit
@@ -26,7 +26,7 @@ _MAX_ERROR_FACTOR = 2.0
 
 @dataclass(frozen=True)
 class SlopeFit:
-    """The straight line that fits best."""
+    """A least-squares straight line: its slope with a confidence interval, and its intercept."""
 
     slope: Estimate
     intercept: float
@@ -35,7 +35,7 @@ class SlopeFit:
 
 @dataclass(frozen=True)
 class PowerLaw:
-    """y = factor · x^exponent."""
+    """A fitted power law, y = factor · x^exponent, with a confidence interval for the exponent."""
 
     exponent: Estimate
     factor: float

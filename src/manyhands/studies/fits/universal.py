@@ -87,8 +87,9 @@ def _compute_throughput(parameters: Array, p: Array) -> Array:
 
 
 def _compute_peak(parameters: Array) -> Array:
-    """Return the worker count of peak throughput, where 1 − σ = κ p². It is at least 1, and infinite if κ = 0 and σ <
-    1.
+    """Return the worker count at which the universal scalability law predicts peak throughput.
+
+    That is where 1 − σ = κ p². It is at least 1, and infinite if κ = 0 and σ < 1.
     """
     σ, κ = parameters[:, 1], parameters[:, 2]
     with np.errstate(divide="ignore", invalid="ignore"):
@@ -96,7 +97,7 @@ def _compute_peak(parameters: Array) -> Array:
 
 
 def _least_squares(p: Array, x: Array, counts: Array) -> Array:
-    """Fit (λ, σ, κ) to each row of throughputs ``x``, weighted by ``counts``."""
+    """Fit the universal scalability law's (λ, σ, κ) to each row of throughputs ``x``, weighted by ``counts``."""
     unit = x.max(axis=-1, keepdims=True)
     x = x / unit
     parameters = _guess_parameters(p, x, counts)
@@ -118,7 +119,10 @@ def _least_squares(p: Array, x: Array, counts: Array) -> Array:
 
 
 def _guess_parameters(p: Array, x: Array, counts: Array) -> Array:
-    """Return initial values from the linear form of p/X, with weights X²/p that turn its residuals into those of X."""
+    """Compute starting values for fitting the universal scalability law, by linear least squares.
+
+    Workers over throughput, p/X, is linear in the unknowns; weights X²/p turn its residuals into those of X.
+    """
     columns = np.stack([np.ones_like(p), p - 1, p * (p - 1)], axis=-1)
     size = columns.max(axis=0)
     weights = x**2 / p * np.sqrt(counts)

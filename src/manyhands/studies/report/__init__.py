@@ -1,1 +1,1 @@
-"""The content of a study's report: its page, its table of cells, and the circumstances of its runs."""
+"""The content of a study's report: the HTML page, the table of configurations, and how the runs were measured."""

@@ -45,7 +45,7 @@ COMPRESSION_COLUMNS: dict[str, Callable[[CellSummary], str]] = {
 
 
 def convert_listing(listing: AnalysisTable) -> Table:
-    """Convert an analysis's listing into a table."""
+    """Convert a table produced by a study's analysis into a printable `Table`."""
     words = {i for i, title in enumerate(listing.head) if i == 0 or title in _TEXT_COLUMNS}
     remarks = (listing.note,) if listing.note else ()
     return Table(

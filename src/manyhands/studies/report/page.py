@@ -1,4 +1,4 @@
-"""Arrange a study's findings, tables, failures and circumstances as the sections of ``report.html``."""
+"""Arrange a study's findings, tables, failures and measurement conditions as the sections of ``report.html``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _FOOTER = (
 
 
 def render_report(result: StudyResult, command: str) -> Page:
-    """Render the page of a study; ``command`` continues the study."""
+    """Render a study's HTML report; ``command`` is the shell command that resumes the study."""
     analysis = result.analysis
     sections = [
         Section("Summary", list(_build_summary(result, command)), anchor="summary"),

@@ -1,4 +1,4 @@
-"""Provenance of a study's results as (name, text) pairs: design, machine, versions and disturbance."""
+"""Provenance of a study's results as (name, text) pairs: design, machine, versions and background load."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ COLUMN_DESCRIPTIONS: Facts = (
 
 
 def describe_task(rows: Sequence[Row]) -> str:
-    """Describe what was trained, e.g. ``cnn on mnist``; return an empty string if the rows differ."""
+    """Describe what a study trained, e.g. ``cnn on mnist``; return an empty string if its runs differ in that."""
     measured = [row.measurement for row in rows if row.measurement is not None]
     tasks = {f"{m.model.partition('(')[0]} on {m.data.partition('(')[0]}" for m in measured}
     return tasks.pop() if len(tasks) == 1 else ""
@@ -70,7 +70,7 @@ def describe_design(study: Study) -> Facts:
 
 
 def describe_grids(study: Study) -> tuple[tuple[str, Facts], ...]:
-    """Describe the factors of each grid; grids with the same name are merged, as in analyses."""
+    """List the settings that each grid of a study varies; grids with the same name are merged, as in analyses."""
     named = group_pairs(
         (f"Grid: {grid.name}" if grid.name else f"Grid {i}", grid) for i, grid in enumerate(study.grids, 1)
     )

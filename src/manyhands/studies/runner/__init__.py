@@ -1,1 +1,1 @@
-"""Running the cells of a study."""
+"""Running a study: scheduling, executing and timing each combination of task and plan."""

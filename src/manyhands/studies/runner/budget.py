@@ -48,7 +48,9 @@ REPRESENTATIVE_VALUES = {
 
 
 def prioritize_cells(cells: Sequence[Cell]) -> list[Cell]:
-    """Sort cells by grid priority, then seed, with fewest and most workers and `REPRESENTATIVE_VALUES` values first.
+    """Sort a study's cells so that the most informative run first when time is limited.
+
+    The order is by grid priority, then seed, with the fewest and most workers and `REPRESENTATIVE_VALUES` first.
 
     Among equals, one process and several workers alternate, task by task, so that the first two cells are a
     comparison.
@@ -90,7 +92,7 @@ class OutOfTime(Exception):
 
 @dataclass(frozen=True)
 class RunDeadline:
-    """A callback that ends a run at ``end_s`` of the clock."""
+    """A training callback that stops a run once ``clock`` passes ``end_s``."""
 
     end_s: float
     clock: Callable[[], float]
@@ -151,7 +153,9 @@ class StudyBudget:
         return statistics.median(recent or [0.0])
 
     def allows_extra(self, kind: ExtraWork, run_s: float) -> bool:
-        """Return whether there is time for a prediction or a retry in addition to a run of ``run_s`` seconds."""
+        """Return whether the budget leaves time for a step-time prediction or a retry, besides a run of ``run_s``
+        seconds.
+        """
         now = self._clock()
         limit_s = (
             MAX_RETRY_FRACTION * (now - self._began)
@@ -201,7 +205,7 @@ def describe_skipped_runs(study: Study, rows: Sequence[Row]) -> str:
 
 
 def _describe_unmeasured_value(cell: Cell, measured: Sequence[Cell]) -> str:
-    """Describe the cell's first factor value that no measured cell has."""
+    """Name a skipped study cell by its first varied setting whose value no measured cell has."""
     for factor in sorted(cell.factors, key=lambda factor: factor not in REPRESENTATIVE_VALUES):
         value = cell.value(factor)
         if all(other.value(factor) != value for other in measured):

@@ -58,7 +58,7 @@ ASSUMPTIONS_TEXT = (
 
 @dataclass(frozen=True)
 class ProbeTiming:
-    """The times of one kind of step in one process."""
+    """The preparation, step and evaluation times measured by short single-process trial runs."""
 
     samples: int  # in the training data
     prepare_s: float
@@ -68,7 +68,7 @@ class ProbeTiming:
 
 @dataclass(frozen=True)
 class CellEstimate:
-    """A cell and the expected time of one run; None if it is rejected or could not be timed."""
+    """A study cell with the expected seconds of one run, which are None if it was rejected or could not be timed."""
 
     planned: ResolvedCell
     seconds: float | None = None
@@ -77,7 +77,7 @@ class CellEstimate:
 
     @property
     def cell(self) -> Cell:
-        """The cell."""
+        """The study cell (task and plan) whose duration is estimated."""
         return self.planned.cell
 
     def __str__(self) -> str:
@@ -103,7 +103,7 @@ class StudyEstimate:
 
     @property
     def exit_code(self) -> int:
-        """0 if any cell is valid, else 2."""
+        """The process exit code: 0 if any configuration of the study is valid, else 2."""
         return 0 if any(not cell.refused for cell in self.cells) else 2
 
     def as_dict(self) -> dict[str, Any]:
@@ -166,7 +166,7 @@ class StudyEstimate:
 def estimate_study(
     study: Study, *, data_dir: str | os.PathLike[str] | None = None, done: Collection[tuple[str, int]] = ()
 ) -> StudyEstimate:
-    """Estimate the runs of ``study``; ``done`` has the (cell, repeat) that need not run again."""
+    """Estimate which runs a study would perform and for how long; the (cell, repeat) pairs in ``done`` are skipped."""
     decided = [
         resolve_cell(cell, simulated_cells.load_cluster(study.cluster) if cell.measure == "simulate" else None)
         for cell in study.cells()
@@ -210,7 +210,7 @@ def _estimate_cell(planned: ResolvedCell, timings: _ProbeCache) -> CellEstimate:
 
 
 class _ProbeCache:
-    """A cache of measured times: one per kind of step, and the worker start-up time of each transport."""
+    """A cache of worker start-up times, and of trial-run timings that cells with equal step settings share."""
 
     def __init__(self, cells: Sequence[ResolvedCell], data_dir: str | os.PathLike[str] | None) -> None:
         self._data_dir = data_dir
@@ -225,7 +225,7 @@ class _ProbeCache:
             self.first_start_s += max(0.0, first - second)
 
     def get_timing(self, planned: ResolvedCell) -> ProbeTiming:
-        """Return the timing of this cell's kind of step; re-raise the model's error if timing failed."""
+        """Return the cached or newly measured trial-run timing for a cell; re-raise the error if the trial failed."""
         kind = _probe_key(planned)
         if kind not in self._timings:
             try:
@@ -238,7 +238,7 @@ class _ProbeCache:
         return timing
 
     def run_s(self, planned: ResolvedCell) -> float:
-        """Estimate the seconds of one run by the formula in the module docstring."""
+        """Estimate the seconds of one training run, including worker start-up, preparation and evaluations."""
         task, plan = planned.get_task_and_plan()
         timing, workers, cores = self.get_timing(planned), plan.workers, cpus.count_usable_cores()
         step_s: float = timing.step.compute(planned.get_local_batch_size())

@@ -59,7 +59,7 @@ JOB = f"{__name__}:job"
 
 @dataclass(frozen=True)
 class UpdateNoise(JsonRecord):
-    """The measured noise; squares are in the unit of the squared gradient, summed over all parameters."""
+    """The batch-to-batch variance and the squared norm of a plan's parameter update, summed over all parameters."""
 
     batch: int  # samples of one step, over all workers
     workers: int
@@ -175,7 +175,7 @@ class RunningMoments:
         self._around_mean = self._square = 0.0
 
     def add(self, vector: Tensor) -> None:
-        """Add one vector."""
+        """Update the running mean and variance with one vector."""
         self.count += 1
         offset = vector - self.mean
         self.mean += offset / self.count

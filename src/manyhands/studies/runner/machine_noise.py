@@ -1,4 +1,4 @@
-"""Detects other work on the machine by a short loop on every core, run between a study's runs.
+"""Detects background load by timing a short matrix-multiplication loop on every core between a study's runs.
 
     contention of a run  = the loop's time by the clock / the processor time that it got
     disturbance of a run = the loop's time / the fastest loop of the study so far
@@ -102,7 +102,10 @@ def _run_loop_on_all_cores() -> list[tuple[float, float]]:
 
 
 class NoiseMonitor:
-    """A monitor of background load around a study's runs; ``quickest_s`` is the fastest loop time before a resume."""
+    """Measures the machine's background load before and after each run of a study, by timing a calibration loop.
+
+    ``quickest_s`` is the fastest loop time recorded before the study was resumed.
+    """
 
     def __init__(self, loop: Callable[[], float] | None = None, *, quickest_s: float | None = None) -> None:
         self._speed = timing.HostSpeed(loop or time_calibration_loop)
@@ -113,7 +116,7 @@ class NoiseMonitor:
 
     @property
     def quickest_s(self) -> float:
-        """The study's fastest loop so far."""
+        """The shortest time of the calibration loop so far in this study, in seconds."""
         return min(self._speed.fastest_s, self._earlier_quickest_s)
 
     def begin_run(self) -> None:
@@ -124,7 +127,10 @@ class NoiseMonitor:
             self._last_contention = measure_contention()
 
     def end_run(self) -> float:
-        """Measure the load after a run, and return the slower of the two surrounding loops relative to the fastest."""
+        """Measure the load after a run, and return the machine's slowdown factor around that run.
+
+        That is the slower of the calibration loops before and after the run, relative to the fastest so far.
+        """
         after = measure_contention()
         self.contention, self._last_contention = max(self._last_contention, after), after
         before = self.last_s

@@ -19,7 +19,7 @@ from manyhands.studies.store import Row
 
 
 class RemainingTimeEstimator:
-    """Estimates the time left: a run takes as long as its cell took so far, or as the mean cell if it is new."""
+    """Estimates a study's remaining time from each cell's mean run time; a new cell gets the mean over cells."""
 
     def __init__(
         self, cells: Sequence[str], clock: Callable[[], float] = time.monotonic, most_s: float | None = None

@@ -74,7 +74,7 @@ def format_cell_names(cells: Sequence[ResolvedCell]) -> dict[str, str]:
 
 
 def get_plan_labels(cells: Sequence[Cell]) -> dict[str, str]:
-    """Return the grids' names by `Cell.plan_key` if every plan has a named grid to itself, else nothing."""
+    """Label each plan (by `Cell.plan_key`) with its grid's name; empty unless every plan has its own named grid."""
     labels = {cell.plan_key: cell.grids[0] if cell.grids else "" for cell in cells if cell.measure == "train"}
     return labels if all(labels.values()) and len(set(labels.values())) == len(labels) > 1 else {}
 
@@ -95,7 +95,7 @@ def _find_varying_factors(cells: Sequence[ResolvedCell]) -> list[str]:
 
 
 def get_stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, dict[str, Any]]:
-    """Return the prediction fields of the rows of these cells that have one, by `Cell.plan_key`."""
+    """Return the step-time predictions and error bars stored with earlier runs of these cells, by `Cell.plan_key`."""
     keys = {cell.id: cell.plan_key for cell in cells}
     return {
         keys[row.cell]: {"predicted_step_s": row.predicted_step_s, "prediction_error": row.prediction_error}
@@ -105,7 +105,7 @@ def get_stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[s
 
 
 def predict_step(planned: ResolvedCell, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
-    """Predict a cell's step on this machine; return the fields of `Row` that hold the result, or the reason."""
+    """Predict a cell's step time on this machine; return `Row` fields with the prediction, or with why it failed."""
     try:
         prediction = api.predict(
             *planned.get_task_and_plan(), compute="measured", memory=False, fresh=True, data_dir=data_dir
@@ -116,7 +116,7 @@ def predict_step(planned: ResolvedCell, *, data_dir: str | os.PathLike[str] | No
 
 
 def describe_predictions(lines: Sequence[CellSummary]) -> tuple[str, ...]:
-    """Describe the prediction errors, and the cells that could not be predicted."""
+    """Describe the errors of the step-time predictions, and the cells that could not be predicted."""
     known = [line for line in lines if line.prediction_off is not None]
     sentences = []
     if known:

@@ -167,7 +167,9 @@ def resolve_study(
 
 
 class RoundLimiter:
-    """A time limit on rounds of repeats: the first always runs, and later ones only if they would end in time.
+    """Enforces a study's time limit per round, in which every configuration is run once.
+
+    The first round always runs, and later ones only if they would end in time.
 
     A round is expected to take as long as the longest so far. Rounds always finish: all cells are measured
     equally often.
@@ -201,7 +203,7 @@ def iter_runs(cells: Sequence[Cell]) -> Iterator[tuple[int, Cell]]:
 def _run_cells(
     rows: RowStore, runner: CellRunner, *, again: bool, console: Console | None, predicts: bool, began: float
 ) -> None:
-    """Check every cell, then predict and run those that are valid and have no finished row."""
+    """Validate a study's cells, then predict the step time of and run those that are valid and not yet finished."""
     cells = [cell for cell in runner.study.cells() if cell.measure != "simulate"]
     decided = {cell.id: resolve_cell(cell) for cell in cells}
     if refused := [runner.train(plan, 1) for plan in decided.values() if plan.refused]:
@@ -264,7 +266,7 @@ def _get_data_name(row: Row) -> str:
 
 
 def _check_data(row: Row, data_before: Sequence[str], folder: Path) -> None:
-    """Reject a row whose data differs from earlier rows of the same name: ``auto`` may resolve to MNIST or digits."""
+    """Raise if a run loaded other data than earlier runs with the same setting: ``auto`` may be MNIST or digits."""
     if row.measurement is not None and (others := sorted(set(data_before) - {row.measurement.data})):
         raise BadInput(
             f"data={_get_data_name(row)} is {row.measurement.data} now, but the rows in {folder} were measured on "

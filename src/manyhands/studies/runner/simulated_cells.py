@@ -1,4 +1,4 @@
-"""Continues a study with more workers than this machine has, in virtual time.
+"""Extends a study by simulation to more workers than this machine can run.
 
 ``manyhands study scaling --simulate 2..1024``: for each grid that trains, `add_simulated_cells` adds one with more
 workers, whose cells are simulated (`api.simulate`, sizes only) after the others are measured. The time of a step comes
@@ -116,7 +116,10 @@ def load_cluster(name: str) -> Cluster:
 def simulate_rows(
     study: Study, measured: Iterable[Row], *, data_dir: str | os.PathLike[str] | None = None
 ) -> Iterator[Row]:
-    """Yield one row per simulated cell. Nothing is reused: simulation is cheap, and measured rows may be new."""
+    """Simulate a study's simulated cells from its measured runs, and yield one result row for each.
+
+    Nothing is reused: simulation is cheap, and measured rows may be new.
+    """
     cells = [cell for cell in study.cells() if cell.measure == "simulate"]
     if not cells:
         return
@@ -133,7 +136,7 @@ def simulate_rows(
 
 
 class CellSimulator:
-    """Simulates cells of a study from the measured ``lines`` of its other cells."""
+    """Simulates the multi-worker cells of a study, using the step times of its measured single-worker cells."""
 
     def __init__(self, study: Study, lines: Sequence[CellSummary], data_dir: str | os.PathLike[str] | None) -> None:
         self._study, self._data_dir = study, data_dir
@@ -184,7 +187,7 @@ class CellSimulator:
         return min(alone, key=lambda line: (line.strategy != cell.strategy, line.threads or 1))
 
     def _time_step(self, task: Task, plan: Plan, share: int) -> ComputeCost:
-        """Time one worker's step on ``share`` samples in this process."""
+        """Time one worker's training step in this process, with a local batch size of ``share``."""
         sized = dataclasses.replace(task, batch_size=share)
         key = str(sorted((k, str(v)) for k, v in sized.as_table().items())), share, plan.engine
         if key not in self._costs_here:

@@ -1,4 +1,4 @@
-"""Execution of one run of a study, which always produces a row, even if it fails."""
+"""Executes one training run of a study, and records its outcome as a `Row` even if it fails."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ CellOutcome = tuple[Plan, dict[str, Any]]
 
 
 def record_run(study: Study, planned: ResolvedCell, repeat: int, work: Callable[[ResolvedCell], CellOutcome]) -> Row:
-    """Call ``work`` for a cell and return its row, with status ``done``, ``refused`` (bad input) or ``failed``."""
+    """Run ``work`` on a study cell; return a `Row` with status ``done``, ``refused`` (bad input) or ``failed``."""
     started_at = datetime.now(UTC).isoformat(timespec="seconds")
     load = cpus.get_load_average()
     start_s = time.monotonic()
@@ -80,7 +80,7 @@ def record_run(study: Study, planned: ResolvedCell, repeat: int, work: Callable[
 
 @dataclass(frozen=True)
 class CellRunner:
-    """Runs the cells of one study."""
+    """Executes the individual training runs of one study."""
 
     study: Study
     folder: Path
@@ -104,7 +104,7 @@ class CellRunner:
     def run(
         self, planned: ResolvedCell, repeat: int, calibration: NoiseMonitor, budget: StudyBudget | None = None
     ) -> Row:
-        """Run a cell between two calibrations. After a disturbance, run it again and keep the less disturbed row.
+        """Run a study cell while monitoring background load; if it was disturbed, retry once and keep the quieter run.
 
         Runs whose times are not used, and measurements of noise, are not calibrated. A second attempt needs time in the
         ``budget``. Raises `OutOfTime` if the budget ended the run.
@@ -141,7 +141,9 @@ class CellRunner:
         return dataclasses.replace(better, attempts=2)
 
     def train(self, planned: ResolvedCell, repeat: int, out: Path | None = None, callbacks: Sequence[Any] = ()) -> Row:
-        """Train once. A cell that is rejected gives its row at once."""
+        """Train a study cell once and return its result row; a rejected cell returns a ``refused`` row without
+        training.
+        """
         return record_run(self.study, planned, repeat, functools.partial(self._train, out=out, callbacks=callbacks))
 
     def _train(self, planned: ResolvedCell, out: Path | None, callbacks: Sequence[Any]) -> CellOutcome:
@@ -171,13 +173,13 @@ class CellRunner:
 
 
 def _compute_disturbance_score(row: Row) -> float:
-    """Return the larger of contention and disturbance, each divided by its limit."""
+    """Score the background load around a run: the larger of CPU contention and slowdown, each relative to its limit."""
     return max((row.contention or 0.0) / MAX_CONTENTION, (row.disturbance or 0.0) / MAX_DISTURBANCE)
 
 
 @dataclass(frozen=True)
 class RunFolder:
-    """The folder of one run: a cell and a repeat."""
+    """The output folder of one repeat of a study cell, which can set a first attempt aside during a retry."""
 
     study: Path
     name: str
