@@ -311,7 +311,7 @@ def _draw_categorical_chart(
 
 
 def _draw_dots(axes: Axes, series: Series, rows: Sequence[int], colors: Sequence[str], from_last: int) -> None:
-    """Draw a dot in each row. Those of the last series are filled, and their values are printed on the right."""
+    """Draw one series of a dot plot. The last series is drawn filled, with its values printed on the right."""
     plot_options: dict[str, Any] = {"marker": _MARKERS[from_last % len(_MARKERS)], "markersize": 8, "linestyle": "none"}
     plot_options |= {"markerfacecolor": BACKGROUND_COLOR, "markersize": 6} if from_last else {}
     for p, row, color in zip(series.points, rows, colors, strict=True):

@@ -123,7 +123,7 @@ class Analysis:
 
 @dataclass(frozen=True)
 class Sentences:
-    """A list of findings. On a page, a ``lead`` list is set in large type."""
+    """A list of findings, one sentence each. In HTML, a ``lead`` list is set in large type."""
 
     items: Sequence[str]
     lead: bool = False
@@ -131,7 +131,7 @@ class Sentences:
 
 @dataclass(frozen=True)
 class Remark:
-    """A sentence in small type, which may end in a command."""
+    """A side note in small type, optionally followed by a shell command."""
 
     text: str
     command: str = ""
@@ -147,7 +147,7 @@ class CodeBlock:
 
 @dataclass(frozen=True)
 class Definitions:
-    """Pairs of a name and its value."""
+    """A document block that lists (name, value) pairs."""
 
     pairs: Sequence[tuple[str, str]]
     title: str = ""
@@ -165,7 +165,7 @@ class FailureGroup:
 
 @dataclass(frozen=True)
 class Section:
-    """A heading and its blocks, which a terminal indents."""
+    """A document section: a heading and its content, which is indented on a terminal."""
 
     title: str
     blocks: Sequence[Element]
@@ -175,7 +175,7 @@ class Section:
 
 @dataclass(frozen=True)
 class Collapsed:
-    """Blocks that a page hides until the reader opens them."""
+    """Document content that an HTML page hides until the reader expands it."""
 
     title: str
     blocks: Sequence[Element]
@@ -183,7 +183,7 @@ class Collapsed:
 
 @dataclass(frozen=True)
 class SideBySide:
-    """Blocks that a wide page sets in columns."""
+    """Document content that a wide HTML page lays out in columns."""
 
     blocks: Sequence[Element]
 
@@ -207,7 +207,7 @@ Element = (
 
 @dataclass(frozen=True)
 class Document:
-    """A result as blocks for a reader, and as plain data for a program."""
+    """A result in two forms: blocks (text, tables, charts) for display, and plain data for JSON output."""
 
     blocks: Sequence[Element]
     data: Mapping[str, Any] = field(default_factory=dict)

@@ -48,7 +48,7 @@ class PageFrame:
 
 @dataclass(frozen=True)
 class DrawnChart:
-    """A chart with its data, drawn in two widths."""
+    """A chart rendered as wide and narrow SVG, with its data as a table and as CSV."""
 
     name: str  # unique on the page; also the name of its files
     wide: str  # SVG
@@ -73,7 +73,7 @@ class Page:
 
 
 def render_page(document: Document, frame: PageFrame, *, series_names: Sequence[str] = ()) -> Page:
-    """Render the document; each of ``series_names`` has the same color in all charts."""
+    """Render the document as an HTML page; each of ``series_names`` has the same color in all charts."""
     colors = assign_strategy_colors(series_names)
     taken: set[str] = set()
     charts: list[DrawnChart] = []
@@ -98,7 +98,7 @@ def render_page(document: Document, frame: PageFrame, *, series_names: Sequence[
 
 
 def draw_chart(chart: Chart, name: str, colors: Mapping[str, str]) -> DrawnChart:
-    """Draw the chart in both widths, and format its data."""
+    """Render a chart as wide and narrow SVG, and format its data as a table and as CSV."""
     table = chart.format_table()
     notes = (chart.note, describe_omitted_points(drop_undrawable_points(chart)[1]))
     return DrawnChart(

@@ -57,7 +57,7 @@ _PASS_STYLES = {
 
 
 def get_worker_fill(rank: int) -> FillStyle:
-    """Return a worker's color and hatch pattern; the remaining colors are for the passes of a schedule."""
+    """Return a worker's color and hatch pattern; other colors are reserved for a pipeline's forward and backward."""
     return (SERIES_COLORS[0], SERIES_COLORS[1], SERIES_COLORS[3])[rank % 3], _PATTERNS[rank // 3 % len(_PATTERNS)]
 
 
@@ -163,7 +163,7 @@ def _draw_matrix(axes: Axes, name: str, parts: Sequence[WorkerOutline], x: float
 def _compute_rectangles(
     block: Block, dim_ranges: tuple[tuple[int, Ranges], ...]
 ) -> list[tuple[tuple[float, float], tuple[float, float]]]:
-    """Return the rows and columns that a block's ranges or copies cover, as fractions of the matrix."""
+    """Return the row and column ranges that a worker's shard covers, as fractions of the weight matrix."""
     if not dim_ranges:
         return []
     ranges = dict(dim_ranges)
@@ -176,7 +176,7 @@ def _compute_rectangles(
 
 
 def _draw_schedule(axes: Axes, schedule: PipelineSchedule, x: float, y: float) -> None:
-    """Draw a row for each rank of the pipeline: passes by color, micro-batches by number."""
+    """Draw a pipeline schedule with one row per rank; color marks forward or backward, numbers the micro-batch."""
     times, _ = simulate_schedule(schedule, UNIT_COSTS)
     used = [kind for kind in _PASS_STYLES if any(t.action.kind == kind for row in times for t in row)]
     at = x

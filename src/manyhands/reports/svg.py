@@ -63,7 +63,7 @@ _SVG_NAMESPACE, _XLINK_HREF = "{http://www.w3.org/2000/svg}", "{http://www.w3.or
 
 @contextlib.contextmanager
 def use_report_style() -> Iterator[None]:
-    """Apply this file's Matplotlib settings, whatever the user configured."""
+    """Apply the report's Matplotlib style inside the context, overriding the user's configuration."""
     import matplotlib.style
 
     with matplotlib.style.context(["default", _RC_PARAMS]), warnings.catch_warnings():

@@ -1,4 +1,4 @@
-"""The table of every report, and its layout as text. rich is imported only to draw a table on a terminal."""
+"""The `Table` used by all reports, and its layout as text. rich is imported only to draw a table on a terminal."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Table:
         return [max(map(len, column)) for column in zip(*self._rows, strict=True)]
 
     def _select_columns(self, width: int) -> list[int]:
-        """Drop optional columns until the others fit into ``width``."""
+        """Return the indices of the columns to show, dropping optional ones until the table fits ``width``."""
         widths = self._measure_columns()
         shown = list(range(len(self.head)))
         for title in self.optional_columns:

@@ -48,7 +48,7 @@ def print_styled(document: Document, console: Console) -> None:
 
 
 def format_blocks(blocks: Iterable[Element]) -> str:
-    """Format the blocks as plain text, without escaping it."""
+    """Format document elements as plain text, without escaping control characters."""
     return "\n".join(text for block in blocks for text in _format_block(block))
 
 
