@@ -1,7 +1,7 @@
-"""The command line: `main` parses the options, executes a command and prints its document.
+"""The command line: `main` parses the options, executes a command and prints its result.
 
 options, output   parsing, and printing
-commands/         one module for each command: its options, and the call of the library
+commands/         one module for each command: its options, and its call of the Python API
 documents/        what each command shows of its result
 arguments/        what commands share: options, and their conversion into a task and a plan
 
@@ -26,7 +26,7 @@ from manyhands.launch.interruption import interrupt_on_sigterm
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command in ``arguments`` (default: the command line's) and return the exit status.
 
-    Only the library's own errors become messages: any other exception is a bug and passes through.
+    Only manyhands' own errors become messages: any other exception is a bug and passes through.
     """
     for stream in (sys.stdout, sys.stderr):
         if reconfigure := getattr(stream, "reconfigure", None):

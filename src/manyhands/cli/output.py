@@ -68,7 +68,7 @@ def print_note(text: str) -> None:
 
 
 def print_error(error: ManyhandsError) -> None:
-    """Print the error. Under a launcher all ranks find the same bad input, so only rank 0 reports that."""
+    """Print an error to standard error. Under a launcher, only rank 0 prints invalid plans and unknown names."""
     launched = environment.detect_launcher()
     if launched is not None and launched.rank > 0:
         if isinstance(error, InvalidPlan | UnknownName):
@@ -83,7 +83,7 @@ def print_error(error: ManyhandsError) -> None:
 
 @contextlib.contextmanager
 def log_to_stderr(*, verbose: bool) -> Iterator[None]:
-    """Send the library's log to standard error, without repeats; in a launched run only rank 0's warnings."""
+    """Send manyhands' log to standard error without repeats; under a launcher, other ranks than 0 log only errors."""
     launched = environment.detect_launcher()
     handler = _StderrHandler()
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
@@ -115,7 +115,7 @@ class _StderrHandler(logging.Handler):
 
 
 class _DuplicateFilter(logging.Filter):
-    """Drops repeated messages: workers that are threads all log the same."""
+    """Drops repeated log messages, since workers that run as threads all log the same ones."""
 
     def __init__(self) -> None:
         super().__init__()

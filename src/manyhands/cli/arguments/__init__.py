@@ -1,1 +1,1 @@
-"""Declare the options that commands share, and turn parsed options into the library's objects."""
+"""Declare the options that commands share, and turn parsed options into arguments of the Python API."""

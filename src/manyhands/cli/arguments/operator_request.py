@@ -36,7 +36,7 @@ DEFAULT_MAX_BATCH_SIZE = 256
 
 
 def tune_operators(args: argparse.Namespace, progress: Callable[[str], None] | None) -> TuningResult | DeadlineResult:
-    """Choose the algorithms; with a deadline, also precision and batch size."""
+    """Build the model and benchmark its layers' algorithms; with a deadline, also choose precision and batch size."""
     options = vars(args)
     batch_size = check_integer(
         "--batch-size", options.get("batch_size", DEFAULT_MAX_BATCH_SIZE if "deadline" in args else DEFAULT_BATCH_SIZE)

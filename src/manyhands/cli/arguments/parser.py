@@ -37,7 +37,7 @@ def format_commands(groups: Mapping[str, Mapping[str, str]]) -> str:
 
 
 class Parser(argparse.ArgumentParser):
-    """Raises `BadInput` for mistakes, so that every error is printed in the same way."""
+    """An argument parser that raises `BadInput` for usage errors, so that all errors are printed alike."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(

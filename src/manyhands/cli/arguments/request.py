@@ -39,7 +39,10 @@ OVERRIDING_OPTIONS = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mes
 
 
 def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
-    """Build the `Task` and the `Plan`, and return them with the file's ``[run]``; other fields keep their defaults."""
+    """Build the `Task` and `Plan` from the options and any TOML file; also return that file's ``[run]`` table.
+
+    Fields that neither sets keep their defaults.
+    """
     from manyhands import api
     from manyhands.optim import optimizers
     from manyhands.plan import Plan
@@ -82,7 +85,10 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
 
 
 def _load_base_config(options: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """Return the file that the options override, if there is one, with its task, plan and run tables."""
+    """Load the ``--config`` file or a resumed run's ``plan.toml``; return its path and task, plan and run tables.
+
+    The tables are empty if there is no such file. Command-line options override them.
+    """
     file: Path | None = options.get("config")
     saved = options["out"] / "plan.toml" if options.get("resume") and "out" in options else None
     if file is None and saved is not None and os.path.isfile(saved):  # False also without permission to read

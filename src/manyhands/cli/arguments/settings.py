@@ -1,4 +1,4 @@
-"""Act on parsed options in ways that several commands share."""
+"""Helpers that several commands use to act on their parsed options."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from manyhands.launch import environment
 
 
 def get_given_options(args: argparse.Namespace, *names: str) -> dict[str, Any]:
-    """Return the options among ``names`` that were given, as keywords; the library has the defaults of the others."""
+    """Return the options among ``names`` that the user gave, as keyword arguments, so API defaults apply to
+    the rest.
+    """
     return {name: getattr(args, name) for name in names if getattr(args, name, None) is not None}
 
 
 def start_fork_server(args: argparse.Namespace) -> None:
-    """Import torch in the fork server while this process goes on, if worker processes will be forked."""
+    """Start the fork server early if workers will be forked from it, so that it imports torch in the background."""
     from manyhands._internal.host import cpus
     from manyhands.communication import get_transport, transports
     from manyhands.launch.groups import fork_server
@@ -36,7 +38,10 @@ def start_fork_server(args: argparse.Namespace) -> None:
 
 
 def get_dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the dry-run settings of ``advise`` and ``check``. At a terminal, ask before files are put at risk."""
+    """Return the dry-run settings of the ``advise`` and ``check`` commands.
+
+    At a terminal, ask for confirmation if existing files cannot be protected from the user's script.
+    """
     from manyhands.user_loop.dry_run import protection
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}

@@ -39,7 +39,9 @@ def add_switch(group: Any, name: str, help_text: str, **kwargs: Any) -> None:
 def add_task_fields(
     task: argparse._ArgumentGroup, *, default: Callable[[str], str], without: str = "", is_time_limit: bool = False
 ) -> None:
-    """Add the options of a task, ``without`` one of them; ``default`` turns a default value into help text.
+    """Add the options for the fields of `Task`, except the one named by ``without``.
+
+    ``default`` turns a default value into help text.
 
     ``is_time_limit`` says that ``--seconds`` limits the command itself, so that it is also called ``--time-limit``.
     """
@@ -103,7 +105,7 @@ def add_task_and_plan_options(parser: Parser, *, is_time_limit: bool = False) ->
 
 
 def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool = False) -> None:
-    """Add the options of a task as a group, ``without`` one of them."""
+    """Add a group with the `Task` options and ``--lr``, except the option named by ``without``."""
     task = parser.add_argument_group("what to learn")
     add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
     add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", parse_finite_float)
@@ -117,7 +119,7 @@ def add_dry_run_options(parser: Parser) -> None:
 
 
 def add_script_arguments(parser: Parser) -> None:
-    """Add the script and its own arguments; they must come last."""
+    """Add positional arguments for the user's script and that script's own arguments; they must come last."""
     parser.add_argument("script", type=Path, metavar="SCRIPT", help="a Python file")
     parser.add_argument(
         "arguments", nargs=argparse.REMAINDER, metavar="…", help="arguments of the script"
@@ -188,7 +190,7 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
 
 
 def add_precision_option(group: argparse._ArgumentGroup) -> None:
-    """Add ``--precision``."""
+    """Add the ``--precision`` option, which selects the number format of training."""
     add_option(
         group, "--precision", "P", "float32, bfloat16, float16, tf32 or flexpoint (simulated) (default: float32)"
     )
@@ -205,7 +207,7 @@ def add_placement_options(group: argparse._ArgumentGroup) -> None:
 
 
 def add_cost_options(cost: argparse._ArgumentGroup) -> None:
-    """Add the options that choose how a step is predicted."""
+    """Add the options that choose how step time is predicted: ``--cluster``, ``--compute`` and ``--fresh``."""
     add_option(
         cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: this machine, as calibrated)"
     )
@@ -215,17 +217,17 @@ def add_cost_options(cost: argparse._ArgumentGroup) -> None:
 
 
 def add_transports_option(parser: Parser, default: str) -> None:
-    """Add ``--transport`` as a list."""
+    """Add a ``--transport`` option that takes a comma-separated list of transports."""
     add_option(parser, "--transport", "T,…", f"one or several (default: {default})", parse_name_list, dest="transports")
 
 
 def add_trace_option(group: argparse._ArgumentGroup) -> None:
-    """Add ``--trace``."""
+    """Add the ``--trace`` option, which records the workers' timelines for Perfetto."""
     add_option(group, "--trace", "FILE.json", "record what each worker does when, for Perfetto", Path)
 
 
 def add_progress_option(parser: Any) -> None:
-    """Add ``--no-progress``."""
+    """Add the ``-q`` / ``--no-progress`` option, which hides progress output."""
     parser.add_argument("-q", "--no-progress", action="store_true", help="do not show progress")
 
 

@@ -30,13 +30,13 @@ from manyhands.cli.output import CommandResult
 
 
 class CommandModule(Protocol):
-    """What the module of a command defines."""
+    """The interface that the module of each CLI command implements."""
 
     def add_options(self, parser: Parser) -> None:
         """Add the command's options."""
 
     def execute(self, args: argparse.Namespace) -> CommandResult:
-        """Call the library, and return the result as a document."""
+        """Run the command with the parsed options, and return the document to print and the exit status."""
 
 
 @dataclass(frozen=True)

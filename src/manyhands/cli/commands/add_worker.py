@@ -15,7 +15,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands add-worker`` to the parser."""
     parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
     add_option(
         parser,
@@ -28,7 +28,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Ask a running job for one more worker, wait until it has joined, and report the step and the pause."""
     from manyhands.launch.add_worker_requests import request_worker
     from manyhands.reports.document import Document
 

@@ -17,7 +17,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands advise`` to the parser."""
     parser.epilog = f"The script is started twice for each row, and killed after some steps.\n{DRY_RUN_HELP}"
     add_option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", parse_finite_float)
     add_option(
@@ -39,7 +39,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Time the user's training script, and report its measured or predicted speed-up with more workers."""
     start_fork_server(args)
     with paused_gc():
         from manyhands.cli.documents.advise import build_document

@@ -18,7 +18,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands calibrate`` to the parser."""
     add_option(parser, "--out", "FILE.toml", "write a cluster file (default: the user's cache)", Path)
     add_switch(parser, "--quick", "take only 20 s: fewer sizes, two workers, no operators")
     add_transports_option(parser, "those of shared,threads,gloo,mpi that work here")
@@ -26,7 +26,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Benchmark this machine, write its cluster file, and report the measurements."""
     with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.calibrate import build_document

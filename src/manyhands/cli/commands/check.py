@@ -20,7 +20,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands check`` to the parser."""
     parser.epilog = (
         "The script runs as plain PyTorch and on the workers, from the same seed, and is killed after some steps.\n"
         "Gradients and updates are compared. Dropout, BatchNorm statistics and random draws for each sample are made\n"
@@ -46,7 +46,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Compare the user's script on several workers with one process; the exit status is 1 if they differ."""
     start_fork_server(args)
     with paused_gc():
         from manyhands.cli.documents.check import build_document

@@ -15,13 +15,13 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands doctor`` to the parser."""
     add_switch(parser, "--quick", "do not start workers to try the transports")
     add_option(parser, "--data-dir", "DIR", "folder of the data", Path)
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Diagnose this machine; the exit status is 1 if the default transport does not work."""
     from manyhands.cli.documents.doctor import build_document
     from manyhands.diagnostics import doctor
 

@@ -16,12 +16,12 @@ KINDS = (
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands list`` to the parser."""
     parser.add_argument("kind", nargs="?", default=None, metavar="KIND", help=", ".join(KINDS))
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """List the names in all registries, or describe the entries of one kind."""
     from manyhands.cli.documents.list_names import build_details_document, build_names_document
     from manyhands.diagnostics import listing
 

@@ -18,7 +18,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands operators`` to the parser."""
     parser.add_argument("model", metavar="MODEL", help="a name, name(option=value, …) or my_pkg.module:name")
     samples = parser.add_mutually_exclusive_group()
     add_option(samples, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits (default: auto)")
@@ -47,7 +47,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Benchmark a model's layer algorithms and report the choice; the exit status is 1 if a deadline is missed."""
     with paused_gc():
         from manyhands.cli.arguments.operator_request import tune_operators
         from manyhands.cli.documents.operators import build_deadline_document, build_tuning_document

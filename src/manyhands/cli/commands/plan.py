@@ -19,7 +19,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands plan`` to the parser."""
     add_task_and_plan_options(parser)
     shown = parser.add_argument_group("the outline")
     add_file_options(shown)
@@ -27,7 +27,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Report what each worker would hold and send under the plan, and write an SVG drawing for ``--draw``."""
     with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.plan import build_document, write_drawing

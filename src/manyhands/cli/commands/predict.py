@@ -17,14 +17,14 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands predict`` to the parser."""
     add_task_and_plan_options(parser)
     add_cost_options(parser.add_argument_group("cluster and times"))
     add_file_options(parser.add_argument_group("the run"))
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Predict the plan's step time, traffic and memory, and report them."""
     with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_predict_document

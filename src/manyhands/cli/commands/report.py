@@ -13,14 +13,14 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands report`` to the parser."""
     parser.add_argument("folder", type=Path, metavar="DIR", help="folder of a study")
     help_text = "also write the rows as .csv or .parquet; may be repeated"
     add_option(parser, "--export", "FILE", help_text, Path, dest="exports", action="append")
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Rebuild a study's report from its stored results, and export those results for ``--export``."""
     from manyhands.studies.result import build_document, rebuild_report
 
     result = rebuild_report(args.folder)

@@ -20,7 +20,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands run`` to the parser."""
     plan = parser.add_argument_group("how the work is split; these replace what the script gives to mh.join")
     add_split_options(plan)
     add_accumulate_option(plan)
@@ -39,7 +39,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Run the user's training script on several workers; only the script itself prints a result."""
     start_fork_server(args)
     with paused_gc():
         from manyhands.plan import Plan

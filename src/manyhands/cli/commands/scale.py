@@ -29,7 +29,7 @@ _FORWARDED_OPTIONS = (
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands scale`` to the parser."""
     add_task_options(parser)
     about = "The result is what one worker reaches. Workers divide --batch-size, or each adds --batch-per-worker."
     add = parser.add_argument_group("how the run grows", about).add_argument
@@ -55,7 +55,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Simulate training time and cost for growing numbers of workers, and write the results as an HTML page."""
     options = dict(vars(args))
     out: Path = options.pop("out", Path("scale.html"))
     special = os.path.exists(out) and not os.path.isfile(out)  # the page would replace a device or a pipe

@@ -31,7 +31,7 @@ SEARCH_SPACE_OPTIONS = ("workers", "threads", "strategies", "meshes", "compresso
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands search`` to the parser."""
     goal = parser.add_argument_group("the search")
     add_option(
         goal,
@@ -74,7 +74,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Search the candidate plans within the time limit, and report them ranked by training time."""
     start_s = time.monotonic()  # loading torch counts towards --time-limit
     with paused_gc():
         from manyhands import api

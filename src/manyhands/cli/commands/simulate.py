@@ -21,7 +21,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands simulate`` to the parser."""
     add_task_and_plan_options(parser)
     add_simulation_options(parser, "measured here")
     run = parser.add_argument_group("the run")
@@ -33,7 +33,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Simulate training with the plan on a cluster, and report the summary."""
     with paused_gc():
         from manyhands import api
     from manyhands.cli.documents.run_summary import build_simulate_document

@@ -29,7 +29,7 @@ STUDY_TASK_OPTIONS = (
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands study`` to the parser."""
     parser.add_argument("name", nargs="?", default=None, metavar="NAME|FILE.toml", help="a built-in study, or a file")
     add_option(parser, "--out", "DIR", "folder for rows and report; a study that has rows there continues", Path)
     add_option(
@@ -60,7 +60,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Run a study and report its findings, or only estimate its duration for ``--dry-run``."""
     start_s = time.monotonic()  # loading torch counts towards the budget
     if "dry_run" not in args:
         start_fork_server(args)

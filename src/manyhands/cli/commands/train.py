@@ -23,7 +23,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands train`` to the parser."""
     add_task_and_plan_options(parser, is_time_limit=True)
     run = parser.add_argument_group("the run")
     add_option(run, "--out", "DIR", "folder for the plan, metrics, summary and checkpoints", Path)
@@ -44,7 +44,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Train the model with the plan, and report the summary on rank 0."""
     start_fork_server(args)
     with paused_gc():
         from manyhands import api

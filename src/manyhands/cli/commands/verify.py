@@ -15,7 +15,7 @@ from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
-    """Add the command's options."""
+    """Add the command-line options of ``manyhands verify`` to the parser."""
     add_option(
         parser, "--workers", "N", "number of workers (default: 3, so that nothing divides evenly)", parse_integer
     )
@@ -25,7 +25,7 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Run the command."""
+    """Check the strategies against single-process training; the exit status is 1 if any check fails."""
     from manyhands.cli.documents.verify import build_document
     from manyhands.diagnostics.verify import verify
 

@@ -1,4 +1,4 @@
-"""Present the answer of `manyhands advise`."""
+"""Present the result of ``manyhands advise``: a script's step time, and its speed-up with more workers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
 
 
 def build_document(advice: ScriptAdvice) -> Document:
-    """Show where a step's time goes, the table of workers, the notes, and what to change."""
+    """Build the output of ``manyhands advise``: step time by phase, speed-up by worker count, and the advice."""
     first = advice.rows[0]
     step = (
         f"A step of {advice.command[0]} takes {format_ms(first.step_s)} ms in one process (mean of {first.steps:,} "

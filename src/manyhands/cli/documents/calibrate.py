@@ -14,7 +14,7 @@ _SHOWN_OPERATIONS = ("all_reduce", "send", "barrier")
 
 
 def build_document(calibration: Calibration) -> Document:
-    """Show the machine's speeds, the times of some operations, the notes, and where the file is."""
+    """Build the output of ``manyhands calibrate``: machine speeds, communication times, and the file's path."""
     cluster = calibration.cluster
     measured, device, node = cluster.measured, cluster.device, cluster.node
     assert measured is not None

@@ -10,7 +10,7 @@ LINE_WIDTH = 110
 
 
 def build_document(verdict: CheckVerdict) -> Document:
-    """Show whether the runs are equal, else the first difference with its likely cause and fix."""
+    """Report whether the parallel and the single-process run are equal, else the first difference and its fix."""
     subject = f"{verdict.command[0]} on {verdict.workers} workers and in one process"
     finding = verdict.finding
     if finding is None:
@@ -30,7 +30,7 @@ def build_document(verdict: CheckVerdict) -> Document:
 
 
 def _wrap(text: str, label: str) -> list[str]:
-    """Wrap the first line of ``text``; further ones are a script's output."""
+    """Wrap the first line of ``text`` after ``label``; later lines are a script's output and are only indented."""
     first, *rest = text.splitlines() or [""]
     options: dict[str, Any] = {"break_long_words": False, "break_on_hyphens": False, "subsequent_indent": "    "}
     return textwrap.wrap(first, LINE_WIDTH, initial_indent=label, **options) + [f"    {line}" for line in rest]

@@ -7,7 +7,7 @@ _MARKS = {True: "+", False: "-", None: " "}
 
 
 def build_document(diagnosis: Diagnosis) -> Document:
-    """Show each finding with a mark, and below it how to fix a problem."""
+    """Build the output of ``manyhands doctor``: each check marked as passed or failed, and how to fix problems."""
     blocks: list[Element] = []
     for title, findings in diagnosis.sections.items():
         pairs = []

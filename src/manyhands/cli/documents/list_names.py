@@ -8,14 +8,14 @@ from manyhands.reports.document import Definitions, Document, Element, Section
 
 
 def build_names_document(names_by_kind: Mapping[str, Sequence[str]]) -> Document:
-    """Show the names of all entries, a line for each kind."""
+    """Build the output of ``manyhands list``: one line of registered names for each kind."""
     names = Definitions([(kind, ", ".join(entries)) for kind, entries in names_by_kind.items()])
     hint = "For details: manyhands list KIND. Give your own as my_pkg.module:name."
     return Document([names, "", hint], names_by_kind)
 
 
 def build_details_document(kind: str, entries: Sequence[EntryDetails]) -> Document:
-    """Show the options, description, facts and paper of each entry."""
+    """Build the output of ``manyhands list KIND``: each entry's options, description, properties and paper."""
     blocks: list[Element] = []
     for entry in entries:
         details = [entry.about, *(f"{name}: {value}" for name, value in entry.facts.items())]

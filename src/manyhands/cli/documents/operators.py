@@ -10,7 +10,7 @@ from manyhands.reports.table import Table
 
 
 def build_tuning_document(model: str, tuning: TuningResult) -> Document:
-    """Show every algorithm of every layer, and the totals."""
+    """Report the time and workspace of each layer's algorithms, and the chosen ones' totals against torch's."""
     if not tuning.layers:
         text = f"{model} calls no layer that has a choice of algorithms; manyhands list operators names those."
         return Document([text], tuning.as_dict())
@@ -34,7 +34,7 @@ def build_tuning_document(model: str, tuning: TuningResult) -> Document:
 
 
 def build_deadline_document(model: str, result: DeadlineResult, *, has_weights: bool) -> Document:
-    """Show the batch sizes that were tried, the layers at the best one, and the answer."""
+    """Report the batch sizes tried for an inference deadline, the best one's algorithms, and whether it is met."""
     best = result.best
     head = ("", "batch", "median", "95 % within", "samples/s", "8-bit layers", "")
     rows = []
@@ -69,7 +69,7 @@ def build_deadline_document(model: str, result: DeadlineResult, *, has_weights: 
 
 
 def _build_layer_table(tuning: TuningResult) -> list[Element]:
-    """Build a table with a row per layer and algorithm. A layer with an earlier one's costs shows only its choice."""
+    """Build a table with a row per layer and algorithm; a layer with repeated costs lists only its chosen one."""
     head = ("layer", "input", "  algorithm", "time", "workspace", "traffic")
     rows = []
     for number, layer in enumerate(tuning.layers):

@@ -1,4 +1,4 @@
-"""Present a plan: what was decided, and a table of what each worker holds and sends."""
+"""Present a plan: its resolved settings, and a table of what each worker holds and sends."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _HEADER = ("worker", "place", "parameters", "their size", "gradients", "optimize
 
 
 def build_document(task: Task, outline: Outline) -> Document:
-    """Show the plan, the notes, the table, and a pipeline's schedule."""
+    """Build the output of ``manyhands plan``: settings, each worker's memory and traffic, and a pipeline's schedule."""
     plan = outline.plan
     title = f"{format_spec(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"
     table = Table(_HEADER, [_format_row(part) for part in outline.parts[:MAX_WORKERS_SHOWN]])
@@ -40,7 +40,7 @@ def _format_row(part: WorkerOutline) -> Sequence[str]:
 
 
 def write_drawing(outline: Outline, file: Path) -> None:
-    """Write the picture as SVG; reject any other format."""
+    """Draw the plan's weight shards and pipeline schedule to an SVG file; reject other file suffixes."""
     from manyhands.reports import plan_picture
 
     if file.suffix != ".svg":

@@ -45,7 +45,7 @@ _SIMULATION_MODE_DESCRIPTIONS = {
 
 
 def build_train_document(task: Task, result: Result) -> Document:
-    """Show the main metrics of ``summary.json``."""
+    """Build the output of ``manyhands train``: the main metrics of the run's ``summary.json``."""
     run, mesh = result.summary, result.plan.mesh
     assert run is not None
     assert isinstance(mesh, Mesh)
@@ -77,7 +77,7 @@ def build_train_document(task: Task, result: Result) -> Document:
 
 
 def build_predict_document(task: Task, result: Prediction) -> Document:
-    """Show what a plan is predicted to cost."""
+    """Build the output of ``manyhands predict``: the plan's predicted step time, traffic and memory."""
     run = result.summary
     across = {"within": "within a node", "between": "between nodes"}
     levels = "".join(f", {across.get(level, level)}" for level in result.link_B)
@@ -114,7 +114,7 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
 
 
 def build_simulate_document(task: Task, result: Simulation) -> Document:
-    """Show the main metrics of a simulated run; all times but the last are virtual."""
+    """Build the output of ``manyhands simulate``; all times but the simulation's own duration are virtual."""
     run = result.summary
     rows = SummaryRows()
     if run.test_accuracy is not None:

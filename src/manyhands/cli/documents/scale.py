@@ -1,4 +1,4 @@
-"""Present the time and cost of reaching a result as the number of workers grows."""
+"""Present the simulated time and cost of training as the number of workers grows."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from manyhands.simulation.scaling.sweep import MIN_DOUBLING_GAIN
 
 
 def build_document(scaling: Scaling) -> Document:
-    """Show a sentence and a table for each strategy, then the assumptions."""
+    """Build the output of ``manyhands scale``: each strategy's time and cost by worker count, and the assumptions."""
     blocks: list[Element] = [f"{scaling.title}, simulated"]
     for curve in scaling.curves:
         table = _build_table(curve)
@@ -137,7 +137,10 @@ def build_charts(scaling: Scaling) -> tuple[Chart, ...]:
 
 
 def _build_knee_lines(curves: Sequence[ScalingCurve], low: float, high: float) -> Iterator[Series]:
-    """Yield a vertical line at each curve's knee; a name that begins with a strategy gives the line its color."""
+    """Yield a vertical chart line at each scaling curve's knee, the worker count beyond which doubling gains little.
+
+    A name that begins with a strategy gives the line its color.
+    """
     bent = [curve for curve in curves if curve.knee is not curve.sizes[-1]]
     for workers, group in group_by(bent, lambda curve: curve.knee.workers).items():
         whose = "" if len(group) == len(curves) else f"{', '.join(curve.strategy for curve in group)}: "

@@ -40,7 +40,7 @@ WORKER_STARTUP_S = 1.0
 
 
 def build_document(task: Task, result: Ranking, reached: StudySampleCounts | None = None) -> Document:
-    """Show the advice, then the best plans."""
+    """Build the output of ``manyhands search``: the recommended plan, the ranking, and the rejected plans."""
     took = f"{format_seconds(result.took_s)}, of which {format_seconds(result.measuring_s)} measuring steps"
     head = (
         f"{format_spec(task.model)} on {format_spec(task.data)}, batch {task.batch_size}, on {result.cluster}: "

@@ -9,7 +9,7 @@ _LEFT_ALIGNED = frozenset(map(_HEADER.index, ("strategy", "transport", "promise"
 
 
 def build_document(verdict: VerificationReport) -> Document:
-    """Show a row for each strategy and transport, and how many failed."""
+    """Build the output of ``manyhands verify``: a row per strategy and transport, and the number of failures."""
     total = len(verdict.rows)
     failed = sum(not row.passed for row in verdict.rows)
     table = Table(
