@@ -218,7 +218,7 @@ class Cut(ABC):
         return [part]
 
     def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
-        """Yield the model part that each given rank would hold and the bytes it would send; the model is not changed."""
+        """Yield the model part that each given rank would hold and the bytes it would send; the model is unchanged."""
         sent_B: dict[int, list[int]] = {}  # for each position along `axis`, the payload of each stage
         for rank in ranks:
             comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)

@@ -57,7 +57,7 @@ class PipelineCut(TensorParallelCut):
 
     @property
     def supports_engine(self) -> bool:
-        """Whether the plan's engine can run the stages: only the native one can, and only without tensor parallelism."""
+        """Whether the plan's engine can run the stages: only the native one can, without tensor parallelism."""
         return self._is_native and self.asked.mesh["tensor"] == 1
 
     @property

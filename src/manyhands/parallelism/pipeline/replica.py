@@ -103,7 +103,7 @@ class PipelineReplica(DataReplica):
         return torch.tensor(loss), count
 
     def _run_pipeline(self, batch: Batch, others: Collection[int] = ()) -> tuple[float, float, float]:
-        """Run a batch through all stages; return its loss, loss weight and gradient divisor on all ranks. Collective."""
+        """Run a batch through all stages; return loss, loss weight and gradient divisor on all ranks. Collective."""
         t0 = time.perf_counter()
         with self._group.count_as("cut"):
             outcome = self.pipeline.run(batch.inputs, batch.target, batch.count, others)

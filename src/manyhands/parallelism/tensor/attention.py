@@ -91,7 +91,7 @@ class ParallelAttention(nn.Module):
         return x.transpose(1, 2) if self._first_is_batch else x.permute(1, 2, 0, 3)
 
     def _merge_masks(self, attn_mask: Tensor | None, padding: Tensor | None, q: Tensor) -> Tensor | None:
-        """Merge attention and padding masks into one additive mask, keeping only this rank's heads of a per-head mask."""
+        """Merge attention and padding masks into one additive mask; of a per-head mask, keep this rank's heads."""
         mask: Tensor | None = None
         if attn_mask is not None:
             mask = _to_additive_mask(attn_mask, q.dtype)
