@@ -1,1 +1,1 @@
-"""Schemes, experiments and formulas from individual papers. The core reaches them only through registries."""
+"""Parallel schemes, experiments and formulas from individual papers, which manyhands loads only through registries."""

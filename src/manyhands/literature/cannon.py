@@ -58,21 +58,27 @@ GridPosition = tuple[int, int]
 
 
 class BlockRoute(NamedTuple):
-    """The rank to which the skew sends a rank's stored block, and the rank from which the needed one comes."""
+    """The grid positions to which a rank sends its matrix block, and from which it receives the next one."""
 
     destination: GridPosition
     source: GridPosition
 
 
 def compute_left_skew(i: int, j: int, q: int, *, transposed: bool = False) -> BlockRoute:
-    """Return the skew of L, after which rank (i, j) has L(i, i+j); ``transposed``: L(i, j) is stored on rank (j, i)."""
+    """Return where rank (i, j) sends and receives the left operand's blocks in Cannon's initial alignment (skew).
+
+    Afterwards the rank has L(i, i+j). ``transposed``: L(i, j) is stored on rank (j, i).
+    """
     if transposed:
         return BlockRoute((j, (i - j) % q), ((i + j) % q, i))
     return BlockRoute((i, (j - i) % q), (i, (i + j) % q))
 
 
 def compute_right_skew(i: int, j: int, q: int, *, transposed: bool = False) -> BlockRoute:
-    """Return the skew of R, after which rank (i, j) has R(i+j, j); ``transposed``: R(i, j) is stored on rank (j, i)."""
+    """Return where rank (i, j) sends and receives the right operand's blocks in Cannon's initial alignment (skew).
+
+    Afterwards the rank has R(i+j, j). ``transposed``: R(i, j) is stored on rank (j, i).
+    """
     if transposed:
         return BlockRoute(((j - i) % q, i), (j, (i + j) % q))
     return BlockRoute(((i - j) % q, j), ((i + j) % q, j))
@@ -81,7 +87,9 @@ def compute_right_skew(i: int, j: int, q: int, *, transposed: bool = False) -> B
 def cannon_traffic_B(
     sizes: tuple[int, int, int], place: GridPosition, q: int, itemsize: int, *, left: bool = False, right: bool = False
 ) -> int:
-    """Return the bytes that a rank sends to multiply m × k by k × n; ``left``, ``right`` mark transposed operands."""
+    """Return the bytes that a rank sends to multiply an m × k by a k × n matrix with Cannon's algorithm. ``left`` and
+    ``right`` mark transposed operands.
+    """
     m, k, n = (-(-size // q) for size in sizes)
     shifts = (q - 1) * (m * k + k * n)
     skews = (compute_left_skew(*place, q, transposed=left).destination != place) * m * k
@@ -90,7 +98,7 @@ def cannon_traffic_B(
 
 
 class CannonGrid:
-    """The ranks of a group in a grid of q × q, for one partitioned model."""
+    """The ranks of one partitioned model, arranged in a square q × q grid for Cannon's matrix multiplication."""
 
     def __init__(self, group: Communicator, q: int) -> None:
         self.group = group
@@ -103,16 +111,16 @@ class CannonGrid:
 
     @property
     def samples(self) -> int:
-        """The number of samples on all ranks."""
+        """The total number of samples in the current batch, over all ranks."""
         return math.prod(self.batch_shape)
 
     def pad(self, block: Tensor, rows: int, columns: int) -> Tensor:
-        """Pad ``block`` of a ``rows`` × ``columns`` matrix with zeros to the size of the matrix's largest block."""
+        """Pad one block of a distributed matrix with zeros to the size of that matrix's largest block."""
         height, width = -(-rows // self.q), -(-columns // self.q)
         return F.pad(block, (0, width - block.shape[1], 0, height - block.shape[0])).contiguous()
 
     def multiply(self, left: Tensor, right: Tensor, *, transposed: tuple[bool, bool] = (False, False)) -> Tensor:
-        """Compute this rank's block of L R, from its stored blocks of L and R, which are padded. Collective.
+        """Compute this rank's block of a matrix product L R from its padded blocks of both operands. Collective.
 
         ``transposed``: whether L and R are the transposes of the stored matrices.
         """
@@ -135,7 +143,9 @@ class CannonGrid:
 
 
 class _CannonLinearFunction(torch.autograd.Function):
-    """A linear layer's three products by Cannon's algorithm. Blocks have a sample per row: those of Aᵀ, Zᵀ and W."""
+    """A linear op that computes its output and both gradients by Cannon's algorithm. Activation blocks have one sample
+    per row, so they are blocks of Aᵀ and Zᵀ in the module's notation.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, grid: CannonGrid, sizes: tuple[int, int]) -> Tensor:

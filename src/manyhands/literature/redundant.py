@@ -60,13 +60,14 @@ Sizes = tuple[Sequence[int], Sequence[int]]
 
 
 def get_halo_ranges(count: int, rank: int, size: int) -> Ranges:
-    """Return the neurons of a rank: its own block of `split_evenly` and the next, wrapping around at the end."""
+    """Return the two neuron ranges that a rank computes: its own block and the next rank's, wrapping around."""
     blocks = split_evenly(count, size)
     return blocks[rank], blocks[(rank + 1) % size]
 
 
 def halo_traffic_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
-    """Return the bytes that a rank sends forward and backward for a layer of ``count`` inputs that is not the first.
+    """Return the bytes that a rank sends forward and backward for a non-first layer with ``copies=halo``. ``count`` is
+    the layer's number of inputs.
 
     With equal blocks each is (P−2)/P · rows · count elements. Forward is the mean over ranks of what a gather sends.
     """
@@ -77,7 +78,7 @@ def halo_traffic_B(count: int, rank: int, size: int, rows: int, itemsize: int) -
 
 
 def dual_traffic_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
-    """Return the bytes that a rank sends for a layer that is not the first: activations forward and deltas backward."""
+    """Return the bytes that a rank sends forward and backward for a non-first layer with ``copies=dual``."""
     sent = [(size - 1) * rows * count * itemsize // size for count in (inputs, outputs)]
     return sent[0], sent[1]
 
@@ -105,7 +106,7 @@ def partition_redundant(model: nn.Module, group: Communicator, inputs: Any, copi
 
 
 class _ParityLayout:
-    """The layout of a layer's neurons on the ranks of one parity."""
+    """How a layer's neurons are distributed over the even ranks, or over the odd ranks."""
 
     def __init__(self, count: int, rank: int, size: int) -> None:
         halves = [get_halo_ranges(count, r, size) for r in range(rank % 2, size, 2)]
@@ -113,12 +114,13 @@ class _ParityLayout:
         self._first = halves[0][0][0]
 
     def restore_order(self, x: Tensor) -> Tensor:
-        """Reorder neurons that were joined in the order of ranks: on odd ranks block 0 comes last."""
+        """Put gathered neurons back in their original order; among odd ranks, the first block arrives last."""
         return x.roll(self._first, -1) if self._first else x
 
 
 class HaloLinear(ParallelLinear):
-    """A linear layer with two blocks of inputs and two blocks of outputs, among ranks of one parity.
+    """A linear layer in which each rank computes two blocks of neurons, so that even ranks communicate only with even
+    ranks, and odd with odd.
 
     ``inputs`` is None if each rank has all inputs, ``outputs`` is None if the outputs are not joined.
     """
@@ -128,7 +130,7 @@ class HaloLinear(ParallelLinear):
         self._inputs, self._outputs = inputs, outputs
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``(…, two blocks of inputs) → (…, two blocks of outputs)``, or all inputs or outputs."""
+        """Compute this rank's two blocks of outputs; the first layer takes all inputs, the last returns all outputs."""
         if self._inputs is None:
             x = copy_to_ranks(x, self._group)
         else:
@@ -162,7 +164,9 @@ def _partition_halo(
 
 
 class _DualLinearFunction(torch.autograd.Function):
-    """``z_p = W[p, :] a``, whose backward pass uses ``W[:, p]``; ``weight`` holds both, end to end."""
+    """A linear op that uses this rank's rows of the weight matrix in forward and its columns in backward. The flat
+    ``weight`` holds both, end to end.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator, sizes: Sizes) -> Tensor:
@@ -199,7 +203,8 @@ class _DualLinearFunction(torch.autograd.Function):
 
 
 class DualLinear(ParallelLayer):
-    """A linear layer with receptive and projective weights, of which each rank has some inputs and outputs.
+    """A sharded linear layer in which each rank stores both its rows (receptive weights) and its columns (projective
+    weights) of the weight matrix.
 
     ``weight`` is flat: first ``own outputs × in``, then ``out × own inputs``.
     """
@@ -209,7 +214,7 @@ class DualLinear(ParallelLayer):
         self._sizes = sizes
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
+        """Compute this rank's output features from its input features; the last layer returns all outputs."""
         rows, weight, bias = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
         y: Tensor = _DualLinearFunction.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
         return self._gather_outputs(y.view(*x.shape[:-1], y.shape[-1]))

@@ -38,15 +38,15 @@ from manyhands.parallelism.tensor.sequence import get_perceptron_layers, shard_l
 
 
 def get_block_owner(rank: int, shift: int, size: int) -> int:
-    """Return the owner of the activations that ``rank`` has after ``shift`` shifts to the right."""
+    """Return the rank whose block of activations a given rank holds after some right shifts around the ring."""
     return (rank - shift) % size
 
 
 def rotation_traffic_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
-    """Return the bytes that a rank sends for the three products of a layer whose inputs lie in blocks of ``widths``.
+    """Return the bytes that a rank sends around the ring for a layer's output, input gradient and weight gradient.
+    ``widths`` are the sizes of the ranks' input blocks.
 
-    In the order of the formulas above; ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows ·
-    inputs elements.
+    ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows · inputs elements.
     """
     size = len(widths)
     activations = sum(widths[get_block_owner(rank, shift, size)] for shift in range(size - 1))
@@ -55,7 +55,7 @@ def rotation_traffic_B(widths: Sequence[int], rank: int, rows: int, itemsize: in
 
 
 def _shift_right(block: Tensor, width: int, group: Communicator) -> Tensor:
-    """Send ``block`` to the right neighbor and return the left neighbor's, which has ``width`` units."""
+    """Send a block to the right neighbor in the ring; return the left neighbor's block, ``width`` columns wide."""
     right, left = (group.rank + 1) % group.size, (group.rank - 1) % group.size
     return send_and_receive(block, right, block.new_empty(len(block), width), left, group)
 
@@ -63,7 +63,7 @@ def _shift_right(block: Tensor, width: int, group: Communicator) -> Tensor:
 def _rotate_blocks(
     block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator
 ) -> Iterator[tuple[slice, Tensor]]:
-    """Rotate the blocks and yield each with its place among the inputs, beginning with this rank's own."""
+    """Pass activation blocks around the ring, and yield each with its slice of the inputs, this rank's first."""
     for shift in range(group.size):
         lo, hi = bounds[get_block_owner(group.rank, shift, group.size)]
         if shift:
@@ -106,10 +106,10 @@ class _RotatingLinearFunction(torch.autograd.Function):
 
 
 class RotatingLinear(ParallelLinear):
-    """A linear layer of which each rank has some inputs and outputs."""
+    """A linear layer with sharded inputs and outputs, whose input blocks are passed around a ring of ranks."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
+        """Compute this rank's output features from its input features; the last layer returns all outputs."""
         rows, weight, bias = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
         y: Tensor = _RotatingLinearFunction.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
         return self._gather_outputs(y.view(*x.shape[:-1], y.shape[-1]))

@@ -61,7 +61,7 @@ Bounds = list[tuple[int, int]]
 
 @dataclass(frozen=True)
 class RowWindow:
-    """A layer's window over rows: its size ``size``, its ``stride``, and the ``padding`` at both ends of the image."""
+    """The vertical kernel size, stride and padding (at top and bottom) of a convolution or pooling layer."""
 
     size: int
     stride: int = 1
@@ -83,7 +83,7 @@ class RowWindow:
 
 
 def compute_tile_bounds(height: int, windows: Sequence[RowWindow], size: int) -> list[Bounds]:
-    """Compute each rank's rows ``[lo, hi)`` of every layer's input, and of the last layer's output.
+    """Compute each rank's image rows ``[lo, hi)`` of every layer's input, and of the last layer's output.
 
     Raises `ValueError` if a tile would have fewer rows than a neighbor needs from it.
     """
@@ -103,7 +103,7 @@ def compute_tile_bounds(height: int, windows: Sequence[RowWindow], size: int) ->
 
 
 def halo_traffic_B(window: RowWindow, row: int, rank: int, size: int, itemsize: int) -> tuple[int, int]:
-    """Return the bytes that a rank sends for a layer that is not the first: rows forward, and their gradients backward.
+    """Return the bytes of halo rows that a rank sends forward, and of their gradients, for a non-first layer.
 
     ``row`` is the number of elements of one row of all images: width × channels × images.
     """
@@ -114,7 +114,7 @@ def halo_traffic_B(window: RowWindow, row: int, rank: int, size: int, itemsize: 
 
 
 def _add_neighbor_rows(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor:
-    """Extend a tile by the neighbors' rows; their gradients are sent back and added there."""
+    """Extend an image tile by halo rows from neighboring ranks; their gradients are sent back and added there."""
 
     def forward(x: Tensor) -> Tensor:
         top, bottom = _exchange_rows(x, group, (below, above), (above, below))
@@ -137,7 +137,7 @@ def _add_neighbor_rows(tile: Tensor, group: Communicator, above: int, below: int
 def _exchange_rows(
     x: Tensor, group: Communicator, sent: tuple[int, int], wanted: tuple[int, int]
 ) -> tuple[Tensor | None, Tensor | None]:
-    """Send the first and last rows to the neighbors, and return the rows from above and below.
+    """Send an image tile's edge rows to the neighboring ranks; return the rows received from above and below.
 
     ``sent`` and ``wanted`` are the numbers of rows at the top and at the bottom.
     """
@@ -159,7 +159,9 @@ def _exchange_rows(
 
 @dataclass(frozen=True)
 class Tiling:
-    """A layer's place in the chain: its window, the tiles of its input and output, and whether it is first or last."""
+    """How one layer's image rows are divided among ranks: its kernel window, the row ranges of its input and output,
+    and whether it is the first or last tiled layer.
+    """
 
     group: Communicator
     window: RowWindow
@@ -189,12 +191,12 @@ class Tiling:
         return x
 
     def join_if_last(self, y: Tensor) -> Tensor:
-        """Gather all ranks' rows of ``y`` after the last layer of the chain; otherwise return ``y``."""
+        """Gather all ranks' output rows if this is the last tiled layer; otherwise return the tile unchanged."""
         return join_parts(y, self.group, 2, [hi - lo for lo, hi in self.outputs]) if self.last else y
 
 
 class TiledConvolution(nn.Module):
-    """An `nn.Conv2d` on tiles."""
+    """An `nn.Conv2d` that computes only this rank's tile of image rows, using halo rows from its neighbors."""
 
     def __init__(self, conv: nn.Conv2d, tiling: Tiling) -> None:
         super().__init__()
@@ -212,7 +214,7 @@ class TiledConvolution(nn.Module):
 
 
 class TiledPooling(nn.Module):
-    """An `nn.MaxPool2d` or `nn.AvgPool2d` on tiles."""
+    """An `nn.MaxPool2d` or `nn.AvgPool2d` that computes only this rank's tile of image rows."""
 
     def __init__(self, pool: nn.MaxPool2d | nn.AvgPool2d, tiling: Tiling) -> None:
         super().__init__()
@@ -232,7 +234,7 @@ class TiledPooling(nn.Module):
 
 
 class TiledBatchNorm(nn.BatchNorm2d):
-    """An `nn.BatchNorm2d` with statistics over all tiles."""
+    """An `nn.BatchNorm2d` for images split by rows among ranks, with statistics computed over all ranks' tiles."""
 
     def __init__(self, norm: nn.BatchNorm2d, group: Communicator, height: int) -> None:
         super().__init__(norm.num_features, norm.eps, norm.momentum, norm.affine, norm.track_running_stats)
@@ -241,7 +243,7 @@ class TiledBatchNorm(nn.BatchNorm2d):
         self._height = height
 
     def forward(self, x: Tensor) -> Tensor:
-        """Normalize ``(n, channels, own rows, width)``."""
+        """Normalize this rank's image tile, of shape ``(n, channels, local rows, width)``."""
         group = self._group
         weight = copy_to_ranks(self.weight, group) if self.affine else None
         bias = copy_to_ranks(self.bias, group) if self.affine else None
@@ -280,7 +282,7 @@ def _get_padding(conv: nn.Conv2d) -> tuple[int, int]:
 
 
 def get_row_window(module: nn.Module) -> RowWindow:
-    """Return the window of a convolution or a pooling over rows; raises `ValueError` if it cannot work on tiles."""
+    """Return a convolution's or pooling's vertical kernel geometry; raise `ValueError` if it cannot work on tiles."""
     dilation = 1
     if has_torch_class(module, nn.Conv2d):
         if module.padding_mode != "zeros":
@@ -309,7 +311,9 @@ def _is_row_preserving(module: nn.Module) -> bool:
 
 
 def _find_tiled_modules(model: nn.Module) -> tuple[list[tuple[str, nn.Module]], dict[str, RowWindow]]:
-    """Return the modules that work on tiles, from the first with a window to the last, and their windows by path."""
+    """Return the modules that run on image tiles, from the first convolution or pooling to the last, and the kernel
+    windows of those layers by path.
+    """
     modules = flatten_sequential(model, "spatial")
     chain: list[tuple[str, nn.Module]] = []
     windows: dict[str, RowWindow] = {}

@@ -26,7 +26,7 @@ MAX_MEASURED_SAMPLES = 64
 
 @dataclass(frozen=True)
 class AMPNetCut(Cut):
-    """Nodes of a graph on different ranks, between which messages pass without a schedule."""
+    """Places the nodes of an AMPNet graph on different ranks, which exchange messages without a fixed schedule."""
 
     @property
     def strategy(self) -> AMPNet:
@@ -39,7 +39,7 @@ class AMPNetCut(Cut):
         return self.asked.mesh["pipeline"]
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
-        """Return the base problems, and reject schedules, micro-batches and the tensor axis."""
+        """Return the plan's problems, including pipeline schedules, micro-batches, recomputation and a tensor axis."""
         options = self.asked
         problems = super().find_problems(setting)
         for name, value in (

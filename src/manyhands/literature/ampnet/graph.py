@@ -30,7 +30,7 @@ from manyhands.parallelism.common.inspection import collect_tensors, find_batch_
 
 
 class Port(NamedTuple):
-    """A port of a node; prints as it is written."""
+    """A numbered input or output of a graph node; prints as ``node.1``, or as ``node`` for port 0."""
 
     node: str
     number: int
@@ -51,7 +51,7 @@ class Edge(NamedTuple):
 
 @keep_old_names(learners="trainable_nodes", passing="iter_messages")
 class Graph(nn.Module):
-    """A network of named nodes, with edges given as text. Raises `BadInput` that lists every error in them.
+    """An AMPNet model: named nodes joined by edges such as ``"a -> b"``. Raises `BadInput` listing all errors.
 
     - Every port has one edge (a `Broadcast` fans out, a `Phi` or `Concat` joins).
     - There is one `Loss` and a `Source` or more.
@@ -86,12 +86,12 @@ class Graph(nn.Module):
 
     @property
     def sources(self) -> dict[str, Source]:
-        """The nodes where instances enter."""
+        """The `Source` nodes, where training instances enter the graph, by name."""
         return {name: node for name, node in self.nodes.items() if isinstance(node, Source)}
 
     @property
     def loss(self) -> str:
-        """The name of the node where outputs arrive."""
+        """The name of the `Loss` node, where the model's outputs arrive."""
         return next(name for name, node in self.nodes.items() if isinstance(node, Loss))
 
     @property
@@ -104,7 +104,7 @@ class Graph(nn.Module):
         return "\n".join(["Graph(", *lines, ")"])
 
     def forward(self, inputs: Any) -> Tensor:
-        """Return the outputs of all samples, concatenated along the first dim; they are differentiable."""
+        """Run the graph in this process; return all samples' differentiable outputs, concatenated along dim 0."""
         count = count_samples(inputs)
         if self.batched:
             return self._forward_instance(inputs)
@@ -168,7 +168,7 @@ def get_output_tensor(message: Message) -> Tensor:
 
 
 def check_batch_norm_instances(graph: Graph, samples: int, batch_sizes: Iterable[int]) -> None:
-    """Reject single-sample instances if the graph has BatchNorm; ``batch_sizes`` are those of the run."""
+    """Raise `BadInput` if the graph has BatchNorm and any batch size would produce an instance of one sample."""
     if not find_batch_norms(graph):
         return
     sizes = set(batch_sizes)
@@ -192,7 +192,7 @@ def check_batch_norm_instances(graph: Graph, samples: int, batch_sizes: Iterable
 
 
 def check_instance_size(graph: Graph, samples: int) -> None:
-    """Reject instances of several samples where each sample has a graph of its own."""
+    """Raise `BadInput` if several samples per instance are requested for a graph that takes one sample at a time."""
     if samples > 1 and not graph.batched:
         raise BadInput(
             f"ampnet(samples={samples}) for a graph that takes one sample at a time: each sample may take its own "

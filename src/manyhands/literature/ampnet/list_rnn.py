@@ -26,7 +26,7 @@ from manyhands.literature.ampnet.strategy import AMPNet
 
 
 class InitialHiddenState(nn.Module):
-    """The learned state before the list, ``(1, hidden)``, whatever the input."""
+    """The learned initial hidden state of the recurrent network, of shape ``(1, hidden)``, for any input."""
 
     def __init__(self, hidden: int) -> None:
         super().__init__()

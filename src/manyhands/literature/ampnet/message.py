@@ -22,14 +22,14 @@ Payload = tuple[Tensor | None, ...]
 @keep_old_names(of="from_counters", put="with_counters", without="without_counters")
 @dataclass(frozen=True, slots=True)
 class State:
-    """Identifies a message: its instance's key, and named counters sorted by name."""
+    """The routing tag of an AMPNet message: the key of its training instance, and counters sorted by name."""
 
     key: int
     counters: tuple[tuple[str, int], ...] = ()
 
     @classmethod
     def from_counters(cls, key: int, **counters: int) -> State:
-        """Create the state of instance ``key`` with the given counters."""
+        """Create a message state from a training instance's key and named counters."""
         return cls(key).with_counters(**counters)
 
     def __getitem__(self, name: str) -> int:
@@ -57,7 +57,9 @@ class State:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Message:
-    """A payload and its state. On the way forward, ``requires_grad`` marks tensors that need a gradient."""
+    """The tensors (payload) and routing state sent along an edge of an AMPNet graph. In forward messages,
+    ``requires_grad`` marks the tensors that need a gradient.
+    """
 
     payload: Payload
     state: State
@@ -98,7 +100,7 @@ def concat_gradients(gradients: Sequence[Tensor | None], likes: Sequence[Tensor]
 
 
 def add_gradients(payloads: Sequence[Payload]) -> Payload:
-    """Return the sum of several gradients of one payload, in their order."""
+    """Sum several gradient tuples of one message elementwise, in the given order, skipping None entries."""
     result = []
     for column in zip(*payloads, strict=True):
         total: Tensor | None = None

@@ -1,4 +1,4 @@
-"""Places nodes on ranks in contiguous runs of similar cost, in the order in which an instance visits the nodes.
+"""Places AMPNet nodes on ranks: each rank gets consecutive nodes, in forward order, with a similar total cost.
 
 A node's cost is its work for one instance: visits, operations as torch counts them, an update, and messages to and from
 other ranks, each at its measured time. The work is counted and not timed, so that every rank and every run gets the
@@ -42,7 +42,8 @@ def build_and_place_graph(model: nn.Module, strategy: AMPNet, ranks: int, sample
 
 
 def place_nodes(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict[str, int]:
-    """Return the rank of every node, for instances of ``samples`` samples; ``sample`` is one sample's inputs, (1, …).
+    """Assign each graph node to a rank so that estimated costs are balanced, for instances of ``samples`` samples.
+    ``sample`` is one sample's inputs, of shape (1, …).
 
     Raises `BadInput` where there are more ranks than parameterized nodes.
     """
@@ -69,7 +70,7 @@ def place_nodes(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict
 
 
 def _find_host_modules(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]:
-    """Map each node to the module that it is placed with: its own, or the first one that its messages reach.
+    """Map each node to the `Transform` node whose rank it shares: itself, or the first that its messages reach.
 
     The loss, and nodes that lead only to the loss, lie with the module from which the loss gets outputs.
     """
@@ -140,9 +141,10 @@ def _suppress_side_effects(graph: Graph) -> Iterator[None]:
 def _balance_runs(
     costs: Sequence[float], between: Sequence[Sequence[float]], is_trainable: Sequence[bool], ranks: int
 ) -> list[tuple[int, int]]:
-    """Return ``ranks`` contiguous runs, each with a trainable node, that minimize the cost of the most expensive one.
+    """Split the ordered nodes into one contiguous range per rank, each with a trainable node, so that the most
+    expensive range costs the least.
 
-    A run costs what its nodes cost, and the messages (``between``) to and from other runs.
+    A range costs what its nodes cost, plus the messages (``between``) to and from other ranges.
     """
     n = len(costs)
     # Sums over the first i, and over the first i rows and k columns.

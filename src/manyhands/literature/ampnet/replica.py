@@ -34,7 +34,7 @@ class _NodeSlice(NamedTuple):
 
 
 class GraphReplica(DataReplica):
-    """`DataReplica` of the parameters of this rank's nodes. Collective over the mesh's pipeline axis.
+    """A `DataReplica` that holds only this rank's AMPNet nodes. Collective over the mesh's pipeline axis.
 
     ``graph`` holds ``model``'s modules (it may be the model); ``place`` is the rank of each node. Before the optimizer
     is created, `keep_nodes` removes the parameters of other ranks' nodes.
@@ -106,7 +106,7 @@ class GraphReplica(DataReplica):
 
     @contextlib.contextmanager
     def _defer_gradient_copies(self) -> Iterator[None]:
-        """Leave a first gradient where autograd creates it, and copy gradients to the flat buffers only on exit.
+        """Let autograd allocate each parameter's gradient, and copy gradients into the flat buffers only on exit.
 
         This saves three passes over a node's parameters for each update: to set them to zero, to add and to read again.
         """

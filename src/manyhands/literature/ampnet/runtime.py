@@ -53,7 +53,7 @@ class _Destination(NamedTuple):
 
 @dataclass
 class _MessageRoutes:
-    """The routes of one direction, forward or backward: where each edge leads, and the messages that wait here."""
+    """The destination of each graph edge in one direction (forward or backward), and this rank's message queue."""
 
     kind: ParcelKind
     targets: list[_Destination]
@@ -62,7 +62,7 @@ class _MessageRoutes:
 
 @dataclass
 class _InstanceBatch:
-    """The instances that are being processed."""
+    """The batch being processed, split into instances (groups of samples), with their progress and loss so far."""
 
     inputs: Any
     target: Any
@@ -78,8 +78,8 @@ class _InstanceBatch:
 
 
 class GraphRuntime:
-    """Runs this rank's nodes. All ranks of ``comm`` create one, with the same graph and placement, and make the same
-    calls.
+    """Runs this rank's nodes of an AMPNet graph. All ranks create one, with the same graph and node placement, and make
+    the same calls.
 
     - ``place``: the rank of each node; sources lie on rank 0.
     - ``loss``: the task's loss, needed where the loss node is.
@@ -142,7 +142,7 @@ class GraphRuntime:
         self._batch = _InstanceBatch(None, None, [], learning=False)
 
     def train(self, inputs: Any, target: Any, count: int) -> tuple[float, bool]:
-        """Train on ``count`` samples, split into instances. Collective; the result is the same on all ranks.
+        """Train on a batch, split into instances that pass through the graph. Collective; all ranks get the result.
 
         Every rank passes the batch: rank 0 reads the inputs, and the rank of the loss reads the target. When this
         returns, no node holds anything of any instance. An instance whose loss is not finite sends no gradient back.
@@ -155,9 +155,7 @@ class GraphRuntime:
         return float(result[0]), bool(result[1])
 
     def evaluate(self, inputs: Any, count: int) -> Tensor:
-        """Return the outputs of ``count`` samples along the first dim, on every rank, by forward passes alone.
-        Collective.
-        """
+        """Run a batch forward only, and return its outputs, concatenated along dim 0, on every rank. Collective."""
         self._run(
             _InstanceBatch(
                 inputs, None, self._split_instances(count, count if self.graph.batched else 1), learning=False
@@ -211,7 +209,7 @@ class GraphRuntime:
             )
 
     def _process_next(self) -> None:
-        """Receive what has come, and process one message; wait for one if there is none."""
+        """Receive pending messages and process one, gradients first; if none is queued, wait for one."""
         received = False
         while self._comm.size > 1 and wire.has_message(self._comm):
             self._receive()
@@ -233,7 +231,7 @@ class GraphRuntime:
             raise
 
     def _admit(self) -> None:
-        """Admit instances, up to the limit; when all are over, notify the other ranks. On rank 0."""
+        """Start new instances up to the in-flight limit; once all have ended, notify the other ranks. Rank 0 only."""
         batch = self._batch
         batch.may_admit = False
         while batch.admitted < len(batch.bounds) and len(batch.active) < self.max_active_keys:
@@ -255,7 +253,9 @@ class GraphRuntime:
                 self._post(p, Parcel(ParcelKind.END, wire.NO_EDGE, Message((), State(0))))
 
     def _count_returned(self, key: int) -> None:
-        """Count a message that is back at its source; in evaluation, an instance's output that is known."""
+        """Count one of an instance's messages as finished, and retire the instance after its last. A message is
+        finished when its gradient is back at the source or, in evaluation, when the output is computed.
+        """
         active = self._batch.active
         active[key] -= 1
         if active[key] == 0:
@@ -376,7 +376,7 @@ class GraphRuntime:
 
 
 def _annotate_error(error: Exception, name: str, state: State) -> None:
-    """Name the node and the instance in an error."""
+    """Add the AMPNet node's name to a `BadInput`, or a note with node and instance to a non-communication error."""
     if isinstance(error, BadInput):
         error.args = (f"node {name}: {error}",)
     elif not isinstance(error, CommunicationError):
@@ -384,7 +384,7 @@ def _annotate_error(error: Exception, name: str, state: State) -> None:
 
 
 def _to_objective(result: Any) -> Tensor:
-    """Return an instance's objective: the loss's mean, or the sum if the loss returns one."""
+    """Convert a loss function's result to the scalar to differentiate: the mean, or the sum if it has no count."""
     if isinstance(result, Tensor):
         return result
     total, count = result

@@ -59,7 +59,7 @@ class AMPNet(SelfUpdatingStrategy):
     divergence_hint: ClassVar[str] = "with ampnet, a smaller max_active_keys="
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Reject options out of range, replicas, NCCL and gradient clipping."""
+        """Return the plan's problems: options out of range, data-parallel replicas, NCCL, and gradient clipping."""
         problems = [
             Problem(f"ampnet({name}={value!r})", f"{name} must be a positive integer.", f"E.g. {name}=4.")
             for name in ("max_active_keys", "min_update_frequency", "samples")

@@ -44,7 +44,7 @@ class TreeCell(nn.Module):
         self.linear = nn.Linear(3 * hidden, hidden)
 
     def forward(self, operator: Tensor, children: Tensor) -> Tensor:
-        """Return the parent's state."""
+        """Compute a tree node's hidden state from its operator's embedding and its two children's hidden states."""
         return torch.tanh(self.linear(torch.cat([operator, children.reshape(1, -1)], -1)))
 
 

@@ -1,4 +1,4 @@
-"""Decides when a parameterized node updates, without a barrier, and tracks how stale its gradients are.
+"""Decides when a trainable AMPNet node updates its parameters, without a barrier, and tracks gradient staleness.
 
     accumulated ≥ min_update_frequency  ⇒  θ ← u(θ, mean of the accumulated gradients)
 
@@ -23,7 +23,7 @@ from manyhands.literature.ampnet.message import State
 
 
 class NodeUpdate(NamedTuple):
-    """A record of one update: its node, its number there, its number of gradients, and their largest staleness."""
+    """A record of one parameter update of a graph node: its sequence number, gradient count and largest staleness."""
 
     node: str
     number: int
@@ -33,7 +33,7 @@ class NodeUpdate(NamedTuple):
 
 @dataclass
 class NodeUpdateTracker:
-    """Counts the visits, gradients and updates of one parameterized node."""
+    """Counts one trainable node's forward calls (visits), gradients and updates, and decides when an update is due."""
 
     name: str
     max_active_keys: int
@@ -46,12 +46,12 @@ class NodeUpdateTracker:
     keys_with_gradient: set[int] = field(default_factory=set)  # instances for which a visit has brought a gradient
 
     def count_forward(self, state: State) -> None:
-        """Count a visit that has gone forward."""
+        """Record a message's forward pass through the node, with the node's update count at that time."""
         self.visits[state] = self.updates
         self.visits_by_instance[state.key] += 1
 
     def count_backward(self, state: State, *, gradient: bool) -> NodeUpdate | None:
-        """Count a visit that is back, with a gradient or without; returns the update that is now due, if any."""
+        """Record a message's backward pass, with or without a gradient; return the update that is now due, if any."""
         staleness = self.updates - self.visits.pop(state)
         if gradient:
             self.max_staleness = max(self.max_staleness, staleness)

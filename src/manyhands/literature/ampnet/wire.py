@@ -1,4 +1,4 @@
-"""Sends messages between ranks: an envelope with the tensors in it, or a further message for each if they do not fit.
+"""Sends AMPNet messages between ranks in fixed-size envelopes; tensors that do not fit follow as separate messages.
 
 All envelopes have the same length, because a receiver must know the length in advance. An envelope begins with its
 text, which is JSON; no pickle is read. Messages of dynamic networks are mostly small, and a second message would cost
@@ -54,7 +54,7 @@ class Parcel(NamedTuple):
 
 
 def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
-    """Start sending. Tensors must not be changed before all is sent.
+    """Start sending a message to another rank and return the work handles; do not modify its tensors until done.
 
     Tensors' bytes count as ``cut``, also in an envelope; envelopes count as ``control``.
     """
@@ -118,7 +118,7 @@ def receive(comm: Communicator, frm: int | None = None) -> Parcel:
 
 
 def has_message(comm: Communicator) -> bool:
-    """Return whether a message is here to be received, as far as the transport can tell without waiting."""
+    """Return whether an AMPNet message is ready to be received, as far as the transport can tell without waiting."""
     return comm.has_message(_ENVELOPE_TAG)
 
 

@@ -44,7 +44,7 @@ def build_compression_study(most: int | None = None, *, quick: bool = False) -> 
 
 
 def _build_grids(name: str, settings: CompressionTaskSettings, workers: int, every: int) -> list[FactorGrid]:
-    """Build one grid per optimizer."""
+    """Build one grid of runs per optimizer of a task, covering the compressors that use that optimizer."""
     task_factors: dict[str, tuple[Value, ...]] = {}
     if name != "cnn":
         task_factors = {f"task.{key}": (value,) for key, value in settings.task.items()}

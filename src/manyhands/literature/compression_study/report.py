@@ -1,4 +1,5 @@
-"""The report on compression: a table of schemes, and learning against bytes and against time on a link of `LINK`.
+"""The compression study's report: a table of compressors, and learning curves by bytes sent and by time on `LINK`, a
+slow network link.
 
     a step on the link = compute + update + payloads + rounds · latency + sent bytes / bandwidth
 
@@ -60,7 +61,7 @@ class CompressorRun:
 
     @property
     def scheme(self) -> str:
-        """The compressor without its options."""
+        """The compressor's name, without its options."""
         return self.compress.partition("(")[0]
 
     @property
@@ -70,7 +71,7 @@ class CompressorRun:
 
     @property
     def final_value(self) -> float:
-        """Accuracy or loss at the end."""
+        """The accuracy or loss at the end of training."""
         return self.curve[-1][1]
 
     def estimate_step_s(self, link: Link) -> float:
@@ -81,7 +82,7 @@ class CompressorRun:
 
 
 def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
-    """Compare each task's schemes with dense exchange."""
+    """Compare each gradient compressor with uncompressed training, per task; return findings, charts and tables."""
     sentences, charts, tables = list[str](), list[Chart](), list[AnalysisTable]()
     by_task = group_pairs((f"{line.measured.model} on {line.measured.data}", line) for line in lines if line.measured)
     for task, task_lines in by_task.items():
@@ -107,7 +108,7 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
 
 
 def _select_metric(lines: Sequence[CellSummary], rows: Sequence[Row]) -> MetricName | None:
-    """Select the task's first metric, else accuracy or test loss as `SETTINGS` specifies for the task."""
+    """Select the metric to compare compressors by: the task's first, else accuracy or (for the GPT) test loss."""
     cells = {line.cell.id for line in lines}
     scale = select_curve_metric(row for row in rows if row.cell in cells)
     by_loss = lines[0].cell.task.get("model") == SETTINGS["gpt"].task["model"]
@@ -211,7 +212,7 @@ def _build_table(
 
 
 def _plot_family(task: str, family: str, runs: Sequence[CompressorRun], scale: MetricName) -> Iterator[Chart]:
-    """Plot the metric against bytes sent and against estimated time on the link."""
+    """Plot the learning curves of one family of compressors against bytes sent and estimated time on a slow link."""
     goal, axis = f"{_format_tolerance(scale)} of dense exchange ({task})", get_metric_axis(scale)[0]
     note = "All end after equal samples; further left is cheaper."
     series, first = _build_series(runs, scale, lambda run: run.sent_B / 1e6, "measured")

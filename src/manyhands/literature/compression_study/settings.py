@@ -48,13 +48,13 @@ class CompressorSetting:
 
     @property
     def base(self) -> str:
-        """The optimizer of the dense run that it is compared with."""
+        """The optimizer of the uncompressed baseline run with which this setting is compared."""
         return self.against or self.optimizer
 
 
 @dataclass(frozen=True)
 class CompressionTaskSettings:
-    """One task with its dense runs and the setting of every scheme."""
+    """One training task with its uncompressed baselines and the recommended setting of every compressor."""
 
     task: Mapping[str, Value]
     dense: tuple[CompressorSetting, ...]
@@ -63,7 +63,7 @@ class CompressionTaskSettings:
 
     @property
     def settings(self) -> tuple[CompressorSetting, ...]:
-        """All settings, dense ones first."""
+        """All compressor settings of the task, with the uncompressed baselines first."""
         return (*self.dense, *self.schemes)
 
 

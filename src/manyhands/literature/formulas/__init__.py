@@ -1,4 +1,4 @@
-"""Published models of what training costs, one file per paper: pure functions in SI units, for comparisons.
+"""Published cost models of parallel training, one file per paper, as pure functions in SI units for comparisons.
 
 All use bytes, seconds, bytes per second and operations per second. None of them knows this project's strategies; their
 results are compared with what is predicted, simulated and measured. Each file states what is the paper's and what is

@@ -21,7 +21,7 @@ from manyhands._internal.registry import Reference
 
 @dataclass(frozen=True)
 class NodeSpeeds:
-    """The speed of a node, and the time that it needs for a message and a word."""
+    """A node's training speed, and its communication time per message and per word sent."""
 
     connections_per_s: float  # weights that one node trains per second, one pattern after another
     word_s: float
@@ -29,20 +29,20 @@ class NodeSpeeds:
 
 
 def count_weights(units: Sequence[int]) -> int:
-    """Return the number of connections of a perceptron with these layers, without biases."""
+    """Return the number of weights, without biases, of a perceptron with the given layer sizes."""
     return sum(a * b for a, b in pairwise(units))
 
 
 def pattern_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: NodeSpeeds) -> float:
-    """Return the seconds of a bunch whose patterns are divided among ``nodes``; the busiest node has ⌈b/P⌉."""
+    """Return the seconds per mini-batch (bunch) when its b samples are divided among P nodes, ⌈b/P⌉ on the busiest."""
     words = 2 * (nodes - 1) / nodes * count_weights(units)
     compute_s = math.ceil(bunch / nodes) * count_weights(units) / machine.connections_per_s
     return compute_s + words * machine.word_s + 2 * (nodes - 1) * machine.message_s
 
 
 def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: NodeSpeeds) -> float:
-    """Return the seconds of a bunch with units divided among ``nodes``; a bunch's activations are sent together, layer
-    by layer.
+    """Return the seconds per mini-batch (bunch) when each layer's neurons are divided among the nodes. The activations
+    of a mini-batch are sent together, layer by layer.
 
     Forward, each layer except the last is gathered (all nodes have the input). Backward, each hidden layer's signals
     are partial sums that are scattered to their owners.
@@ -54,7 +54,7 @@ def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: No
 
 
 def connection_updates_per_s(units: Sequence[int], bunch: int, step_s: float) -> float:
-    """Return the connection updates per second (CUPS): weights times patterns per second."""
+    """Return the connection updates per second (CUPS): the number of weights times the samples per second."""
     return count_weights(units) * bunch / step_s
 
 

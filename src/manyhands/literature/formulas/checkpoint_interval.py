@@ -19,12 +19,12 @@ __all__ = ["compute_daly_interval_s", "wall_s", "young_s"]
 
 
 def young_s(write_s: float, failure_s: float) -> float:
-    """Return the seconds of work between two checkpoints, by the first-order formula."""
+    """Return the optimal seconds of work between two checkpoints, by Young's first-order formula."""
     return math.sqrt(2 * write_s * failure_s)
 
 
 def wall_s(work_s: float, interval_s: float, write_s: float, restart_s: float, failure_s: float) -> float:
-    """Return the expected seconds until ``work_s`` is done, with a checkpoint after every ``interval_s`` of work."""
+    """Return the expected wall-clock seconds to finish a job, including checkpoints, failures and restarts."""
     attempts = math.expm1((interval_s + write_s) / failure_s)
     return failure_s * math.exp(restart_s / failure_s) * attempts * work_s / interval_s
 

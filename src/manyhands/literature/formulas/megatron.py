@@ -52,7 +52,7 @@ def activation_B_per_layer(
     recompute: Recompute = "none",
     sequence_parallel: bool = False,
 ) -> float:
-    """Return the bytes that one layer keeps for backward on one of ``tensor`` devices, for one micro-batch."""
+    """Return the activation bytes that one transformer layer saves per tensor-parallel device and micro-batch."""
     sbh = model.length * micro_batch * model.width
     if recompute == "full":
         return 2.0 * sbh / (tensor if sequence_parallel else 1)  # a layer's input
@@ -71,7 +71,8 @@ def activation_B(
     recompute: Recompute = "none",
     sequence_parallel: bool = False,
 ) -> float:
-    """Return the activation bytes on a first-stage device: p micro-batches of l/p layers.
+    """Return the activation bytes on a device of the first of p pipeline stages, which holds p micro-batches for 1/p of
+    the layers.
 
     Interleaving adds (p−1)/(p·v) of that. Embedding and logits, about one percent, are left out.
     """
@@ -81,8 +82,8 @@ def activation_B(
 
 
 def tensor_traffic_B(model: TransformerShape, micro_batch: int, *, recompute: Recompute = "none") -> float:
-    """Return the bytes of all-reduce that one layer needs per micro-batch; sequence parallelism sends as many, in
-    halves.
+    """Return the bytes that one tensor-parallel layer all-reduces per micro-batch. Sequence parallelism sends the same
+    amount, as reduce-scatters and all-gathers.
     """
     return (6 if recompute == "full" else 4) * 2.0 * micro_batch * model.length * model.width
 

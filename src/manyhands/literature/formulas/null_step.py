@@ -39,12 +39,12 @@ def step_s(moved_B: float, workers: int, service: ServerPool) -> float:
 
 
 def sparse_B(rows: int, row_B: float) -> float:
-    """Return the bytes that a lookup of ``rows`` moves, there and back; the size of the table does not matter."""
+    """Return the bytes that a sparse embedding lookup moves in both directions, regardless of the table's size."""
     return 2 * rows * row_B
 
 
 def backup_gain(step_s_without: float, step_s_with: float, needed: int, backups: int) -> float:
-    """Return the speed-up by ``backups`` extra workers, relative to the additional machines."""
+    """Return the speed-up from backup workers, normalized by the increase in the number of machines."""
     return step_s_without / step_s_with * needed / (needed + backups)
 
 

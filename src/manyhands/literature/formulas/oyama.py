@@ -25,7 +25,7 @@ from manyhands._internal.registry import Reference
 
 @dataclass(frozen=True)
 class DiscreteDistribution:
-    """The probabilities of ``first``, ``first + step``, ``first + 2·step`` …"""
+    """A probability distribution over the evenly spaced integers ``first``, ``first + step``, and so on."""
 
     first: int
     probabilities: tuple[float, ...]
@@ -33,7 +33,7 @@ class DiscreteDistribution:
 
     @property
     def values(self) -> range:
-        """The values that the probabilities belong to."""
+        """The possible values of the distribution, in the order of their probabilities."""
         return range(self.first, self.first + self.step * len(self.probabilities), self.step)
 
     @property
@@ -90,7 +90,7 @@ def staleness_distribution(gradient_s: float, update_s: float) -> DiscreteDistri
 
 
 def sweep_s(samples: int, workers: int, batch: int, gradient_s: float, *, slowed: float = 1.0) -> float:
-    """Return the seconds until ``workers`` have processed ``samples``.
+    """Return the seconds that asynchronous workers need for one sweep (epoch) over the given number of samples.
 
     ``slowed``: the factor by which updates on the same device slow them down.
     """
@@ -98,8 +98,8 @@ def sweep_s(samples: int, workers: int, batch: int, gradient_s: float, *, slowed
 
 
 def server_cycle_s(workers: int, gradient_s: float, service_s: float) -> float:
-    """Return the seconds of one worker's gradient and exchange, if a server serves one worker at a time for
-    ``service_s``.
+    """Return the seconds per cycle of computing and exchanging a gradient, if the parameter server serves one worker at
+    a time, each for ``service_s``.
 
     max(t + s, W·s): below saturation nobody waits, above it the server is never idle. Exact for constant times.
     """
@@ -107,7 +107,8 @@ def server_cycle_s(workers: int, gradient_s: float, service_s: float) -> float:
 
 
 def server_staleness(cycles_s: Sequence[float], worker: int) -> DiscreteDistribution:
-    """Return the distribution of others' updates between two of ``worker``'s own, given all workers' ``cycles_s``.
+    """Return the distribution of a worker's staleness on a parameter server, given all workers' cycle times: the number
+    of other workers' updates between two of its own.
 
     Each gradient is an update. The result is the sum over the others of how often they fall into its cycle, with
     independent phases. If all cycles are equal, it is always exactly W − 1.

@@ -32,7 +32,7 @@ class PaleoLayer:
 
 @dataclass(frozen=True)
 class Platform:
-    """The manufacturer's peak and bandwidths, and the fractions of them that are reached."""
+    """A device's nominal peak FLOP/s and bandwidths, and the fractions of them that are reached in practice."""
 
     peak_flops_per_s: float
     memory_Bps: float
@@ -42,7 +42,7 @@ class Platform:
 
 
 def layer_s(layer: PaleoLayer, platform: Platform) -> float:
-    """Return the seconds to read, compute and write, one after the other."""
+    """Return a layer's time in seconds, as the sum of its memory reads, computation and memory writes."""
     moved_s = (layer.read_B + layer.written_B) / platform.memory_Bps
     return (moved_s + layer.flops / platform.peak_flops_per_s) / platform.percent_of_peak
 
@@ -90,7 +90,7 @@ def hybrid_step_s(
 
 
 def fit_percent_of_peak(pairs: Iterable[tuple[float, float]]) -> float:
-    """Fit c to pairs of (predicted at c = 1, measured) seconds: Σ predicted / Σ measured."""
+    """Fit the achieved fraction of peak speed to (predicted at full peak, measured) times, as the ratio of sums."""
     predicted, measured = (math.fsum(x) for x in zip(*pairs, strict=True))
     return predicted / measured
 

@@ -29,7 +29,7 @@ def exchange_s(
 
 
 def min_servers_needed(workers: int, *, worker_Bps: float, server_Bps: float) -> int:
-    """Return the fewest servers that are no bottleneck for the workers' own ports: ⌈W·B_worker/B_server⌉."""
+    """Return the fewest parameter servers whose total bandwidth matches the workers': ⌈W·B_worker/B_server⌉."""
     return max(1, int(-(-workers * worker_Bps // server_Bps)))
 
 

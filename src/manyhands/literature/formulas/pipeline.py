@@ -38,7 +38,7 @@ def step_s(
 
 
 def max_in_flight(stage: int, stages: int, micro_batches: int, *, flush: bool = False) -> int:
-    """Return the peak number of micro-batches that a stage holds: with 1F1B, or with GPipe (``flush``) all of them."""
+    """Return the peak number of micro-batches that a stage holds under 1F1B, or under GPipe if ``flush`` is set."""
     return micro_batches if flush else min(micro_batches, stages - stage)
 
 

@@ -22,36 +22,38 @@ from manyhands.errors import UnknownName
 
 @dataclass(frozen=True)
 class HopCost:
-    """The cost of a message between two ranks: seconds, seconds per byte, and seconds per byte that is reduced."""
+    """The cost of a message between two ranks: latency (α), time per byte sent (β) and per byte reduced (γ)."""
 
     latency_s: float
     s_per_B: float
     reduce_s_per_B: float = 0.0
 
     def cost(self, messages: float, sent_B: float, reduced_B: float = 0.0) -> float:
-        """Return the seconds of ``messages`` in a row that carry ``sent_B`` bytes in total."""
+        """Return the seconds for a series of messages, given their number and the total bytes sent and reduced."""
         return self.latency_s * messages + self.s_per_B * sent_B + self.reduce_s_per_B * reduced_B
 
 
 def ring_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a ring all-reduce, 2(p−1)α + 2(p−1)/p·nβ + (p−1)/p·nγ: the fewest bytes, the most messages."""
+    """Estimate the seconds of a ring all-reduce, which sends the fewest bytes but the most messages: 2(p−1)α +
+    2(p−1)/p·nβ + (p−1)/p·nγ.
+    """
     fraction = (ranks - 1) / ranks
     return hop.cost(2 * (ranks - 1), 2 * fraction * size_B, fraction * size_B)
 
 
 def ring_reduce_scatter_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a ring reduce-scatter: (p−1)α + (p−1)/p·n(β + γ)."""
+    """Estimate the seconds of a ring reduce-scatter: (p−1)α + (p−1)/p·n(β + γ)."""
     fraction = (ranks - 1) / ranks
     return hop.cost(ranks - 1, fraction * size_B, fraction * size_B)
 
 
 def ring_all_gather_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a ring all-gather: (p−1)α + (p−1)/p·nβ."""
+    """Estimate the seconds of a ring all-gather: (p−1)α + (p−1)/p·nβ."""
     return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
 
 
 def recursive_doubling_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate an all-reduce by recursive doubling: log₂p·(α + n(β + γ)).
+    """Estimate the seconds of an all-reduce by recursive doubling: log₂p·(α + n(β + γ)).
 
     It has the fewest messages, for small vectors. A fold adds two messages.
     """
@@ -60,7 +62,7 @@ def recursive_doubling_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> 
 
 
 def recursive_halving_reduce_scatter_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a reduce-scatter by recursive halving: log₂p·α + (p−1)/p·n(β + γ).
+    """Estimate the seconds of a reduce-scatter by recursive halving: log₂p·α + (p−1)/p·n(β + γ).
 
     A fold adds the whole vector before and one slice after it.
     """
@@ -70,13 +72,13 @@ def recursive_halving_reduce_scatter_s(size_B: float, ranks: int, hop: HopCost) 
 
 
 def recursive_doubling_all_gather_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate an all-gather by recursive doubling, the reverse of the reduce-scatter: log₂p·α + (p−1)/p·nβ."""
+    """Estimate the seconds of an all-gather by recursive doubling (halving in reverse): log₂p·α + (p−1)/p·nβ."""
     doublings, fold = _split_power_of_two(ranks)
     return hop.cost(doublings + 2 * fold, (_halving_sent_fraction(ranks) + fold + fold / ranks) * size_B)
 
 
 def rabenseifner_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate an all-reduce by halving, then doubling: 2·log₂p·α + 2(p−1)/p·nβ + (p−1)/p·nγ.
+    """Estimate the seconds of an all-reduce by halving, then doubling: 2·log₂p·α + 2(p−1)/p·nβ + (p−1)/p·nγ.
 
     A fold adds two whole vectors.
     """
@@ -86,34 +88,34 @@ def rabenseifner_all_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
 
 
 def binomial_broadcast_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a broadcast along a binomial tree: ⌈log₂p⌉·(α + nβ)."""
+    """Estimate the seconds of a broadcast along a binomial tree: ⌈log₂p⌉·(α + nβ)."""
     depth = _tree_depth(ranks)
     return hop.cost(depth, depth * size_B)
 
 
 def binomial_reduce_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a reduce along a binomial tree: ⌈log₂p⌉·(α + n(β + γ))."""
+    """Estimate the seconds of a reduce along a binomial tree: ⌈log₂p⌉·(α + n(β + γ))."""
     depth = _tree_depth(ranks)
     return hop.cost(depth, depth * size_B, depth * size_B)
 
 
 def scatter_gather_broadcast_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate van de Geijn's broadcast, for large vectors: (⌈log₂p⌉ + p−1)α + 2(p−1)/p·nβ."""
+    """Estimate the seconds of van de Geijn's broadcast, for large vectors: (⌈log₂p⌉ + p−1)α + 2(p−1)/p·nβ."""
     return hop.cost(_tree_depth(ranks) + ranks - 1, 2 * (ranks - 1) / ranks * size_B)
 
 
 def bruck_all_gather_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate Bruck's all-gather, for any number of ranks: ⌈log₂p⌉·α + (p−1)/p·nβ."""
+    """Estimate the seconds of Bruck's all-gather, for any number of ranks: ⌈log₂p⌉·α + (p−1)/p·nβ."""
     return hop.cost(_tree_depth(ranks), (ranks - 1) / ranks * size_B)
 
 
 def pairwise_all_to_all_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate a pairwise all-to-all: (p−1)α + (p−1)/p·nβ; n is what one rank holds, including its own part."""
+    """Estimate the seconds of a pairwise all-to-all: (p−1)α + (p−1)/p·nβ for n bytes per rank, its own included."""
     return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
 
 
 def bruck_all_to_all_s(size_B: float, ranks: int, hop: HopCost) -> float:
-    """Estimate Bruck's all-to-all, for small vectors and powers of two: ⌈log₂p⌉·(α + n/2·β)."""
+    """Estimate the seconds of Bruck's all-to-all, for small vectors and powers of two: ⌈log₂p⌉·(α + n/2·β)."""
     return hop.cost(_tree_depth(ranks), _tree_depth(ranks) * size_B / 2)
 
 
@@ -149,13 +151,13 @@ def _tree_depth(ranks: int) -> int:
 
 
 def _split_power_of_two(ranks: int) -> tuple[int, int]:
-    """Return log₂ of the largest power of two within ``ranks``, and 1 if ranks are left over."""
+    """Return ⌊log₂⌋ of the number of ranks, and a flag that is 1 if that number is not a power of two."""
     doublings = ranks.bit_length() - 1
     return doublings, int(ranks != 2**doublings)
 
 
 def _halving_sent_fraction(ranks: int) -> float:
-    """Return the fraction of a vector sent in all halvings.
+    """Return the fraction of the vector that a rank sends over all steps of a recursive-halving reduce-scatter.
 
     Each time it is the heavier of two blocks, with the ranks that were folded into it.
     """

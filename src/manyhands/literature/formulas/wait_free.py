@@ -36,8 +36,8 @@ def backward_s(layers: Sequence[Sequence[float]]) -> float:
 
 
 def forward_s(layers: LayerTimes) -> float:
-    """Return the seconds until the last layer is computed; ``layers`` in order, with all parameters requested at the
-    start.
+    """Return the seconds of a forward pass in which each layer waits for its parameters to arrive. Layers are given in
+    forward order, and all parameters are requested at the start.
     """
     computed = arrived = 0.0
     for compute_s, travel_s in layers:

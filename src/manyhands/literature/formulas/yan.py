@@ -65,7 +65,7 @@ def machine_flops_per_s(machine: YanMachine, threads: int) -> float:
 
 
 def example_s(layers: Sequence[YanLayer], machine: YanMachine, config: MachineAllocation) -> float:
-    """Return the seconds of forward and backward for one example, on one of h concurrent threads of a replica."""
+    """Return the seconds of forward and backward for one example, on one of a replica's concurrent threads."""
     compute_s = (
         math.fsum(x.flops for x in layers)
         / config.partitions
@@ -81,7 +81,7 @@ def example_s(layers: Sequence[YanLayer], machine: YanMachine, config: MachineAl
 
 
 def exchange_s(layers: Sequence[YanLayer], machine: YanMachine, config: MachineAllocation) -> float:
-    """Return the seconds to push gradients and pull weights, limited by the busier of partition and server."""
+    """Return the seconds to push gradients and pull weights, limited by the busier of a worker and a server."""
     if config.servers == 0:
         return 0.0
     weight_B = math.fsum(x.weight_B for x in layers)
@@ -110,7 +110,9 @@ def epoch_s(
 
 
 def iter_allocations(machines: int, threads: int) -> Iterator[MachineAllocation]:
-    """Yield every way to use at most ``machines``; a single replica needs no server."""
+    """Yield every allocation of at most the given machines to model partitions, replicas and parameter servers, with
+    every thread count; a single replica needs no server.
+    """
     for partitions in range(1, machines + 1):
         for replicas in range(1, machines // partitions + 1):
             left = machines - partitions * replicas
@@ -131,7 +133,7 @@ def find_best_allocation(
     memory_B: float = math.inf,
     overlapped: bool = True,
 ) -> MachineAllocation:
-    """Find the fastest configuration of at most ``machines`` whose partition of the weights fits into ``memory_B``.
+    """Find the machine allocation with the shortest epoch whose weight partitions fit into a machine's memory.
 
     More servers never slow it down, but leave fewer machines for replicas. So for given P and R, all remaining machines
     are servers, and only the number of threads is left to try.

@@ -1,4 +1,4 @@
-"""One weird trick: workers divide the images in convolutions and the neurons in dense layers (survey §V-D, hybrid).
+"""Krizhevsky's "one weird trick": data-parallel convolutions with model-parallel dense layers (survey §V-D, hybrid).
 
 Convolutions have few parameters and much to compute, so each of K workers runs its own images through them, and the
 gradients are averaged. Dense layers have most of the parameters, so each worker has some neurons of every dense layer
@@ -19,7 +19,7 @@ other, and nothing is sent ahead of the pass that needs it.
 
 A. Krizhevsky (2014), "One weird trick for parallelizing convolutional neural networks", arXiv:1404.5997, §4.
 
-Payload per rank: `exchanged_B`. If all shares and parts are equal it is the same for a, b and c: 2(K−1)/K · N · width
+Payload per rank: `dense_traffic_B`. With equal shares and parts it is the same for a, b and c: 2(K−1)/K · N · width
 elements for h, and likewise between any two dense layers. Numbers of rows and losses are sent as ``control``.
 Guarantee: loss and gradients are those of one worker on the N images, up to the order of summation, for shares of any
 sizes. ``updates=each``, the paper's variant, is an approximation: dense layers are updated after every pass, on the

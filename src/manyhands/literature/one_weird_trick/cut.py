@@ -1,4 +1,4 @@
-"""The partition that ``tensor=one_weird_trick`` selects; see the package docstring."""
+"""The partition for ``tensor=one_weird_trick``: data-parallel convolutions and model-parallel dense layers."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class OneWeirdTrick(DataParallelCut):
 
     @property
     def is_partitioned(self) -> bool:
-        """Whether there are several workers."""
+        """Whether the dense layers are sharded, which is the case with more than one worker."""
         return self.asked.mesh["data"] > 1
 
     @property
@@ -136,7 +136,7 @@ class OneWeirdTrick(DataParallelCut):
         return [model]
 
     def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
-        """Yield each rank's outline; traffic comes from a formula, since a dry run has only one worker's images."""
+        """Yield each rank's model part and traffic, computed by formula as a dry run has only one worker's images."""
         if not self.is_partitioned:
             yield from super().outline_ranks(model, workload, ranks)
             return

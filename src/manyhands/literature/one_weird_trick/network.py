@@ -43,7 +43,7 @@ class SplitNetwork(PartitionedModules):
     updates: str = "step"
 
     def sent_B(self, counts: Sequence[int], rank: int) -> int:
-        """Return the payload of ``rank`` in a step where the ranks have ``counts`` images, in full precision."""
+        """Return the bytes a rank sends per step for the dense layers, in full precision, given all image counts."""
         itemsize = next(self.dense.parameters()).element_size()
         return sum(dense_traffic_B(self.scheme, counts, self.widths, rank, itemsize=itemsize))
 
@@ -116,7 +116,9 @@ def find_dense_layers(model: nn.Module, dense: str, size: int) -> list[tuple[str
 
 
 def _find_dense_modules(model: nn.Module, dense: str) -> list[tuple[str, nn.Module]]:
-    """Return the modules that contain the dense layers: from ``dense`` on in a sequence, else those in ``dense``."""
+    """Return the (path, module) pairs to search for dense layers: in an `nn.Sequential`, all from the named module on;
+    in any other model, those inside the named module.
+    """
     if type(model) is nn.Sequential:
         chain = flatten_sequential(model, "one_weird_trick")
         starts = [k for k, (path, _) in enumerate(chain) if not dense or f"{path}.".startswith(f"{dense}.")]
@@ -150,7 +152,7 @@ def _shard_neurons_(linear: nn.Linear, group: Communicator) -> Mapping[str, Bloc
 
 
 def _add_input_gather(linear: nn.Linear, rows: RowExchange, lengths: Sequence[int] | None) -> None:
-    """Gather the inputs of ``linear``: all ranks' rows of features, or all neurons of the previous layer.
+    """Add a pre-hook that gathers a dense layer's inputs: all ranks' samples, or all the previous layer's neurons.
 
     ``lengths`` are the ranks' numbers of neurons in the previous layer; None for the first dense layer.
     """

@@ -1,4 +1,4 @@
-"""The rows of each pass through the dense layers, the bytes they send, and the exchanges themselves."""
+"""Schedules which samples (rows) enter the sharded dense layers in each pass, exchanges them, and counts the bytes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ Bounds = tuple[int, int]
 
 
 def plan_passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
-    """Return each rank's row range in every nonempty pass, where a rank has ``counts[rank]`` rows.
+    """Return, for each nonempty pass through the dense layers, the range of samples that each rank contributes.
+    ``counts[rank]`` is a rank's number of samples.
 
     >>> plan_passes("b", [3, 2])
     [[(0, 3), (0, 0)], [(0, 0), (0, 2)]]
@@ -54,7 +55,7 @@ class DenseTraffic(NamedTuple):
 def dense_traffic_B(
     scheme: str, counts: Sequence[int], widths: Sequence[int], rank: int = 0, *, itemsize: int = 4
 ) -> DenseTraffic:
-    """Return the bytes that ``rank`` sends in a step if the ranks have ``counts`` images.
+    """Return the bytes that a rank sends per step for the sharded dense layers, given each rank's image count.
 
     ``widths`` are the numbers of features and of each dense layer's neurons. For gathers this is the mean over the
     ranks, as in `compute_reference_bytes`; for messages it is exact.
@@ -84,12 +85,12 @@ def dense_traffic_B(
 
 
 def gradient_traffic_B(parameters: int, size: int, *, itemsize: int = 4) -> int:
-    """Return the bytes that a rank sends to average the gradients of ``parameters`` elements (the convolutions')."""
+    """Return the bytes that a rank sends to all-reduce the convolutions' gradients, given their parameter count."""
     return compute_reference_bytes("all_reduce", parameters * itemsize, size)
 
 
 def _find_only_sender(lengths: Sequence[int]) -> int | None:
-    """Return the rank that has rows, if it is the only one."""
+    """Return the only rank that has samples to send, or None unless there is exactly one."""
     ranks = [p for p, n in enumerate(lengths) if n]
     return ranks[0] if len(ranks) == 1 else None
 
@@ -98,7 +99,7 @@ def _find_only_sender(lengths: Sequence[int]) -> int | None:
 
 
 def _gather_rows(x: Tensor, group: Communicator, lengths: Sequence[int]) -> Tensor:
-    """Gather all ranks' rows; by a broadcast if only one rank has any."""
+    """Gather all ranks' samples (rows of features), by a broadcast if only one rank has any."""
     root = _find_only_sender(lengths)
     if root is None:
         return all_gather_cat(x, group, 0, lengths)
@@ -111,7 +112,8 @@ def _gather_rows(x: Tensor, group: Communicator, lengths: Sequence[int]) -> Tens
 
 
 def _reshard(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], others: Sequence[int]) -> Tensor:
-    """Send each rank p its part of ``lengths[p]`` along ``dim``, and join the received parts along the other dim.
+    """Reshard a matrix by an all-to-all: split it along ``dim``, with ``lengths[p]`` going to rank p, and concatenate
+    the received parts along the other dim.
 
     The part from rank q has length ``others[q]`` along that dim.
     """
@@ -121,7 +123,9 @@ def _reshard(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], o
 
 
 class RowExchange:
-    """Moves rows into and out of the dense layers. It knows each rank's row count, or exchanges it in evaluation."""
+    """Exchanges samples (rows) between the ranks at the input and output of the sharded dense layers. Each rank's
+    sample count is given in training and exchanged in evaluation.
+    """
 
     def __init__(self, group: Communicator) -> None:
         self.group = group
@@ -130,7 +134,7 @@ class RowExchange:
 
     @contextlib.contextmanager
     def use_lengths(self, lengths: list[int]) -> Iterator[None]:
-        """Use these row counts during one pass of a training step, in which all ranks know them."""
+        """Use the given per-rank sample counts, instead of exchanging them, for one pass through the dense layers."""
         self.lengths = lengths
         self._lengths_known = True
         try:
@@ -139,7 +143,7 @@ class RowExchange:
             self._lengths_known = False
 
     def gather_rows(self, x: Tensor) -> Tensor:
-        """Gather all ranks' rows; the gradient of a row is summed on its owner. Collective."""
+        """Gather all ranks' samples; in backward, a sample's gradient is summed on its own rank. Collective."""
         if x.dim() != 2:
             raise BadInput(
                 f"tensor=one_weird_trick: the first dense layer receives {x.dim()} dims; it takes (images, features). "
@@ -154,8 +158,8 @@ class RowExchange:
         )
 
     def return_rows(self, y: Tensor, columns: Sequence[int]) -> Tensor:
-        """Exchange all rows of this rank's neurons for this rank's rows of all neurons; reversed in backward.
-        Collective.
+        """Reshard the last dense layer's output from sharded by neurons to sharded by samples; backward does the
+        reverse. Collective.
         """
         group = self.group
         rows = self.lengths

@@ -18,7 +18,8 @@ from manyhands.replica.passes import LastPassHook
 
 
 class SplitNetworkReplica(DataReplica):
-    """A `DataReplica` of a model that `split_network` has partitioned; a step runs the passes of its scheme.
+    """A `DataReplica` with replicated convolutions and sharded dense layers, as `split_network` produces. A step runs
+    the dense layers in one or more passes, depending on the scheme.
 
     The dense layers' flat buffers are on this rank alone, with the gradient of all workers' images. The strategy
     averages the convolutions' gradients, so all workers must take part in every step. Each returns the global loss.
@@ -88,7 +89,9 @@ class SplitNetworkReplica(DataReplica):
         return torch.tensor([float(total.detach()), counted], dtype=torch.float64)
 
     def _update_dense(self, pass_sums: Tensor) -> bool:
-        """Update the dense layers on the mean over a pass; False, without an update, if its loss is not finite."""
+        """Update the dense layers with the mean gradient of one pass through them and return True; if its loss is not
+        finite, return False without updating.
+        """
         total, counted = all_gather_values(pass_sums.tolist(), self._group).sum(0).tolist()
         if not math.isfinite(total):
             return False

@@ -27,7 +27,7 @@ L2_COEFFICIENT = 5.0
 
 @dataclass(frozen=True)
 class UpdateVariant:
-    """One interpretation of the parameter update that the slides describe."""
+    """One interpretation of the parallel parameter update in Xin Ma's slides, as a strategy and a batch layout."""
 
     name: str
     strategy: str

@@ -1,4 +1,4 @@
-"""The slides' four plots, plus update variance, bytes sent, and the learning curve of a full CNN training."""
+"""The four plots of Xin Ma's slides, plus update variance, bytes sent, and the learning curve of a fully trained CNN."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def plot_time_by_nodes(runs: Sequence[XinMaTrial], setting: str) -> Chart | None
 
 
 def plot_time_by_batch(runs: Sequence[XinMaTrial]) -> Chart | None:
-    """Plot the epoch time relative to batch size 50, next to the slides' values (experiment 2)."""
+    """Plot the epoch time by batch size, relative to batch size 50, next to the published values (experiment 2)."""
     series = []
     for setting in list_settings(runs, design.TIME_BY_BATCH_GRID):
         for nodes in design.NODES_FOR_TIME:
@@ -187,7 +187,7 @@ def plot_update_variance(runs: Sequence[XinMaTrial], setting: str) -> Chart | No
 
 
 def plot_bytes_per_step(runs: Sequence[XinMaTrial]) -> Chart | None:
-    """Plot the bytes that each variant sends per step."""
+    """Plot the bytes that a node sends per step under each variant of the parameter update."""
     cells = select_trials(runs, design.TIME_BY_NODES_GRID, nodes=2, transport="shared")
     names = list_settings(cells, design.TIME_BY_NODES_GRID)
     series = []
@@ -235,7 +235,7 @@ def plot_learning_curves(runs: Sequence[XinMaTrial]) -> Chart:
 
 
 def describe_noise_scale(runs: Sequence[XinMaTrial], setting: str) -> str:
-    """Describe the gradient noise scale fitted to the runs of variant U1."""
+    """Describe the gradient noise scale fitted to the runs of the baseline update variant, U1."""
     cells = [
         t for t in select_trials(runs, design.NOISE_GRID, setting=setting, variant="U1") if t.row.noise is not None
     ]

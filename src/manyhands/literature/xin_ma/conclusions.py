@@ -1,4 +1,4 @@
-"""Tests of the slides' four conclusions, each with a rule that was fixed before the runs.
+"""Tests the four conclusions of Xin Ma's 2018 slides, each by a rule that was fixed before the training runs.
 
 Each network and loss is judged by itself. A conclusion is
 
@@ -41,7 +41,7 @@ _OPPOSITE: dict[ClaimOutcome, ClaimOutcome] = {"supported": "not supported", "no
 
 @dataclass(frozen=True)
 class SettingOutcome:
-    """Whether the runs of one network and loss support a conclusion, with the evidence."""
+    """Whether the training runs of one network and loss support a conclusion of the slides, with the evidence."""
 
     setting: str
     outcome: ClaimOutcome
@@ -58,7 +58,7 @@ class ConclusionResult:
 
     @property
     def brief(self) -> str:
-        """The outcome in a sentence, with the number of networks and losses for and against."""
+        """A one-sentence verdict, with the number of network and loss settings for and against the conclusion."""
         counts = {o: sum(f.outcome == o for f in self.findings) for o in get_args(ClaimOutcome)}
         words = {"supported": "for", "not supported": "against", "undecided": "neither"}
         summary = self.parts or ", ".join(f"{n} {words[o]}" for o, n in counts.items() if n)
@@ -66,7 +66,7 @@ class ConclusionResult:
 
 
 def evaluate_conclusions(runs: Sequence[XinMaTrial]) -> tuple[ConclusionResult, ...]:
-    """Judge all four conclusions."""
+    """Test the four conclusions of Xin Ma's slides against the finished training runs."""
     return (
         evaluate_larger_batch(runs),
         evaluate_nodes_at_large_batch(runs),
@@ -76,7 +76,7 @@ def evaluate_conclusions(runs: Sequence[XinMaTrial]) -> tuple[ConclusionResult, 
 
 
 def evaluate_larger_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
-    """Judge (a): a larger batch helps convergence."""
+    """Test the slides' conclusion (a), that a larger batch helps convergence."""
     findings, by_updates = [], []
     for setting in list_settings(runs, design.EQUAL_SAMPLES_GRID):
         fit = fit_accuracy_per_doubling(select_trials(runs, design.EQUAL_SAMPLES_GRID, setting=setting), "batch")
@@ -102,7 +102,7 @@ def evaluate_larger_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
 
 
 def evaluate_nodes_at_large_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
-    """Judge (b): at a large batch more nodes bring little."""
+    """Test the slides' conclusion (b), that more nodes barely improve accuracy at a large batch size."""
     findings = []
     for setting in list_settings(runs, design.ACCURACY_BY_NODES_GRID):
         large, small = (_fit_accuracy_gain(runs, setting, batch) for batch in (LARGE_BATCH, SMALL_BATCH))
@@ -122,7 +122,7 @@ def evaluate_nodes_at_large_batch(runs: Sequence[XinMaTrial]) -> ConclusionResul
 
 
 def evaluate_nodes_at_small_batch(runs: Sequence[XinMaTrial]) -> ConclusionResult:
-    """Judge (c): at a small batch more nodes help, with more overhead. Both parts must hold."""
+    """Test the slides' conclusion (c), that at a small batch size more nodes both raise accuracy and add overhead."""
     helps = []
     for setting in list_settings(runs, design.ACCURACY_BY_NODES_GRID):
         fit = _fit_accuracy_gain(runs, setting, SMALL_BATCH)
@@ -160,7 +160,7 @@ def evaluate_nodes_at_small_batch(runs: Sequence[XinMaTrial]) -> ConclusionResul
 
 
 def evaluate_gradient_smoothing(runs: Sequence[XinMaTrial]) -> ConclusionResult:
-    """Judge (d): more nodes smooth the gradient."""
+    """Test the slides' conclusion (d), that more nodes smooth the gradient, that is, reduce its variance."""
     findings = []
     for setting in list_settings(runs, design.NOISE_GRID):
         exponent = fit_variance_exponent(runs, setting, "U1")
@@ -192,7 +192,7 @@ def fit_variance_exponent(runs: Sequence[XinMaTrial], setting: str, variant: str
 
 
 def collect_variances(runs: Sequence[XinMaTrial], setting: str, variant: str) -> list[tuple[int, float]]:
-    """Return (nodes, update variance) pairs for a variant; all variants share the single-node runs."""
+    """Return (nodes, update variance) pairs for one update variant; all variants share the single-node runs."""
     cells = select_trials(runs, design.NOISE_GRID, setting=setting)
     chosen = [t for t in cells if t.variant == variant or t.nodes == 1]
     return sorted((t.nodes, t.row.noise["variance"]) for t in chosen if t.row.noise is not None)
@@ -222,7 +222,9 @@ def require_both(one: ClaimOutcome, other: ClaimOutcome) -> ClaimOutcome:
 
 
 def combine_outcomes(findings: Iterable[SettingOutcome]) -> ClaimOutcome:
-    """Combine the outcomes of several settings by the rule in the module docstring."""
+    """Combine the outcomes of several network settings: supported if all support the claim, not supported if some
+    contradict it and none supports it, otherwise undecided.
+    """
     outcomes = {f.outcome for f in findings}
     if outcomes == {"supported"}:
         return "supported"
@@ -236,7 +238,9 @@ def _fit_accuracy_gain(runs: Sequence[XinMaTrial], setting: str, batch: int) -> 
 
 
 def classify_interval(estimate: Estimate | None, *, above: float = 0.0, below: float = 0.0) -> ClaimOutcome:
-    """Classify an interval: supported if it lies over ``above``, not supported if under ``below``, else undecided."""
+    """Classify a claim by an estimate's confidence interval: supported if it is entirely above the upper threshold, not
+    supported if entirely below the lower one, otherwise undecided.
+    """
     if estimate is None or estimate.ends is None:
         return "undecided"
     low, high = estimate.ends
@@ -257,7 +261,9 @@ def _join_evidence(findings: Sequence[SettingOutcome]) -> str:
 
 
 def _describe_other_exponents(runs: Sequence[XinMaTrial]) -> str:
-    """Describe the variance exponents of the variants other than U1, for the first setting."""
+    """Describe how update variance scales with nodes for the update variants other than the baseline, U1, using the
+    first network setting.
+    """
     names = list_settings(runs, design.NOISE_GRID)
     if not names:
         return ""

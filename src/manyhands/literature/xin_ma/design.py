@@ -1,4 +1,4 @@
-"""The runs of the study: one factor at a time is varied around a center, instead of all combinations.
+"""The training runs that reproduce Xin Ma's 2018 slides, varying one factor at a time around a baseline (center).
 
     center                   U1, two nodes, batch 100 a node, shared memory
     time against nodes       each variant at 1 and 2 nodes; gloo and MPI at the center; no evaluation, repeats
@@ -181,7 +181,7 @@ def _build_noise_grids(size: ExperimentSize) -> Iterator[FactorGrid]:
 
 
 def _build_learning_grids(size: ExperimentSize) -> Iterator[FactorGrid]:
-    """Yield the grids that train the slides' CNN fully, with a decaying learning rate."""
+    """Yield the grids of runs that train the CNN of Xin Ma's slides to the end, with a decaying learning rate."""
     task = {
         "optimizer": LEARNING_OPTIMIZER,
         "schedule": "cosine",

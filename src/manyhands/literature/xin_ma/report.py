@@ -1,4 +1,4 @@
-"""The report on the slides' conclusions: five sentences, four verdicts, and the charts."""
+"""The report of the study that reproduces Xin Ma's 2018 slides: a summary, a verdict per conclusion, and charts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from manyhands.studies.store import Row
 
 
 def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
-    """Judge the slides' four conclusions."""
+    """Test the four conclusions of Xin Ma's slides against the study's runs; return verdicts, charts and notes."""
     finished = collect_trials(study, rows)
     results = evaluate_conclusions(finished)
     scales = [describe_noise_scale(finished, setting) for setting in list_settings(finished, design.NOISE_GRID)]

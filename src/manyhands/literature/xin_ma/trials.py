@@ -1,4 +1,4 @@
-"""Conversion of the study's rows into trials, with helpers to filter them and compute statistics."""
+"""Converts the result rows of the Xin Ma study into trials, with helpers to filter them and compute statistics."""
 
 from __future__ import annotations
 
@@ -73,12 +73,12 @@ def _make_trial(cell: Cell, row: Row) -> XinMaTrial:
 
 
 def select_trials(runs: Iterable[XinMaTrial], grid: str, **filters: Any) -> list[XinMaTrial]:
-    """Return the trials of ``grid`` whose fields match ``filters``."""
+    """Return the trials of the named experiment grid whose attributes equal the given keyword values."""
     return [t for t in runs if grid in t.grids and all(getattr(t, k) == v for k, v in filters.items())]
 
 
 def list_settings(runs: Sequence[XinMaTrial], grid: str) -> list[str]:
-    """Return the names of the settings that ran in ``grid``."""
+    """Return the names of the network and loss settings that have trials in the named experiment grid."""
     return list(dict.fromkeys(t.setting for t in runs if grid in t.grids))
 
 
@@ -89,7 +89,7 @@ def estimate_median(values: Sequence[float]) -> Estimate:
 
 
 def estimate_ratio(pairs: Sequence[tuple[float, float]]) -> Estimate:
-    """Estimate the geometric mean of a/b, with Student's 95 % interval on logarithms given three or more pairs."""
+    """Estimate the geometric mean of the pairs' ratios, with a 95 % t-interval on logarithms from three pairs up."""
     ratio = estimate_student_mean([math.log(a / b) for a, b in pairs]).map(math.exp)
     return ratio if len(pairs) >= 3 else Estimate(ratio.value)
 

@@ -1,4 +1,4 @@
-"""Nodes that join or split messages of one state: `Concat`, `Split`, `Broadcast`."""
+"""AMPNet nodes that join, split or copy messages without changing their state: `Concat`, `Split`, `Broadcast`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
 
 @dataclass(frozen=True, eq=False)
 class Concat(Node):
-    """Joins messages of one state, one from each port: tensors along ``dim``; None: side by side, as a tuple."""
+    """A node that joins one message per input port, all with the same state, by concatenating their tensors along
+    ``dim`` or, with ``dim=None``, by collecting them in a tuple.
+    """
 
     ways: int = 2
     dim: int | None = None
@@ -59,7 +61,7 @@ class Concat(Node):
 
 @dataclass(frozen=True, eq=False)
 class Split(Node):
-    """Splits a message into one for each port: its tensor into ``sizes`` along ``dim``.
+    """A node that splits a message's tensor into ``sizes`` along ``dim``, and sends one part to each output port.
 
     ``dim=None``: ``sizes`` are the numbers of tensors that each port gets.
     """
@@ -103,7 +105,7 @@ class Split(Node):
 
 @dataclass(frozen=True, eq=False)
 class Broadcast(Node):
-    """Sends a message to every port; the gradients are added in the order of the ports."""
+    """A node that sends each message to every output port, and sums the returning gradients in port order."""
 
     ways: int = 2
 

@@ -1,4 +1,4 @@
-"""Nodes that look only at the state: branches (`Cond`), joins (`Phi`) and invertible state updates (`Isu`).
+"""AMPNet's control-flow nodes, which use only a message's state: `Cond` branches, `Phi` merges, `Isu` changes it.
 
 A loop is a branch that leads back to a join, with a change of state that counts its rounds.
 """
@@ -66,7 +66,7 @@ class Phi(Node):
 
 @dataclass(frozen=True)
 class Add:
-    """A state update that adds ``by`` to a counter."""
+    """An update of a message's state that adds a constant to a named counter."""
 
     name: str
     by: int = 1
@@ -76,13 +76,13 @@ class Add:
 
     @property
     def inverse(self) -> Add:
-        """The change that undoes this one."""
+        """The state update that undoes this one by subtracting the same amount."""
         return Add(self.name, -self.by)
 
 
 @dataclass(frozen=True)
 class Begin:
-    """A state update that creates a counter with the initial ``value``."""
+    """An update of a message's state that creates a named counter with an initial value."""
 
     name: str
     value: int = 0
@@ -94,13 +94,13 @@ class Begin:
 
     @property
     def inverse(self) -> Drop:
-        """The change that undoes this one."""
+        """The state update that undoes this one by removing the counter."""
         return Drop(self.name)
 
 
 @dataclass(frozen=True)
 class Drop:
-    """A state update that removes counters. It has no inverse, so the earlier state must be stored."""
+    """An update of a message's state that removes counters. It has no inverse, so the old state must be stored."""
 
     names: tuple[str, ...]
 

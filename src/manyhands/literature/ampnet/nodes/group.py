@@ -1,4 +1,4 @@
-"""Nodes that expand a message into a data-dependent number of states (`Ungroup`, `Flatmap`) or join them (`Group`)."""
+"""AMPNet nodes that expand a message into a data-dependent number (`Ungroup`, `Flatmap`) or merge several (`Group`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ StateExpander = Callable[[State, Payload], Sequence[State]]
 
 @dataclass(frozen=True, eq=False)
 class Ungroup(Node):
-    """Splits a message into one for each row of its tensors, with the states ``to``; rows keep their first dim."""
+    """A node that splits a message into one message per tensor row, each with a state from the ``to`` callback. Rows
+    keep their first dim.
+    """
 
     to: StateExpander
     changes_state: ClassVar[bool] = True
@@ -61,7 +63,7 @@ class Ungroup(Node):
 
 @dataclass(frozen=True, eq=False)
 class Flatmap(Node):
-    """Sends a whole message once for each of the states ``to``; the gradients are added in their order."""
+    """A node that sends a copy of a message for each state its ``to`` callback returns; gradients sum in that order."""
 
     to: StateExpander
     changes_state: ClassVar[bool] = True
@@ -87,7 +89,8 @@ class Flatmap(Node):
 
 @dataclass(frozen=True, eq=False)
 class Group(Node):
-    """Joins messages with the same ``by(state)`` into one of that state: tensors along their first dim.
+    """A node that concatenates, along dim 0, the messages whose states its ``by`` callback maps to one common state,
+    and sends the result with that state.
 
     They are in the order of ``place(state)``, which counts from 0; ``count`` of the common state is their number.
     """

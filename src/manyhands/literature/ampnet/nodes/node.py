@@ -30,14 +30,14 @@ PortMessages = list[tuple[int, Message]]
 @keep_old_names(empty="is_empty", keep="save", left="describe_pending", take="pop")
 @dataclass
 class NodeStore:
-    """One node's data during a run: what it saved for backward, and messages that wait in a join."""
+    """An AMPNet node's working data: values saved for backward, and messages that wait to be joined with others."""
 
     learning: bool = True
     held: dict[Hashable, Any] = field(default_factory=dict)
     joining: dict[Hashable, dict[int, Message]] = field(default_factory=dict)
 
     def save(self, state: Hashable, what: Any) -> None:
-        """Save ``what`` until the gradient of ``state`` comes back; does nothing in evaluation."""
+        """Save a value until the gradient of the message with this state comes back; do nothing in evaluation."""
         if not self.learning:
             return
         if state in self.held:
@@ -47,13 +47,13 @@ class NodeStore:
         self.held[state] = what
 
     def pop(self, state: Hashable) -> Any:
-        """Remove and return what was saved for ``state``."""
+        """Remove and return the value that was saved for the backward pass of the message with this state."""
         if state not in self.held:
             raise BadInput(f"a gradient of {state} came back, but the node holds nothing for it.")
         return self.held.pop(state)
 
     def join(self, state: Hashable, port: int, message: Message, ways: int) -> list[Message] | None:
-        """Add ``message`` to a join; return all ``ways`` messages in port order once they have arrived, else None."""
+        """Buffer a message; return all ``ways`` messages of its state, in port order, once complete, else None."""
         waiting = self.joining.setdefault(state, {})
         if port in waiting:
             raise BadInput(f"two messages of {state} arrived for the same place in a join.")
@@ -65,7 +65,7 @@ class NodeStore:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing of any instance is left."""
+        """Whether the node holds no saved values and no messages that wait to be joined."""
         return not self.held and not self.joining
 
     def describe_pending(self) -> str:
@@ -115,7 +115,8 @@ class Node(ABC):
 @keep_old_names(begin="make_message")
 @dataclass(frozen=True, eq=False)
 class Source(Node):
-    """The node where instances enter; ``pick(inputs)`` returns the tensors and counters for an instance's inputs.
+    """The graph node where training instances enter; its ``pick`` callback turns an instance's inputs into the tensors
+    and counters of the first message.
 
     Sends one message for each instance, with the counters in its state; when it is back, that part of the instance is
     over.
@@ -128,7 +129,7 @@ class Source(Node):
         return 0
 
     def make_message(self, key: int, inputs: Any) -> Message:
-        """Create the first message of instance ``key``."""
+        """Create the message with which a training instance enters the graph at this source."""
         payload, counters = self.pick(inputs)
         return Message(tuple(payload), State.from_counters(key, **counters))
 

@@ -1,4 +1,4 @@
-"""A module as a node; with parameters it is AMPNet's parameterized payload transform (PPT)."""
+"""The AMPNet node that wraps an `nn.Module`; if trainable, it is the paper's parameterized payload transform (PPT)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from manyhands.replica.backward import backward_from
 @keep_old_names(learns="is_trainable")
 @dataclass(frozen=True, eq=False)
 class Transform(Node):
-    """Calls a module with the tensors of the payload; the module returns a tensor or a tuple of them.
+    """A node that calls a module on a message's tensors; the module must return a tensor or a tuple of tensors.
 
     With trainable parameters it is AMPNet's *parameterized payload transform*, which accumulates gradients and
     updates itself; without, its plain one. Inputs and autograd's graph are stored until the gradient comes back.
@@ -30,7 +30,7 @@ class Transform(Node):
 
     @property
     def is_trainable(self) -> bool:
-        """Whether it has trainable parameters."""
+        """Whether the wrapped module has trainable parameters."""
         return any(p.requires_grad for p in self.module.parameters())
 
     def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
